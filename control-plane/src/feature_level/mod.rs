@@ -10,8 +10,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, Identity, Image, Job,
-    MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
+    BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl, Identity,
+    Image, Job, MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
     ReplicaChange, SecurityGroup, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -74,6 +74,11 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",
         ),
+        Command::Guest(GuestCommand::Control { control, .. })
+            if matches!(**control, GuestControl::UseVolume(..)) =>
+        {
+            (FeatureLevel::OPERATIONS, "recording the use of a volume")
+        }
         Command::Guest(GuestCommand::Control { .. }) => (
             FeatureLevel::COMMITTED,
             "pausing, rebooting, renaming, protecting or changing a running VM",

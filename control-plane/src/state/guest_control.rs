@@ -57,6 +57,11 @@ impl State {
                 self.continue_change(&mut guest, (*node, *epoch))?;
                 None
             }
+            GuestControl::UseVolume(node, epoch, volume) => {
+                self.use_volume(&guest, (*node, *epoch), *volume)?;
+                // A new generation would invalidate the change that the node is applying.
+                return Ok(ObjectRef::Guest(id));
+            }
         };
         guest.meta.generation = guest.meta.generation.next();
         self.put_guest(context, guest);

@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::device::{Device, DeviceError};
 use godwit_proto::hardware::{Headroom, MEMORY_BLOCK_BYTES};
-use godwit_proto::id::{Epoch, NodeId};
+use godwit_proto::id::{Epoch, NodeId, VolumeId};
 
 use super::guest::check_gone;
 use super::guest_control::{check_not_lingering, want_running, wrong_state};
@@ -383,6 +383,23 @@ impl State {
         self.replace_template(context, guest, template);
         self.note_volumes_used(guest);
         Ok(message)
+    }
+
+    /// Records that an added volume may have data. The report comes too late for that, because the VM may crash before it.
+    pub(super) fn use_volume(
+        &mut self,
+        guest: &Guest,
+        reporter: (NodeId, Epoch),
+        id: VolumeId,
+    ) -> Result<(), Refusal> {
+        check_owner(guest, reporter)?;
+        if self.volumes.want(id)?.attached != Some(guest.id) {
+            return Err(Refusal::invalid("volume", "is not attached to the VM"));
+        }
+        if self.has_level_4() {
+            self.note_volume_used(id);
+        }
+        Ok(())
     }
 
     pub(super) fn continue_change(

@@ -4,7 +4,7 @@
 //! every entry with the same result.
 
 use godwit_proto::cluster::{Guest, Volume, VolumeContent};
-use godwit_proto::id::Epoch;
+use godwit_proto::id::{Epoch, VolumeId};
 
 use super::State;
 
@@ -35,12 +35,16 @@ impl State {
 
     /// Records that a VM has run on its volumes.
     pub(super) fn note_volumes_used(&mut self, guest: &Guest) {
-        let content = Some(VolumeContent { is_blank: false });
         for attachment in &guest.template.volumes {
-            let volume = self.volumes.find(attachment.volume);
-            if let Some(volume) = volume.filter(|volume| volume.content != content).cloned() {
-                self.volumes.put(Volume { content, ..volume });
-            }
+            self.note_volume_used(attachment.volume);
+        }
+    }
+
+    pub(super) fn note_volume_used(&mut self, id: VolumeId) {
+        let content = Some(VolumeContent { is_blank: false });
+        let volume = self.volumes.find(id);
+        if let Some(volume) = volume.filter(|volume| volume.content != content).cloned() {
+            self.volumes.put(Volume { content, ..volume });
         }
     }
 }

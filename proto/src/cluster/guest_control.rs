@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::GuestTemplate;
-use crate::id::{Epoch, Generation, NodeId};
+use crate::id::{Epoch, Generation, NodeId, VolumeId};
 
 /// What users have requested of a VM, besides its configuration.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -80,6 +80,8 @@ pub enum GuestControl {
     Report(HardwareReport),
     /// Its owner has found that the guest has done its part after all.
     Progress(NodeId, Epoch),
+    /// Its owner has the file of an added volume, and is about to let the guest write to it. Requires feature level 4.
+    UseVolume(NodeId, Epoch, VolumeId),
 }
 
 /// The hardware of a VM's process after a change.

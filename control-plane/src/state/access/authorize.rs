@@ -185,9 +185,9 @@ impl Author<'_> {
                     self.shared(*use_reserve && grows, RESERVE)?;
                     self.edit(*guest, wanted)
                 }
-                GuestControl::Report(_) | GuestControl::Progress(..) => {
-                    self.needs(THIS, Admin, None)
-                }
+                GuestControl::Report(_)
+                | GuestControl::Progress(..)
+                | GuestControl::UseVolume(..) => self.needs(THIS, Admin, None),
             },
             GuestCommand::Report(_)
             | GuestCommand::FailOver { .. }

@@ -2,6 +2,7 @@
 
 use godwit_proto::cluster::{
     ChangeStatus, Command, GuestControl, MigrationCommand, ObservedState, RbdPool, ResourceCommand,
+    VolumeContent,
 };
 use godwit_proto::id::{MigrationId, NetworkId, PoolId};
 use godwit_proto::process::HardwareStatus;
@@ -365,4 +366,34 @@ fn a_state_snapshot_has_the_pending_change_and_is_rejected_if_that_is_inconsiste
         }
         assert!(restore.finish().is_err(), "{damage}");
     }
+}
+
+#[test]
+fn an_added_volume_is_not_blank_after_a_crash_before_the_report() {
+    let mut cluster = Cluster::with_shared_disks();
+    for number in [4, 5] {
+        let create = ResourceCommand::CreateVolume {
+            id: volume(number),
+            name: format!("v{number}"),
+            pool: PoolId::from_bytes([0; 16]),
+            node: None,
+            size_bytes: GIB,
+            content: Some(VolumeContent { is_blank: true }),
+            replicas: 0,
+        };
+        cluster.apply(Command::Resource(create)).unwrap();
+        cluster.add_disk(number).unwrap();
+    }
+    let (owner, epoch) = cluster.vm().ownership.runners().next().unwrap();
+    let generation = cluster.vm().meta.generation;
+    let uses = |by, number| GuestControl::UseVolume(by, epoch, volume(number));
+    assert!(cluster.control(uses(node(2), 5)).is_err());
+    assert_rejected(cluster.control(uses(owner, 2)), "is not attached");
+    cluster.control(uses(owner, 4)).unwrap();
+    assert_eq!(cluster.vm().meta.generation, generation);
+    cluster.crash().unwrap();
+    let state = restored(cluster.state());
+    let is_blank = |number| state.is_blank(state.volume(volume(number)).unwrap());
+    assert!(!is_blank(4));
+    assert!(is_blank(5), "its file may not exist yet");
 }

@@ -66,7 +66,9 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
         Command::Guest(GuestCommand::Control { control, .. }) => match &**control {
             GuestControl::Report(report) => itself(report.node, "report"),
-            GuestControl::Progress(node, _) => itself(*node, "report"),
+            GuestControl::Progress(node, _) | GuestControl::UseVolume(node, ..) => {
+                itself(*node, "report")
+            }
             _ => Ok(()),
         },
         Command::Guest(GuestCommand::FailOver { .. } | GuestCommand::Release { .. }) => {

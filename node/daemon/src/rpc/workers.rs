@@ -123,7 +123,9 @@ impl Worker<'_> {
             Command::Guest(GuestCommand::Control { guest, control, .. }) => {
                 matches!(
                     **control,
-                    GuestControl::Report(_) | GuestControl::Progress(..)
+                    GuestControl::Report(_)
+                        | GuestControl::Progress(..)
+                        | GuestControl::UseVolume(..)
                 ) && self.hosts(*guest)
             }
             Command::Guest(GuestCommand::Start {

@@ -10,9 +10,9 @@ use godwit_control_plane::agent::Launch;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes as rules;
 use godwit_guest::guest_process::assignment::LocalDisk;
-use godwit_proto::cluster::{Command, Job, JobPhase, VmSnapshot};
+use godwit_proto::cluster::{Command, GuestCommand, GuestControl, Job, JobPhase, VmSnapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, MigrationId, NodeId, Revision, VolumeId};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision, VolumeId};
 use godwit_rbd::Attachment;
 use godwit_storage::{JobAccess, StateReader, Storage};
 use tokio::runtime::Handle;
@@ -280,6 +280,34 @@ impl Volumes {
         self.storage
             .prepare_boot(&*self.log, volume, epoch)
             .map(|()| has_replicas)
+    }
+
+    /// Commits that an added volume is no longer blank (CLU-51), in a blocking task. Its file must exist, and the guest must
+    /// not get it before this succeeds.
+    pub(crate) fn record_use(
+        &self,
+        guest: GuestId,
+        epoch: Epoch,
+        volume: VolumeId,
+    ) -> Result<(), CodedError> {
+        let is_needed = self.log.with_state(|state| {
+            let content = state.volume(volume).and_then(|found| found.content);
+            state.has_level_4() && content.is_none_or(|content| content.is_blank)
+        });
+        if !is_needed {
+            return Ok(());
+        }
+        let command = Command::Guest(GuestCommand::Control {
+            guest,
+            control: Box::new(GuestControl::UseVolume(self.me, epoch, volume)),
+            expected: None,
+        });
+        let outcome = Handle::current().block_on(self.log.propose_as_node(command));
+        // This code makes the caller retry, so that a leader change does not fail the addition.
+        outcome.map(drop).map_err(|error| {
+            let text = format!("cannot record the use of volume {volume}: {error}");
+            CodedError::new(ErrorCode::WrongState, text)
+        })
     }
 
     /// Call this before creating a tap. A worker only polls the log, and would miss a security group that was created a moment ago.

@@ -166,6 +166,7 @@ impl Guests {
         };
         if let Some(disk) = machine.disks.iter().find(|disk| disk.id == id) {
             let (device, file) = self.open_disk(subject, volumes, disk)?;
+            volumes.record_use(guest.id, guest.epoch, disk.volume)?;
             return plug(device, &[file]);
         }
         Handle::current().block_on(volumes.catch_up_for_filters(subject.revision));

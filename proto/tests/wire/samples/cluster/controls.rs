@@ -99,6 +99,7 @@ fn controls() -> Vec<GuestControl> {
             )),
         }),
         GuestControl::Progress(NODE, Epoch::new(8)),
+        GuestControl::UseVolume(NODE, Epoch::new(8), VOLUME),
     ]
 }
 
@@ -113,5 +114,6 @@ fn name(control: &GuestControl) -> &'static str {
         GuestControl::Change { .. } => "change",
         GuestControl::Report(_) => "report",
         GuestControl::Progress(..) => "progress",
+        GuestControl::UseVolume(..) => "use-volume",
     }
 }
