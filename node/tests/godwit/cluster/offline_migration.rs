@@ -177,3 +177,19 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
     cluster.done(0, &["node", "drain", "a", "--wait"]);
     vm.assert_only_on(&cluster, 1);
 }
+
+#[test]
+fn a_leftover_file_on_the_target_is_kept_and_does_not_block_a_drain() {
+    let cluster = Cluster::with_long_leases(2);
+    let vm = StoppedVm::create(&cluster);
+    let file = cluster.nodes[1].dir.join("guest-volumes").join(&vm.ids[0]);
+    fs::write(&file, "left over").unwrap();
+    cluster.done(0, &["node", "drain", "a"]);
+    assert!(
+        fs::read(file).unwrap() == vm.content,
+        "the disk has changed"
+    );
+    let mut files = vm.files(&cluster, 1).into_iter();
+    let aside = files.find(|file| file.to_string_lossy().contains(".stale."));
+    assert_eq!(fs::read(aside.unwrap()).unwrap(), b"left over");
+}
