@@ -16,11 +16,11 @@ pub struct Load(usize);
 
 impl Load {
     /// One VM whose vCPU spins. Less than a core, because the test also passes if the VM gets less.
-    pub const VM: Self = Self(45);
+    pub const VM: Self = Self(65);
     /// A VM with several busy vCPUs, or a cluster with several busy VMs.
-    pub const BUSY: Self = Self(70);
+    pub const BUSY: Self = Self(100);
     /// About a dozen VMs or daemons that mostly wait.
-    pub const CROWD: Self = Self(100);
+    pub const CROWD: Self = Self(130);
     /// All of a machine with two cores.
     pub const TWO_CORES: Self = Self(200);
 

@@ -15,8 +15,8 @@ use serde_json::Value;
 use crate::moving::{assert_healthy, receive, run, wait_for};
 use crate::support::{GODWIT, PATIENCE, Running, godwit};
 
-/// A guest that writes little of its memory, and finds every wrong page.
-const CALM: &str = "heartbeat=20 every=50 check=48M,rate:500,verify:100000 regs";
+/// A guest that writes little of its memory, and finds every wrong page. Rewriting half of it takes a minute.
+const CALM: &str = "heartbeat=20 every=50 check=48M,rate:100,verify:100000 regs";
 
 /// Moves the guest, whose memory is kept for a minute, and returns its new process and the receipt.
 fn go(dir: &Path, from: &str, to: &str) -> (Running, Value) {
