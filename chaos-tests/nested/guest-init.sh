@@ -31,6 +31,14 @@ report() {
     echo "L2-KERNEL-CHECKED"
 }
 
+# The kernel logs these when its vCPU was descheduled, or waited for a page in post-copy, and then continues.
+# A clock that it marks unstable is not among them.
+without_delay_reports() {
+    grep -vE -e 'Long readout interval' -e ' wd-wd read-back delay' -e 'clock-skew test skipped' \
+        -e 'retried [0-9]+ times before success' -e 'hrtimer: interrupt took' \
+        -e 'workqueue: .* hogged CPU' -e 'sched: DL replenish lagged' -e 'sched: RT throttling activated'
+}
+
 finish() {
     report
     echo "L2-DONE $work"
@@ -206,9 +214,8 @@ work_load() {
             wait $stress
             echo "L2-STRESS status=$? $(tail -n 1 /tmp/stress)"
             grep -iE 'fail|error|corrupt' /tmp/stress | sed 's/^/L2-FAILED /'
-            # How late a check of the clocks or a timer came says how slow this machine is.
             dmesg -r | tail -n "+$first" | grep -E '^<[0-4]>|clocksource' |
-                grep -vE 'clocksource: Long readout interval|hrtimer: interrupt took' |
+                without_delay_reports |
                 sed 's/^/L2-KERNEL-BUG since the moves /'
             [ "$(cat $clock)" = "$before" ] || echo "L2-FAILED clock source is $(cat $clock)"
             finish
