@@ -65,7 +65,9 @@ impl World {
     fn migration_during_change(&mut self) -> Option<Command> {
         let waits = |guest: &&Guest| {
             let target = self.truth.hardware_target(guest);
-            !guest.controls.is_busy() && target.is_some_and(|target| !target.remove.is_empty())
+            !guest.controls.is_rebooting
+                && !guest.controls.is_changing()
+                && target.is_some_and(|target| !target.remove.is_empty())
         };
         let guest = self.truth.guests().find(waits)?.clone();
         self.random.one_in(2).then(|| self.migration_wish(&guest))?

@@ -7,7 +7,7 @@ use godwit_proto::migrate::Terms;
 use super::drain::{is_only_busy, moves};
 use super::{Draft, Plan};
 use crate::scheduler::{Rejection, Space};
-use crate::state::State;
+use crate::state::{State, VmAction};
 
 /// The plan that calls those guests home that left `node` in its latest drain and are still where the drain put them.
 /// `None` if there is no such drain.
@@ -124,7 +124,7 @@ pub fn return_home(
         }
         let comes = standing(&draft, plan, one, guest) == Return::Waiting;
         if comes
-            && !guest.controls.is_busy()
+            && state.conflict(guest, VmAction::Drain).is_none()
             && draft.may_migrate_from(now)
             && draft.may_migrate_from(plan.node)
             && is_due(guest.id)

@@ -35,6 +35,9 @@ impl State {
             return Err(Refusal::invalid("feature level", problem));
         }
         self.feature_level = level;
+        if self.has_level_4() {
+            self.adopt_operations(context);
+        }
         let message = format!("raised the cluster's feature level to {level}");
         self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
         Ok(ObjectRef::Settings)

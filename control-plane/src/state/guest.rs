@@ -10,7 +10,7 @@ use godwit_proto::hardware::Headroom;
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
 use super::guest_control::check_unprotected;
-use super::{Context, Refusal, State, backup, check, tuning};
+use super::{Context, Refusal, State, VmAction, backup, check, tuning};
 use crate::scheduler::Purpose;
 
 /// Checks the description of a new guest by itself, without a look at what exists.
@@ -224,20 +224,22 @@ impl State {
         &self,
         id: GuestId,
         expected: Option<Revision>,
-        fix: &'static str,
+        action: VmAction,
     ) -> Result<Guest, Refusal> {
         let guest = self.guests.want_at(id, expected)?;
         match guest.ownership.hosts().next() {
-            None => self
-                .check_no_offline_migration(guest)
-                .map(|()| guest.clone()),
+            None => self.check_conflicts(guest, action).map(|()| guest.clone()),
             Some(node) => {
                 let node = self.nodes.find(node);
                 let node = node.map_or("(removed)", |node| &node.meta.name);
                 Err(Refusal::GuestState {
                     name: guest.meta.name.clone(),
                     found: format!("is assigned to node {node}"),
-                    fix,
+                    fix: match action {
+                        VmAction::Start => "it is already started",
+                        VmAction::ReplaceDisks => "it was started during the rollback; try again",
+                        _ => "stop it first",
+                    },
                 })
             }
         }
@@ -250,7 +252,7 @@ impl State {
         template: &GuestTemplate,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        let mut guest = self.want_stopped(id, expected, "stop it first")?;
+        let mut guest = self.want_stopped(id, expected, VmAction::Edit)?;
         check_gone(&guest)?;
         self.check_template(id, template, guest.failover)?;
         self.check_new_nat_addresses(&guest.template, template)?;
@@ -285,13 +287,8 @@ impl State {
         self.check_template(id, &guest.template, failover)?;
         let needed = guest.failover != FailoverPolicy::Never;
         let needs = failover != FailoverPolicy::Never;
-        if needed != needs && matches!(guest.ownership.owner, Owner::Moving(_)) {
-            // The target of the migration would not learn of the new policy.
-            return Err(Refusal::GuestState {
-                name: guest.meta.name,
-                found: "is being migrated".into(),
-                fix: "wait for the migration to finish",
-            });
+        if needed != needs {
+            self.check_conflicts(&guest, VmAction::SetFailover)?;
         }
         guest.meta.generation = guest.meta.generation.next();
         if needs && !needed {
@@ -332,7 +329,7 @@ impl State {
         expected: Option<Revision>,
         headroom: Option<Headroom>,
     ) -> Result<ObjectRef, Refusal> {
-        let mut guest = self.want_stopped(id, expected, "it is already started")?;
+        let mut guest = self.want_stopped(id, expected, VmAction::Start)?;
         guest.template.hardware.headroom = headroom;
         self.check_fits(&guest, node, Purpose::Start)?;
         if guest.intent == RunIntent::Stopped {
@@ -475,7 +472,7 @@ impl State {
         id: GuestId,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        let guest = self.want_stopped(id, expected, "stop it first")?;
+        let guest = self.want_stopped(id, expected, VmAction::Delete)?;
         check_gone(&guest)?;
         self.release_from_jobs(context, id)?;
         self.detach(context, &guest);

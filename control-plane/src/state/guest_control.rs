@@ -3,9 +3,9 @@
 use godwit_proto::cluster::{
     EventKind, Guest, GuestControl, ObjectRef, ObservedState, Owner, RunIntent, VmSnapshot,
 };
-use godwit_proto::id::{GuestId, NodeId, Revision};
+use godwit_proto::id::{Epoch, GuestId, NodeId, Revision};
 
-use super::{Context, Refusal, State, as_restarted, check};
+use super::{Context, Refusal, State, VmAction, as_restarted, check};
 
 impl State {
     pub(super) fn control(
@@ -19,11 +19,18 @@ impl State {
         let name = guest.meta.name.clone();
         let message = match control {
             GuestControl::Pause | GuestControl::Resume => {
-                want_running(&guest)?;
                 let is_paused = *control == GuestControl::Pause;
+                self.check_conflicts(
+                    &guest,
+                    if is_paused {
+                        VmAction::Pause
+                    } else {
+                        VmAction::Resume
+                    },
+                )?;
+                want_running(&guest)?;
                 if is_paused {
                     check_not_lingering(&guest)?;
-                    self.check_no_job(&guest)?;
                 }
                 guest.controls.is_paused = is_paused;
                 Some(format!(
@@ -32,6 +39,7 @@ impl State {
                 ))
             }
             GuestControl::Reboot => {
+                self.check_conflicts(&guest, VmAction::Reboot)?;
                 want_running(&guest)?;
                 (guest.controls.is_rebooting, guest.controls.is_paused) = (true, false);
                 Some(format!("rebooting VM {name}"))
@@ -91,15 +99,7 @@ impl State {
             });
         }
         self.check_not_test_vm(guest.id)?;
-        self.check_no_job(guest)?;
-        // A target of a released version compares the name with the source's.
-        if self.migration_of(guest).is_some() {
-            return Err(wrong_state(
-                guest,
-                "is being migrated",
-                "wait for the migration to finish",
-            ));
-        }
+        self.check_conflicts(guest, VmAction::Rename)?;
         for mut snapshot in self.snapshots_of(guest.id).cloned().collect::<Vec<_>>() {
             let own = snapshot
                 .meta
@@ -113,24 +113,6 @@ impl State {
         }
         guest.meta.name = name.into();
         Ok(())
-    }
-
-    pub(super) fn check_no_job(&self, guest: &Guest) -> Result<(), Refusal> {
-        match self
-            .unfinished_jobs()
-            .find(|job| job.task.guest() == Some(guest.id))
-        {
-            None => Ok(()),
-            Some(job) => Err(wrong_state(
-                guest,
-                &format!(
-                    "has an unfinished {} (job {})",
-                    job.task.name(),
-                    job.meta.name
-                ),
-                "wait for the job to finish, or cancel it",
-            )),
-        }
     }
 
     /// Starts a VM again that has shut down for a reboot. It never leaves the node in between, so a cordon cannot keep it
@@ -170,17 +152,15 @@ pub(super) fn check_not_lingering(guest: &Guest) -> Result<(), Refusal> {
     }
 }
 
-/// The node of a VM that runs there and is not about to leave or stop.
-pub(super) fn want_running(guest: &Guest) -> Result<NodeId, Refusal> {
+/// The node and the epoch of a VM that runs and is not about to stop.
+pub(super) fn want_running(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
     let (found, fix) = match (guest.ownership.owner, &guest.observed.state) {
         (Owner::Nobody, _) => ("is not running", "start it with `godwit vm start`"),
-        (Owner::Moving(_), _) => ("is being migrated", "wait for the migration to finish"),
         _ if guest.intent == RunIntent::Stopped => {
             ("is being stopped", "wait until it has stopped")
         }
-        _ if guest.controls.is_rebooting => ("is rebooting", "wait until it is running again"),
-        (Owner::Node { node, .. }, ObservedState::Running | ObservedState::Paused) => {
-            return Ok(node);
+        (Owner::Node { node, epoch }, ObservedState::Running | ObservedState::Paused) => {
+            return Ok((node, epoch));
         }
         _ => (
             "has not been reported as running",

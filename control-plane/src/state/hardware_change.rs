@@ -14,7 +14,7 @@ use godwit_proto::id::{Epoch, NodeId, VolumeId};
 
 use super::guest::check_gone;
 use super::guest_control::{check_not_lingering, want_running, wrong_state};
-use super::{Context, Refusal, State, backup, check};
+use super::{Context, Refusal, State, VmAction, backup, check};
 use crate::scheduler::{Amount, Demand, Purpose, Rejection};
 
 impl State {
@@ -141,19 +141,12 @@ impl State {
 
     /// Checks that nothing else depends on the VM's hardware now. Returns its node.
     pub(super) fn check_can_change(&self, guest: &Guest) -> Result<NodeId, Refusal> {
-        let node = want_running(guest)?;
+        self.check_conflicts(guest, VmAction::ChangeHardware)?;
+        let (node, _) = want_running(guest)?;
         self.want_ready(node)?;
         check_not_lingering(guest)?;
         self.check_not_test_vm(guest.id)?;
-        self.check_no_job(guest)?;
-        match self.follows(guest.id) {
-            None => Ok(node),
-            Some(_) => Err(wrong_state(
-                guest,
-                "is still receiving its memory",
-                "wait for post-copy to complete",
-            )),
-        }
+        Ok(node)
     }
 
     fn check_new_disk(&self, guest: &Guest, disk: &VolumeAttachment) -> Result<(), Refusal> {

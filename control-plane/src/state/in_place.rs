@@ -6,8 +6,8 @@ use godwit_proto::cluster::{Guest, MigrationReason, ObjectRef};
 use godwit_proto::id::{GuestId, MigrationId};
 use godwit_proto::migrate::{Mode, Terms};
 
-use super::migration::live_source;
-use super::{Context, Refusal, State};
+use super::guest_control::want_running;
+use super::{Context, Refusal, State, VmAction};
 
 /// Nothing is copied, so a migration that takes this long is stuck.
 const TIMEOUT_MS: u64 = 60_000;
@@ -21,7 +21,8 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         self.check_new_migration(id)?;
         let guest = self.guests.want(guest)?.clone();
-        let (node, epoch) = live_source(&guest)?;
+        self.check_conflicts(&guest, VmAction::Upgrade)?;
+        let (node, epoch) = want_running(&guest)?;
         self.want_ready(node)?;
         self.check_migration_limits(node)?;
         self.check_replicas_can_migrate(&guest, node)?;
@@ -53,11 +54,6 @@ impl State {
             Some((
                 "has a volume of a released version",
                 "migrate or restart the VM once",
-            ))
-        } else if self.follows(guest.id).is_some() {
-            Some((
-                "is still receiving its memory",
-                "wait for post-copy to complete",
             ))
         } else {
             None

@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use godwit_proto::cluster::{Credential, Guest, Identity, Migration, Settings};
-use godwit_proto::id::{GuestId, IdentityId, MigrationId, NodeId, OperationId, Revision};
+use godwit_proto::cluster::{
+    Credential, Guest, Identity, Job, Migration, ObjectRef, OperationRecord, OperationType,
+    Settings,
+};
+use godwit_proto::id::{GuestId, IdentityId, JobId, MigrationId, NodeId, OperationId, Revision};
 
 use super::State;
 use crate::scheduler::Inventory;
@@ -24,8 +27,14 @@ pub(super) struct Index {
     pub(super) offline: BTreeMap<GuestId, MigrationId>,
     /// Finished migrations, the oldest first.
     pub(super) finished_migrations: BTreeSet<(Revision, MigrationId)>,
-    /// Finished operations, the oldest first.
+    /// Finished drains, the oldest first.
     pub(super) finished_operations: BTreeSet<(Revision, OperationId)>,
+    /// The unfinished jobs of each VM.
+    pub(super) jobs: BTreeSet<(GuestId, JobId)>,
+    /// The records of the operations in progress, by subject.
+    pub(super) open_records: BTreeMap<(ObjectRef, OperationType), OperationId>,
+    /// The other records, the oldest first.
+    pub(super) ended_records: BTreeSet<(Revision, OperationId)>,
     pub(super) identities: BTreeMap<Credential, IdentityId>,
 }
 
@@ -56,6 +65,12 @@ impl Index {
             let finished = (operation.meta.revision, operation.id);
             index.finished_operations.insert(finished);
         }
+        for job in state.objects() {
+            index.set_job(job);
+        }
+        for record in state.objects() {
+            index.add_record(record);
+        }
         index
     }
 
@@ -69,6 +84,9 @@ impl Index {
             offline: BTreeMap::new(),
             finished_migrations: BTreeSet::new(),
             finished_operations: BTreeSet::new(),
+            jobs: BTreeSet::new(),
+            open_records: BTreeMap::new(),
+            ended_records: BTreeSet::new(),
             identities: BTreeMap::new(),
         }
     }
@@ -83,7 +101,29 @@ impl Index {
         lines.push(format!("{:?}", self.finished_migrations));
         lines.push(format!("{:?}", self.finished_operations));
         lines.push(format!("{:?}", self.identities));
+        lines.push(format!(
+            "{:?}",
+            (&self.jobs, &self.open_records, &self.ended_records)
+        ));
         lines
+    }
+
+    pub(super) fn set_job(&mut self, job: &Job) {
+        if let Some(guest) = job.task.guest() {
+            match job.phase.is_finished() {
+                true => self.jobs.remove(&(guest, job.id)),
+                false => self.jobs.insert((guest, job.id)),
+            };
+        }
+    }
+
+    pub(super) fn add_record(&mut self, record: &OperationRecord) {
+        if record.ended.is_some() {
+            self.ended_records.insert((record.meta.revision, record.id));
+        } else {
+            self.open_records
+                .insert((record.subject, record.kind), record.id);
+        }
     }
 
     pub(super) fn add_migration(&mut self, migration: &Migration) {

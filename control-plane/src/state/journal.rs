@@ -87,6 +87,14 @@ impl Journal {
         });
     }
 
+    /// The objects that the latest entry has changed, if it has this revision.
+    pub(super) fn changed_at(&self, revision: Revision) -> impl Iterator<Item = ObjectRef> {
+        let latest = self.changes.iter().rev();
+        latest
+            .take_while(move |change| change.revision == revision)
+            .map(|change| change.object)
+    }
+
     /// The earlier answer to the same request, if there was one.
     pub(super) fn repeated(&self, id: RequestId, digest: u64) -> Result<Option<Applied>, Refusal> {
         match self.requests.get(&id) {

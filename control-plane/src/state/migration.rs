@@ -9,8 +9,9 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
 use godwit_proto::migrate::Terms;
 
+use super::guest_control::want_running;
 use super::ownership::{pass_on, revive, take_back};
-use super::{Context, Refusal, State, check};
+use super::{Context, Refusal, State, VmAction, check};
 use crate::scheduler::Purpose;
 
 impl State {
@@ -88,9 +89,10 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         self.check_new_migration(id)?;
         let guest = self.guests.want_at(guest, expected)?.clone();
+        self.check_conflicts(&guest, VmAction::of_migration(reason, terms))?;
         let (source, epoch) = match offline {
             true => (self.offline_source(&guest)?, guest.ownership.highest),
-            false => live_source(&guest)?,
+            false => want_running(&guest)?,
         };
         self.want_ready(source)?;
         self.check_migration_limits(source)?;
@@ -441,47 +443,6 @@ impl State {
         self.abort_migration(context, id, error.clone());
         Ok(ObjectRef::Migration(id))
     }
-}
-
-/// The source of a new live migration, and its epoch.
-pub(super) fn live_source(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
-    let refuse = |found: &str, fix| {
-        Err(Refusal::GuestState {
-            name: guest.meta.name.clone(),
-            found: found.into(),
-            fix,
-        })
-    };
-    let (source, epoch) = match guest.ownership.owner {
-        Owner::Node { node, epoch } => (node, epoch),
-        Owner::Nobody => return refuse("is not running", "start it with `godwit vm start`"),
-        Owner::Moving(_) => {
-            return refuse(
-                "is already being migrated",
-                "wait for the migration to finish",
-            );
-        }
-    };
-    if guest.intent == RunIntent::Stopped {
-        return refuse("is being stopped", "");
-    }
-    if guest.controls.is_rebooting {
-        return refuse("is rebooting", "wait until it is running again");
-    }
-    if guest.controls.is_changing() {
-        return refuse("is changing its hardware", "try again in a few seconds");
-    }
-    let moves = matches!(
-        guest.observed.state,
-        ObservedState::Running | ObservedState::Paused
-    );
-    if !moves {
-        return refuse(
-            "has not been reported as running",
-            "wait for its node to report its state",
-        );
-    }
-    Ok((source, epoch))
 }
 
 const MAX_ERROR_CAUSES: usize = 16;

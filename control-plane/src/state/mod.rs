@@ -40,6 +40,7 @@ mod nat_addresses;
 mod node;
 mod objects;
 mod offline_migration;
+mod operations;
 mod ownership;
 mod pending_change;
 mod rbd;
@@ -90,6 +91,7 @@ pub use image::check_image_name;
 pub use journal::Watch;
 pub use migration::truncate_error;
 pub use node::check_identity;
+pub use operations::{Activity, Cancellation, Conflict, Progress, VmAction};
 pub(crate) use ownership::as_restarted;
 pub(crate) use pending_change::controls_violation;
 pub use rebalance::rebalance_migration_id;
@@ -201,6 +203,7 @@ impl State {
         };
         self.check_access(&context, &entry.command)?;
         let object = self.apply_command(&context, &entry.command)?;
+        self.track_operations(&context);
         self.revision = context.revision;
         self.now = context.now;
         let applied = Applied {

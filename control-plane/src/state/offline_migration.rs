@@ -68,21 +68,6 @@ impl State {
         }
     }
 
-    /// Checks that the volumes of a VM are not being copied, so that it may start, change or be deleted.
-    ///
-    /// # Errors
-    /// An offline migration is in progress.
-    pub fn check_no_offline_migration(&self, guest: &Guest) -> Result<(), Refusal> {
-        let Some(migration) = self.offline_migration_of(guest.id) else {
-            return Ok(());
-        };
-        Err(Refusal::GuestState {
-            name: guest.meta.name.clone(),
-            found: format!("is being migrated (migration {})", migration.meta.name),
-            fix: "wait for the migration to finish, or cancel it with `godwit migration cancel`",
-        })
-    }
-
     /// Whether the drain of `node` waits for volumes that are there or are arriving.
     pub(crate) fn drain_awaits_volumes(&self, node: NodeId) -> bool {
         self.drains_stopped_vms(node)
@@ -108,7 +93,6 @@ impl State {
 
     /// The source of a new offline migration.
     pub(super) fn offline_source(&self, guest: &Guest) -> Result<NodeId, Refusal> {
-        self.check_no_offline_migration(guest)?;
         let (found, fix) = match (guest.ownership.owner, self.volume_node(guest)) {
             (Owner::Nobody, Some(node)) => return Ok(node),
             (Owner::Nobody, None) => ("has no local disks", "start it on the target node"),

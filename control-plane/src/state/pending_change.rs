@@ -99,7 +99,7 @@ pub(crate) fn controls_violation(guest: &Guest) -> Option<&'static str> {
     {
         return Some("is paused or rebooting, but not meant to run");
     }
-    if controls.is_busy() && !matches!(owner, Owner::Node { .. }) {
+    if (controls.is_rebooting || controls.is_changing()) && !matches!(owner, Owner::Node { .. }) {
         return Some("is rebooting or changing while it is stopped or migrating");
     }
     let wanted = &controls.change.as_ref()?.wanted;

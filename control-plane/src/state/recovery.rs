@@ -73,6 +73,7 @@ impl State {
         }
         let message = format!("recovered the cluster without: {}", names.join(", "));
         self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
+        self.track_operations(context);
         (self.revision, self.now) = (context.revision, context.now);
         Ok(())
     }

@@ -205,6 +205,22 @@ pub enum Refusal {
         /// The scope of the limit, as a phrase.
         place: String,
     },
+    /// Another operation is in the way.
+    #[error("{message}")]
+    Busy {
+        /// The error code.
+        code: ErrorCode,
+        /// The object, and the operation.
+        message: String,
+        /// How to wait for it.
+        fix: String,
+    },
+    /// The guest or its node has begun a step that cannot be undone.
+    #[error("operation {name} can no longer be canceled")]
+    Irreversible {
+        /// The operation's name.
+        name: String,
+    },
     /// The operation has ended already.
     #[error("the operation has already finished")]
     OperationEnded,
@@ -302,7 +318,9 @@ impl Refusal {
             | Self::Rebalancing { .. }
             | Self::Unavailable { .. }
             | Self::Access { .. }
+            | Self::Irreversible { .. }
             | Self::OperationEnded => ErrorCode::WrongState,
+            Self::Busy { code, .. } => *code,
             Self::StaleEpoch { .. } => ErrorCode::StaleEpoch,
             Self::DoesNotFit { .. } => ErrorCode::Unschedulable,
             Self::NodeState { .. } => ErrorCode::NodeNotReady,
@@ -353,6 +371,8 @@ impl Refusal {
             Self::LastHost { .. } => "start or add another host first".into(),
             Self::Witness { .. } => "choose another node, or run the command on one; see `godwit node list`".into(),
             Self::Access { fix, .. } => (*fix).into(),
+            Self::Busy { fix, .. } => fix.clone(),
+            Self::Irreversible { .. } => "wait for it to finish, or stop its VM with `godwit vm stop --force`".into(),
             Self::NoProject { .. } => "`godwit project list` shows the projects".into(),
             Self::Unauthenticated(_) => "ask an administrator for a new one (`godwit identity create`)".into(),
             Self::Denied { .. } => "`godwit whoami` shows your roles".into(),

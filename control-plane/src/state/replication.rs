@@ -71,11 +71,6 @@ impl State {
                     "has a volume that its node has not converted since the upgrade".into(),
                     "try again in a few seconds",
                 )
-            } else if replication.is_moving() {
-                (
-                    format!("uses volume {name}, which is moving to another pool"),
-                    "wait for the move to finish",
-                )
             } else if let Some((node, problem)) = problem {
                 (
                     format!(

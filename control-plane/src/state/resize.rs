@@ -6,7 +6,7 @@ use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
 use super::hardware_change::begin_change;
-use super::{Context, Refusal, State, backup, may_be_created_blank, rbd};
+use super::{Context, Refusal, State, VmAction, backup, may_be_created_blank, rbd};
 
 impl State {
     /// Checks whether a volume could grow now, before its file is extended.
@@ -30,13 +30,16 @@ impl State {
                 format!("cannot be resized until VM {} is stopped", guest.meta.name),
             ));
         }
-        let obstacle = obstacle(volume).or_else(|| self.obstacle_of_vm(guest?, volume.id));
+        let obstacle = obstacle(volume).or_else(|| fixed_size(guest?, volume.id));
         obstacle.map_or(Ok(()), |(found, fix)| {
             Err(Refusal::VolumeState {
                 name: volume.meta.name.clone(),
                 found,
                 fix,
             })
+        })?;
+        guest.map_or(Ok(()), |guest| {
+            self.check_conflicts(guest, VmAction::ResizeDisk)
         })
     }
 
@@ -91,37 +94,22 @@ impl State {
         }
         Ok(object)
     }
+}
 
-    /// Why a disk of `guest` cannot grow, and the fix.
-    fn obstacle_of_vm(
-        &self,
-        guest: &Guest,
-        volume: VolumeId,
-    ) -> Option<(&'static str, &'static str)> {
-        let mut disks = guest.template.volumes.iter();
-        let disk = disks.find(|disk| disk.volume == volume)?;
-        let mut jobs = self.unfinished_jobs();
-        Some(if disk.id == DiskSpec::UEFI_VARIABLES {
-            ("holds a VM's UEFI variables, which have a fixed size", "")
-        } else if disk.read_only {
-            (
-                "is attached read-only or as a CD-ROM",
-                "detach it from its VM first",
-            )
-        } else if self.migration_of(guest).is_some() || self.follows(guest.id).is_some() {
-            // Both ends must see the same size.
-            (
-                "is being migrated with its VM",
-                "wait for the migration to finish",
-            )
-        } else if jobs.any(|job| job.task.guest() == Some(guest.id)) {
-            (
-                "belongs to a VM with an unfinished job",
-                "wait for the job to finish; see `godwit job list`",
-            )
-        } else {
-            return None;
-        })
+/// Why a disk of `guest` has a fixed size, and the fix.
+fn fixed_size(guest: &Guest, volume: VolumeId) -> Option<(&'static str, &'static str)> {
+    let disk = guest
+        .template
+        .volumes
+        .iter()
+        .find(|disk| disk.volume == volume)?;
+    if disk.id == DiskSpec::UEFI_VARIABLES {
+        Some(("holds a VM's UEFI variables, which have a fixed size", ""))
+    } else {
+        disk.read_only.then_some((
+            "is attached read-only or as a CD-ROM",
+            "detach it from its VM first",
+        ))
     }
 }
 

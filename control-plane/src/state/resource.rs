@@ -23,6 +23,7 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
         Box::new(Table::<Project>::new()),
         Box::new(Table::<Identity>::new()),
         Box::new(Table::<SecurityGroup>::new()),
+        Box::new(Table::<godwit_proto::cluster::OperationRecord>::new()),
     ]
 }
 

@@ -43,6 +43,7 @@ mod migration;
 mod nic;
 mod node;
 mod operation;
+mod operation_record;
 mod page;
 mod placement;
 mod provisioning;
@@ -93,6 +94,7 @@ pub use node::{
     Cordon, LeaseState, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels, Scheduling,
 };
 pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker};
+pub use operation_record::OperationRecord;
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};

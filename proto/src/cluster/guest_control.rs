@@ -19,12 +19,6 @@ pub struct GuestControls {
 }
 
 impl GuestControls {
-    /// Whether migrations and jobs must wait.
-    #[must_use]
-    pub fn is_busy(&self) -> bool {
-        self.is_rebooting || self.is_changing()
-    }
-
     /// Whether the VM's process may have other hardware than its template says.
     #[must_use]
     pub fn is_changing(&self) -> bool {

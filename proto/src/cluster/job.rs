@@ -205,18 +205,8 @@ pub struct ImageContent {
 impl Task {
     /// Its name in the API.
     #[must_use]
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::Snapshot { .. } => "snapshot",
-            Self::Rollback { .. } => "rollback",
-            Self::Clone { .. } => "clone",
-            Self::Backup { .. } => "backup",
-            Self::Restore { .. } => "restore",
-            Self::Verify { .. } => "verify",
-            Self::Prune { .. } => "prune",
-            Self::Template { .. } => "template",
-            Self::BootTest(_) => "boot-test",
-        }
+    pub fn name(&self) -> &'static str {
+        super::OperationType::from(self).name()
     }
 
     /// The existing VM that it concerns.

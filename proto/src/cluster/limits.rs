@@ -27,9 +27,11 @@ pub const MAX_INBOUND_RULES: usize = 200;
 pub const MAX_BASELINES: usize = 64;
 /// Finished migrations that are remembered.
 pub const MAX_FINISHED_MIGRATIONS: usize = 1_000;
-/// Finished operations that are remembered.
+/// Finished operations of all types that are remembered.
+pub const MAX_FINISHED_RECORDS: usize = 2_000;
+/// Finished drains that are remembered.
 pub const MAX_FINISHED_OPERATIONS: usize = 256;
-/// Operations under way at once.
+/// Drains in progress.
 pub const MAX_RUNNING_OPERATIONS: usize = 1_024;
 /// Events that are remembered.
 pub const MAX_EVENTS: usize = 10_000;

@@ -86,7 +86,7 @@ pub enum ObjectRef {
     Rule(RuleId),
     /// The lease of a node.
     Lease(NodeId),
-    /// An operation.
+    /// A drain.
     Operation(OperationId),
     /// A promised set of CPU features.
     Baseline(BaselineId),
@@ -108,6 +108,8 @@ pub enum ObjectRef {
     Project(ProjectId),
     /// A security group.
     SecurityGroup(SecurityGroupId),
+    /// An operation of any type.
+    OperationRecord(OperationId),
 }
 
 impl ObjectRef {
@@ -156,6 +158,7 @@ impl ObjectRef {
             Self::Identity(id) => of::<Identity>(id),
             Self::Project(id) => of::<Project>(id),
             Self::SecurityGroup(id) => of::<SecurityGroup>(id),
+            Self::OperationRecord(id) => of::<super::OperationRecord>(id),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Long-running operations of the cluster.
+//! Drains. The names date from when they were the only operations; see [`OperationRecord`](super::OperationRecord).
 
 use rkyv::{Archive, Deserialize, Serialize};
 

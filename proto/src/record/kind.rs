@@ -134,6 +134,7 @@ kinds! {
     Identity = 0x0137 => cluster::Identity,
     Project = 0x0138 => cluster::Project,
     SecurityGroup = 0x0139 => cluster::SecurityGroup,
+    OperationRecord = 0x013a => cluster::OperationRecord,
     RaftIdentity = 0x0140 => raft::StoreIdentity,
     RaftVote = 0x0141 => raft::Vote,
     RaftLogEntry = 0x0142 => raft::LogEntry,

@@ -55,7 +55,7 @@ impl World {
                     if guest.observed.state != ObservedState::Running {
                         wrong.push(format!("guest {name} is {:?}", guest.observed.state));
                     }
-                    if guest.controls.is_busy() {
+                    if guest.controls.is_rebooting || guest.controls.is_changing() {
                         wrong.push(format!("guest {name} stays busy: {:?}", guest.controls));
                     }
                     let process = self.hosts[self.host_of(node)]

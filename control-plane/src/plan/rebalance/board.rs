@@ -15,7 +15,7 @@ use super::wait::Runnable;
 use super::{Proposal, Request};
 use crate::feature_level::list;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, local_volumes};
-use crate::state::State;
+use crate::state::{State, VmAction};
 
 /// How often a plan may simulate node failures for single moves. Each time costs as much as placing thousands of VMs.
 const MAX_FAILOVER_CHECKS: u32 = 24;
@@ -259,7 +259,7 @@ impl<'a> Board<'a> {
             && !self.cooling_down.contains(&guest.id)
             && !self.staying.contains(&guest.id)
             && !self.moved.contains_key(&guest.id)
-            && self.state.follows(guest.id).is_none()
+            && self.state.conflict(guest, VmAction::Rebalance).is_none()
     }
 
     /// The number of VMs on `node` that are pinned, and of those in their cooldown.

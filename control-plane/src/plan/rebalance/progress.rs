@@ -10,7 +10,7 @@ use godwit_proto::migrate::Terms;
 use super::super::Draft;
 use super::super::drain::{is_only_busy, moves, owned_by};
 use crate::scheduler::{Space, has_local_volumes};
-use crate::state::{State, rebalance_migration_id};
+use crate::state::{State, VmAction, rebalance_migration_id};
 
 /// One round of a rebalance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,7 +83,17 @@ fn check<'a>(
     if guest.tuning.pinned {
         return Err("the VM was pinned".into());
     }
-    if guest.controls.is_busy() || !has_space && has_local_volumes(state, guest) {
+    match state.conflict(guest, VmAction::Rebalance) {
+        None => {}
+        Some(conflict) if conflict.activity.is_brief() => return Ok(None),
+        // The plan would be outdated by the time that it ends.
+        Some(conflict) => {
+            return Err(state
+                .rejection(guest, VmAction::Rebalance, conflict)
+                .to_string());
+        }
+    }
+    if !has_space && has_local_volumes(state, guest) {
         return Ok(None);
     }
     // The state would reject the migration for as long as that lasts.

@@ -10,7 +10,7 @@ use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
 
 use super::{JobPlace, derive_id, volume_of_attempt};
 use crate::state::resource::new_meta;
-use crate::state::{Context, Refusal, State, check, check_new_guest, truncate_error};
+use crate::state::{Context, Refusal, State, VmAction, check, check_new_guest, truncate_error};
 
 const MAX_ATTEMPTS: u32 = 5;
 const MAX_NOTES: usize = 16;
@@ -70,7 +70,6 @@ impl State {
                     ..
                 },
             ) => (guest, name) == (other, taken),
-            (Task::Rollback { guest, .. }, Task::Rollback { guest: other, .. }) => guest == other,
             _ => task
                 .new_guest()
                 .zip(other.new_guest())
@@ -86,7 +85,9 @@ impl State {
                 user: format!("job {}", job.meta.name),
             });
         }
-        self.check_no_disk_conflict(task, |_| true)?;
+        if let Some((guest, (action, _))) = guest.zip(VmAction::of_task(task)) {
+            self.check_conflicts(guest, action)?;
+        }
         self.check_replaceable(task)?;
         match (task, guest) {
             (Task::Snapshot { name, memory, .. }, Some(guest)) => {
@@ -397,11 +398,7 @@ impl State {
                 format!("snapshot {}", snapshot.meta.name),
             ));
         }
-        let jobs: Vec<Job> = self
-            .unfinished_jobs()
-            .filter(|job| job.task.guest() == Some(guest))
-            .cloned()
-            .collect();
+        let jobs: Vec<Job> = self.jobs_of(guest).cloned().collect();
         for job in jobs {
             self.fail_job(
                 context,
@@ -445,6 +442,7 @@ impl State {
         (job.meta.revision, job.since) = (context.revision, context.now);
         let (id, is_finished) = (job.id, job.phase.is_finished());
         let (object, has_test_vm) = (ObjectRef::Job(id), self.test_vm_of(&job).is_some());
+        self.index.set_job(&job);
         self.table_mut::<Job>().put(job);
         self.changed(context, object);
         if is_finished && has_test_vm {

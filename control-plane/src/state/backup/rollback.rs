@@ -1,8 +1,7 @@
 //! A rollback replaces the disks of a VM (BAK-05). What could make it fail is checked before the VM is stopped.
 
 use godwit_proto::cluster::{
-    CpuChoice, Guest, GuestTemplate, Job, JobPhase, JobResult, ObjectRef, RunIntent, Task,
-    VmSnapshot, project_name,
+    CpuChoice, Guest, GuestTemplate, Job, JobResult, RunIntent, Task, VmSnapshot, project_name,
 };
 use godwit_proto::id::{GuestId, NodeId, SnapshotId};
 
@@ -11,35 +10,7 @@ use super::{JobPlace, end_tracking};
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::guest::check_gone;
 use crate::state::replica_commands::check_undisputed;
-use crate::state::{Context, Refusal, State, as_restarted};
-
-/// What a job does with the current disks of its VM.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DiskUse {
-    Read,
-    Replace,
-}
-
-const fn disk_use(task: &Task) -> Option<(GuestId, DiskUse)> {
-    match task {
-        Task::Snapshot { guest, .. }
-        | Task::Clone {
-            guest,
-            snapshot: None,
-            ..
-        }
-        | Task::Backup { guest, .. }
-        | Task::Template { guest, .. } => Some((*guest, DiskUse::Read)),
-        Task::Rollback { guest, .. } => Some((*guest, DiskUse::Replace)),
-        Task::Clone {
-            snapshot: Some(_), ..
-        }
-        | Task::Restore { .. }
-        | Task::Verify { .. }
-        | Task::Prune { .. }
-        | Task::BootTest(_) => None,
-    }
-}
+use crate::state::{Context, Refusal, State, VmAction, as_restarted};
 
 impl State {
     /// Checks that a rollback whose volumes are complete will succeed once its VM is off.
@@ -47,7 +18,9 @@ impl State {
     /// # Errors
     /// Another job reads the disks, the new ones lack replicas, or the VM could not start again.
     pub fn check_rollback(&self, job: &Job) -> Result<(), Refusal> {
-        self.check_no_disk_conflict(&job.task, is_running)?;
+        if let Some(guest) = job.task.guest() {
+            self.check_conflicts(self.guests.want(guest)?, VmAction::ReplaceDisks)?;
+        }
         self.check_replaceable(&job.task)?;
         self.check_replicated(job)?;
         let (
@@ -65,27 +38,9 @@ impl State {
         self.check_restart(snapshot, with_volumes(&snapshot.template, job), node)
     }
 
-    /// Checks that no job that `counts` reads the disks that `task` replaces, or replaces those that it reads.
-    pub(super) fn check_no_disk_conflict(
-        &self,
-        task: &Task,
-        counts: impl Fn(&Job) -> bool,
-    ) -> Result<(), Refusal> {
-        let Some((guest, own)) = disk_use(task).filter(|_| self.has_level_4()) else {
-            return Ok(());
-        };
-        let conflict = self.unfinished_jobs().find(|job| {
-            counts(job)
-                && disk_use(&job.task).is_some_and(|(other, its)| other == guest && its != own)
-        });
-        conflict.map_or(Ok(()), |job| {
-            Err(self.in_use(ObjectRef::Guest(guest), format!("job {}", job.meta.name)))
-        })
-    }
-
     /// Checks that `task` erases no disputed replica: the snapshot may have been copied from the damaged one.
     pub(super) fn check_replaceable(&self, task: &Task) -> Result<(), Refusal> {
-        let Some((guest, DiskUse::Replace)) = disk_use(task) else {
+        let Task::Rollback { guest, .. } = *task else {
             return Ok(());
         };
         self.replicated_volumes(self.guests.want(guest)?)
@@ -155,10 +110,8 @@ impl State {
         (id, snapshot, start): (GuestId, SnapshotId, bool),
         result: &mut JobResult,
     ) -> Result<String, Refusal> {
-        let mut guest =
-            self.want_stopped(id, None, "it was started during the rollback; try again")?;
+        let mut guest = self.want_stopped(id, None, VmAction::ReplaceDisks)?;
         check_gone(&guest)?;
-        self.check_no_disk_conflict(&job.task, is_running)?;
         self.check_replaceable(&job.task)?;
         let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
         let volume_node = self.volume_node(&guest);
@@ -283,8 +236,4 @@ impl State {
         guest.template = template;
         resumes
     }
-}
-
-pub(super) fn is_running(job: &Job) -> bool {
-    job.phase == JobPhase::Running
 }

@@ -8,7 +8,7 @@ use godwit_proto::id::{GuestId, JobId, NodeId, PoolId};
 
 use super::derive_id;
 use crate::scheduler::Purpose;
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, VmAction};
 
 /// The most backups, verifications and prunes that a node runs concurrently.
 const BACKGROUND_JOBS_PER_NODE: usize = 2;
@@ -61,10 +61,9 @@ impl State {
         let JobPlace::On(node) = place else {
             return place;
         };
-        // A schedule queues its backups without asking.
-        if self
-            .check_no_disk_conflict(&job.task, super::rollback::is_running)
-            .is_err()
+        let guest = job.task.guest().and_then(|guest| self.guest(guest));
+        if let Some((guest, (_, action))) = guest.zip(VmAction::of_task(&job.task))
+            && self.check_conflicts(guest, action).is_err()
         {
             return JobPlace::Later;
         }
@@ -206,10 +205,7 @@ impl State {
             _ if self.has_unconverted_volumes(guest) => JobPlace::Nowhere(format!(
                 "VM {name} has not been restarted or migrated since the upgrade"
             )),
-            Owner::Node { .. } if guest.controls.is_busy() => JobPlace::Later,
-            _ if self.migration_of(guest).is_some() || self.follows(guest.id).is_some() => {
-                JobPlace::Later
-            }
+            _ if self.check_conflicts(guest, VmAction::Read).is_err() => JobPlace::Later,
             Owner::Node { node, .. }
                 if matches!(
                     guest.observed.state,

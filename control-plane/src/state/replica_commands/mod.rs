@@ -13,7 +13,7 @@ use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp};
 
 use super::replica_removal::remove;
 use super::replication::{add, next_writer};
-use super::{Context, Refusal, State, check, may_be_created_blank};
+use super::{Context, Refusal, State, VmAction, check, may_be_created_blank};
 
 const CHECK_NODE: &str = "check that node's pool and network, then try again";
 const CANNOT_SCRUB: &str =
@@ -203,7 +203,7 @@ impl Edit<'_> {
             ReplicaChange::MovePool(pool) => self.move_pool(*pool)?,
             ReplicaChange::Recover(id) => self.recover(*id)?,
             ReplicaChange::Scrub => {
-                self.require_no_migration()?;
+                self.check_conflicts()?;
                 self.require(
                     self.replication.in_sync().count() > 1,
                     "has only one replica in sync",
@@ -300,7 +300,7 @@ impl Edit<'_> {
             "is already in that pool, or moving to it",
             "",
         )?;
-        self.require_no_migration()?;
+        self.check_conflicts()?;
         if id != self.volume.pool {
             check_undisputed(self.volume)?;
         }
@@ -330,7 +330,7 @@ impl Edit<'_> {
     fn add(&mut self, id: NodeId) -> Result<(), Refusal> {
         // The target of an in-place migration writes to a plain volume directly, which a new replica would miss.
         if self.replication.is_plain() {
-            self.require_no_migration()?;
+            self.check_conflicts()?;
         }
         let (node, pool) = (
             self.state.nodes.want(id)?,
@@ -368,7 +368,7 @@ impl Edit<'_> {
 
     /// REP-10.
     fn recover(&mut self, id: ReplicaId) -> Result<(), Refusal> {
-        self.require_no_migration()?;
+        self.check_conflicts()?;
         let chosen = self.replica(id)?.clone();
         self.require(
             chosen.sync != SyncState::New,
@@ -470,16 +470,13 @@ impl Edit<'_> {
             "uses this replica as its primary",
             "migrate its VM to another node first",
         )?;
-        self.require_no_migration()
+        self.check_conflicts()
     }
 
-    fn require_no_migration(&self) -> Result<(), Refusal> {
-        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
-        self.require(
-            migration.is_none(),
-            "is being migrated with its VM",
-            "wait for the migration to finish",
-        )
+    fn check_conflicts(&self) -> Result<(), Refusal> {
+        self.guest.map_or(Ok(()), |guest| {
+            self.state.check_conflicts(guest, VmAction::EditReplicas)
+        })
     }
 
     fn require_current(&self, is_current: bool) -> Result<(), Refusal> {

@@ -30,7 +30,7 @@ fn a_reboot_stops_the_process_and_starts_another_on_the_same_node_even_if_that_i
         (desired.intent, desired.epoch),
         (RunIntent::Running, epoch.next())
     );
-    assert!(cluster.is_on(1) && !cluster.vm().controls.is_busy());
+    assert!(cluster.is_on(1) && !cluster.vm().controls.is_rebooting);
 }
 
 #[test]

@@ -202,7 +202,7 @@ fn what_the_node_could_not_add_is_freed_and_shown_as_a_failure() {
     cluster.apply(report).unwrap();
     let text = "the node could not add disk2, vCPUs".into();
     assert_eq!(cluster.status(), Some(ChangeStatus::Failed(text)));
-    assert!(!cluster.is_attached(2) && !cluster.vm().controls.is_busy());
+    assert!(!cluster.is_attached(2) && !cluster.vm().controls.is_changing());
     assert_eq!(cluster.size(), (1, GIB));
     cluster.observe(ObservedState::Stopped).unwrap();
     assert_eq!((cluster.is_attached(2), cluster.size()), (false, (2, GIB)));

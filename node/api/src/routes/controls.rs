@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::state::VmAction;
 use godwit_proto::api::{self, RenameGuest, SerialLog, SetDeleteProtection};
 use godwit_proto::cluster::{
     self, Applied, Command, Guest, GuestCommand, GuestControl, ObjectRef, ObservedState, RunIntent,
@@ -151,20 +152,15 @@ async fn reset(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Resp
 }
 
 fn check_resettable(state: &Scoped<'_>, guest: &Guest) -> Result<(), CodedError> {
-    let mut jobs = state.unfinished_jobs();
-    let (found, fix) = if state.migration_of(guest).is_some() || state.follows(guest.id).is_some() {
-        ("is being migrated", "wait for the migration to finish")
-    } else if guest.intent == RunIntent::Stopped || guest.controls.is_rebooting {
+    state
+        .check_conflicts(guest, VmAction::Reset)
+        .map_err(|refusal| refusal.to_coded_error())?;
+    let (found, fix) = if guest.intent == RunIntent::Stopped {
         ("is shutting down", "wait, or use `godwit vm stop --force`")
     } else if guest.controls.is_paused {
         ("is paused", "resume it with `godwit vm resume`")
     } else if guest.observed.state != ObservedState::Running {
         ("has not been reported as running", "see `godwit vm show`")
-    } else if jobs.any(|job| job.task.guest() == Some(guest.id)) {
-        (
-            "has an unfinished job",
-            "wait for it, or cancel it with `godwit job cancel`",
-        )
     } else {
         return Ok(());
     };

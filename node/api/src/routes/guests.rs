@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
+use godwit_control_plane::state::VmAction;
 use godwit_control_plane::state::check_new_guest;
 use godwit_control_plane::{advice, grace};
 use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
@@ -181,7 +182,7 @@ async fn start_guest(
             return Err(CodedError::new(ErrorCode::WrongState, message));
         }
         state
-            .check_no_offline_migration(guest)
+            .check_conflicts(guest, VmAction::Start)
             .map_err(|refusal| refusal.to_coded_error())?;
         let start = GuestCommand::Start {
             guest: guest.id,

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::state::VmAction;
 use godwit_migration::options::Options;
 use godwit_proto::api::{self, MigrateGuest};
 use godwit_proto::cluster::{
@@ -72,7 +73,7 @@ pub(in super::super) async fn begin(
     let applied = api.commit(&asked, 0, |state| {
         let guest = find::guest(state, &name)?;
         state
-            .check_no_offline_migration(guest)
+            .check_conflicts(guest, VmAction::Migrate)
             .map_err(|refusal| refusal.to_coded_error())?;
         if guest.ownership.owner != Owner::Nobody || state.volume_node(guest).is_none() {
             movable(guest)?;

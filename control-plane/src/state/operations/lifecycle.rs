@@ -1,0 +1,321 @@
+//! When an operation of each type begins and ends, judging by its subject.
+
+use godwit_proto::cluster::{
+    ChangeStatus, EventKind, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
+    MigrationReason, MoveOutcome, Object, ObjectRef, ObservedState, Operation, OperationKind,
+    OperationRecord, OperationState, OperationType as Type, Rebalance, RunIntent, Volume,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{OperationId, Timestamp};
+
+use super::records::record_name;
+use crate::state::{Context, State};
+
+/// `None` while the operation is in progress.
+type Outcome = Option<Result<(), CodedError>>;
+
+/// What a new record says.
+pub(super) struct Beginning {
+    pub(super) kind: Type,
+    /// The ID and the start, if the subject exists only for this operation.
+    pub(super) own: Option<(OperationId, Timestamp)>,
+    pub(super) name: String,
+    pub(super) objects: Vec<ObjectRef>,
+    pub(super) parent: Option<OperationId>,
+}
+
+impl Beginning {
+    fn dedicated(kind: Type, id: &[u8; 16], meta: &Meta, objects: Vec<ObjectRef>) -> Self {
+        Self {
+            kind,
+            own: Some((OperationId::from_bytes(*id), meta.created)),
+            name: meta.name.clone(),
+            objects,
+            parent: None,
+        }
+    }
+
+    fn on<T: Object>(kind: Type, object: &T, others: impl IntoIterator<Item = ObjectRef>) -> Self {
+        let objects = std::iter::once(T::REFERENCE(object.id()))
+            .chain(others)
+            .collect();
+        Self {
+            kind,
+            own: None,
+            name: record_name(kind, &object.meta().name),
+            objects,
+            parent: None,
+        }
+    }
+}
+
+pub(super) fn migration_type(migration: &Migration) -> Type {
+    if migration.is_in_place() {
+        Type::VmUpgrade
+    } else {
+        Type::Migration
+    }
+}
+
+impl State {
+    /// The operations that `subject` shows. They may have a record already.
+    pub(super) fn beginnings(&self, context: &Context<'_>, subject: ObjectRef) -> Vec<Beginning> {
+        let found = match subject {
+            ObjectRef::Guest(id) => self.guest(id).map(|guest| self.begun_on_vm(context, guest)),
+            ObjectRef::Volume(id) => self.volume(id).map(begun_on_volume),
+            ObjectRef::Migration(id) => self
+                .migration(id)
+                .map(|found| vec![self.begun_migration(found)]),
+            ObjectRef::Job(id) => self.object::<Job>(id).map(|job| vec![begun_job(job)]),
+            ObjectRef::Operation(id) => self.operation(id).map(|drain| {
+                let OperationKind::Drain { node } = drain.kind;
+                vec![Beginning::dedicated(
+                    Type::Drain,
+                    id.as_bytes(),
+                    &drain.meta,
+                    vec![ObjectRef::Node(node)],
+                )]
+            }),
+            ObjectRef::Rebalance(id) => self.object::<Rebalance>(id).map(|found| {
+                let vms = found
+                    .moves
+                    .iter()
+                    .map(|one| ObjectRef::Guest(one.guest))
+                    .collect();
+                vec![Beginning::dedicated(
+                    Type::Rebalance,
+                    id.as_bytes(),
+                    &found.meta,
+                    vms,
+                )]
+            }),
+            _ => None,
+        };
+        found.unwrap_or_default()
+    }
+
+    pub(super) fn outcome(&self, record: &OperationRecord) -> Outcome {
+        let found = match record.kind {
+            Type::Migration | Type::VmUpgrade => self.subject(record).map(migration_outcome),
+            Type::Failover | Type::Reboot => self.subject(record).map(start_outcome),
+            Type::HardwareChange => self.subject(record).map(hardware_outcome),
+            Type::Snapshot
+            | Type::Rollback
+            | Type::Clone
+            | Type::Template
+            | Type::Backup
+            | Type::Restore
+            | Type::Verify
+            | Type::BootTest
+            | Type::Prune => self.subject(record).map(job_outcome),
+            Type::Resize => None,
+            Type::VolumeMove => self
+                .subject(record)
+                .map(|volume| move_outcome(volume, record)),
+            Type::Scrub => self
+                .subject(record)
+                .map(|volume| scrub_outcome(volume, record)),
+            Type::Drain => self
+                .subject(record)
+                .map(|drain: &Operation| state_outcome(&drain.state)),
+            Type::Rebalance => self.subject(record).map(rebalance_outcome),
+            Type::Roll | Type::Upgrade => None,
+        };
+        found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
+    }
+
+    pub(super) fn subject<T: Object>(&self, record: &OperationRecord) -> Option<&T> {
+        self.object(record.subject.id_of::<T>()?)
+    }
+
+    fn begun_on_vm(&self, context: &Context<'_>, guest: &Guest) -> Vec<Beginning> {
+        let fails_over = self.last_start(guest.id).is_some_and(|event| {
+            (event.kind, event.revision) == (EventKind::FailedOver, context.revision)
+        });
+        [
+            (Type::Failover, fails_over),
+            (Type::Reboot, guest.controls.is_rebooting),
+            (Type::HardwareChange, guest.controls.is_changing()),
+        ]
+        .into_iter()
+        .filter(|(_, has_begun)| *has_begun)
+        .map(|(kind, _)| Beginning::on(kind, guest, guest.ownership.hosts().map(ObjectRef::Node)))
+        .collect()
+    }
+
+    fn begun_migration(&self, migration: &Migration) -> Beginning {
+        let kind = migration_type(migration);
+        let mut objects = vec![
+            ObjectRef::Guest(migration.guest),
+            ObjectRef::Node(migration.source),
+            ObjectRef::Node(migration.target),
+        ];
+        objects.dedup();
+        let vm = self
+            .guest(migration.guest)
+            .map_or(&migration.meta, |guest| &guest.meta);
+        Beginning {
+            name: record_name(kind, &vm.name),
+            parent: match migration.reason {
+                MigrationReason::Asked => None,
+                MigrationReason::Drain(drain) => Some(drain),
+                MigrationReason::Rebalance => self
+                    .active_rebalance()
+                    .map(|found| OperationId::from_bytes(*found.id.as_bytes())),
+            },
+            ..Beginning::dedicated(kind, migration.id.as_bytes(), &migration.meta, objects)
+        }
+    }
+}
+
+fn begun_job(job: &Job) -> Beginning {
+    let task = &job.task;
+    let objects = [
+        task.guest().map(ObjectRef::Guest),
+        task.new_guest().map(|new| ObjectRef::Guest(new.id)),
+        task.snapshot().map(ObjectRef::Snapshot),
+        task.target().map(ObjectRef::Target),
+    ];
+    Beginning::dedicated(
+        task.into(),
+        job.id.as_bytes(),
+        &job.meta,
+        objects.into_iter().flatten().collect(),
+    )
+}
+
+fn begun_on_volume(volume: &Volume) -> Vec<Beginning> {
+    let (mut begun, vm) = (Vec::new(), volume.attached.map(ObjectRef::Guest));
+    if let Some(found) = volume.mirrored().filter(|_| !volume.erasing) {
+        if let Some(old) = found.in_sync().find(|replica| replica.pool != found.pool) {
+            let pools = [old.pool, found.pool].map(ObjectRef::Pool);
+            begun.push(Beginning::on(
+                Type::VolumeMove,
+                volume,
+                pools.into_iter().chain(vm),
+            ));
+        }
+        if found.scrub.is_requested {
+            begun.push(Beginning::on(Type::Scrub, volume, vm));
+        }
+    }
+    begun
+}
+
+/// The pools from and to which a volume moves.
+pub(super) fn pools_of_move(record: &OperationRecord) -> Option<[godwit_proto::id::PoolId; 2]> {
+    match record.objects[..] {
+        [_, ObjectRef::Pool(from), ObjectRef::Pool(to), ..] => Some([from, to]),
+        _ => None,
+    }
+}
+
+fn canceled(reason: &str) -> Result<(), CodedError> {
+    Err(CodedError::new(ErrorCode::Cancelled, reason))
+}
+
+fn migration_outcome(migration: &Migration) -> Outcome {
+    match &migration.phase {
+        MigrationPhase::Prepared | MigrationPhase::WindowOpen => None,
+        MigrationPhase::Completed { .. } => (!migration.memory_follows).then_some(Ok(())),
+        MigrationPhase::Aborted { error, .. } => Some(Err(error.clone())),
+    }
+}
+
+fn start_outcome(guest: &Guest) -> Outcome {
+    Some(match &guest.observed.state {
+        ObservedState::Failed(error) => Err(error.clone()),
+        _ if guest.intent == RunIntent::Stopped => canceled("the VM was stopped"),
+        ObservedState::Running | ObservedState::Paused if !guest.controls.is_rebooting => Ok(()),
+        _ => return None,
+    })
+}
+
+fn hardware_outcome(guest: &Guest) -> Outcome {
+    Some(
+        match guest.controls.change.as_ref().map(|change| &change.status) {
+            Some(ChangeStatus::Applying) => return None,
+            None | Some(ChangeStatus::NeedsRestart) => Ok(()),
+            Some(ChangeStatus::AwaitsGuest(reason)) => Err(CodedError::new(
+                ErrorCode::TimedOut,
+                reason.as_str(),
+            )
+            .with_fix("the change continues when the guest responds, or at the VM's next start")),
+            Some(ChangeStatus::Failed(reason)) => {
+                Err(CodedError::new(ErrorCode::WrongState, reason.as_str()))
+            }
+        },
+    )
+}
+
+fn job_outcome(job: &Job) -> Outcome {
+    match &job.phase {
+        JobPhase::Queued | JobPhase::Running => None,
+        JobPhase::Succeeded(_) => Some(Ok(())),
+        JobPhase::Failed(error) => Some(Err((**error).clone())),
+    }
+}
+
+fn move_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
+    let target = pools_of_move(record).map(|[_, to]| to);
+    match volume
+        .mirrored()
+        .filter(|found| !volume.erasing && Some(found.pool) == target)
+    {
+        Some(found) => (!found.is_moving()).then_some(Ok(())),
+        None => Some(canceled("the volume no longer moves to that pool")),
+    }
+}
+
+fn scrub_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
+    let scrub = volume
+        .mirrored()
+        .filter(|_| !volume.erasing)
+        .map(|found| found.scrub)
+        .unwrap_or_default();
+    if scrub.is_requested {
+        None
+    } else if scrub.finished < Some(record.meta.created) {
+        Some(canceled(
+            "the scrub ended before it had compared the replicas",
+        ))
+    } else if scrub.conflict_bytes > 0 {
+        let message = format!(
+            "the replicas differ in {} bytes, without a majority",
+            scrub.conflict_bytes
+        );
+        Some(Err(CodedError::new(ErrorCode::Disk, message).with_fix(
+            "remove the damaged replica with `godwit volume discard-replica`",
+        )))
+    } else {
+        Some(Ok(()))
+    }
+}
+
+fn state_outcome(state: &OperationState) -> Outcome {
+    match state {
+        OperationState::Running | OperationState::Paused => None,
+        OperationState::Done { .. } => Some(Ok(())),
+        OperationState::Aborted { reason, .. } if reason.is_empty() => {
+            Some(canceled("the operation was canceled"))
+        }
+        OperationState::Aborted { reason, .. } => Some(canceled(reason)),
+    }
+}
+
+fn rebalance_outcome(rebalance: &Rebalance) -> Outcome {
+    Some(state_outcome(&rebalance.state)?.and_then(|()| {
+        let mut error = CodedError::new(ErrorCode::WrongState, "not all VMs were migrated");
+        error
+            .causes
+            .extend(rebalance.moves.iter().filter_map(|one| match &one.outcome {
+                MoveOutcome::Failed(reason) => Some(reason.clone()),
+                MoveOutcome::Pending | MoveOutcome::Migrated => None,
+            }));
+        if error.causes.is_empty() {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    }))
+}

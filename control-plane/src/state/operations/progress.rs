@@ -1,0 +1,270 @@
+//! The phase of an operation in progress, what it waits for, and how to cancel it.
+
+use godwit_proto::cluster::{
+    BackupCommand, ClusterCommand, Command, Guest, Job, JobPhase, Migration, MigrationPhase,
+    MoveOutcome, ObjectRef, Operation, OperationKind, OperationRecord, OperationState,
+    OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange, ReplicaCommand, Volume,
+    VolumeReplica, limits,
+};
+use godwit_proto::id::{MigrationId, NodeId};
+
+use super::VmAction;
+use super::lifecycle::pools_of_move;
+use crate::state::{JobPlace, Refusal, State};
+
+/// How far an operation is. It is only shown; no decision depends on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The name of its phase in the API.
+    pub phase: &'static str,
+    /// The completed part of the phase, if the log has it.
+    pub percent: Option<u8>,
+    /// What it waits for.
+    pub waits_for: Vec<String>,
+}
+
+/// What cancels an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cancellation {
+    /// This command, which needs its usual role.
+    Command(Box<Command>),
+    /// A request to the migration's source, which alone knows whether it has handed the VM over.
+    Migration(MigrationId),
+}
+
+impl State {
+    /// `None` if the operation has ended.
+    #[must_use]
+    pub fn progress(&self, record: &OperationRecord) -> Option<Progress> {
+        let mut progress = match record.kind {
+            _ if record.ended.is_some() => return None,
+            Type::Migration | Type::VmUpgrade => self.migration_progress(self.subject(record)?),
+            Type::Failover | Type::Reboot | Type::HardwareChange => {
+                self.vm_progress(record.kind, self.subject(record)?)
+            }
+            Type::Snapshot
+            | Type::Rollback
+            | Type::Clone
+            | Type::Template
+            | Type::Backup
+            | Type::Restore
+            | Type::Verify
+            | Type::BootTest
+            | Type::Prune => self.job_progress(self.subject(record)?),
+            Type::Resize => return None,
+            Type::VolumeMove | Type::Scrub => {
+                self.volume_progress(record.kind, self.subject(record)?)?
+            }
+            Type::Drain => self.drain_progress(self.subject(record)?),
+            Type::Rebalance => self.rebalance_progress(self.subject(record)?),
+            Type::Roll | Type::Upgrade => return None,
+        };
+        progress.waits_for.dedup();
+        progress.waits_for.truncate(limits::MAX_BLOCKERS);
+        Some(progress)
+    }
+
+    /// What cancels an operation.
+    ///
+    /// # Errors
+    /// It has ended, or is past the point at which it could be undone.
+    pub fn cancellation(&self, record: &OperationRecord) -> Result<Cancellation, Refusal> {
+        let command = match (record.kind, record.subject) {
+            _ if record.ended.is_some() => return Err(Refusal::OperationEnded),
+            (_, ObjectRef::Migration(id)) => return Ok(Cancellation::Migration(id)),
+            (_, ObjectRef::Job(id)) => Command::Backup(BackupCommand::CancelJob(id)),
+            (_, ObjectRef::Operation(operation)) => {
+                Command::Cluster(ClusterCommand::AbortOperation {
+                    operation,
+                    reason: "the drain was canceled".into(),
+                })
+            }
+            (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
+            (Type::VolumeMove, ObjectRef::Volume(volume))
+                if let Some([from, _]) = pools_of_move(record) =>
+            {
+                Command::Replica(ReplicaCommand {
+                    volume,
+                    change: ReplicaChange::MovePool(from),
+                })
+            }
+            _ => {
+                return Err(Refusal::Irreversible {
+                    name: record.meta.name.clone(),
+                });
+            }
+        };
+        Ok(Cancellation::Command(Box::new(command)))
+    }
+
+    fn down(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let down = nodes.into_iter().filter(|node| !self.holds_lease(*node));
+        down.map(|node| format!("{} is down", self.called(ObjectRef::Node(node))))
+            .collect()
+    }
+
+    fn in_the_way(&self, guest: &Guest, action: VmAction) -> Option<String> {
+        Some(
+            self.rejection(guest, action, self.conflict(guest, action)?)
+                .to_string(),
+        )
+    }
+
+    fn migration_progress(&self, migration: &Migration) -> Progress {
+        let volumes = self
+            .guest(migration.guest)
+            .into_iter()
+            .flat_map(|guest| self.replicated_volumes(guest));
+        Progress {
+            phase: match migration.phase {
+                _ if migration.offline || self.is_copying_disks(migration) => "copying-disks",
+                MigrationPhase::Prepared => "preparing",
+                MigrationPhase::WindowOpen => "copying-memory",
+                MigrationPhase::Completed { .. } | MigrationPhase::Aborted { .. } => "post-copy",
+            },
+            percent: slowest(volumes.filter_map(|(_, found)| found.on(migration.target))),
+            waits_for: self.down([migration.source, migration.target]),
+        }
+    }
+
+    fn vm_progress(&self, kind: Type, guest: &Guest) -> Progress {
+        Progress {
+            phase: match kind {
+                Type::HardwareChange => "applying",
+                _ if guest.controls.is_rebooting => "shutting-down",
+                _ => "starting",
+            },
+            percent: None,
+            waits_for: match guest.ownership.hosts().next() {
+                Some(node) => self.down([node]),
+                None => vec!["the VM has no node yet".into()],
+            },
+        }
+    }
+
+    fn job_progress(&self, job: &Job) -> Progress {
+        if job.phase == JobPhase::Running {
+            let copies = job
+                .volumes
+                .iter()
+                .filter_map(|id| self.volume(*id)?.mirrored());
+            return Progress {
+                phase: if job.is_written {
+                    "replicating"
+                } else {
+                    "running"
+                },
+                percent: slowest(copies.flat_map(|found| &found.replicas)),
+                waits_for: self.down(job.node),
+            };
+        }
+        let conflict = || {
+            self.in_the_way(
+                self.guest(job.task.guest()?)?,
+                VmAction::of_task(&job.task)?.1,
+            )
+        };
+        Progress {
+            phase: "queued",
+            percent: None,
+            waits_for: match self.place_of(job) {
+                JobPlace::On(_) => Vec::new(),
+                JobPlace::Nowhere(reason) => vec![reason],
+                JobPlace::Later => {
+                    vec![conflict().unwrap_or_else(|| {
+                        "other jobs, or the VM's start, must finish first".into()
+                    })]
+                }
+            },
+        }
+    }
+
+    fn volume_progress(&self, kind: Type, volume: &Volume) -> Option<Progress> {
+        let replicas = &volume.mirrored()?.replicas;
+        let mut waits_for = self.down(replicas.iter().map(|replica| replica.node));
+        waits_for.extend(replicas.iter().filter_map(|replica| {
+            let reason = replica
+                .problem
+                .as_ref()
+                .map(|problem| &problem.reason)
+                .or(replica.error.as_ref())?;
+            Some(format!(
+                "the replica on {} has failed: {reason}",
+                self.name_of(replica.node)
+            ))
+        }));
+        let (phase, percent) = match kind {
+            Type::Scrub => ("comparing", None),
+            _ => ("copying", slowest(replicas.iter())),
+        };
+        Some(Progress {
+            phase,
+            percent,
+            waits_for,
+        })
+    }
+
+    fn drain_progress(&self, drain: &Operation) -> Progress {
+        let OperationKind::Drain { node } = drain.kind;
+        let plan = self.plan_of(drain.id);
+        let action = plan.map_or(VmAction::Drain, |plan| VmAction::of_drain(&plan.terms));
+        let left: Vec<&Guest> = self
+            .guests_on(node)
+            .chain(self.stopped_to_drain(node))
+            .collect();
+        let vms = drain
+            .blockers
+            .iter()
+            .map(|one| (ObjectRef::Guest(one.guest), &one.error));
+        let volumes = drain
+            .volume_blockers
+            .iter()
+            .map(|one| (ObjectRef::Volume(one.volume), &one.error));
+        let blockers = vms
+            .chain(volumes)
+            .map(|(object, error)| format!("{}: {}", self.called(object), error.message));
+        Progress {
+            phase: migrating(&drain.state),
+            percent: plan.and_then(|plan| percent(left.len(), plan.moves.len())),
+            waits_for: blockers
+                .chain(
+                    left.iter()
+                        .filter_map(|guest| self.in_the_way(guest, action)),
+                )
+                .collect(),
+        }
+    }
+
+    fn rebalance_progress(&self, rebalance: &Rebalance) -> Progress {
+        let pending = rebalance
+            .moves
+            .iter()
+            .filter(|one| one.outcome == MoveOutcome::Pending);
+        Progress {
+            phase: migrating(&rebalance.state),
+            percent: percent(pending.clone().count(), rebalance.moves.len()),
+            waits_for: pending
+                .filter_map(|one| self.in_the_way(self.guest(one.guest)?, VmAction::Rebalance))
+                .collect(),
+        }
+    }
+}
+
+fn migrating(state: &OperationState) -> &'static str {
+    if *state == OperationState::Paused {
+        "paused"
+    } else {
+        "migrating"
+    }
+}
+
+fn percent(left: usize, total: usize) -> Option<u8> {
+    (100 * total.saturating_sub(left))
+        .checked_div(total)?
+        .try_into()
+        .ok()
+}
+
+fn slowest<'a>(replicas: impl Iterator<Item = &'a VolumeReplica>) -> Option<u8> {
+    replicas.filter_map(|replica| replica.resync_percent).min()
+}
