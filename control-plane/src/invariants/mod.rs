@@ -13,6 +13,7 @@ mod leases_match;
 mod nothing_outlives_its_use;
 mod numbers_grow;
 mod one_handoff;
+mod records_follow;
 mod replicas_follow_owner;
 mod taken_only_when_lapsed;
 mod volumes_have_one_guest;
@@ -32,7 +33,11 @@ pub struct Violation {
 type OfState = fn(&State) -> Vec<String>;
 type OfStep = fn(&State, &State) -> Vec<String>;
 
-const OF_STATE: [(&str, OfState); 10] = [
+const OF_STATE: [(&str, OfState); 11] = [
+    (
+        "operations in progress have open records",
+        records_follow::check,
+    ),
     (
         "a pending change fits its VM's template",
         changes_fit_templates::check,

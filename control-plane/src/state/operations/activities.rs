@@ -138,7 +138,7 @@ impl State {
             })
     }
 
-    fn activities<'a>(&'a self, guest: &'a Guest) -> impl Iterator<Item = Conflict> {
+    pub(crate) fn activities<'a>(&'a self, guest: &'a Guest) -> impl Iterator<Item = Conflict> {
         let new = |activity, kind, subject| Conflict {
             activity,
             kind,

@@ -94,7 +94,7 @@ impl State {
         found.unwrap_or_default()
     }
 
-    pub(super) fn outcome(&self, record: &OperationRecord) -> Outcome {
+    pub(crate) fn outcome(&self, record: &OperationRecord) -> Outcome {
         let found = match record.kind {
             Type::Migration | Type::VmUpgrade => self.subject(record).map(migration_outcome),
             Type::Failover | Type::Reboot => self.subject(record).map(start_outcome),

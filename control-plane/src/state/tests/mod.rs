@@ -14,6 +14,7 @@ mod images;
 mod jobs;
 pub(crate) mod moved_volumes;
 mod offline_migration;
+mod operations;
 pub(crate) mod ownership;
 mod pending_change;
 mod ports;

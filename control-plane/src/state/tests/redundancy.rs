@@ -94,7 +94,7 @@ impl Cluster {
 
 /// Runs a scenario on three nodes, with an HA VM on node 1 that has a volume on each set of `nodes`.
 #[track_caller]
-fn assert_fixed(nodes: &[&[u8]], goes_well: impl Fn(&mut Cluster) -> bool) {
+pub(super) fn assert_fixed(nodes: &[&[u8]], goes_well: impl Fn(&mut Cluster) -> bool) {
     let results = [FeatureLevel::COMMITTED, FeatureLevel::SUPPORTED].map(|level| {
         let mut cluster = Cluster::at_level(3, level);
         (1..)
@@ -108,7 +108,7 @@ fn assert_fixed(nodes: &[&[u8]], goes_well: impl Fn(&mut Cluster) -> bool) {
     assert_eq!(results, [false, true]);
 }
 
-const fn rollback(snapshot: SnapshotId) -> Task {
+pub(super) const fn rollback(snapshot: SnapshotId) -> Task {
     Task::Rollback {
         guest: VM,
         snapshot,

@@ -28,6 +28,7 @@ mod backups;
 mod certificates;
 mod commands;
 mod controls;
+mod operation_records;
 mod rebalancing;
 mod replicas;
 mod security_groups;
@@ -56,6 +57,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(controls::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
+    samples.extend(operation_records::records());
     samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples

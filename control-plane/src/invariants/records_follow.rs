@@ -1,0 +1,19 @@
+//! The record of an operation is open exactly while its subject shows it in progress.
+
+use crate::state::State;
+
+pub(super) fn check(state: &State) -> Vec<String> {
+    let outdated = state
+        .open_records()
+        .filter(|record| state.outcome(record).is_some());
+    let mut violations: Vec<String> = outdated
+        .map(|record| format!("{} has ended, but its record is open", record.meta.name))
+        .collect();
+    if state.has_level_4() {
+        let activities = state.guests().flat_map(|guest| state.activities(guest));
+        let missing =
+            activities.filter(|found| state.open_record(found.subject, found.kind).is_none());
+        violations.extend(missing.map(|found| format!("{found:?} has no record")));
+    }
+    violations
+}

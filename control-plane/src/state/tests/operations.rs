@@ -1,0 +1,242 @@
+//! The records of operations, and the conflict table.
+
+use godwit_proto::cluster::{
+    BackupCommand, Command, FeatureLevel, GuestCommand, GuestControl, MigrationCommand,
+    MigrationReason, ObjectRef, ObservedState, OperationRecord, OperationType as Type, RaiseLevel,
+    ReplicaChange, Task, limits,
+};
+use godwit_proto::codes::ErrorCode;
+use godwit_proto::id::{JobId, MigrationId, OperationId};
+use godwit_proto::migrate::Terms;
+
+use super::redundancy::{assert_fixed, rollback};
+use super::replicated::{Cluster, VM, node, pool};
+use super::restored;
+use crate::plan;
+use crate::scheduler::Space;
+use crate::state::{Cancellation, Refusal};
+
+fn latest(cluster: &Cluster, kind: Type) -> &OperationRecord {
+    let all = cluster.state().objects::<OperationRecord>();
+    all.filter(|record| record.kind == kind)
+        .max_by_key(|record| record.meta.revision)
+        .unwrap()
+}
+
+/// `None` while the latest operation of this type is in progress.
+fn outcome(cluster: &Cluster, kind: Type) -> Option<Result<(), ErrorCode>> {
+    let record = latest(cluster, kind);
+    record.ended.map(|_| {
+        record
+            .error
+            .as_ref()
+            .map_or(Ok(()), |error| Err(error.code()))
+    })
+}
+
+fn migrate(cluster: &mut Cluster, reason: MigrationReason) -> Result<(), Refusal> {
+    let prepare = MigrationCommand::Prepare {
+        migration: MigrationId::from_bytes(cluster.new_id()),
+        guest: VM,
+        target: node(2),
+        reason,
+        terms: Terms::default(),
+        expected: None,
+    };
+    cluster.apply(Command::Migration(
+        cluster.state().with_own_volumes(VM, prepare),
+    ))
+}
+
+fn control(cluster: &mut Cluster, control: GuestControl) -> Result<(), Refusal> {
+    cluster.apply(Command::Guest(GuestCommand::Control {
+        guest: VM,
+        control: Box::new(control),
+        expected: None,
+    }))
+}
+
+#[test]
+fn a_migration_names_its_drain_and_both_records_end_with_it() {
+    let mut cluster = Cluster::running(3);
+    cluster.drain(1, false).unwrap();
+    let drain = latest(&cluster, Type::Drain).id;
+    migrate(&mut cluster, MigrationReason::Drain(drain)).unwrap();
+    let record = latest(&cluster, Type::Migration);
+    assert_eq!(
+        (record.parent, record.objects[0]),
+        (Some(drain), ObjectRef::Guest(VM))
+    );
+    assert!(
+        record.is_in_project
+            && !record.requester.is_empty()
+            && !latest(&cluster, Type::Drain).is_in_project
+    );
+    assert_eq!(restored(cluster.state()).open_records().count(), 2);
+    cluster.open_window().unwrap();
+    cluster.complete().unwrap();
+    assert_eq!(
+        [Type::Migration, Type::Drain].map(|kind| outcome(&cluster, kind)),
+        [Some(Ok(())); 2]
+    );
+}
+
+#[test]
+fn an_operation_that_ends_in_its_first_entry_has_a_record() {
+    let mut cluster = Cluster::running(3);
+    cluster.drain(3, false).unwrap();
+    assert_eq!(outcome(&cluster, Type::Drain), Some(Ok(())));
+}
+
+#[test]
+fn a_failover_waits_for_no_operation_and_ends_when_the_vm_runs() {
+    let mut cluster = Cluster::running(3);
+    cluster.begin_snapshot();
+    cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
+    control(&mut cluster, GuestControl::Reboot).unwrap();
+    cluster.lapse(1).unwrap();
+    let progress = cluster
+        .state()
+        .progress(latest(&cluster, Type::Reboot))
+        .unwrap();
+    assert_eq!(progress.waits_for, ["node n1 is down"]);
+    cluster.fail_over(2).unwrap();
+    assert_eq!(outcome(&cluster, Type::Failover), None);
+    cluster.observe(ObservedState::Running).unwrap();
+    assert_eq!(
+        [Type::Failover, Type::Reboot].map(|kind| outcome(&cluster, kind)),
+        [Some(Ok(())); 2]
+    );
+}
+
+#[test]
+fn operations_in_progress_get_records_at_level_4_and_can_be_canceled_once() {
+    let mut cluster = Cluster::at_level(3, FeatureLevel::COMMITTED);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_vm(&[1]);
+    cluster.start(1).unwrap();
+    cluster.sync();
+    cluster.begin_snapshot();
+    cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
+    cluster.drain(1, false).unwrap();
+    assert_eq!(cluster.state().objects::<OperationRecord>().len(), 0);
+    let raise = RaiseLevel {
+        level: FeatureLevel::OPERATIONS,
+        supporters: (1..=3).map(node).collect(),
+    };
+    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    for kind in [Type::Snapshot, Type::VolumeMove, Type::Drain] {
+        let Ok(Cancellation::Command(command)) =
+            cluster.state().cancellation(latest(&cluster, kind))
+        else {
+            panic!("{kind:?} cannot be canceled")
+        };
+        cluster.apply(*command).unwrap();
+        assert_eq!(outcome(&cluster, kind), Some(Err(ErrorCode::Cancelled)));
+        assert_eq!(
+            cluster.state().cancellation(latest(&cluster, kind)),
+            Err(Refusal::OperationEnded)
+        );
+    }
+}
+
+#[test]
+fn only_finished_records_are_forgotten() {
+    let mut cluster = Cluster::running(3);
+    cluster.begin_snapshot();
+    let target = cluster.create_target();
+    for _ in 0..limits::MAX_FINISHED_RECORDS + 2 {
+        let id = JobId::from_bytes(cluster.new_id());
+        for command in [
+            BackupCommand::CreateJob(id, Box::new(Task::Prune { target })),
+            BackupCommand::CancelJob(id),
+        ] {
+            cluster.workload.apply(Command::Backup(command)).unwrap();
+        }
+    }
+    assert_eq!(
+        cluster.state().objects::<OperationRecord>().len(),
+        limits::MAX_FINISHED_RECORDS + 1
+    );
+    assert_eq!(outcome(&cluster, Type::Snapshot), None);
+}
+
+#[test]
+fn a_rejection_names_the_operation_in_the_way() {
+    let mut cluster = Cluster::running(3);
+    cluster.migrate(2).unwrap();
+    let error = control(&mut cluster, GuestControl::Pause)
+        .unwrap_err()
+        .to_coded_error();
+    let record = latest(&cluster, Type::Migration);
+    assert_eq!(error.code(), ErrorCode::WrongState);
+    assert!(
+        error.message.contains(&record.meta.name)
+            && error.fix.unwrap().contains(&record.id.to_string())
+    );
+}
+
+#[test]
+fn a_planned_migration_interrupts_no_snapshot_and_no_rollback() {
+    for reason in [
+        MigrationReason::Rebalance,
+        MigrationReason::Drain(OperationId::from_bytes([1; 16])),
+    ] {
+        assert_fixed(&[&[1, 2]], |cluster| {
+            cluster.begin_snapshot();
+            migrate(cluster, reason.clone()).is_err()
+        });
+        assert_fixed(&[&[1, 2]], |cluster| {
+            let snapshot = cluster.snapshot();
+            cluster.begin(rollback(snapshot)).unwrap();
+            migrate(cluster, reason.clone()).is_err()
+        });
+    }
+}
+
+#[test]
+fn a_drain_shows_the_snapshot_that_it_waits_for_and_then_continues() {
+    let mut cluster = Cluster::running(3);
+    let job = cluster.begin_snapshot();
+    cluster.drain(1, false).unwrap();
+    let steps = |cluster: &Cluster| {
+        plan::drain_round(
+            cluster.state(),
+            &Space::default(),
+            node(1),
+            None,
+            &[].into(),
+        )
+        .plan
+        .steps
+        .len()
+    };
+    assert_eq!(steps(&cluster), 0);
+    let progress = cluster
+        .state()
+        .progress(latest(&cluster, Type::Drain))
+        .unwrap();
+    assert!(progress.waits_for[0].contains(&cluster.job(job).meta.name));
+    cluster.replicate(job).unwrap();
+    assert_eq!(steps(&cluster), 1);
+}
+
+/// The rollback would erase whichever volume is attached when it completes.
+#[test]
+fn the_disks_of_a_stopped_vm_cannot_be_exchanged_during_its_rollback() {
+    assert_fixed(&[&[1, 2]], |cluster| {
+        let snapshot = cluster.snapshot();
+        cluster.create_volume(2, &[1, 2]);
+        cluster.observe(ObservedState::Stopped).unwrap();
+        cluster.begin(rollback(snapshot)).unwrap();
+        let mut template = cluster.vm().template.clone();
+        template.volumes[0].volume = super::replicated::volume(2);
+        cluster
+            .apply(Command::Guest(GuestCommand::Update {
+                guest: VM,
+                template,
+                expected: None,
+            }))
+            .is_err()
+    });
+}
