@@ -1,72 +1,32 @@
-//! VMs that should run but make no progress: how events record that, and when waiting is pointless.
+//! VMs that should run but make no progress: how their nodes report that, and when waiting is pointless.
 //!
-//! A stalled VM is reported as paused. The cause is in an event that its node raises, so it needs no stored record.
+//! A stalled VM is reported as paused. Its node adds the cause in a note, which [`State::stalls`] returns.
 
-use std::collections::BTreeMap;
-
-use godwit_proto::api::{Stall, StallReason};
-use godwit_proto::cluster::{EventKind, FailoverPolicy, GuestNote, NodeState, ObjectRef};
+use godwit_proto::api::StallReason;
+use godwit_proto::cluster::{FailoverPolicy, GuestFact, GuestNote, NodeState, released_text};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::id::MigrationId;
 
 use crate::state::State;
 
-const RESUMED: &str = "is no longer stalled";
-
-/// The words between the VM's name and the details. Stored events are recognized by them, so they must not change.
-const fn headline(reason: StallReason) -> &'static str {
-    match reason {
-        StallReason::NoSpace => "is paused, out of disk space: ",
-        StallReason::PostCopy => "is stalled, waiting for memory: ",
+/// The note for the start of a stall.
+#[must_use]
+pub fn began(state: &State, name: &str, reason: StallReason, details: &str) -> GuestNote {
+    GuestNote {
+        message: released_text::stall_began(name, reason, details),
+        fact: state
+            .has_level_4()
+            .then(|| GuestFact::Stalled(reason, details.into())),
     }
 }
 
-/// The event for the start of a stall.
+/// The note for the end of a stall.
 #[must_use]
-pub fn began(name: &str, reason: StallReason, details: &str) -> GuestNote {
-    let message = format!("VM {name} {}{details}", headline(reason));
-    GuestNote { message }
-}
-
-/// The event for the end of a stall.
-#[must_use]
-pub fn ended(name: &str) -> GuestNote {
-    let message = format!("VM {name} {RESUMED}");
-    GuestNote { message }
-}
-
-/// The stalls whose start is among the remembered events, and whose end is not.
-#[must_use]
-pub fn recorded(state: &State) -> BTreeMap<GuestId, Stall> {
-    let mut stalls = BTreeMap::new();
-    for event in state.events() {
-        let ObjectRef::Guest(guest) = event.object else {
-            continue;
-        };
-        if event.kind != EventKind::Updated {
-            // Any other event starts or ends the VM's process.
-            stalls.remove(&guest);
-            continue;
-        }
-        let named = event.message.strip_prefix("VM ");
-        let Some((_, text)) = named.and_then(|text| text.split_once(' ')) else {
-            continue;
-        };
-        if text == RESUMED {
-            stalls.remove(&guest);
-        }
-        for reason in StallReason::ALL {
-            if let Some(details) = text.strip_prefix(headline(reason)) {
-                let stall = Stall {
-                    reason,
-                    message: details.into(),
-                    since: event.at.into(),
-                };
-                stalls.insert(guest, stall);
-            }
-        }
+pub fn ended(state: &State, name: &str) -> GuestNote {
+    GuestNote {
+        message: released_text::stall_ended(name),
+        fact: state.has_level_4().then_some(GuestFact::Resumed),
     }
-    stalls
 }
 
 /// The error with which to end a VM that came by `migration` and whose missing pages have stopped arriving. `None` while

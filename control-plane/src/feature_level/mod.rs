@@ -70,6 +70,13 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             FeatureLevel::COMMITTED,
             "rotating certificates or replacing the CA",
         ),
+        Command::Guest(GuestCommand::StopWithin { .. }) => (
+            FeatureLevel::OPERATIONS,
+            "storing the grace period of a stop",
+        ),
+        Command::Node(NodeCommand::OwnCordon { .. }) => {
+            (FeatureLevel::OPERATIONS, "storing the cause of a cordon")
+        }
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",

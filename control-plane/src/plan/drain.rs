@@ -44,7 +44,7 @@ pub fn drain_round(
 ) -> Round {
     let mut draft = Draft::with_space(state, space);
     let parallel = planned.and_then(|plan| plan.parallel).unwrap_or(u32::MAX);
-    let action = planned.map_or(VmAction::Drain, |plan| VmAction::of_drain(&plan.terms));
+    let terms = planned.map(|plan| &plan.terms);
     let mut changes = Changes::new(planned);
     // Running VMs go first: the copy of a large disk would keep them waiting.
     let mut running_vms_wait = None;
@@ -65,7 +65,9 @@ pub fn drain_round(
             draft.plan.blocked.push(blocker);
             continue;
         }
-        let is_busy = state.conflict(guest, action).is_some()
+        let is_busy = state
+            .conflict(guest, VmAction::of_drain(guest, terms))
+            .is_some()
             || !draft.may_migrate_from(node)
             || draft.inventory.migrations_of(node) >= parallel;
         let yields = is_offline && *running_vms_wait.get_or_insert(draft.plan.waiting > 0);

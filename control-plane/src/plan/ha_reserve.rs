@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
     Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestTemplate, NodeCommand,
-    OperationKind, Owner, RunIntent, Scheduling,
+    OperationKind, OwnCordon, Owner, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
@@ -94,6 +94,17 @@ pub fn check_room_to_drain(
 fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedError> {
     let (node, verb) = match command {
         NodeCommand::Cordon { node, .. } => (*node, "cordon"),
+        NodeCommand::OwnCordon { node, change }
+            if matches!(
+                **change,
+                OwnCordon::Set {
+                    use_reserve: false,
+                    ..
+                }
+            ) =>
+        {
+            (*node, "cordon")
+        }
         NodeCommand::Drain { node, .. } => (*node, "drain"),
         NodeCommand::Remove { node, force: false } => (*node, "remove"),
         _ => return Ok(()),
@@ -138,7 +149,10 @@ fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedE
     };
     let mut after = Outlook::of(state);
     after.inventory.close(node);
-    if !matches!(command, NodeCommand::Cordon { .. }) {
+    if !matches!(
+        command,
+        NodeCommand::Cordon { .. } | NodeCommand::OwnCordon { .. }
+    ) {
         after.horizon.drained = Some(node);
         after.horizon.moves_replicas = !keeps_replicas;
     }

@@ -454,7 +454,7 @@ pub(crate) fn check_node(node: &Node) -> Vec<Rejection> {
     }
     match &node.scheduling {
         Scheduling::Enabled => {}
-        Scheduling::Cordoned { reason } => found.push(Rejection::Cordoned {
+        Scheduling::Cordoned { reason, .. } => found.push(Rejection::Cordoned {
             reason: reason.clone(),
         }),
         Scheduling::Draining { .. } => found.push(Rejection::Draining),

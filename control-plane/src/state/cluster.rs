@@ -1,8 +1,8 @@
 //! Commands that concern the whole cluster.
 
 use godwit_proto::cluster::{
-    Blocker, ClusterCommand, Desired, DrainWay, EventKind, ObjectRef, Operation, OperationKind,
-    OperationState, Reign, Scheduling, VolumeBlocker, limits,
+    Blocker, ClusterCommand, CordonCause, Desired, DrainWay, EventKind, ObjectRef, Operation,
+    OperationKind, OperationState, Reign, VolumeBlocker, limits,
 };
 use godwit_proto::id::{NodeId, OperationId, Revision};
 
@@ -168,9 +168,7 @@ impl State {
         };
         self.end_operation(context, id, state);
         if let Some(mut node) = self.nodes.find(node).cloned() {
-            node.scheduling = Scheduling::Cordoned {
-                reason: "its drain was aborted".into(),
-            };
+            node.scheduling = self.cordoned(CordonCause::DrainAborted, None);
             node.meta.generation = node.meta.generation.next();
             self.put_node(context, node);
         }

@@ -3,13 +3,12 @@
 //! A node has at most one plan, that of its latest drain. Builds that know no plans have none, and the rest of the state
 //! does not depend on them.
 
-use godwit_proto::cluster::{DrainPlan, DrainWay, ObjectRef, OperationKind, Scheduling, limits};
+use godwit_proto::cluster::{
+    CordonCause, DrainPlan, DrainWay, ObjectRef, OperationKind, Scheduling, limits,
+};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 
 use super::{Refusal, State, check};
-
-/// The reason of the cordon that a completed drain leaves.
-pub(super) const DRAINED: &str = "drained";
 
 impl State {
     /// The plan of a node's latest drain.
@@ -24,7 +23,7 @@ impl State {
         self.node(node).is_some_and(|node| match &node.scheduling {
             Scheduling::Enabled => false,
             Scheduling::Draining { .. } => true,
-            Scheduling::Cordoned { reason } => reason == DRAINED,
+            Scheduling::Cordoned { .. } => node.cordon_cause() == Some(CordonCause::Drained),
         })
     }
 

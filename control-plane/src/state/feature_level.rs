@@ -34,7 +34,11 @@ impl State {
             let problem = format!("is not known to be supported by node {}", node.meta.name);
             return Err(Refusal::invalid("feature level", problem));
         }
+        let had_level_4 = self.has_level_4();
         self.feature_level = level;
+        if self.has_level_4() && !had_level_4 {
+            self.convert_released_text(context);
+        }
         if self.has_level_4() {
             self.adopt_operations(context);
         }

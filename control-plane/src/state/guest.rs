@@ -1,9 +1,11 @@
 //! Commands about guests.
 
+use std::time::Duration;
+
 use godwit_proto::cluster::{
-    CpuChoice, EventKind, FailoverPolicy, Guest, GuestCommand, GuestOptions, GuestReport,
-    GuestTemplate, Labels, Meta, NewGuest, ObjectRef, Observed, ObservedState, Owner, Ownership,
-    RunIntent, Window, limits,
+    CpuChoice, EventKind, FailoverPolicy, Guest, GuestCommand, GuestFact, GuestNote, GuestOptions,
+    GuestPreferences, GuestReport, GuestStall, GuestTemplate, Labels, Meta, NewGuest, ObjectRef,
+    Observed, ObservedState, Owner, Ownership, RunIntent, Window, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::hardware::Headroom;
@@ -29,11 +31,12 @@ impl State {
     /// The guest that a request would create, so that the scheduler can be asked about it first.
     #[must_use]
     pub fn preview(&self, new: &NewGuest) -> Guest {
+        let (labels, preferences) = GuestPreferences::split(new.labels.clone());
         Guest {
             id: new.id,
             meta: Meta {
                 name: new.name.clone(),
-                labels: new.labels.clone(),
+                labels,
                 generation: Generation::new(1),
                 ..Meta::default()
             },
@@ -49,11 +52,14 @@ impl State {
                 generation: Generation::new(0),
                 at: self.now,
                 failed_on: Vec::new(),
+                stall: None,
+                forced: None,
             },
             options: new.options.clone(),
             tuning: new.tuning,
             backups: None,
             controls: Default::default(),
+            preferences,
         }
     }
 
@@ -87,14 +93,19 @@ impl State {
                 expected,
                 ..
             } => self.start(context, *guest, *node, *expected),
-            GuestCommand::Stop { guest, expected } => self.stop(context, *guest, *expected),
+            GuestCommand::Stop { guest, expected } => self.stop(context, *guest, *expected, None),
+            GuestCommand::StopWithin {
+                guest,
+                grace_seconds,
+                expected,
+            } => {
+                let grace = Duration::from_secs((*grace_seconds).into());
+                self.stop(context, *guest, *expected, Some(grace))
+            }
             GuestCommand::Report(report) => {
                 let object = self.report(context, report)?;
                 if let Some(note) = &report.note {
-                    // A bad note is corrected, not rejected: members that skip it must reach the same revision.
-                    let end = note.message.floor_char_boundary(limits::MAX_TEXT_BYTES);
-                    let message = note.message[..end].replace(char::is_control, " ");
-                    self.happened(context, object, EventKind::Updated, message);
+                    self.apply_note(context, report.guest, note);
                 }
                 Ok(object)
             }
@@ -294,7 +305,7 @@ impl State {
         if needs && !needed {
             guest.leased_from = guest.meta.generation;
         }
-        guest.meta.labels = labels.clone();
+        (guest.meta.labels, guest.preferences) = GuestPreferences::split(labels.clone());
         guest.options = options.clone();
         guest.failover = failover;
         let message = format!(
@@ -349,7 +360,11 @@ impl State {
         context: &Context<'_>,
         id: GuestId,
         expected: Option<Revision>,
+        grace: Option<Duration>,
     ) -> Result<ObjectRef, Refusal> {
+        if grace > Some(GuestPreferences::MAX_GRACE) {
+            return Err(Refusal::invalid("grace period", "must be at most one day"));
+        }
         let mut guest = self.guests.want_at(id, expected)?.clone();
         let object = ObjectRef::Guest(id);
         if guest.intent == RunIntent::Stopped {
@@ -360,6 +375,7 @@ impl State {
             });
         }
         guest.intent = RunIntent::Stopped;
+        guest.controls.stop_grace = grace.filter(|_| guest.ownership.owner != Owner::Nobody);
         (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
         if guest.ownership.owner == Owner::Nobody && self.migration_of(&guest).is_none() {
             self.apply_pending_change(context, &mut guest);
@@ -438,6 +454,43 @@ impl State {
                 self.ended(context, &guest, report, EventKind::Failed, message)?;
                 Ok(object)
             }
+        }
+    }
+
+    /// A bad note is corrected, not rejected: members that skip it must reach the same revision.
+    fn apply_note(&mut self, context: &Context<'_>, id: GuestId, note: &GuestNote) {
+        let corrected = |text: &str| {
+            let end = text.floor_char_boundary(limits::MAX_TEXT_BYTES);
+            text[..end].replace(char::is_control, " ")
+        };
+        if let Some(fact) = &note.fact
+            && let Some(mut guest) = self.guest(id).cloned()
+        {
+            let has_ended = guest.ownership.owner == Owner::Nobody;
+            match fact {
+                GuestFact::Stalled(reason, details) => {
+                    let stall = GuestStall {
+                        reason: *reason,
+                        details: corrected(details),
+                        since: context.now,
+                    };
+                    guest.observed.stall = (!has_ended).then(|| Box::new(stall));
+                }
+                GuestFact::Resumed => guest.observed.stall = None,
+                // After a reboot, the VM is already starting again.
+                GuestFact::ForcedOff(forced) => {
+                    guest.observed.forced = has_ended.then_some(*forced);
+                }
+            }
+            self.put_guest(context, guest);
+        }
+        if !matches!(note.fact, Some(GuestFact::ForcedOff(_))) {
+            self.happened(
+                context,
+                ObjectRef::Guest(id),
+                EventKind::Updated,
+                corrected(&note.message),
+            );
         }
     }
 

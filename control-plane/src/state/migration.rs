@@ -89,7 +89,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         self.check_new_migration(id)?;
         let guest = self.guests.want_at(guest, expected)?.clone();
-        self.check_conflicts(&guest, VmAction::of_migration(reason, terms))?;
+        self.check_conflicts(&guest, VmAction::of_migration(&guest, reason, terms))?;
         let (source, epoch) = match offline {
             true => (self.offline_source(&guest)?, guest.ownership.highest),
             false => want_running(&guest)?,

@@ -47,6 +47,7 @@ mod rbd;
 mod rebalance;
 mod recovery;
 mod refusal;
+mod released_text;
 mod replica_commands;
 mod replica_queries;
 mod replica_removal;
@@ -84,7 +85,7 @@ use table::{AnyTable, Table};
 
 pub use access::denied;
 pub use admission::TIME_TO_JOIN;
-pub use backup::{JobPlace, NO_BACKUP_LABEL, VolumeSource};
+pub use backup::{JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;

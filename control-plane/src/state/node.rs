@@ -1,9 +1,10 @@
 //! Commands that concern nodes.
 
 use godwit_proto::cluster::{
-    CpuBaseline, CpuFeatures, DrainWay, EventKind, FormerNode, Labels, Lease, LeaseState, Meta,
-    Migration, Node, NodeCommand, NodeProcessor, NodeReport, NodeState, ObjectRef, ObservedState,
-    Operation, OperationKind, OperationState, Owner, Scheduling, Window, limits,
+    CordonCause, CpuBaseline, CpuFeatures, DrainWay, EventKind, FormerNode, Labels, Lease,
+    LeaseState, Meta, Migration, Node, NodeCommand, NodeProcessor, NodeReport, NodeState,
+    ObjectRef, ObservedState, Operation, OperationKind, OperationState, OwnCordon, Owner,
+    Scheduling, Window, limits,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{BaselineId, Incarnation, NodeId, OperationId, Revision};
@@ -49,10 +50,25 @@ impl State {
                 let mut node = self.nodes.want_at(*node, *expected)?.clone();
                 check::labels("labels", labels)?;
                 node.meta.labels = labels.clone();
+                node.keys = self.granted_keys(&node);
                 node.meta.generation = node.meta.generation.next();
                 Ok(self.update_node(context, node, "has new labels"))
             }
             NodeCommand::Cordon { node, reason, .. } => self.cordon(context, *node, reason),
+            NodeCommand::OwnCordon { node, change } => {
+                let found = self.nodes.want(*node)?;
+                check_own_cordon(found)?;
+                match &**change {
+                    OwnCordon::HostShutdown => Ok(self.put_cordon(
+                        context,
+                        found.clone(),
+                        CordonCause::HostShutdown,
+                        None,
+                    )),
+                    OwnCordon::Set { reason, .. } => self.cordon(context, *node, reason),
+                    OwnCordon::Lift => self.uncordon(context, *node),
+                }
+            }
             NodeCommand::Uncordon { node, plan } => self.with_plan(
                 plan.as_deref(),
                 |_, plan| (plan.node, plan.way) == (*node, DrainWay::Home),
@@ -139,6 +155,7 @@ impl State {
             state: NodeState::Joining,
             scheduling: Scheduling::Enabled,
             rotation: None,
+            keys: None,
         });
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);
@@ -148,6 +165,7 @@ impl State {
         node.pools.clone_from(&report.pools);
         node.networks.clone_from(&report.networks);
         if is_new {
+            node.keys = self.granted_keys(&node);
             let lease = Lease {
                 node: node.id,
                 meta: Meta {
@@ -364,26 +382,34 @@ impl State {
         id: NodeId,
         reason: &str,
     ) -> Result<ObjectRef, Refusal> {
-        let mut node = self.nodes.want(id)?.clone();
+        let node = self.nodes.want(id)?.clone();
         check::text("reason", reason)?;
-        check_own_cordon(context, &node)?;
+        self.check_released_cordon(context, &node)?;
         if let Scheduling::Draining { operation } = node.scheduling {
             return Err(self.in_use(
                 ObjectRef::Node(id),
                 self.called(ObjectRef::Operation(operation)),
             ));
         }
-        node.scheduling = Scheduling::Cordoned {
-            reason: reason.into(),
-        };
+        Ok(self.put_cordon(context, node, CordonCause::Requested, Some(reason)))
+    }
+
+    fn put_cordon(
+        &mut self,
+        context: &Context<'_>,
+        mut node: Node,
+        cause: CordonCause,
+        reason: Option<&str>,
+    ) -> ObjectRef {
+        node.scheduling = self.cordoned(cause, reason);
         node.meta.generation = node.meta.generation.next();
-        self.end_return(id);
-        Ok(self.update_node(context, node, "was cordoned"))
+        self.end_return(node.id);
+        self.update_node(context, node, "was cordoned")
     }
 
     fn uncordon(&mut self, context: &Context<'_>, id: NodeId) -> Result<ObjectRef, Refusal> {
         let mut node = self.nodes.want(id)?.clone();
-        check_own_cordon(context, &node)?;
+        self.check_released_cordon(context, &node)?;
         if let Scheduling::Draining { operation } = node.scheduling {
             self.end_operation(
                 context,
@@ -459,9 +485,7 @@ impl State {
         let Scheduling::Draining { operation } = node.scheduling else {
             return;
         };
-        node.scheduling = Scheduling::Cordoned {
-            reason: super::drain_plan::DRAINED.into(),
-        };
+        node.scheduling = self.cordoned(CordonCause::Drained, None);
         node.meta.generation = node.meta.generation.next();
         self.put_node(context, node);
         self.end_operation(context, operation, OperationState::Done { at: context.now });

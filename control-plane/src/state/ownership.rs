@@ -22,6 +22,7 @@ pub(crate) fn as_restarted(guest: &Guest) -> Guest {
     guest.ownership.owner = Owner::Nobody;
     guest.ownership.revives = None;
     guest.boot_cpu = None;
+    (guest.controls.stop_grace, guest.observed.stall) = (None, None);
     guest.template.hardware.headroom = None;
     (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
     if guest.template.cpu == CpuChoice::Host {
@@ -123,6 +124,8 @@ impl State {
             generation: guest.meta.generation,
             at: context.now,
             failed_on: guest.observed.failed_on,
+            stall: None,
+            forced: None,
         };
         self.put_guest(context, guest);
         Ok(())

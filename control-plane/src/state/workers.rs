@@ -1,33 +1,22 @@
 //! Workers: hosts that never vote, and have no rights beyond the VMs that are placed on them.
 
-use godwit_proto::cluster::{Node, Scheduling};
+use godwit_proto::cluster::Node;
 use godwit_proto::id::{NodeId, PoolId};
 
-use super::{Context, Refusal, State};
+use super::{Refusal, State};
 
-/// Checks that a worker does not replace or lift an operator's cordon or drain. The leader has screened the entry, but
+/// Checks that a node does not replace or lift an operator's cordon or drain. The leader has screened a worker's entry, but
 /// the operator's may have been ahead of it in the log.
-pub(super) fn check_own_cordon(context: &Context<'_>, node: &Node) -> Result<(), Refusal> {
-    let is_by_worker =
-        node.id.is_worker() && context.actor.strip_prefix("node ") == Some(node.meta.name.as_str());
-    let is_operators = match &node.scheduling {
-        Scheduling::Enabled => false,
-        Scheduling::Cordoned { reason } => reason != State::SHUTDOWN_CORDON,
-        Scheduling::Draining { .. } => true,
+pub(super) fn check_own_cordon(node: &Node) -> Result<(), Refusal> {
+    let problem = match node.id.is_worker() {
+        _ if node.may_change_own_cordon() => return Ok(()),
+        true => "is a worker, and cannot change this cordon; use another node",
+        false => "is already cordoned or draining, which outlasts a host shutdown",
     };
-    match is_by_worker && is_operators {
-        true => Err(Refusal::invalid(
-            "node",
-            "is a worker, and cannot change this cordon; use another node",
-        )),
-        false => Ok(()),
-    }
+    Err(Refusal::invalid("node", problem))
 }
 
 impl State {
-    /// The reason with which a node is cordoned while its host is down.
-    pub const SHUTDOWN_CORDON: &'static str = "host shutdown";
-
     /// Whether a worker is a member, or has been admitted.
     #[must_use]
     pub fn has_workers(&self) -> bool {

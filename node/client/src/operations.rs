@@ -243,6 +243,12 @@ impl Client {
             .json(request)
     }
 
+    /// Cordons a node whose host is shutting down. A node that does not support feature level 4 rejects the request as invalid.
+    pub fn cordon_for_shutdown(&self, node: &str) -> Call<Written<Node>> {
+        self.cordon_node(node, &Cordon::default())
+            .flag("host_shutdown", true)
+    }
+
     /// Resumes placing VMs on a node, and stops its drain.
     pub fn uncordon_node(&self, node: &str) -> Call<Written<Node>> {
         self.action::<Node, _>(Method::POST, node, "uncordon")

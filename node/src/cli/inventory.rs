@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Args;
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{Guest, GuestState, LabelMap};
-use godwit_proto::cluster::project_name;
+use godwit_proto::cluster::{project_name, released_text};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use godwit_system::shell;
@@ -103,8 +103,10 @@ fn hosts(session: &Session, program: &str) -> Result<BTreeMap<String, Host>, Cod
             host.connect_through(program);
         }
         // Finding the user takes a request for the image, which many VMs share.
-        let labels =
-            [ssh_user::USER_LABEL, ssh_user::IMAGE_LABEL].map(|key| vm.labels.get(key).cloned());
+        let labels = [
+            released_text::preferences(&vm).ssh_user,
+            vm.labels.get(ssh_user::IMAGE_LABEL).cloned(),
+        ];
         let user = users.entry((host.godwit_project.clone(), labels));
         host.ansible_user
             .clone_from(user.or_insert_with(|| ssh_user::default(session, &vm)));

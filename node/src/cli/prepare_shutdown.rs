@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use godwit_client::{Client, EventFilter};
-use godwit_control_plane::grace;
 use godwit_proto::api::{ClusterStatus, EventName, Failover, Guest, Intent};
+use godwit_proto::cluster::released_text;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use serde_json::json;
@@ -191,6 +191,9 @@ fn requested_grace(client: &Client, vm: &Guest) -> Duration {
     if vm.intent != Intent::Stopped {
         return Duration::ZERO;
     }
+    if let Some(stop) = vm.stop {
+        return Duration::from_secs(stop.requested_grace_seconds.unwrap_or(0));
+    }
     let filter = EventFilter {
         object: Some(&vm.id),
         from: None,
@@ -200,7 +203,7 @@ fn requested_grace(client: &Client, vm: &Guest) -> Duration {
     let mut events = events.wait_for_known_items().unwrap_or_default();
     events.sort_by_key(|event| Reverse(event.revision));
     let mut latest = (events.iter()).take_while(|event| event.event == EventName::Updated);
-    let requested = latest.find_map(|event| grace::requested_in(&event.actor));
+    let requested = latest.find_map(|event| released_text::grace_in(&event.actor));
     requested.unwrap_or_default()
 }
 

@@ -82,8 +82,8 @@ pub use drain::{
 pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{
-    Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, HugePages, Intent, MigrateGuest,
-    Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
+    Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestStop, HugePages, Intent,
+    MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use hardware::*;
 pub use image::{Image, Seed, Startup};

@@ -33,6 +33,9 @@ pub struct Node {
     pub lease: Option<LeaseState>,
     /// Whether VMs can be placed on the node.
     pub scheduling: Scheduling,
+    /// Why the node is cordoned. Scripts should use this instead of the reason, which is free text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cordon_cause: Option<cluster::CordonCause>,
     /// Whether the node is a witness. A witness can vote, but never has VMs, volumes or images, whatever its
     /// `scheduling` and `processor`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -258,7 +261,7 @@ impl From<&cluster::Scheduling> for Scheduling {
     fn from(scheduling: &cluster::Scheduling) -> Self {
         match scheduling {
             cluster::Scheduling::Enabled => Self::Enabled,
-            cluster::Scheduling::Cordoned { reason } => Self::Cordoned {
+            cluster::Scheduling::Cordoned { reason, .. } => Self::Cordoned {
                 reason: reason.clone(),
             },
             cluster::Scheduling::Draining { operation } => Self::Draining {

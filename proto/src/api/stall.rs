@@ -16,8 +16,29 @@ pub struct Stall {
     pub since: Time,
 }
 
+impl From<&crate::cluster::GuestStall> for Stall {
+    fn from(stall: &crate::cluster::GuestStall) -> Self {
+        Self {
+            reason: stall.reason,
+            message: stall.details.clone(),
+            since: stall.since.into(),
+        }
+    }
+}
+
 /// The cause of a stall.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    rkyv::Archive,
+    rkyv::Serialize,
+    rkyv::Deserialize,
+)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum StallReason {

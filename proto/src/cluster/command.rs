@@ -135,7 +135,10 @@ impl Command {
         match self {
             Self::Node(command) => matches!(
                 command,
-                NodeCommand::Cordon { .. } | NodeCommand::Drain { .. } | NodeCommand::Remove { .. }
+                NodeCommand::Cordon { .. }
+                    | NodeCommand::Drain { .. }
+                    | NodeCommand::Remove { .. }
+                    | NodeCommand::OwnCordon { .. }
             ),
             Self::Guest(GuestCommand::Control { control, .. }) => {
                 matches!(**control, GuestControl::Change { .. })
@@ -229,6 +232,13 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         /// Remove the node even if it has guests. The author must know that the node is down and
         /// stays down: its guests that other nodes can start may then be started there.
         force: bool,
+    },
+    /// Change a node's cordon on its own behalf. Requires feature level 4.
+    OwnCordon {
+        /// The node.
+        node: NodeId,
+        /// The change.
+        change: Box<super::OwnCordon>,
     },
 }
 record!(NodeCommand, Kind::NodeCommand, version = 2, previous = NodeCommand<NodeCpuV1>);
@@ -343,6 +353,15 @@ pub enum GuestCommand {
     Release {
         /// The VM.
         guest: GuestId,
+    },
+    /// [`GuestCommand::Stop`] with another grace period than the VM's. Requires feature level 4.
+    StopWithin {
+        /// The VM.
+        guest: GuestId,
+        /// How long it may take to shut down before it is forced off.
+        grace_seconds: u32,
+        /// The revision that the author read.
+        expected: Option<Revision>,
     },
 }
 record!(GuestCommand, Kind::GuestCommand, version = 1; converted);

@@ -52,14 +52,18 @@ pub struct Guest {
     /// Whether it is paused, rebooting or protected, and its pending change.
     #[rkyv(with = Required<{ field::name("vm.controls") }, 3>)]
     pub controls: super::GuestControls,
+    /// How it is stopped, backed up and logged in to.
+    #[rkyv(with = Required<{ field::name("vm.preferences") }, 4>)]
+    pub preferences: super::GuestPreferences,
 }
 record!(Guest, Kind::Guest, version = 1; converted);
 
 impl Guest {
-    /// The labels that users and selectors see, which include the options.
+    /// The labels that users and selectors see, which include the options and the preferences.
     #[must_use]
     pub fn labels(&self) -> Cow<'_, Labels> {
-        self.options.with_labels(&self.meta.labels)
+        self.preferences
+            .with_labels(self.options.with_labels(&self.meta.labels))
     }
 
     /// Its place in the start order: VMs with a higher value restart first.
@@ -198,6 +202,12 @@ pub struct Observed {
     /// Nodes on which the guest failed since it last ran, the latest last; at most
     /// [`MAX_FAILED_ON`](super::limits::MAX_FAILED_ON).
     pub failed_on: Vec<NodeId>,
+    /// Why its process makes no progress.
+    #[rkyv(with = Required<{ field::name("vm.stall") }, 4>)]
+    pub stall: Option<Box<super::GuestStall>>,
+    /// Why it was forced off, until it starts again.
+    #[rkyv(with = Required<{ field::name("vm.forced") }, 4>)]
+    pub forced: Option<super::Forced>,
 }
 
 /// The state of a guest, as far as known.

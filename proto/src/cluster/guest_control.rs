@@ -1,8 +1,11 @@
 //! Pausing, rebooting, renaming and protecting a VM, and changing its hardware while it runs (`docs/spec/hot-plug.md`).
 
+use std::time::Duration;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::GuestTemplate;
+use crate::field::{self, Required};
 use crate::id::{Epoch, Generation, NodeId, VolumeId};
 
 /// What users have requested of a VM, besides its configuration.
@@ -16,6 +19,9 @@ pub struct GuestControls {
     pub is_protected: bool,
     /// A change of its hardware that is not in effect yet.
     pub change: Option<Box<HardwareChange>>,
+    /// The grace period of the request by which it is being stopped, if that has one.
+    #[rkyv(with = Required<{ field::name("vm.stop_grace") }, 4>)]
+    pub stop_grace: Option<Duration>,
 }
 
 impl GuestControls {

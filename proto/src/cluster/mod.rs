@@ -56,6 +56,7 @@ mod guest;
 mod guest_control;
 mod guest_note;
 mod guest_options;
+mod guest_preferences;
 mod guest_tuning;
 mod image;
 mod inbound_rule;
@@ -74,6 +75,7 @@ pub mod project_name;
 mod rbd;
 mod rebalance;
 mod released;
+pub mod released_text;
 mod replication;
 mod resource;
 mod response;
@@ -119,8 +121,9 @@ pub use guest_control::{
     ChangeStatus, DesiredControls, GuestControl, GuestControls, HardwareChange, HardwareReport,
     HardwareTarget,
 };
-pub use guest_note::GuestNote;
+pub use guest_note::{Forced, GuestFact, GuestNote, GuestStall};
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
+pub use guest_preferences::GuestPreferences;
 pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
@@ -131,7 +134,7 @@ pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseSta
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};
 pub use migration_command::{AbortCause, MigrationCommand};
-pub use node::{Capacity, Node, NodeState, Scheduling};
+pub use node::{Capacity, CordonCause, KeyAccess, Node, NodeState, OwnCordon, Scheduling};
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlocker};
 pub use operation_record::{OperationRecord, OperationType};

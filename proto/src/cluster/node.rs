@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::version_1::NodeCpuV1;
-use super::{Meta, NodeCertificate, NodeCpu};
+use super::{Labels, Meta, NodeCertificate, NodeCpu, released_text};
 use crate::field::{self, Required};
 use crate::id::{NetworkId, NodeId, OperationId, PoolId};
 use crate::record;
@@ -38,6 +38,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// See [`Node::current_certificate`].
     #[rkyv(with = Required<{ field::name("node.rotation") }, 3>)]
     pub rotation: Option<Box<NodeCertificate>>,
+    /// The keys that an administrator has allowed a worker to have. `None` for other nodes, and below feature level 4.
+    #[rkyv(with = Required<{ field::name("node.keys") }, 4>)]
+    pub keys: Option<KeyAccess>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 
@@ -51,19 +54,63 @@ impl Node {
     /// Whether the node may have the keys of RBD pools.
     #[must_use]
     pub fn may_have_ceph_keys(&self) -> bool {
-        self.may_have_keys("ceph-keys")
+        self.key_access().ceph
     }
 
     /// Whether the node may have the keys and credentials of backup targets.
     #[must_use]
     pub fn may_have_backup_keys(&self) -> bool {
-        self.may_have_keys("backup-keys")
+        self.key_access().backup
     }
 
-    /// These keys open the data of all VMs, so a worker needs a label, which only an administrator can set.
-    fn may_have_keys(&self, label: &str) -> bool {
-        !self.is_witness()
-            && (!self.id.is_worker() || self.meta.labels.value(label) == Some("allow"))
+    /// Why the node is cordoned, if it is.
+    #[must_use]
+    pub fn cordon_cause(&self) -> Option<CordonCause> {
+        let Scheduling::Cordoned { reason, cause } = &self.scheduling else {
+            return None;
+        };
+        Some(cause.unwrap_or_else(|| released_text::cordon_cause(reason)))
+    }
+
+    /// Whether an [`OwnCordon`] is possible: no operator has cordoned or drained the node.
+    #[must_use]
+    pub fn may_change_own_cordon(&self) -> bool {
+        self.scheduling == Scheduling::Enabled
+            || self.cordon_cause() == Some(CordonCause::HostShutdown)
+    }
+
+    fn key_access(&self) -> KeyAccess {
+        match (self.is_witness(), self.id.is_worker()) {
+            (true, _) => KeyAccess::default(),
+            (false, false) => KeyAccess {
+                ceph: true,
+                backup: true,
+            },
+            (false, true) => self
+                .keys
+                .unwrap_or_else(|| KeyAccess::from_labels(&self.meta.labels)),
+        }
+    }
+}
+
+/// The keys that a node may have. They open the data of all VMs, so a worker has none by default.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyAccess {
+    /// The keys of RBD pools.
+    pub ceph: bool,
+    /// The keys and credentials of backup targets.
+    pub backup: bool,
+}
+
+impl KeyAccess {
+    /// What an administrator allows by giving a worker these labels.
+    #[must_use]
+    pub fn from_labels(labels: &Labels) -> Self {
+        let allows = |key| labels.value(key) == Some("allow");
+        Self {
+            ceph: allows("ceph-keys"),
+            backup: allows("backup-keys"),
+        }
     }
 }
 
@@ -98,10 +145,55 @@ pub enum Scheduling {
     Cordoned {
         /// The reason, for people.
         reason: String,
+        /// `None` below feature level 4. Read it with [`Node::cordon_cause`].
+        #[rkyv(with = Required<{ field::name("cordon.cause") }, 4>)]
+        cause: Option<CordonCause>,
     },
     /// No new guests are placed on the node, and its guests are migrated away.
     Draining {
         /// The drain operation.
         operation: OperationId,
     },
+}
+
+/// Why a node is cordoned.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum CordonCause {
+    /// A user requested it.
+    Requested,
+    /// Its drain has completed.
+    Drained,
+    /// Its drain was aborted.
+    DrainAborted,
+    /// Its host is shutting down. The node uncordons itself when it is back.
+    HostShutdown,
+}
+
+/// A change of a node's cordon on its own behalf. It never replaces or lifts an operator's cordon or drain.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum OwnCordon {
+    /// Its host is shutting down, whether or not failover capacity is left.
+    HostShutdown,
+    /// A worker's [`NodeCommand::Cordon`](super::NodeCommand::Cordon).
+    Set {
+        /// The reason, for people.
+        reason: String,
+        /// Whether the capacity that is reserved for failover (N+1) may be used.
+        use_reserve: bool,
+    },
+    /// A worker's [`NodeCommand::Uncordon`](super::NodeCommand::Uncordon).
+    Lift,
 }

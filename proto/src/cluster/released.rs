@@ -8,6 +8,7 @@
 //! | [`ClusterCommand::Admit`] | a [`NodeCommand::Join`] of the admitting node, with the host in an optional record |
 //!
 //! They are converted whenever they are read, and written until the cluster has reached level 3.
+//! A VM's [`GuestPreferences`] are labels until level 4. See [`released_text`](super::released_text) for the rest of level 3.
 
 use std::borrow::Cow;
 
@@ -15,8 +16,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
     AdmittedMachine, ClusterCommand, Command, DrainPlan, FeatureLevel, Guest, GuestCommand,
-    GuestNote, GuestOptions, GuestTemplate, HeartbeatAnswer, Image, Labels, NodeCommand,
-    ResourceCommand, Settings, Volume, VolumeContent,
+    GuestNote, GuestOptions, GuestPreferences, GuestTemplate, HeartbeatAnswer, Image, Labels,
+    NodeCommand, ResourceCommand, Settings, Volume, VolumeContent,
 };
 use crate::api::Startup;
 use crate::firmware::Firmware;
@@ -91,7 +92,10 @@ impl SideRecords {
             Command::Resource(ResourceCommand::CreateVolume { content, .. }) => {
                 side.content = content.take();
             }
-            Command::Guest(GuestCommand::Report(report)) => side.note = report.note.take(),
+            Command::Guest(GuestCommand::Report(report)) => {
+                // A fact stays in the command, where the check of the feature level finds it.
+                side.note = report.note.take_if(|note| note.fact.is_none());
+            }
             Command::Guest(command) => command.downgrade(),
             _ => {}
         }
@@ -188,6 +192,13 @@ fn downgrade_options(labels: &mut Labels, options: &mut GuestOptions) {
     (options.ports, options.image) = (Vec::new(), None);
 }
 
+fn downgrade_preferences(guest: &mut Guest) {
+    let labels = Cow::Owned(std::mem::take(&mut guest.meta.labels));
+    guest.meta.labels = std::mem::take(&mut guest.preferences)
+        .with_labels(labels)
+        .into_owned();
+}
+
 /// Removes a label and returns its value.
 fn take_label(labels: &mut Labels, key: &str) -> Option<String> {
     let value = labels.value(key)?.to_owned();
@@ -213,11 +224,28 @@ impl Released for Guest {
     fn upgrade(&mut self) {
         self.template.upgrade();
         upgrade_options(&mut self.meta.labels, &mut self.options);
+        if self.preferences == GuestPreferences::default() {
+            (self.meta.labels, self.preferences) =
+                GuestPreferences::split(std::mem::take(&mut self.meta.labels));
+        }
     }
 
     fn downgrade(&mut self) {
         self.template.downgrade();
         downgrade_options(&mut self.meta.labels, &mut self.options);
+        downgrade_preferences(self);
+    }
+
+    fn at_level(&self, level: FeatureLevel) -> Cow<'_, Self> {
+        let mut guest = Cow::Borrowed(self);
+        if level < FeatureLevel::COMMITTED {
+            guest.to_mut().downgrade();
+        } else if level < FeatureLevel::OPERATIONS
+            && self.preferences != GuestPreferences::default()
+        {
+            downgrade_preferences(guest.to_mut());
+        }
+        guest
     }
 }
 

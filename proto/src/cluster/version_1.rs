@@ -79,6 +79,7 @@ impl<Cpu> Node<Cpu> {
             state: self.state,
             scheduling: self.scheduling,
             rotation: self.rotation,
+            keys: self.keys,
         }
     }
 }
@@ -155,6 +156,7 @@ impl<Cpu> NodeCommand<Cpu> {
                 move_replicas,
             },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
+            Self::OwnCordon { node, change } => NodeCommand::OwnCordon { node, change },
         })
     }
 }

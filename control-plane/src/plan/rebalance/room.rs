@@ -49,13 +49,13 @@ pub(super) fn for_start(board: &mut Board<'_>, guest: &Guest, only: Option<NodeI
     let detail = format!("frees capacity for VM {}", guest.meta.name);
     // The VM would have to follow a partner to its new node.
     let rules = board.state.rules().filter(|rule| {
-        matches!(rule.kind, RuleKind::Affinity(_)) && guest.meta.labels.matches(&rule.guests)
+        matches!(rule.kind, RuleKind::Affinity(_)) && guest.labels().matches(&rule.guests)
     });
     let selectors: Vec<_> = rules.map(|rule| &rule.guests).collect();
     let partners = board.state.guests().filter(|other| {
         selectors
             .iter()
-            .any(|selector| other.meta.labels.matches(selector))
+            .any(|selector| other.labels().matches(selector))
     });
     board.staying.extend(partners.map(|other| other.id));
     let trials = gaps.into_iter().take(MAX_NODES).filter_map(|gap| {

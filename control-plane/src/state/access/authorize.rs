@@ -88,6 +88,7 @@ impl State {
             )
             | Command::Node(
                 NodeCommand::Cordon { .. }
+                | NodeCommand::OwnCordon { .. }
                 | NodeCommand::Uncordon { .. }
                 | NodeCommand::Drain { .. },
             )
@@ -163,9 +164,9 @@ impl Author<'_> {
             GuestCommand::Start {
                 guest, use_reserve, ..
             } => operates(guest).and_then(|()| self.shared(*use_reserve, RESERVE)),
-            GuestCommand::Stop { guest, .. } | GuestCommand::Delete { guest, .. } => {
-                operates(guest)
-            }
+            GuestCommand::Stop { guest, .. }
+            | GuestCommand::StopWithin { guest, .. }
+            | GuestCommand::Delete { guest, .. } => operates(guest),
             GuestCommand::Tune { .. } => self.needs(THIS, Operator, None),
             GuestCommand::Control { guest, control, .. } => match &**control {
                 GuestControl::Pause

@@ -27,7 +27,6 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 
 pub use self::sources::{JobPlace, VolumeSource};
-pub use self::targets::NO_BACKUP_LABEL;
 use super::{Context, Refusal, State};
 
 /// A VM that starts or migrates more often between two backups is read completely.

@@ -13,8 +13,6 @@ use super::derive_id;
 use crate::state::resource::new_meta;
 use crate::state::{Context, Refusal, State, check};
 
-/// No schedule selects a VM with this label.
-pub const NO_BACKUP_LABEL: &str = "no-backup";
 const MINUTES_PER_DAY: u16 = 24 * 60;
 const MAX_TIMES_PER_DAY: usize = 96;
 
@@ -141,10 +139,8 @@ impl State {
         &'a self,
         plan: &'a SchedulePlan,
     ) -> impl Iterator<Item = &'a Guest> {
-        self.guests().filter(|guest| {
-            guest.labels().matches(&plan.guests)
-                && guest.labels().iter().all(|(key, _)| key != NO_BACKUP_LABEL)
-        })
+        self.guests()
+            .filter(|guest| guest.labels().matches(&plan.guests) && !guest.preferences.no_backup)
     }
 
     /// Queues a backup of each VM, and then a prune. Each time is accepted once, whichever leader proposes it (BAK-16).

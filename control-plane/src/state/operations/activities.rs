@@ -1,7 +1,7 @@
 //! Finds what is in progress on a VM. It reads the subjects, because records exist only from feature level 4.
 
 use godwit_proto::cluster::{
-    Guest, Job, JobPhase, Migration, MigrationReason, ObjectRef, OperationType, Task,
+    Guest, Job, JobPhase, Migration, MigrationReason, ObjectRef, OperationType, Owner, Task,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{GuestId, JobId};
@@ -23,19 +23,23 @@ pub struct Conflict {
 }
 
 impl VmAction {
-    pub(crate) const fn of_migration(reason: &MigrationReason, terms: &Terms) -> Self {
+    pub(crate) fn of_migration(guest: &Guest, reason: &MigrationReason, terms: &Terms) -> Self {
         match reason {
             MigrationReason::Asked => Self::Migrate,
-            MigrationReason::Drain(_) => Self::of_drain(terms),
+            MigrationReason::Drain(_) => Self::of_drain(guest, Some(terms)),
             MigrationReason::Rebalance => Self::Rebalance,
         }
     }
 
-    pub(crate) const fn of_drain(terms: &Terms) -> Self {
-        if terms.urgent {
-            Self::Migrate
-        } else {
-            Self::Drain
+    pub(crate) fn of_drain(guest: &Guest, terms: Option<&Terms>) -> Self {
+        match (
+            terms.is_some_and(|terms| terms.urgent),
+            guest.ownership.owner,
+        ) {
+            (false, _) => Self::Drain,
+            // A rollback may have stopped the VM, which would stay off if the rollback failed now.
+            (true, Owner::Nobody) => Self::Migrate,
+            (true, _) => Self::Evacuate,
         }
     }
 

@@ -29,8 +29,10 @@ pub enum VmAction {
     ResizeDisk,
     /// Move, scrub or recover one of its disks, or remove a replica.
     EditReplicas,
-    /// Migrate it at a user's request, or because its host is shutting down.
+    /// Migrate it at a user's request.
     Migrate,
+    /// Migrate it live for an urgent drain, such as that of a host that is shutting down. It waits for no job.
+    Evacuate,
     /// Migrate it for a drain, or back afterwards. A backup may take hours, so it does not delay maintenance.
     Drain,
     /// Migrate it for a rebalance, which yields to every job.
@@ -107,6 +109,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         VmAction::ResizeDisk     => [NO,  NO,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
         VmAction::EditReplicas   => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
         VmAction::Migrate        => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  NO4, OK],
+        VmAction::Evacuate       => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  INT, OK],
         VmAction::Drain          => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK],
         VmAction::Rebalance      => [NO,  NO4, NO,  NO,  NO,  NO,  NO4, NO4, NO4, NO4, NO4, OK],
         VmAction::Upgrade        => [NO,  NO,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK],

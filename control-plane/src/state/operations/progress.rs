@@ -207,7 +207,7 @@ impl State {
     fn drain_progress(&self, drain: &Operation) -> Progress {
         let OperationKind::Drain { node } = drain.kind;
         let plan = self.plan_of(drain.id);
-        let action = plan.map_or(VmAction::Drain, |plan| VmAction::of_drain(&plan.terms));
+        let action = |guest: &Guest| VmAction::of_drain(guest, plan.map(|plan| &plan.terms));
         let left: Vec<&Guest> = self
             .guests_on(node)
             .chain(self.stopped_to_drain(node))
@@ -229,7 +229,7 @@ impl State {
             waits_for: blockers
                 .chain(
                     left.iter()
-                        .filter_map(|guest| self.in_the_way(guest, action)),
+                        .filter_map(|guest| self.in_the_way(guest, action(guest))),
                 )
                 .collect(),
         }

@@ -31,6 +31,7 @@ mod restore;
 mod security_groups;
 mod slots;
 mod teams;
+mod typed_fields;
 mod witness;
 
 use super::{Restore, State};

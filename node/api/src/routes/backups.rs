@@ -4,14 +4,14 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
-use godwit_control_plane::state::{NO_BACKUP_LABEL, State};
+use godwit_control_plane::state::State;
 use godwit_proto::api::{
     Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
     RestoreBackup, VerifyBackups, VmDefinition,
 };
 use godwit_proto::cluster::{
-    AccessRole, BackupTarget, BootTest, NewGuest, Node, PlannedVolume, Pool, PoolKind, Project,
-    Scheduling, Task, project_name,
+    AccessRole, BackupTarget, BootTest, GuestPreferences, NewGuest, Node, PlannedVolume, Pool,
+    PoolKind, Project, Scheduling, Task, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -286,7 +286,7 @@ fn restored_guest(
     if request.isolated {
         (guest.networks, guest.labels, guest.failover) = (
             Vec::new(),
-            [(NO_BACKUP_LABEL.into(), "true".into())].into(),
+            [(GuestPreferences::NO_BACKUP_LABEL.into(), "true".into())].into(),
             Failover::Never,
         );
     }

@@ -10,6 +10,7 @@ use godwit_control_plane::{advice, grace};
 use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
 use godwit_proto::cluster::{
     Applied, Command, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent, limits,
+    released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
@@ -224,14 +225,21 @@ pub(in super::super) async fn stop(
         if query.force {
             return Err(ApiError::invalid("force and grace are mutually exclusive"));
         }
-        asked.actor = grace::note_requested(&asked.actor, grace::parse(&seconds.to_string())?);
+        asked.actor =
+            released_text::actor_with_grace(&asked.actor, grace::parse(&seconds.to_string())?);
     }
     let stop = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
-        Ok(Decision::again(Command::Guest(GuestCommand::Stop {
-            guest: guest.id,
-            expected: Some(guest.meta.revision),
-        })))
+        let (guest, expected) = (guest.id, Some(guest.meta.revision));
+        let command = match query.grace.filter(|_| state.has_level_4()) {
+            Some(grace_seconds) => GuestCommand::StopWithin {
+                guest,
+                grace_seconds,
+                expected,
+            },
+            None => GuestCommand::Stop { guest, expected },
+        };
+        Ok(Decision::again(Command::Guest(command)))
     };
     let stopped = api.commit(&asked, 0, stop).await;
     if !query.force {
@@ -283,10 +291,10 @@ pub(in super::super) async fn set_policy(
     let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         let read = request.revision.map(Revision::new);
-        let (labels, options) = match &request.labels {
-            Some(wanted) => GuestOptions::split(labels(wanted)),
-            None => (guest.meta.labels.clone(), guest.options.clone()),
-        };
+        let (labels, options) = GuestOptions::split(match &request.labels {
+            Some(wanted) => labels(wanted),
+            None => guest.labels().into_owned(),
+        });
         let command = GuestCommand::SetPolicy {
             guest: guest.id,
             labels,

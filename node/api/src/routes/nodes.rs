@@ -3,7 +3,9 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{self, Cordon, ReplaceLabels, labels};
-use godwit_proto::cluster::{Command, Node, NodeCommand, ObjectRef};
+use godwit_proto::cluster::{
+    Command, CordonCause, Node, NodeCommand, ObjectRef, OwnCordon, released_text,
+};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::Revision;
 use schemars::JsonSchema;
@@ -13,7 +15,7 @@ use super::super::collection::Collection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
-use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
+use super::super::service::{Api, Decision, ReadQuery, shown};
 use super::super::{find, view};
 use crate::access::Scoped;
 
@@ -50,20 +52,44 @@ pub(in super::super) async fn show(
     Ok(shown(query, revision, node))
 }
 
+/// Query parameters for cordoning a node.
+#[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(in super::super) struct CordonQuery {
+    /// Apply the change even if it leaves too little failover capacity (N+1).
+    #[serde(default)]
+    force: bool,
+    /// Set by `godwit node prepare-shutdown`: the node may lift this cordon itself. Implies `force`, and replaces the reason.
+    #[serde(default)]
+    host_shutdown: bool,
+}
+
 pub(in super::super) async fn cordon(
     api: Api,
     Name(name): Name,
     requester: Requester,
-    Query(query): Query<ForceQuery>,
+    Query(query): Query<CordonQuery>,
     Json(request): Json<Cordon>,
 ) -> Result<Response, ApiError> {
     change(&api, &requester.request(&request), |state| {
-        let cordon = NodeCommand::Cordon {
-            node: find::node(state, &name)?.id,
-            reason: request.reason.clone(),
-            use_reserve: false,
+        let node = find::node(state, &name)?.id;
+        let cordon = match (query.host_shutdown, state.has_level_4()) {
+            (false, _) => NodeCommand::Cordon {
+                node,
+                reason: request.reason.clone(),
+                use_reserve: query.force,
+            },
+            (true, true) => NodeCommand::OwnCordon {
+                node,
+                change: Box::new(OwnCordon::HostShutdown),
+            },
+            (true, false) => NodeCommand::Cordon {
+                node,
+                reason: released_text::cordon_reason(CordonCause::HostShutdown).into(),
+                use_reserve: true,
+            },
         };
-        Ok(Decision::again(query.apply(Command::Node(cordon))))
+        Ok(Decision::again(Command::Node(cordon)))
     })
     .await
 }

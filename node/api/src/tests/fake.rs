@@ -288,7 +288,9 @@ impl Fake {
     fn overtake(&self, command: &Command) {
         let guest = match command {
             Command::Guest(
-                GuestCommand::Start { guest, .. } | GuestCommand::Stop { guest, .. },
+                GuestCommand::Start { guest, .. }
+                | GuestCommand::Stop { guest, .. }
+                | GuestCommand::StopWithin { guest, .. },
             ) => *guest,
             _ => return,
         };

@@ -1,14 +1,14 @@
 //! Guests.
 
-use std::cell::{LazyCell, RefCell};
+use std::cell::RefCell;
 
+use godwit_control_plane::grace;
 use godwit_control_plane::plan::Protection;
-use godwit_control_plane::stall;
 use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
-use godwit_proto::cluster::{Guest, ObservedState, Owner, VolumeAttachment, Window};
+use godwit_proto::cluster::{Forced, Guest, ObservedState, Owner, VolumeAttachment, Window};
 
 use super::hardware::{hardware, pending};
 use super::placed::Placements;
@@ -21,12 +21,12 @@ pub(in super::super) fn guest(state: &State, guest: &Guest) -> api::Guest {
 /// Shows any number of guests, for which it looks at the migrations only once.
 pub(in super::super) fn guests(state: &State) -> impl Fn(&Guest) -> api::Guest {
     let placements = Placements::of(state);
-    let stalls = LazyCell::new(|| stall::recorded(state));
+    let stalls = state.stalls();
     let losses = RefCell::new(Protection::new(state));
     move |guest| {
         let placed = placements.placed(guest);
         let stall = match guest.observed.state {
-            ObservedState::Paused => (*stalls).get(&guest.id).cloned(),
+            ObservedState::Paused => stalls(guest).as_ref().map(Into::into),
             _ => None,
         };
         let protection = crate::node_loss::protection(&mut losses.borrow_mut(), guest);
@@ -137,12 +137,25 @@ fn view(
         delete_protection: guest.controls.is_protected,
         pause_requested: guest.controls.is_paused,
         rebooting: guest.controls.is_rebooting,
+        stop: state.has_level_4().then(|| stop(guest)),
+        no_backup: guest.preferences.no_backup,
+        ssh_user: guest.preferences.ssh_user.clone(),
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
             last_success: backups.last_success.map(Into::into),
             last_error: backups.last_error.clone(),
         }),
         node_selector: label_map(&template.node_selector),
         tuning: guest.tuning.into(),
+    }
+}
+
+fn stop(guest: &Guest) -> api::GuestStop {
+    let forced = guest.observed.forced;
+    api::GuestStop {
+        grace_seconds: grace::of_vm(&guest.preferences).as_secs(),
+        requested_grace_seconds: guest.controls.stop_grace.map(|grace| grace.as_secs()),
+        forced_off: forced.is_some(),
+        forced_after_seconds: forced.and_then(Forced::after).map(|grace| grace.as_secs()),
     }
 }
 

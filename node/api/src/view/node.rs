@@ -28,6 +28,7 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
         state: node.state.into(),
         lease: state.lease(node.id).map(Into::into),
         scheduling: (&node.scheduling).into(),
+        cordon_cause: node.cordon_cause(),
         witness: node.is_witness(),
         worker: node.id.is_worker(),
         failure_domain: node.failure_domain.clone(),

@@ -3,19 +3,16 @@
 #[cfg(test)]
 mod tests;
 
-use godwit_control_plane::grace::Forced;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    BackupCommand, CertificateCommand, ClusterCommand, Command, Entry, GuestCommand, GuestControl,
-    Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand, OperationKind, ReplicaChange,
-    ResourceCommand, Scheduling, Task,
+    BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
+    GuestControl, GuestFact, Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand,
+    OperationKind, OwnCordon, ReplicaChange, ResourceCommand, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId};
 use godwit_proto::peer::{DataRequest, PeerRequest};
-
-use crate::vms::host_shutdown::CORDON_REASON;
 
 /// Checks a request of a worker, before the checks that apply to all nodes.
 pub(crate) fn check_request(
@@ -38,14 +35,43 @@ pub(crate) fn screen_entry(state: &State, id: NodeId, entry: &mut Entry) -> Resu
     let name = state
         .node(id)
         .map_or_else(|| id.to_string(), |node| node.meta.name.clone());
-    let own = format!("node {name}");
-    // The state recognizes a worker's cordon by the exact actor.
-    let is_report = matches!(entry.command, Command::Guest(GuestCommand::Report(_)));
-    entry.header.actor = match Forced::noted_in(&entry.header.actor).filter(|_| is_report) {
-        Some(forced) => forced.note(&own),
-        None => own,
+    let forced = match &entry.command {
+        Command::Guest(GuestCommand::Report(report)) => {
+            match report.note.as_ref().and_then(|note| note.fact.as_ref()) {
+                Some(GuestFact::ForcedOff(forced)) => Some(*forced),
+                _ if state.has_level_4() => None,
+                _ => released_text::forced_in(&entry.header.actor),
+            }
+        }
+        _ => None,
     };
+    // Below level 4, the state recognizes a worker's cordon by the exact actor.
+    entry.header.actor = released_text::actor_with_forced(&format!("node {name}"), forced);
+    if state.has_level_4()
+        && let Some(change) = as_own_cordon(&entry.command)
+    {
+        entry.command = Command::Node(NodeCommand::OwnCordon {
+            node: id,
+            change: Box::new(change),
+        });
+    }
     Ok(())
+}
+
+/// The form of a cordon or uncordon that the state rejects if an operator's is ahead of it in the log.
+fn as_own_cordon(command: &Command) -> Option<OwnCordon> {
+    match command {
+        Command::Node(NodeCommand::Cordon {
+            reason,
+            use_reserve,
+            ..
+        }) => Some(OwnCordon::Set {
+            reason: reason.clone(),
+            use_reserve: *use_reserve,
+        }),
+        Command::Node(NodeCommand::Uncordon { .. }) => Some(OwnCordon::Lift),
+        _ => None,
+    }
 }
 
 fn denied(id: NodeId, action: &str) -> CodedError {
@@ -185,9 +211,8 @@ impl Worker<'_> {
     }
 
     fn may_change_node(&self, command: &NodeCommand) -> bool {
-        let scheduling = self.node().map(|node| &node.scheduling);
         let is_shut_down =
-            matches!(scheduling, Some(Scheduling::Cordoned { reason }) if reason == CORDON_REASON);
+            self.node().and_then(Node::cordon_cause) == Some(CordonCause::HostShutdown);
         match command {
             // The labels of a report count only when the node is new.
             NodeCommand::Join {
@@ -211,8 +236,8 @@ impl Worker<'_> {
                     })
             }
             // It must not replace an operator's cordon with one that it may lift.
-            NodeCommand::Cordon { node, .. } => {
-                *node == self.id && (is_shut_down || scheduling == Some(&Scheduling::Enabled))
+            NodeCommand::Cordon { node, .. } | NodeCommand::OwnCordon { node, .. } => {
+                *node == self.id && self.node().is_some_and(Node::may_change_own_cordon)
             }
             NodeCommand::Uncordon { node, plan: None } => *node == self.id && is_shut_down,
             // A later restore brings the VMs of the plan to the worker.

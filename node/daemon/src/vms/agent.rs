@@ -11,7 +11,10 @@ use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::is_independent_of_files;
-use godwit_proto::cluster::{Command, GuestCommand, LeaseAnswer, MigrationCommand, Role, Window};
+use godwit_proto::cluster::{
+    Command, GuestCommand, GuestFact, GuestNote, LeaseAnswer, MigrationCommand, Role, Window,
+    released_text,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision};
 use tokio::sync::Notify;
@@ -363,15 +366,19 @@ impl AgentLoop {
         log: &Arc<ClusterLog>,
         volumes: &Arc<Volumes>,
         revision: Revision,
-        command: Command,
+        mut command: Command,
     ) {
-        let forced = match &command {
-            Command::Guest(GuestCommand::Report(report)) => {
-                self.guests.forced(report.guest, report.epoch)
+        let mut forced = None;
+        if let Command::Guest(GuestCommand::Report(report)) = &mut command {
+            forced = self.guests.forced(report.guest, report.epoch);
+            if forced.is_some() && log.with_state(State::has_level_4) {
+                report.note = Some(GuestNote {
+                    message: String::new(),
+                    fact: forced.map(GuestFact::ForcedOff),
+                });
             }
-            _ => None,
-        };
-        let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
+        }
+        let actor = released_text::actor_with_forced(log.actor(), forced);
         let (log, volumes) = (log.clone(), volumes.clone());
         let (space, tokens) = (self.space.get().cloned(), self.tokens.clone());
         let is_final = self

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::call_home;
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, NodeCommand, Scheduling};
+use godwit_proto::cluster::{Command, CordonCause, NodeCommand, Scheduling};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::NodeId;
 use godwit_proto::migrate::Terms;
@@ -23,10 +23,6 @@ use crate::consensus::cluster_log::ClusterLog;
 
 pub use crate::vms::processes::power_off::{Outcome, shut_down_vms};
 
-/// The reason with which a node is cordoned while its host is down.
-pub const CORDON_REASON: &str = State::SHUTDOWN_CORDON;
-/// The reasons that replace it when a drain completes or is aborted.
-const DRAIN_REASONS: [&str; 2] = ["drained", "its drain was aborted"];
 /// The time between attempts to uncordon the node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -179,12 +175,12 @@ async fn uncordon(me: NodeId, drained: bool, log: &ClusterLog) -> Result<(), Cod
 fn uncordon_command(state: &State, node: NodeId, drained: bool) -> Option<Command> {
     // The leader cannot tell a worker's own drain from an operator's, so only an operator ends it.
     let drained = drained && !node.is_worker();
-    let is_from_shutdown = match &state.node(node)?.scheduling {
-        Scheduling::Enabled => false,
-        Scheduling::Draining { .. } => drained,
-        Scheduling::Cordoned { reason } => {
-            reason == CORDON_REASON || drained && DRAIN_REASONS.contains(&reason.as_str())
-        }
+    let found = state.node(node)?;
+    let is_from_shutdown = match found.cordon_cause() {
+        Some(CordonCause::HostShutdown) => true,
+        Some(CordonCause::Drained | CordonCause::DrainAborted) => drained,
+        Some(CordonCause::Requested) => false,
+        None => drained && matches!(found.scheduling, Scheduling::Draining { .. }),
     };
     let plan = call_home(state, node, Terms::default()).filter(|_| drained);
     let plan = plan.map(Box::new);

@@ -1,6 +1,6 @@
 //! Raises events when VMs of this node stall and resume, and ends those whose missing memory will never arrive.
 //!
-//! The agent reports a stalled VM as paused. This task adds the cause: it compares the processes with the events in the
+//! The agent reports a stalled VM as paused. This task adds the cause: it compares the processes with the
 //! cluster's state, so it also catches up after a restart of the daemon or a time without a quorum.
 
 use std::collections::BTreeMap;
@@ -66,9 +66,9 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
     }
 }
 
-/// The events that the state lacks. Each goes with a report that repeats the agent's last one.
+/// The notes that the state lacks. Each goes with a report that repeats the agent's last one.
 fn unrecorded(state: &State, me: NodeId, statuses: &[Status]) -> Vec<(GuestReport, GuestNote)> {
-    let recorded = stall::recorded(state);
+    let recorded = state.stalls();
     let due = statuses.iter().filter_map(|status| {
         let guest = state.guest(status.guest)?;
         let reason = status.stalled.as_ref().map(Stalled::reason);
@@ -76,17 +76,20 @@ fn unrecorded(state: &State, me: NodeId, statuses: &[Status]) -> Vec<(GuestRepor
             Some(_) => ObservedState::Paused,
             None => ObservedState::Running,
         };
-        let is_recorded = reason == recorded.get(&guest.id).map(|stall| stall.reason);
+        let is_recorded = reason == recorded(guest).map(|stall| stall.reason);
         let owns = guest.ownership.runners().next() == Some((me, status.epoch));
         if is_recorded || !owns || guest.observed.state != observed {
             return None;
         }
         let name = &guest.meta.name;
         let note = match &status.stalled {
-            None => stall::ended(name),
-            Some(stalled) => {
-                stall::began(name, stalled.reason(), &details(state, me, guest, stalled)?)
-            }
+            None => stall::ended(state, name),
+            Some(stalled) => stall::began(
+                state,
+                name,
+                stalled.reason(),
+                &details(state, me, guest, stalled)?,
+            ),
         };
         let report = GuestReport {
             guest: guest.id,

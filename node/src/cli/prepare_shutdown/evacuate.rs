@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use godwit_client::Client;
 use godwit_proto::api::{Cordon, Guest, Node, Operation, OperationState, Scheduling, StartDrain};
+use godwit_proto::cluster::{CordonCause, FeatureLevel, released_text};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::drain::held_up_by;
 use super::super::output::Output;
 use super::super::session::LOOK_EVERY;
-use godwit_daemon::vms::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
+use godwit_daemon::vms::host_shutdown::{Policy, Settings, Step};
 
 /// How long all remaining VMs may be blocked before the drain is given up. It is enough for one retry of a failed migration.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
@@ -30,17 +31,16 @@ pub(super) fn run(
     // An operator's cordon or drain outlasts the reboot.
     let is_ours = match &node.scheduling {
         Scheduling::Enabled => true,
-        Scheduling::Cordoned { reason } => reason == CORDON_REASON,
+        Scheduling::Cordoned { reason } => {
+            node.cordon_cause
+                .unwrap_or_else(|| released_text::cordon_cause(reason))
+                == CordonCause::HostShutdown
+        }
         Scheduling::Draining { .. } => false,
     };
-    // The host goes down whether or not failover capacity is left, hence `force`.
     if is_ours {
         record(Step::Cordon)?;
-        let reason = CORDON_REASON.into();
-        client
-            .cordon_node(&node.id, &Cordon { reason })
-            .force(true)
-            .wait()?;
+        cordon(client, &node.id)?;
     }
     if settings.policy == Policy::Shutdown || node.guests + node.serves == 0 {
         return Ok(());
@@ -58,12 +58,41 @@ pub(super) fn run(
         record(Step::Drain)?;
     }
     // Stopped VMs lose nothing in a reboot.
-    let request = StartDrain::default();
+    let mut request = StartDrain::default();
+    // Otherwise a VM would wait for its snapshot or rollback, and be shut down at the timeout.
+    // Released daemons do not wait, and the oldest ones reject the option.
+    request.terms.urgent = node
+        .usage
+        .as_ref()
+        .is_none_or(|usage| usage.supported_level() >= FeatureLevel::OPERATIONS);
     client.drain_node(&node.id, &request).force(true).wait()?;
     if let Some(unfinished) = follow(client, output, &node.id, timeout)? {
         client.abort_operation(&unfinished).wait()?;
     }
     Ok(())
+}
+
+fn cordon(client: &Client, node: &str) -> Result<(), CodedError> {
+    match client
+        .cordon_for_shutdown(node)
+        .wait()
+        .map_err(CodedError::from)
+    {
+        // The daemon may be older than this binary. At level 4, it has instead found an operator's new cordon.
+        Err(error)
+            if error.code() == ErrorCode::RequestInvalid
+                && client.show::<Node>(node).wait()?.cordon_cause.is_none() =>
+        {
+            let reason = released_text::cordon_reason(CordonCause::HostShutdown).into();
+            // The host goes down whether or not failover capacity is left.
+            client
+                .cordon_node(node, &Cordon { reason })
+                .force(true)
+                .wait()?;
+            Ok(())
+        }
+        result => result.map(drop),
+    }
 }
 
 /// Waits until the drain of a node is over, is blocked or times out. Returns the ID of its operation unless it is over.

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::process::Command;
 
 use godwit_proto::api::{Guest, Image, Provisioning};
-use godwit_proto::cluster::project_name;
+use godwit_proto::cluster::{GuestPreferences, project_name, released_text};
 
 use super::super::current_project::beside;
 use super::super::session::Session;
 
 /// The label of a VM that names the user to log in as.
-pub(in super::super) const USER_LABEL: &str = "ssh-user";
+pub(in super::super) const USER_LABEL: &str = GuestPreferences::SSH_USER_LABEL;
 /// The label of a guest that names its image.
 pub(in super::super) const IMAGE_LABEL: &str = godwit_proto::cluster::GuestOptions::IMAGE_LABEL;
 
@@ -20,7 +20,7 @@ const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
 
 /// The user who has the VM's SSH keys.
 pub(in super::super) fn default(session: &Session, guest: &Guest) -> Option<String> {
-    let user = guest.labels.get(USER_LABEL).cloned().or_else(|| {
+    let user = released_text::preferences(guest).ssh_user.or_else(|| {
         let name = guest.labels.get(IMAGE_LABEL)?;
         let image = session.get::<Image>(&beside(&guest.name, name)).ok();
         let recorded = image.and_then(|image| image.provisioning.default_user);

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use godwit_client::{EventFilter, StopMode};
-use godwit_control_plane::grace::{self, Forced};
+use godwit_control_plane::grace;
 use godwit_proto::api::{EventName, Guest, Written};
+use godwit_proto::cluster::released_text;
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
@@ -60,7 +61,7 @@ impl Stop {
             let hint = (!self.force).then_some(hint.as_str());
             let timeout = self.wait.limit(LONGEST.max(grace + AFTER_GRACE));
             guest = wait_for(session, &stopping.id, timeout, hint, has_stopped)?;
-            if let Some(Forced::After(grace)) = forced(session, &guest, stopping.revision) {
+            if let Some(grace) = forced_after(session, &guest, stopping.revision) {
                 let (name, seconds) = (&guest.name, grace.as_secs());
                 session.output.say(&format!(
                     "warning: VM {name} did not shut down within {seconds} s and was forced off; allow more time with \
@@ -76,8 +77,11 @@ impl Stop {
     }
 }
 
-/// Whether the VM was forced off since `revision`, according to its events.
-fn forced(session: &mut Session, guest: &Guest, revision: u64) -> Option<Forced> {
+/// The grace period after which the VM was forced off, if it was. `revision` is that of the stop request.
+fn forced_after(session: &mut Session, guest: &Guest, revision: u64) -> Option<Duration> {
+    if let Some(stop) = guest.stop {
+        return stop.forced_after_seconds.map(Duration::from_secs);
+    }
     // The node has just shown the VM as stopped, so its replica has the event.
     let filter = EventFilter {
         object: Some(&guest.id),
@@ -86,16 +90,13 @@ fn forced(session: &mut Session, guest: &Guest, revision: u64) -> Option<Forced>
     };
     let events = session.client.events(filter).stale(true).wait().ok()?;
     let mut events = events.items.iter();
-    Forced::noted_in(
-        &events
-            .find(|event| event.event == EventName::Stopped)?
-            .actor,
-    )
+    let stopped = events.find(|event| event.event == EventName::Stopped)?;
+    released_text::forced_in(&stopped.actor)?.after()
 }
 
 /// The grace period of a VM.
 pub(in super::super) fn grace_of(guest: &Guest) -> Duration {
-    grace::of_label(guest.labels.get(grace::LABEL).map(String::as_str))
+    grace::of_vm(&released_text::preferences(guest))
 }
 
 /// Parses an option with a grace period.

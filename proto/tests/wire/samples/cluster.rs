@@ -32,6 +32,7 @@ mod operation_records;
 mod rebalancing;
 mod replicas;
 mod security_groups;
+mod typed_fields;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
 const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
@@ -55,6 +56,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(backups::records());
     samples.extend(backups::template_and_boot_test_records());
     samples.extend(controls::records());
+    samples.extend(typed_fields::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(operation_records::records());
@@ -170,6 +172,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         state,
         scheduling,
         rotation: None,
+        keys: None,
     }
 }
 
@@ -226,11 +229,14 @@ fn guest(owner: Owner) -> Guest {
             generation: Generation::new(2),
             at: NOW,
             failed_on: vec![NODE],
+            stall: None,
+            forced: None,
         },
         options: Default::default(),
         tuning: Default::default(),
         backups: None,
         controls: Default::default(),
+        preferences: Default::default(),
     }
 }
 
@@ -338,6 +344,7 @@ fn objects() -> Vec<Sample> {
         operation: OPERATION,
     };
     let cordoned = Scheduling::Cordoned {
+        cause: None,
         reason: "new disks".into(),
     };
     let aborted = MigrationPhase::Aborted {
@@ -557,6 +564,7 @@ fn objects() -> Vec<Sample> {
             "guest-note",
             godwit_proto::cluster::GuestNote {
                 message: "VM web is no longer stalled".into(),
+                fact: None,
             },
         ),
         record("response-applied", Response::Applied(applied())),

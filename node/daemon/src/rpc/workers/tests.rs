@@ -1,10 +1,12 @@
 //! The rights of a worker that depend on the state. The table of all requests is in the tests of `peer_rpc`.
 
 use godwit_control_plane::workload::{Size, Workload};
-use godwit_proto::cluster::{AbortCause, EntryHeader, NodeReport};
+use godwit_proto::cluster::{AbortCause, EntryHeader, FeatureLevel, NodeReport, RaiseLevel};
 use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId, Timestamp};
 
 use super::*;
+
+const CORDON_REASON: &str = released_text::cordon_reason(CordonCause::HostShutdown);
 
 fn join(report: NodeReport, lower_baseline: bool) -> Command {
     Command::Node(NodeCommand::Join {
@@ -148,6 +150,60 @@ fn a_worker_cannot_lift_an_operators_cordon() {
 }
 
 #[test]
+fn a_workers_rights_depend_on_no_reason_or_actor_from_level_4() {
+    let (mut workload, node) = cluster_with_worker();
+    let allow = |key| {
+        Command::Node(NodeCommand::SetLabels {
+            node,
+            labels: labels(key, "allow"),
+            expected: None,
+        })
+    };
+    let keys = |workload: &Workload| {
+        workload
+            .state
+            .node(node)?
+            .keys
+            .map(|keys| (keys.ceph, keys.backup))
+    };
+    workload.apply(allow("ceph-keys")).unwrap();
+    assert_eq!(keys(&workload), None);
+    let raise = RaiseLevel {
+        level: FeatureLevel::OPERATIONS,
+        supporters: workload.state.nodes().map(|node| node.id).collect(),
+    };
+    workload.apply(Command::RaiseLevel(raise)).unwrap();
+    assert_eq!(keys(&workload), Some((true, false)));
+    workload.apply(allow("backup-keys")).unwrap();
+    assert_eq!(keys(&workload), Some((false, true)));
+
+    let shutdown = Command::Node(NodeCommand::OwnCordon {
+        node,
+        change: Box::new(OwnCordon::HostShutdown),
+    });
+    let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: None });
+    let cordon = Command::Node(NodeCommand::Cordon {
+        node,
+        reason: CORDON_REASON.into(),
+        use_reserve: false,
+    });
+    let in_flight = [shutdown, uncordon.clone(), cordon.clone()].map(|command| {
+        let mut entry = entry(command);
+        screen_entry(&workload.state, node, &mut entry).unwrap();
+        workload.state.try_apply(&entry).unwrap();
+        entry
+    });
+    workload.apply(cordon).unwrap();
+    assert!(!allows(&workload, node, uncordon.clone()));
+    for entry in &in_flight {
+        assert!(workload.state.try_apply(entry).is_err(), "{entry:?}");
+    }
+    let mut by_operator = entry(uncordon);
+    by_operator.header.actor = "node node-1".into();
+    workload.state.try_apply(&by_operator).unwrap();
+}
+
+#[test]
 fn only_an_administrator_labels_a_worker_and_gives_it_keys() {
     let (mut workload, report) = cluster();
     let node = report.id;
@@ -279,7 +335,7 @@ fn a_workers_entry_in_flight_does_not_undo_an_operators_cordon() {
     };
     let screened = |workload: &Workload, command| {
         let mut entry = entry(command);
-        entry.header.actor = Forced::OnRequest.note("root");
+        entry.header.actor = "root, forced off on request".into();
         screen_entry(&workload.state, node, &mut entry).unwrap();
         entry
     };

@@ -123,7 +123,10 @@ impl Subject {
             epoch: self.guest.epoch,
             state: ObservedState::Running,
             generation: self.guest.observed_generation,
-            note: Some(GuestNote { message }),
+            note: Some(GuestNote {
+                message,
+                fact: None,
+            }),
         }))
     }
 }

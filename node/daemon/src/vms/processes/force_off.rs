@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_control_plane::grace::Forced;
+use godwit_proto::cluster::Forced;
 use godwit_system::wait::{self, Watched};
 use rustix::process::{Signal, pidfd_send_signal};
 

@@ -38,9 +38,8 @@ use std::thread;
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Doing, Found, Launch};
-use godwit_control_plane::grace::Forced;
-use godwit_proto::cluster::DesiredState;
 use godwit_proto::cluster::DiskOwner;
+use godwit_proto::cluster::{DesiredState, Forced};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::process::{ConsoleKind, MigrateRequest};

@@ -11,10 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::{Doing, End, Found, Launch, Sending, Stage};
-use godwit_control_plane::grace::Forced;
 use godwit_migration::transport::Token;
 use godwit_proto::api::GuestMemory;
-use godwit_proto::cluster::DiskOwner;
+use godwit_proto::cluster::{DiskOwner, Forced};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId, PAGE_BYTES};
 use godwit_proto::process::{

@@ -340,6 +340,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         generation: Generation::new(1),
         note: Some(GuestNote {
             message: "its pool is full".into(),
+            fact: None,
         }),
     };
     let settings = Desired {

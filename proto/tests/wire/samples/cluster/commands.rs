@@ -97,6 +97,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
         NodeCommand::Uncordon { .. } => "node-command-uncordon",
         NodeCommand::Drain { .. } => "node-command-drain",
         NodeCommand::Remove { .. } => "node-command-remove",
+        NodeCommand::OwnCordon { .. } => "node-command-own-cordon",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }
@@ -157,6 +158,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         GuestCommand::SetPolicy { .. } => "guest-command-set-policy",
         GuestCommand::Start { .. } => "guest-command-start",
         GuestCommand::Stop { .. } => "guest-command-stop",
+        GuestCommand::StopWithin { .. } => "guest-command-stop-within",
         GuestCommand::Report(_) => "guest-command-report",
         GuestCommand::FailOver { .. } => "guest-command-fail-over",
         GuestCommand::Release { .. } => "guest-command-release",

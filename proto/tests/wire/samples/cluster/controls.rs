@@ -55,6 +55,7 @@ fn changing(status: ChangeStatus) -> Guest {
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,
             is_protected: true,
+            stop_grace: None,
             change: Some(Box::new(HardwareChange { wanted, status })),
         },
         ..guest(Owner::Node {

@@ -1,0 +1,314 @@
+//! The fields that replace text from feature level 4 on. Most tests also run at level 3, to show the difference.
+
+use std::time::Duration;
+
+use godwit_proto::api::StallReason;
+use godwit_proto::cluster::{
+    BackupCommand, Command, CordonCause, DrainPlan, DrainWay, Entry, EntryHeader, FeatureLevel,
+    Forced, GuestCommand, GuestFact, GuestNote, GuestPreferences, GuestReport, Labels, NodeCommand,
+    Object, ObservedState, OwnCordon, PlannedMove, RaiseLevel, Task, limits,
+};
+use godwit_proto::id::{JobId, OperationId};
+use godwit_proto::migrate::Terms;
+
+use super::replicated::{Cluster, VM, node};
+use super::restored;
+use crate::feature_level::requirement;
+use crate::scheduler::Space;
+use crate::{grace, plan, stall};
+
+const LEVELS: [FeatureLevel; 2] = [FeatureLevel::COMMITTED, FeatureLevel::OPERATIONS];
+const WITH_GRACE: &str = "root, grace period 300 s";
+const STOP: Command = Command::Guest(GuestCommand::Stop {
+    guest: VM,
+    expected: None,
+});
+
+fn running(level: FeatureLevel) -> Cluster {
+    let mut cluster = Cluster::at_level(3, level);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_vm(&[1]);
+    cluster.start(1).unwrap();
+    cluster.sync();
+    cluster
+}
+
+fn apply_as(cluster: &mut Cluster, actor: &str, command: Command) {
+    assert_eq!(requirement(cluster.state(), &command), None);
+    let header = EntryHeader {
+        now: cluster.state().now(),
+        actor: actor.into(),
+        request: None,
+        identity: None,
+    };
+    cluster
+        .workload
+        .state
+        .try_apply(&Entry { header, command })
+        .unwrap();
+}
+
+fn cordon(number: u8, reason: &str) -> Command {
+    Command::Node(NodeCommand::Cordon {
+        node: node(number),
+        reason: reason.into(),
+        use_reserve: false,
+    })
+}
+
+fn cause(cluster: &Cluster, number: u8) -> Option<CordonCause> {
+    cluster.state().node(node(number))?.cordon_cause()
+}
+
+fn stop_within(grace_seconds: u32) -> Command {
+    Command::Guest(GuestCommand::StopWithin {
+        guest: VM,
+        grace_seconds,
+        expected: None,
+    })
+}
+
+fn report(cluster: &Cluster, state: ObservedState, note: GuestNote) -> Command {
+    let (node, epoch) = cluster.vm().ownership.runners().next().unwrap();
+    let generation = cluster.vm().meta.generation;
+    Command::Guest(GuestCommand::Report(GuestReport {
+        guest: VM,
+        node,
+        epoch,
+        state,
+        generation,
+        note: Some(note),
+    }))
+}
+
+/// The report of a stall, as a node sends it at `level`.
+fn stalled(level: FeatureLevel) -> Command {
+    let cluster = running(level);
+    let note = stall::began(cluster.state(), "web", StallReason::NoSpace, "pool p1");
+    report(&cluster, ObservedState::Paused, note)
+}
+
+/// The grace period in seconds, and whether the VM is stalled, after a restart from a snapshot.
+fn status(cluster: &Cluster) -> (u64, bool) {
+    let state = restored(cluster.state());
+    let stall = state.stalls()(state.guest(VM).unwrap());
+    (grace::of_stop(&state, VM).as_secs(), stall.is_some())
+}
+
+fn roll_over(cluster: &mut Cluster) {
+    for _ in 0..limits::MAX_EVENTS {
+        cluster.workload.apply(cordon(1, "")).unwrap();
+    }
+}
+
+/// A cluster in which all text has been used that means something below level 4.
+fn with_text(level: FeatureLevel) -> Cluster {
+    let mut cluster = running(level);
+    apply_as(&mut cluster, "node n1", stalled(FeatureLevel::COMMITTED));
+    apply_as(&mut cluster, WITH_GRACE, STOP);
+    cluster.apply(cordon(2, "drained")).unwrap();
+    cluster.apply(cordon(3, "host shutdown")).unwrap();
+    cluster
+}
+
+#[test]
+fn text_that_looks_like_state_has_no_effect_from_level_4() {
+    let found = LEVELS.map(with_text).map(|cluster| {
+        (
+            status(&cluster),
+            cluster.state().is_drained(node(2)),
+            cause(&cluster, 3),
+        )
+    });
+    assert_eq!(
+        found,
+        [
+            ((300, true), true, Some(CordonCause::HostShutdown)),
+            ((30, false), false, Some(CordonCause::Requested))
+        ]
+    );
+}
+
+#[test]
+fn text_is_converted_when_the_level_rises() {
+    let mut cluster = with_text(FeatureLevel::COMMITTED);
+    let mut released = cluster.clone();
+    roll_over(&mut released);
+    assert_eq!(status(&released), (30, false));
+
+    let raise = RaiseLevel {
+        level: FeatureLevel::OPERATIONS,
+        supporters: (1..=3).map(node).collect(),
+    };
+    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    roll_over(&mut cluster);
+    assert_eq!(status(&cluster), (300, true));
+    assert!(cluster.state().is_drained(node(2)));
+    assert_eq!(cause(&cluster, 3), Some(CordonCause::HostShutdown));
+}
+
+#[test]
+fn a_grace_period_and_a_stall_outlast_the_event_history_but_not_the_process() {
+    let [released, mut cluster] = LEVELS.map(running);
+    assert!(cluster.apply(stop_within(86_401)).is_err());
+    for command in [stalled(FeatureLevel::OPERATIONS), stop_within(300)] {
+        assert!(requirement(released.state(), &command).is_some());
+        cluster.apply(command).unwrap();
+    }
+    roll_over(&mut cluster);
+    assert_eq!(status(&cluster), (300, true));
+
+    let mut resumed = cluster.clone();
+    let note = stall::ended(cluster.state(), "web");
+    resumed
+        .apply(report(&cluster, ObservedState::Running, note))
+        .unwrap();
+    assert_eq!(status(&resumed), (300, false));
+
+    let note = GuestNote {
+        message: String::new(),
+        fact: Some(GuestFact::ForcedOff(Forced::OnRequest)),
+    };
+    cluster
+        .apply(report(&cluster, ObservedState::Stopped, note))
+        .unwrap();
+    assert_eq!(status(&cluster), (30, false));
+    assert_eq!(cluster.vm().observed.forced, Some(Forced::OnRequest));
+    cluster.uncordon(1).unwrap();
+    cluster.start(1).unwrap();
+    assert_eq!(cluster.vm().observed.forced, None);
+}
+
+#[test]
+fn a_host_shutdown_does_not_replace_another_cordon() {
+    let mut cluster = Cluster::new(3);
+    cluster.cordon(1);
+    cluster.drain(2, false).unwrap();
+    let causes = [1, 2, 3].map(|number| {
+        let command = NodeCommand::OwnCordon {
+            node: node(number),
+            change: Box::new(OwnCordon::HostShutdown),
+        };
+        assert_eq!(cluster.apply(Command::Node(command)).is_ok(), number == 3);
+        cause(&cluster, number).unwrap()
+    });
+    assert_eq!(
+        causes,
+        [
+            CordonCause::Requested,
+            CordonCause::Drained,
+            CordonCause::HostShutdown
+        ]
+    );
+}
+
+#[test]
+fn labels_set_preferences_and_come_back_as_they_were_written() {
+    let expected = GuestPreferences {
+        stop_grace: Some(Duration::from_secs(5)),
+        no_backup: true,
+        ssh_user: Some("ann".into()),
+    };
+    for level in LEVELS {
+        for (seconds, skip, kept) in [("5", "true", 0), ("05", "", 2)] {
+            let mut cluster = running(level);
+            let labels: Labels = [
+                ("stop-grace", seconds),
+                ("no-backup", skip),
+                ("ssh-user", "ann"),
+            ]
+            .into_iter()
+            .collect();
+            let set = GuestCommand::SetPolicy {
+                guest: VM,
+                labels: labels.clone(),
+                failover: cluster.failover,
+                expected: None,
+                options: Default::default(),
+            };
+            cluster.apply(Command::Guest(set)).unwrap();
+            let vm = cluster.vm();
+            assert_eq!((&vm.preferences, vm.meta.labels.len()), (&expected, kept));
+            assert_eq!(*vm.labels(), labels);
+            assert_eq!(restored(cluster.state()).guest(VM), Some(vm));
+            let has_field = vm.stored(level).preferences != GuestPreferences::default();
+            assert_eq!(has_field, cluster.state().has_level_4());
+        }
+    }
+}
+
+#[test]
+fn an_urgent_drain_waits_for_neither_a_snapshot_nor_a_rollback() {
+    let begin = |cluster: &mut Cluster, task| {
+        let job = JobId::from_bytes(cluster.new_id());
+        for command in [
+            BackupCommand::CreateJob(job, Box::new(task)),
+            BackupCommand::BeginJob(job, node(1)),
+        ] {
+            cluster.apply(Command::Backup(command)).unwrap();
+        }
+        job
+    };
+    let migrations = |cluster: &Cluster| {
+        [false, true].map(|urgent| {
+            let mut cluster = cluster.clone();
+            let plan = DrainPlan {
+                node: node(1),
+                operation: OperationId::from_bytes(cluster.new_id()),
+                way: DrainWay::Out,
+                terms: Terms {
+                    urgent,
+                    ..Terms::default()
+                },
+                parallel: None,
+                moves: vec![PlannedMove {
+                    guest: VM,
+                    target: node(2),
+                    epoch: None,
+                    departure: None,
+                }],
+            };
+            cluster.drain(1, false).unwrap();
+            let round = plan::drain_round(
+                cluster.state(),
+                &Space::default(),
+                node(1),
+                Some(&plan),
+                &Default::default(),
+            );
+            round.plan.steps.len()
+        })
+    };
+    let mut cluster = Cluster::new(3);
+    cluster.failover = godwit_proto::cluster::FailoverPolicy::Never;
+    cluster.create_volume(1, &[1]);
+    cluster.create_vm(&[1]);
+    cluster.start(1).unwrap();
+    let job = begin(
+        &mut cluster,
+        Task::Snapshot {
+            guest: VM,
+            name: "before".into(),
+            memory: false,
+        },
+    );
+    assert_eq!(migrations(&cluster), [0, 1]);
+
+    let finish = BackupCommand::FinishJob {
+        job,
+        attempt: 1,
+        sizes: vec![1 << 30],
+        result: Box::default(),
+    };
+    cluster.apply(Command::Backup(finish)).unwrap();
+    let snapshot = cluster.state().snapshots_of(VM).next().unwrap().id;
+    begin(
+        &mut cluster,
+        Task::Rollback {
+            guest: VM,
+            snapshot,
+            start: true,
+        },
+    );
+    assert_eq!(migrations(&cluster), [0, 1]);
+}
