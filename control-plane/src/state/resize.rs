@@ -1,12 +1,19 @@
 //! Grows volumes (REP-13). [`before_growth`](crate::volumes::before_growth) has the rules for their files.
+//!
+//! `BeginGrowth` reserves the quota. The [node with the file](State::growth_node) then follows
+//! [`growth_step`](crate::volumes::growth_step), and proposes `EndGrowth`. Below feature level 4 there is only `GrowVolume`.
 
-use godwit_proto::cluster::{EventKind, Guest, ObjectRef, Owner, PoolKind, Replication, Volume};
+use godwit_proto::cluster::{
+    EventKind, Growth, GrowthPhase, GrowthReport, Guest, ObjectRef, OperationType, Owner, PoolKind,
+    Replication, Volume,
+};
 use godwit_proto::guest::DiskSpec;
-use godwit_proto::id::{NodeId, VolumeId};
+use godwit_proto::id::{NodeId, Revision, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
 use super::hardware_change::begin_change;
-use super::{Context, Refusal, State, VmAction, backup, may_be_created_blank, rbd};
+use super::{Context, Refusal, State, VmAction, backup, may_be_created_blank, rbd, truncate_error};
+use crate::volumes::growth_canceled;
 
 impl State {
     /// Checks whether a volume could grow now, before its file is extended.
@@ -16,7 +23,17 @@ impl State {
     pub fn check_growth(&self, volume: &Volume, size_bytes: u64) -> Result<(), Refusal> {
         let is_rbd = self.pools.want(volume.pool)?.kind == PoolKind::Rbd;
         check_size(volume, is_rbd, size_bytes)?;
-        let more = size_bytes.saturating_sub(volume.size_bytes);
+        if volume
+            .growing()
+            .is_some_and(|growth| growth.size_bytes != size_bytes)
+        {
+            return Err(Refusal::VolumeState {
+                name: volume.meta.name.clone(),
+                found: "is already growing to another size",
+                fix: "wait for that resize or cancel it; `godwit operation list` shows it",
+            });
+        }
+        let more = size_bytes.saturating_sub(volume.reserved_bytes());
         self.check_quota(
             &volume.meta.name,
             godwit_proto::cluster::Resources::disk(more),
@@ -51,39 +68,134 @@ impl State {
         may_be_created_blank(volume, highest.unwrap_or_default().next())
     }
 
+    /// The only node that may change the length of a volume's own file. `None` if it is down.
+    #[must_use]
+    pub fn growth_node(&self, volume: &Volume) -> Option<NodeId> {
+        let is_up = |node: &NodeId| self.holds_lease(*node);
+        if volume.node.is_some() {
+            return volume.node.filter(is_up);
+        }
+        // The host of a running VM may have cached the length of a shared file.
+        let guest = volume.attached.and_then(|guest| self.guest(guest));
+        let host = guest.and_then(|guest| guest.ownership.hosts().find(is_up));
+        host.or_else(|| self.node_with_pool(volume.pool))
+    }
+
+    /// The volumes whose resize waits for `node`.
+    pub fn growing_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        self.open_records()
+            .filter(|record| record.kind == OperationType::Resize)
+            .filter_map(|record| self.volume(record.subject.id_of::<Volume>()?))
+            .filter(move |volume| self.growth_node(volume) == Some(node))
+    }
+
+    pub(super) fn begin_growth(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+        size_bytes: u64,
+    ) -> Result<ObjectRef, Refusal> {
+        let volume = self.volumes.want(id)?.clone();
+        if !self.has_level_4() {
+            return Err(Refusal::invalid("command", "requires feature level 4"));
+        }
+        // No file has to change first.
+        if size_bytes == volume.size_bytes || self.pools.want(volume.pool)?.kind == PoolKind::Rbd {
+            return self.grow_volume(context, id, size_bytes);
+        }
+        self.check_growth(&volume, size_bytes)?;
+        if volume.growing().is_none() {
+            self.put_growth(context, volume, size_bytes, GrowthPhase::Extending);
+        }
+        Ok(ObjectRef::Volume(id))
+    }
+
+    pub(super) fn cancel_growth(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+        began: Revision,
+    ) -> Result<ObjectRef, Refusal> {
+        let (volume, size_bytes) = self.want_growing(id, began)?;
+        // A node that was removed will never report.
+        let phase = match volume.node.is_some_and(|node| self.node(node).is_none()) {
+            true => GrowthPhase::Failed(growth_canceled()),
+            false => GrowthPhase::Canceling,
+        };
+        self.put_growth(context, volume, size_bytes, phase);
+        Ok(ObjectRef::Volume(id))
+    }
+
+    /// Neither the quota nor a conflict can reject this, because the file may have grown.
+    pub(super) fn end_growth(
+        &mut self,
+        context: &Context<'_>,
+        report: &GrowthReport,
+    ) -> Result<ObjectRef, Refusal> {
+        let (volume, size_bytes) = self.want_growing(report.volume, report.began)?;
+        if self.growth_node(&volume) != Some(report.node) {
+            return Err(Refusal::invalid(
+                "node",
+                "is no longer responsible for the volume's file",
+            ));
+        }
+        let object = ObjectRef::Volume(volume.id);
+        if let Some(error) = report.error.clone() {
+            let message = format!("volume {} was not resized", volume.meta.name);
+            self.put_growth(
+                context,
+                volume,
+                size_bytes,
+                GrowthPhase::Failed(truncate_error(error)),
+            );
+            self.happened(context, object, EventKind::Updated, message);
+        } else {
+            self.set_volume_size(context, volume, size_bytes);
+        }
+        Ok(object)
+    }
+
     pub(super) fn grow_volume(
         &mut self,
         context: &Context<'_>,
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<ObjectRef, Refusal> {
-        let mut volume = self.volumes.want(id)?.clone();
+        let volume = self.volumes.want(id)?.clone();
         self.check_growth(&volume, size_bytes)?;
-        let object = ObjectRef::Volume(id);
-        let guest = volume.attached.and_then(|guest| self.guest(guest)).cloned();
+        let guest = volume.attached.and_then(|guest| self.guest(guest));
         // The same size again repeats a growth that the VM's node could not apply.
-        let is_pending = |guest: &Guest| guest.controls.change.is_some();
-        if size_bytes == volume.size_bytes && !guest.as_ref().is_some_and(is_pending) {
-            return Ok(object);
+        if size_bytes != volume.size_bytes
+            || guest.is_some_and(|guest| guest.controls.change.is_some())
+        {
+            self.set_volume_size(context, volume, size_bytes);
         }
+        Ok(ObjectRef::Volume(id))
+    }
+
+    /// A volume, and the size to which it is growing.
+    fn want_growing(&self, id: VolumeId, began: Revision) -> Result<(Volume, u64), Refusal> {
+        let volume = self.volumes.want(id)?;
+        let growth = volume.growing().filter(|growth| growth.began == began);
+        Ok((
+            volume.clone(),
+            growth.ok_or(Refusal::OperationEnded)?.size_bytes,
+        ))
+    }
+
+    fn set_volume_size(&mut self, context: &Context<'_>, mut volume: Volume, size_bytes: u64) {
+        let object = ObjectRef::Volume(volume.id);
+        let guest = volume.attached.and_then(|guest| self.guest(guest)).cloned();
         volume.size_bytes = size_bytes;
-        volume.meta.revision = context.revision;
         volume.meta.generation = volume.meta.generation.next();
         let message = format!("resized volume {} to {size_bytes} bytes", volume.meta.name);
-        let replicas = volume
-            .mirrored()
-            .into_iter()
-            .flat_map(|found| &found.replicas);
-        let nodes: Vec<NodeId> = replicas
-            .map(|replica| replica.node)
-            .filter(|node| self.node(*node).is_some())
-            .collect();
-        self.volumes.put(volume);
-        self.changed(context, object);
+        self.put_growth(
+            context,
+            volume,
+            size_bytes,
+            GrowthPhase::Done(context.revision),
+        );
         self.happened(context, object, EventKind::Updated, message);
-        for node in nodes {
-            self.index.tell(node, context.revision);
-        }
         if let Some(mut guest) = guest {
             backup::end_tracking(&mut guest);
             if guest.ownership.owner != Owner::Nobody {
@@ -92,7 +204,38 @@ impl State {
             }
             self.put_guest(context, guest);
         }
-        Ok(object)
+    }
+
+    fn put_growth(
+        &mut self,
+        context: &Context<'_>,
+        mut volume: Volume,
+        size_bytes: u64,
+        phase: GrowthPhase,
+    ) {
+        let began = volume
+            .growing()
+            .map_or(context.revision, |growth| growth.began);
+        volume.growth = self.has_level_4().then(|| {
+            Box::new(Growth {
+                size_bytes,
+                began,
+                phase,
+            })
+        });
+        volume.meta.revision = context.revision;
+        for replica in volume
+            .mirrored()
+            .into_iter()
+            .flat_map(|found| &found.replicas)
+        {
+            if self.node(replica.node).is_some() {
+                self.index.tell(replica.node, context.revision);
+            }
+        }
+        let object = ObjectRef::Volume(volume.id);
+        self.volumes.put(volume);
+        self.changed(context, object);
     }
 }
 

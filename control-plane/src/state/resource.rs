@@ -56,6 +56,11 @@ impl State {
             ResourceCommand::GrowVolume { id, size_bytes } => {
                 self.grow_volume(context, *id, *size_bytes)
             }
+            ResourceCommand::BeginGrowth { id, size_bytes } => {
+                self.begin_growth(context, *id, *size_bytes)
+            }
+            ResourceCommand::CancelGrowth { id, began } => self.cancel_growth(context, *id, *began),
+            ResourceCommand::EndGrowth(report) => self.end_growth(context, report),
             ResourceCommand::CreateVolume {
                 id,
                 name,
@@ -79,6 +84,7 @@ impl State {
                     node: *node,
                     size_bytes: *size_bytes,
                     attached: None,
+                    growth: None,
                     erasing: false,
                     content: *content,
                     replication: replication.map(Box::new),

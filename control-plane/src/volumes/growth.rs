@@ -1,10 +1,70 @@
 //! Prepares the file of a volume before the log has its new size (REP-13).
 
-use godwit_proto::cluster::{Replication, Volume};
+use godwit_proto::cluster::{GrowthPhase, Replication, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::NodeId;
 use godwit_proto::replica_file::ReplicaHeader;
 
 use super::replica_files::recorded_size;
-use super::{FileFacts, VolumeError};
+use super::{FileFacts, VolumeError, check_length};
+use crate::state::State;
+
+/// What the [node with the file](State::growth_node) does for a resize in progress.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GrowthStep {
+    /// Create or extend the file if it is shorter, sync it, and report success.
+    Extend,
+    /// Report success. The file has replica metadata, so it grows afterwards (REP-14).
+    Complete,
+    /// Report [`growth_canceled`].
+    Cancel,
+    /// Report this error.
+    Fail(VolumeError),
+}
+
+/// Decides the next step of a resize from the volume's files. It may be repeated after a crash. `None` if none is in progress.
+#[must_use]
+pub fn growth_step(
+    volume: &Volume,
+    is_blank: bool,
+    data: Option<FileFacts>,
+    header: Option<ReplicaHeader>,
+) -> Option<GrowthStep> {
+    let growth = volume.growing()?;
+    Some(
+        match before_growth(volume, is_blank, growth.size_bytes, data, header) {
+            // A VM may have started since the extension, and written to the new part.
+            _ if data.is_some_and(|data| data.size_bytes == growth.size_bytes) => {
+                GrowthStep::Extend
+            }
+            _ if growth.phase == GrowthPhase::Canceling => GrowthStep::Cancel,
+            Ok(true) => GrowthStep::Extend,
+            Ok(false) => GrowthStep::Complete,
+            Err(error) => GrowthStep::Fail(error),
+        },
+    )
+}
+
+/// The error of a resize that was canceled in time.
+#[must_use]
+pub fn growth_canceled() -> CodedError {
+    CodedError::new(ErrorCode::Cancelled, "the resize was canceled")
+}
+
+/// The length to which `me` may shorten a file that [`check_length`] rejects, if the rest is all zeros and no VM has it open.
+#[must_use]
+pub fn trimmed_length(
+    state: &State,
+    me: NodeId,
+    volume: &Volume,
+    found_bytes: u64,
+    committed_bytes: u64,
+) -> Option<u64> {
+    // Below level 4, the file may belong to a resize that is about to be committed.
+    let is_allowed = state.has_level_4() && state.growth_node(volume) == Some(me);
+    (is_allowed && check_length(volume, found_bytes, committed_bytes).is_err())
+        .then(|| volume.size_bytes.max(committed_bytes))
+}
 
 /// Whether the `data` file of a volume, or of its primary, must be extended to `size_bytes` before that size is committed.
 ///

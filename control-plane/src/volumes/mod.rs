@@ -25,7 +25,7 @@ mod tests;
 mod tracking;
 
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
-pub use growth::before_growth;
+pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step, trimmed_length};
 pub use handover::{
     Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
 };

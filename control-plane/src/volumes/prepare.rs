@@ -119,8 +119,9 @@ pub fn check_length(
     found_bytes: u64,
     committed_bytes: u64,
 ) -> Result<(), VolumeError> {
-    // The file grows before the commit, which a quota may reject. Files in `default` may have been enlarged by hand.
+    // Below level 4, the file grows before the quota is checked. Files in `default` may have been enlarged by hand.
     if found_bytes > volume.size_bytes.max(committed_bytes)
+        && found_bytes != volume.reserved_bytes()
         && project_name::project(&volume.meta.name) != project_name::DEFAULT
     {
         return Err(VolumeError::Larger(found_bytes));

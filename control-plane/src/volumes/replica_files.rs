@@ -18,7 +18,7 @@ pub enum ReplicaAction {
     Adopt,
     /// Create both files. Existing ones belong to an earlier replica, or are unknown.
     Create,
-    /// The primary has no metadata yet, which would show whether its node uses the same directory.
+    /// The primary has no metadata yet, which would show whether its node uses the same directory, or it is growing.
     Wait,
 }
 
@@ -69,9 +69,10 @@ pub fn check_replica(
     {
         return Ok(ReplicaAction::Extend);
     }
-    // An operator may enlarge the file of a volume without other replicas.
-    let has_size =
-        data.is_some_and(|data| data.size_bytes == size || data.size_bytes > size && is_alone);
+    // An operator may enlarge the file of a volume without other replicas, and a resize one that had no metadata yet.
+    let has_size = data.map(|data| data.size_bytes).is_some_and(|found| {
+        found == size || found > size && (is_alone || found == volume.reserved_bytes())
+    });
     let least_term = if replica.is_created || is_new {
         replica.term
     } else {
@@ -96,7 +97,8 @@ pub fn check_replica(
         let is_ready = replication
             .primary()
             .is_some_and(|primary| primary.is_created);
-        return Ok(if is_ready {
+        // During a resize, the primary may have data past the size that would be copied.
+        return Ok(if is_ready && volume.growing().is_none() {
             ReplicaAction::Create
         } else {
             ReplicaAction::Wait

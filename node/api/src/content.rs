@@ -125,6 +125,7 @@ fn plan(
         // Only its maker knows the size of a seed.
         size_bytes: request.size_bytes.max(SECTOR),
         attached: None,
+        growth: None,
         erasing: false,
         content: None,
         holder: None,

@@ -515,6 +515,22 @@ pub enum ResourceCommand {
         /// Its new size.
         size_bytes: u64,
     },
+    /// Reserve the quota for a larger volume, and have a node extend its file.
+    BeginGrowth {
+        /// The volume.
+        id: VolumeId,
+        /// Its new size.
+        size_bytes: u64,
+    },
+    /// Abandon a resize, unless the file has already grown.
+    CancelGrowth {
+        /// The volume.
+        id: VolumeId,
+        /// [`Growth::began`](super::Growth::began).
+        began: Revision,
+    },
+    /// Give a volume its new size, or release the reservation.
+    EndGrowth(Box<super::GrowthReport>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

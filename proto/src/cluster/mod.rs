@@ -52,6 +52,7 @@ mod drain_plan;
 mod entry;
 mod event;
 mod feature_level;
+mod growth;
 mod guest;
 mod guest_control;
 mod guest_note;
@@ -113,6 +114,7 @@ pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};
 pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel};
+pub use growth::{Growth, GrowthPhase, GrowthReport};
 pub use guest::{
     CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, NicFilter, Observed,
     ObservedState, RunIntent, VolumeAttachment,

@@ -182,6 +182,9 @@ impl ResourceCommand {
                 Some((FeatureLevel::COMMITTED, "Ceph RBD storage"))
             }
             Self::GrowVolume { .. } => Some((FeatureLevel::COMMITTED, "resizing a volume")),
+            Self::BeginGrowth { .. } | Self::CancelGrowth { .. } | Self::EndGrowth(_) => {
+                Some((FeatureLevel::OPERATIONS, "reserving the quota for a resize"))
+            }
             Self::CreateVolume { .. } | Self::EraseVolume { .. } | Self::DeleteVolume { .. } => {
                 Volume::REQUIRES
             }

@@ -56,6 +56,9 @@ pub struct Volume {
     pub node: Option<NodeId>,
     /// Its size in bytes.
     pub size_bytes: u64,
+    /// Its latest resize.
+    #[rkyv(with = field::Required<{ field::name("volume.growth") }, 4>)]
+    pub growth: Option<Box<super::Growth>>,
     /// The guest whose disk it is.
     pub attached: Option<GuestId>,
     /// Whether its image is being deleted. No guest can use the volume any more, and it is removed

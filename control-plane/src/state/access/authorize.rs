@@ -54,7 +54,10 @@ impl State {
             Command::Resource(ResourceCommand::CreateVolume { name, .. })
             | Command::Image(ImageCommand::Create { name, .. }) => author.creates(name),
             Command::Resource(
-                ResourceCommand::EraseVolume { id } | ResourceCommand::GrowVolume { id, .. },
+                ResourceCommand::EraseVolume { id }
+                | ResourceCommand::GrowVolume { id, .. }
+                | ResourceCommand::BeginGrowth { id, .. }
+                | ResourceCommand::CancelGrowth { id, .. },
             ) => author.operates(ObjectRef::Volume(*id)),
             Command::Image(ImageCommand::Delete { id } | ImageCommand::SetStartup { id, .. }) => {
                 author.operates(ObjectRef::Image(*id))

@@ -5,7 +5,7 @@
 
 use godwit_proto::cluster::{
     BackupCommand, Command, Guest, GuestCommand, GuestControl, GuestTemplate, ImageCommand, Job,
-    Object, ObjectRef, Project, Quota, Resources, Task, project_name,
+    Object, ObjectRef, Project, Quota, Resources, Task, Volume, project_name,
 };
 use godwit_proto::id::GuestId;
 
@@ -26,7 +26,7 @@ impl State {
             .volumes
             .in_project(project)
             .filter(|volume| !matches!(volume.holder, Some(ObjectRef::Job(_))));
-        let sizes = volumes.map(|volume| volume.size_bytes).chain(
+        let sizes = volumes.map(Volume::reserved_bytes).chain(
             self.images
                 .in_project(project)
                 .map(|image| image.size_bytes),

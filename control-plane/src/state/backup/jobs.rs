@@ -254,6 +254,7 @@ impl State {
                 node: home,
                 size_bytes: planned.size_bytes,
                 attached: None,
+                growth: None,
                 erasing: false,
                 content: Some(VolumeContent { is_blank: false }),
                 replication: home

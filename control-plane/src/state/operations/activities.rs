@@ -180,10 +180,25 @@ impl State {
                     ObjectRef::Volume(volume.id),
                 )
             });
+        let disks = guest.template.volumes.iter();
+        let resizes = disks
+            .filter_map(|disk| self.volume(disk.volume))
+            .filter(|volume| volume.growing().is_some())
+            .map(move |volume| {
+                new(
+                    Activity::Resize,
+                    OperationType::Resize,
+                    ObjectRef::Volume(volume.id),
+                )
+            });
         let jobs = self
             .jobs_of(guest.id)
             .map(move |job| new(activity_of(job), (&job.task).into(), ObjectRef::Job(job.id)));
-        own.into_iter().flatten().chain(moves).chain(jobs)
+        own.into_iter()
+            .flatten()
+            .chain(moves)
+            .chain(resizes)
+            .chain(jobs)
     }
 }
 

@@ -78,6 +78,8 @@ pub enum Activity {
     Rollback,
     /// One of its snapshots is being cloned.
     SnapshotClone,
+    /// One of its disks is growing, so the length of the file is not known.
+    Resize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,30 +96,30 @@ pub(super) enum Rule {
 #[rustfmt::skip]
 pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
     use Rule::{Allow as OK, Exclude as NO, ExcludeFromLevel4 as NO4, Interrupt as INT};
-    let [migration, post_copy, offline, reboot, hardware, volume_move, pending, copy, backup, queued, rollback, clone] = match action {
-        //                           migr post offl boot hw   move pend copy back q.rb rb   clone
-        VmAction::Start          => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  INT, INT, OK,  OK,  OK],
-        VmAction::Edit           => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  INT, INT, NO4, NO4, OK],
-        VmAction::Delete         => [OK,  OK,  NO,  OK,  OK,  OK,  INT, INT, INT, OK,  OK,  OK],
-        VmAction::Pause          => [NO,  OK,  OK,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
-        VmAction::Resume         => [NO,  OK,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
-        VmAction::Reboot         => [NO,  OK,  OK,  NO,  INT, OK,  OK,  INT, INT, OK,  OK,  OK],
-        VmAction::Reset          => [NO,  NO,  NO,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
-        VmAction::Rename         => [NO,  OK,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
-        VmAction::SetFailover    => [NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
-        VmAction::ChangeHardware => [NO,  NO,  OK,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
-        VmAction::ResizeDisk     => [NO,  NO,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO],
-        VmAction::EditReplicas   => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
-        VmAction::Migrate        => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  NO4, OK],
-        VmAction::Evacuate       => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  INT, OK],
-        VmAction::Drain          => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK],
-        VmAction::Rebalance      => [NO,  NO4, NO,  NO,  NO,  NO,  NO4, NO4, NO4, NO4, NO4, OK],
-        VmAction::Upgrade        => [NO,  NO,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK],
-        VmAction::QueueRead      => [OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, OK],
-        VmAction::Read           => [NO,  NO,  NO,  NO,  NO,  OK,  OK,  OK,  OK,  OK,  NO4, OK],
-        VmAction::QueueRollback  => [OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, NO4, NO,  NO,  OK],
-        VmAction::BeginRollback  => [NO4, OK,  NO4, OK,  NO4, OK,  OK,  NO4, NO4, OK,  OK,  OK],
-        VmAction::ReplaceDisks   => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK,  OK],
+    let [migration, post_copy, offline, reboot, hardware, volume_move, pending, copy, backup, queued, rollback, clone, resize] = match action {
+        //                           migr post offl boot hw   move pend copy back q.rb rb   clon size
+        VmAction::Start          => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  INT, INT, OK,  OK,  OK,  OK],
+        VmAction::Edit           => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  INT, INT, NO4, NO4, OK,  OK],
+        VmAction::Delete         => [OK,  OK,  NO,  OK,  OK,  OK,  INT, INT, INT, OK,  OK,  OK,  OK],
+        VmAction::Pause          => [NO,  OK,  OK,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::Resume         => [NO,  OK,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
+        VmAction::Reboot         => [NO,  OK,  OK,  NO,  INT, OK,  OK,  INT, INT, OK,  OK,  OK,  OK],
+        VmAction::Reset          => [NO,  NO,  NO,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::Rename         => [NO,  OK,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::SetFailover    => [NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
+        VmAction::ChangeHardware => [NO,  NO,  OK,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::ResizeDisk     => [NO,  NO,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::EditReplicas   => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
+        VmAction::Migrate        => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  NO4, OK,  NO4],
+        VmAction::Evacuate       => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  INT, OK,  NO4],
+        VmAction::Drain          => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK,  NO4],
+        VmAction::Rebalance      => [NO,  NO4, NO,  NO,  NO,  NO,  NO4, NO4, NO4, NO4, NO4, OK,  NO4],
+        VmAction::Upgrade        => [NO,  NO,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK,  NO4],
+        VmAction::QueueRead      => [OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK],
+        VmAction::Read           => [NO,  NO,  NO,  NO,  NO,  OK,  OK,  OK,  OK,  OK,  NO4, OK,  NO4],
+        VmAction::QueueRollback  => [OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, NO4, NO,  NO,  OK,  OK],
+        VmAction::BeginRollback  => [NO4, OK,  NO4, OK,  NO4, OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
+        VmAction::ReplaceDisks   => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
     };
     match activity {
         Activity::Migration => migration,
@@ -132,6 +134,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         Activity::QueuedRollback => queued,
         Activity::Rollback => rollback,
         Activity::SnapshotClone => clone,
+        Activity::Resize => resize,
     }
 }
 
@@ -139,6 +142,9 @@ impl Activity {
     /// Whether it takes seconds, whatever the size of the VM's disks.
     #[must_use]
     pub const fn is_brief(self) -> bool {
-        matches!(self, Self::PostCopy | Self::Reboot | Self::HardwareChange)
+        matches!(
+            self,
+            Self::PostCopy | Self::Reboot | Self::HardwareChange | Self::Resize
+        )
     }
 }

@@ -1,7 +1,7 @@
 //! When an operation of each type begins and ends, judging by its subject.
 
 use godwit_proto::cluster::{
-    ChangeStatus, EventKind, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
+    ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
     MigrationReason, MoveOutcome, Object, ObjectRef, ObservedState, Operation, OperationKind,
     OperationRecord, OperationState, OperationType as Type, Rebalance, RunIntent, Volume,
 };
@@ -62,7 +62,9 @@ impl State {
     pub(super) fn beginnings(&self, context: &Context<'_>, subject: ObjectRef) -> Vec<Beginning> {
         let found = match subject {
             ObjectRef::Guest(id) => self.guest(id).map(|guest| self.begun_on_vm(context, guest)),
-            ObjectRef::Volume(id) => self.volume(id).map(begun_on_volume),
+            ObjectRef::Volume(id) => self
+                .volume(id)
+                .map(|volume| begun_on_volume(context, volume)),
             ObjectRef::Migration(id) => self
                 .migration(id)
                 .map(|found| vec![self.begun_migration(found)]),
@@ -108,7 +110,7 @@ impl State {
             | Type::Verify
             | Type::BootTest
             | Type::Prune => self.subject(record).map(job_outcome),
-            Type::Resize => None,
+            Type::Resize => self.subject(record).map(resize_outcome),
             Type::VolumeMove => self
                 .subject(record)
                 .map(|volume| move_outcome(volume, record)),
@@ -184,8 +186,15 @@ fn begun_job(job: &Job) -> Beginning {
     )
 }
 
-fn begun_on_volume(volume: &Volume) -> Vec<Beginning> {
+fn begun_on_volume(context: &Context<'_>, volume: &Volume) -> Vec<Beginning> {
     let (mut begun, vm) = (Vec::new(), volume.attached.map(ObjectRef::Guest));
+    if volume
+        .growth
+        .as_ref()
+        .is_some_and(|growth| growth.began == context.revision)
+    {
+        begun.push(Beginning::on(Type::Resize, volume, vm));
+    }
     if let Some(found) = volume.mirrored().filter(|_| !volume.erasing) {
         if let Some(old) = found.in_sync().find(|replica| replica.pool != found.pool) {
             let pools = [old.pool, found.pool].map(ObjectRef::Pool);
@@ -253,6 +262,15 @@ fn job_outcome(job: &Job) -> Outcome {
         JobPhase::Queued | JobPhase::Running => None,
         JobPhase::Succeeded(_) => Some(Ok(())),
         JobPhase::Failed(error) => Some(Err((**error).clone())),
+    }
+}
+
+fn resize_outcome(volume: &Volume) -> Outcome {
+    match volume.growth.as_ref().map(|growth| &growth.phase) {
+        _ if volume.growing().is_some() => None,
+        Some(GrowthPhase::Done(_)) => Some(Ok(())),
+        Some(GrowthPhase::Failed(error)) => Some(Err(error.clone())),
+        _ => Some(canceled("the volume was deleted")),
     }
 }
 

@@ -1,10 +1,10 @@
 //! The phase of an operation in progress, what it waits for, and how to cancel it.
 
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, Guest, Job, JobPhase, Migration, MigrationPhase,
-    MoveOutcome, ObjectRef, Operation, OperationKind, OperationRecord, OperationState,
-    OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange, ReplicaCommand, Volume,
-    VolumeReplica, limits,
+    BackupCommand, ClusterCommand, Command, GrowthPhase, Guest, Job, JobPhase, Migration,
+    MigrationPhase, MoveOutcome, ObjectRef, Operation, OperationKind, OperationRecord,
+    OperationState, OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange,
+    ReplicaCommand, ResourceCommand, Volume, VolumeReplica, limits,
 };
 use godwit_proto::id::{MigrationId, NodeId};
 
@@ -51,7 +51,7 @@ impl State {
             | Type::Verify
             | Type::BootTest
             | Type::Prune => self.job_progress(self.subject(record)?),
-            Type::Resize => return None,
+            Type::Resize => self.resize_progress(self.subject(record)?)?,
             Type::VolumeMove | Type::Scrub => {
                 self.volume_progress(record.kind, self.subject(record)?)?
             }
@@ -80,6 +80,14 @@ impl State {
                 })
             }
             (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
+            (Type::Resize, ObjectRef::Volume(id))
+                if let Some(growth) = self.volume(id).and_then(Volume::growing) =>
+            {
+                Command::Resource(ResourceCommand::CancelGrowth {
+                    id,
+                    began: growth.began,
+                })
+            }
             (Type::VolumeMove, ObjectRef::Volume(volume))
                 if let Some([from, _]) = pools_of_move(record) =>
             {
@@ -177,6 +185,25 @@ impl State {
                 }
             },
         }
+    }
+
+    fn resize_progress(&self, volume: &Volume) -> Option<Progress> {
+        let pool = self.called(ObjectRef::Pool(volume.pool));
+        Some(Progress {
+            phase: match volume.growing()?.phase {
+                GrowthPhase::Canceling => "canceling",
+                _ => "extending",
+            },
+            percent: None,
+            waits_for: match self.growth_node(volume) {
+                Some(node) => vec![format!(
+                    "{} must access the file in {pool}",
+                    self.called(ObjectRef::Node(node))
+                )],
+                None if volume.node.is_some() => self.down(volume.node),
+                None => vec![format!("no node can access {pool}")],
+            },
+        })
     }
 
     fn volume_progress(&self, kind: Type, volume: &Volume) -> Option<Progress> {

@@ -8,6 +8,7 @@ mod certificates;
 mod changing;
 mod cluster;
 mod forced_removal;
+mod growth;
 mod guest_control;
 mod hardware_change;
 mod images;

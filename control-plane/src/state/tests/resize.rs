@@ -93,7 +93,7 @@ fn a_volume_does_not_grow_while_it_is_copied_or_deleted() {
     });
     let create = BackupCommand::CreateJob(JobId::from_bytes([1; 16]), task);
     cluster.apply(Command::Backup(create)).unwrap();
-    cluster.refuses_growth(1, "unfinished job");
+    cluster.refuses_growth(1, "unfinished snapshot");
 
     let mut cluster = Cluster::new(1);
     cluster.create_plain(1, 1, 0).unwrap();

@@ -1,13 +1,21 @@
-//! Grows a volume: its nodes prepare their files, and then the size is committed (REP-13).
+//! Grows a volume (REP-13): its nodes check their files, the resize is committed, and the request waits for its result.
+
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::feature_level::requirement;
+use godwit_control_plane::state::State;
 use godwit_proto::api::{self, CreateVolume, ResizeVolume};
-use godwit_proto::cluster::{Command, PoolKind, ResourceCommand, Volume};
+use godwit_proto::cluster::{
+    Applied, Command, GrowthPhase, ObjectRef, PoolKind, ResourceCommand, Volume,
+};
 use godwit_proto::codes::CodedError;
-use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel, NodeNotReady, WrongState};
+use godwit_proto::codes::ErrorCode::{
+    Cancelled, Disk, FeatureLevel, NodeNotReady, TimedOut, WrongState,
+};
 use godwit_proto::id::{NodeId, VolumeId};
+use tokio::time::{Instant, timeout};
 
 use crate::access::Scoped;
 use crate::error::ApiError;
@@ -19,10 +27,14 @@ use crate::service::{Api, Decision};
 use crate::time_limit::TimeLimit;
 use crate::view::named_node;
 
+/// The node syncs the file, which includes what a running VM has not flushed.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(600);
+const CONTINUES: &str = "the resize continues; follow it with `godwit operation list`";
+
 /// What precedes the commit.
 struct Plan {
     id: VolumeId,
-    /// The nodes to prepare. Only the last may change a file, so that a rejection by another changes nothing.
+    /// The nodes to prepare. Below level 4 the last one changes a file, so that a rejection by another changes nothing.
     nodes: Vec<NodeId>,
     /// A new volume that would need the same space.
     equivalent: CreateVolume,
@@ -40,7 +52,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             "Volumes cannot shrink. In a local or shared pool, the volume's VM may be running. In an RBD pool it must be \
              stopped, and the RBD image grows when the VM starts.",
         )
-        .fails(&[Disk, FeatureLevel, NodeNotReady, WrongState])
+        .fails(&[Cancelled, Disk, FeatureLevel, NodeNotReady, TimedOut, WrongState])
 }
 
 async fn resize_volume(
@@ -54,6 +66,8 @@ async fn resize_volume(
     let (change, size_bytes) = (requester.request(&request), request.size_bytes);
     api.refresh(false).await?;
     if let Some(applied) = api.look(|state| change.done(0, state))? {
+        time.lift();
+        let applied = await_growth(&api, applied, size_bytes).await?;
         return Ok(api.written_object::<Volume>(StatusCode::OK, applied).await);
     }
     let here = api.cluster.status().node;
@@ -64,27 +78,90 @@ async fn resize_volume(
         mut warnings,
     } = api.look(|state| plan(state, &name, size_bytes, here))?;
     warnings.extend(pool_space::check(&api, &equivalent).await?);
-    // A request that ended between the extension and the commit would leave a file that is larger than its volume.
+    // Each step has its own limit. Below level 4, an end between the extension and the commit would leave an oversized file.
     time.lift();
     for node in nodes {
         api.cluster.prepare_growth(node, id, size_bytes).await?;
     }
     let applied = api
-        .commit(&change, 0, |_| Ok(Decision::again(grow(id, size_bytes))))
+        .commit(&change, 0, |state| {
+            Ok(Decision::again(grow(state, id, size_bytes)))
+        })
         .await?;
+    let applied = await_growth(&api, applied, size_bytes).await?;
     Ok(api
         .written_object_with(StatusCode::OK, applied, |_, _: &Volume| warnings)
         .await)
 }
 
-const fn grow(id: VolumeId, size_bytes: u64) -> Command {
-    Command::Resource(ResourceCommand::GrowVolume { id, size_bytes })
+fn grow(state: &State, id: VolumeId, size_bytes: u64) -> Command {
+    Command::Resource(match state.has_level_4() {
+        true => ResourceCommand::BeginGrowth { id, size_bytes },
+        false => ResourceCommand::GrowVolume { id, size_bytes },
+    })
+}
+
+/// Waits for the entry that gives the volume its size.
+async fn await_growth(api: &Api, begun: Applied, size_bytes: u64) -> Result<Applied, CodedError> {
+    let (mut changes, deadline) = (api.cluster.changes(), Instant::now() + GROWTH_TIMEOUT);
+    while Instant::now() < deadline {
+        if let Some(result) = api.look(|state| outcome(state, begun, size_bytes)) {
+            return result;
+        }
+        match timeout(api.options.apply_time, changes.changed()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => break,
+            // Without quorum, nothing would change until the deadline.
+            Err(_) => api
+                .cluster
+                .linearize()
+                .await
+                .map_err(|error| error.with_fix(CONTINUES))?,
+        }
+    }
+    Err(CodedError::new(TimedOut, "the volume's file has not grown yet").with_fix(CONTINUES))
+}
+
+/// `None` while the request should wait.
+fn outcome(state: &State, begun: Applied, size_bytes: u64) -> Option<Result<Applied, CodedError>> {
+    let (ObjectRef::Volume(id), true) = (begun.object, state.has_level_4()) else {
+        return Some(Ok(begun));
+    };
+    if state.revision() < begun.revision {
+        return None;
+    }
+    let Some(volume) = state.volume(id).filter(|volume| !volume.erasing) else {
+        return Some(Err(CodedError::new(WrongState, "the volume was deleted")));
+    };
+    let name = &volume.meta.name;
+    let own = volume
+        .growth
+        .as_ref()
+        .filter(|growth| growth.began <= begun.revision);
+    Some(match own.map(|growth| &growth.phase) {
+        Some(GrowthPhase::Done(revision)) => Ok(Applied {
+            revision: begun.revision.max(*revision),
+            ..begun
+        }),
+        _ if volume.size_bytes >= size_bytes => Ok(begun),
+        Some(GrowthPhase::Failed(error)) => Err(error.clone()),
+        Some(_) if state.growth_node(volume).is_some() => return None,
+        Some(_) => Err(CodedError::new(
+            NodeNotReady,
+            format!("the node with the file of volume {name} is down"),
+        )
+        .with_fix(CONTINUES)),
+        None => Err(
+            CodedError::new(WrongState, format!("volume {name} was not resized"))
+                .with_fix("try again"),
+        ),
+    })
 }
 
 fn plan(state: &Scoped<'_>, name: &str, size_bytes: u64, here: NodeId) -> Result<Plan, CodedError> {
     let volume = state.resolve::<Volume>(name)?;
     // The leader checks this too, but only after the file has changed.
-    if let Some(needed) = requirement(state, &grow(volume.id, size_bytes)) {
+    if let Some(needed) = requirement(state, &grow(state, volume.id, size_bytes)) {
         let text = format!(
             "{} requires feature level {} on every node",
             needed.feature, needed.level
@@ -143,6 +220,7 @@ fn file_node(
     let node = volume
         .node
         .or(host)
+        .or_else(|| state.growth_node(volume).filter(|_| state.has_level_4()))
         .or_else(|| pool_space::reached_from(state, pool, here));
     let (cause, fix) = match node {
         Some(node) if state.holds_lease(node) => return Ok(Some(node)),

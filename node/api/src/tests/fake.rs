@@ -365,6 +365,7 @@ impl Cluster for Fake {
             {
                 self.apply(command).unwrap();
             }
+            self.end_growths();
             self.tell();
             applied
         })

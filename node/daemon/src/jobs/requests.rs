@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Jobs, other_error};
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
-use crate::storage::volumes::prepare_growth;
+use crate::storage::growth::prepare_growth;
 
 /// Longer than a process waits for its guest agent, or a node for an exiting process.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
     GuestControl, Job, MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange,
-    ReplicaCommand,
+    ReplicaCommand, ResourceCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -37,6 +37,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             Ok(Some(node)) => itself(node, "report on a replica"),
             Err(error) => Err(error),
         },
+        Command::Resource(ResourceCommand::EndGrowth(report)) => itself(report.node, "report"),
         Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),
         Command::Backup(BackupCommand::Trigger { .. }) => leader("trigger a schedule"),
         Command::Backup(BackupCommand::DeleteTestVm(_)) => leader("delete the VM of a boot test"),

@@ -191,6 +191,7 @@ impl Worker<'_> {
                 | BackupCommand::ReplicateJob { job, attempt, .. }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
+            Command::Resource(ResourceCommand::EndGrowth(report)) => report.node == self.id,
             // The node has removed the file of a volume that a user has deleted.
             Command::Resource(ResourceCommand::DeleteVolume { id }) => {
                 self.state.volume(*id).is_some_and(|volume| {

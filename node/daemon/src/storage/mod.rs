@@ -1,6 +1,7 @@
 //! The storage tasks that need the Raft log, other nodes or VM processes. They decide when files change, and
 //! [`godwit_storage::Storage`] changes them.
 
+pub(crate) mod growth;
 pub(crate) mod images;
 mod pool_tasks;
 pub(crate) mod pools;

@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
 use crate::jobs::changes::ChangeRecords;
+use crate::storage::growth::trim_oversized;
 use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
@@ -63,21 +64,6 @@ impl StateReader for ClusterLog {
     fn read_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         self.with_state(read)
     }
-}
-
-/// Prepares this node's files for the growth of a volume, for this node's API or another's. See [`Storage::prepare_growth`].
-pub(crate) async fn prepare_growth(
-    log: &Arc<ClusterLog>,
-    storage: &Arc<Storage>,
-    volume: VolumeId,
-    size_bytes: u64,
-) -> Result<(), CodedError> {
-    // The request may be newer than this node's state.
-    log.linearize().await?;
-    let (log, storage) = (log.clone(), storage.clone());
-    spawn_blocking(move || storage.prepare_growth(&*log, volume, size_bytes))
-        .await
-        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
 }
 
 impl Volumes {
@@ -131,7 +117,10 @@ impl Volumes {
                         .is_some_and(|found| found.mirrored().is_some())
                 });
                 match migration {
-                    None => storage.prepare_boot(log, volume, launch.epoch)?,
+                    None => {
+                        trim_oversized(&runtime, log, storage, volume)?;
+                        storage.prepare_boot(log, volume, launch.epoch)?;
+                    }
                     // Both ends of an in-place migration use the same file.
                     Some(_) if has_replicas || is_in_place => {}
                     Some(migration) => storage.prepare_arrival(log, volume, migration)?,
@@ -277,6 +266,7 @@ impl Volumes {
                 .volume(volume)
                 .is_some_and(|found| found.mirrored().is_some())
         });
+        trim_oversized(&Handle::current(), &self.log, &self.storage, volume)?;
         self.storage
             .prepare_boot(&*self.log, volume, epoch)
             .map(|()| has_replicas)

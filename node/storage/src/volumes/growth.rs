@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use godwit_control_plane::volumes::before_growth;
-use godwit_proto::cluster::{Pool, Volume};
+use godwit_control_plane::volumes::{GrowthStep, before_growth, growth_canceled, growth_step};
+use godwit_proto::cluster::{GrowthReport, Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 use godwit_system::size::bytes;
@@ -39,15 +39,15 @@ impl Extensions {
         extend(&pool.open_existing(&volume.id.to_string())?, *size)
     }
 
-    /// It is held during an extension, which would otherwise truncate the file after a concurrent, larger one.
-    fn lock_of(&self, volume: VolumeId) -> Arc<Mutex<u64>> {
+    /// It is held while a file's length changes, which would otherwise truncate the file after a concurrent extension.
+    pub(super) fn lock_of(&self, volume: VolumeId) -> Arc<Mutex<u64>> {
         locked(&self.0).entry(volume).or_default().clone()
     }
 }
 
 impl Storage {
-    /// Checks that this node's files of a volume can have `size_bytes`. If the node has the volume itself, and no replica metadata
-    /// records its size, the file is extended durably. The caller then commits the size.
+    /// Checks that this node's files of a volume can have `size_bytes`. Below feature level 4, if the node has the volume itself
+    /// and no replica metadata records its size, the file is extended durably. The caller then commits the size.
     ///
     /// # Errors
     /// The volume cannot grow now, a pool is unavailable or cannot hold such a file, or the file is incomplete or larger.
@@ -57,7 +57,7 @@ impl Storage {
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<(), CodedError> {
-        let (volume, pool, is_blank) = cluster.read_state(|state| {
+        let (volume, pool, is_blank, has_level_4) = cluster.read_state(|state| {
             let found = state.volume(id).and_then(|volume| {
                 let own = volume.mirrored().and_then(|found| found.on(self.node));
                 let pool = own.filter(|_| volume.node != Some(self.node));
@@ -71,48 +71,107 @@ impl Storage {
             })?;
             let checked = state.check_growth(volume, size_bytes);
             checked.map_err(|refusal| refusal.to_coded_error())?;
-            Ok::<_, CodedError>((volume.clone(), pool.clone(), state.is_blank(volume)))
+            Ok::<_, CodedError>((
+                volume.clone(),
+                pool.clone(),
+                state.is_blank(volume),
+                state.has_level_4(),
+            ))
         })?;
         let directory = self.require_pool(&pool)?;
         check_limit(&pool, &directory, size_bytes)?;
-        match volume.node.is_none_or(|node| node == self.node) {
-            true => self.extend_before_commit(&directory, &volume, is_blank, size_bytes),
-            false => Ok(()),
-        }
-    }
-
-    fn extend_before_commit(
-        &self,
-        pool: &Directory,
-        volume: &Volume,
-        is_blank: bool,
-        size_bytes: u64,
-    ) -> Result<(), CodedError> {
-        let (name, failed) = (volume.id.to_string(), |error| {
-            unusable(volume, pool, &error)
-        });
-        // No metadata may appear between the decision and the extension. A shared pool may hang, and must not block the local ones.
-        let changing = volume.node.map(|_| self.lock_local_volumes());
-        let header = replicas::read_header(pool, volume.id).map_err(failed)?;
-        let data = pool_files::facts(pool, &name).map_err(failed)?;
-        let must_extend = before_growth(volume, is_blank, size_bytes, data, header)
-            .map_err(|error| error.coded(volume, &pool.path().to_string_lossy()))?;
-        if !must_extend {
+        if volume.node.is_some_and(|node| node != self.node) {
             return Ok(());
         }
-        let file = pool.open_or_create(&name).map_err(failed)?;
-        // Another node may be extending a shared file too. Unlike a truncation, this never shortens it, but it allocates a block.
-        if volume.node.is_some()
-            || fallocate(&file, FallocateFlags::empty(), size_bytes - 1, 1).is_err()
-        {
-            let lock = self.extensions.lock_of(volume.id);
-            let _extending = locked(&lock);
-            extend(&file, size_bytes).map_err(failed)?;
+        let failed = |error| unusable(&volume, &directory, &error);
+        // No metadata may appear between the decision and the extension. A shared pool may hang, and must not block the local ones.
+        let changing = volume.node.map(|_| self.lock_local_volumes());
+        let header = replicas::read_header(&directory, id).map_err(failed)?;
+        let data = pool_files::facts(&directory, &id.to_string()).map_err(failed)?;
+        let must_extend = before_growth(&volume, is_blank, size_bytes, data, header)
+            .map_err(|error| error.coded(&volume, &directory.path().to_string_lossy()))?;
+        if has_level_4 || !must_extend {
+            return Ok(());
         }
-        // This also writes what a running VM has not flushed, which may take long.
-        drop(changing);
-        file.sync_all().and_then(|()| pool.sync()).map_err(failed)
+        let lock = self.extensions.lock_of(id);
+        let extending = locked(&lock);
+        let file = extend_own(&directory, &volume, size_bytes).map_err(failed)?;
+        // The sync also writes what a running VM has not flushed, which may take long.
+        drop((extending, changing));
+        file.sync_all()
+            .and_then(|()| directory.sync())
+            .map_err(failed)
     }
+
+    /// Does this node's part of a committed resize. Returns the report to propose, unless the resize no longer waits for this node.
+    ///
+    /// # Errors
+    /// The durable length of the file is unknown, so the reservation must stay, and the caller tries again.
+    pub fn continue_growth(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+    ) -> Result<Option<GrowthReport>, CodedError> {
+        let (before, pool) = self.find_volume(cluster, id)?;
+        let changing = before.node.map(|_| self.lock_local_volumes());
+        let lock = self.extensions.lock_of(id);
+        let extending = locked(&lock);
+        let Some((volume, began, is_blank)) = cluster.read_state(|state| {
+            let volume = state
+                .growing_on(self.node)
+                .find(|volume| (volume.id, volume.pool) == (id, before.pool))?;
+            Some((
+                volume.clone(),
+                volume.growing()?.began,
+                state.is_blank(volume),
+            ))
+        }) else {
+            return Ok(None);
+        };
+        let (size_bytes, failed) = (volume.reserved_bytes(), |error| {
+            unusable(&volume, &pool, &error)
+        });
+        let header = replicas::read_header(&pool, id).map_err(failed)?;
+        let data = || pool_files::facts(&pool, &id.to_string()).map_err(failed);
+        let error = match growth_step(&volume, is_blank, data()?, header) {
+            None => return Ok(None),
+            Some(GrowthStep::Complete) => None,
+            Some(GrowthStep::Cancel) => Some(growth_canceled()),
+            Some(GrowthStep::Fail(error)) => {
+                Some(error.coded(&volume, &pool.path().to_string_lossy()))
+            }
+            Some(GrowthStep::Extend) => match extend_own(&pool, &volume, size_bytes) {
+                Ok(file) => {
+                    // A start must not wait for the sync.
+                    drop((extending, changing));
+                    file.sync_all().and_then(|()| pool.sync()).map_err(failed)?;
+                    None
+                }
+                Err(error) if data()?.is_none_or(|data| data.size_bytes < size_bytes) => {
+                    Some(failed(error))
+                }
+                Err(error) => return Err(failed(error)),
+            },
+        };
+        Ok(Some(GrowthReport {
+            volume: id,
+            began,
+            node: self.node,
+            error,
+        }))
+    }
+}
+
+/// Creates or extends a volume's own file, without syncing it. The caller holds [`Extensions::lock_of`].
+fn extend_own(pool: &Directory, volume: &Volume, size_bytes: u64) -> io::Result<File> {
+    let file = pool.open_or_create(&volume.id.to_string())?;
+    // Another node may be extending a shared file too. Unlike a truncation, this never shortens it, but it allocates a block.
+    if volume.node.is_some()
+        || fallocate(&file, FallocateFlags::empty(), size_bytes - 1, 1).is_err()
+    {
+        extend(&file, size_bytes)?;
+    }
+    Ok(file)
 }
 
 fn extend(file: &File, size_bytes: u64) -> io::Result<()> {
@@ -141,7 +200,7 @@ fn check_limit(pool: &Pool, directory: &Directory, size_bytes: u64) -> Result<()
     ))
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -180,6 +239,7 @@ mod tests {
             node: Some(storage.node),
             size_bytes,
             attached: None,
+            growth: None,
             erasing: false,
             content: None,
             replication: Some(Box::new(replication.clone())),

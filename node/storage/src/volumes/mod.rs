@@ -4,6 +4,7 @@ mod create;
 mod disk_path;
 mod growth;
 mod job_files;
+mod oversized;
 mod pool_files;
 mod reconcile;
 mod replicas;
@@ -41,6 +42,13 @@ impl Storage {
         let (volume, pool) = self.find_volume(cluster, id)?;
         // A shared pool may hang, and must not block the local ones.
         let _changing = volume.node.map(|_| self.lock_local_volumes());
+        let lock = self.extensions.lock_of(id);
+        let _extending = volume.node.is_none().then(|| growth::locked(&lock));
+        // A resize may have extended the file before the lock was free.
+        let current = cluster.read_state(|state| state.volume(id).cloned());
+        let volume = current
+            .filter(|found| found.pool == volume.pool)
+            .unwrap_or(volume);
         let files = match volume.node {
             Some(_) => self.reconciled(cluster, &volume, &pool),
             None => pool_files::of_shared(&pool, id),

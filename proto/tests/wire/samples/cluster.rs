@@ -28,6 +28,7 @@ mod backups;
 mod certificates;
 mod commands;
 mod controls;
+mod growth;
 mod operation_records;
 mod rebalancing;
 mod replicas;
@@ -57,6 +58,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(backups::template_and_boot_test_records());
     samples.extend(controls::records());
     samples.extend(typed_fields::records());
+    samples.extend(growth::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(operation_records::records());
@@ -401,6 +403,7 @@ fn objects() -> Vec<Sample> {
                 node: Some(NODE),
                 size_bytes: 10 << 30,
                 attached: Some(GUEST),
+                growth: None,
                 erasing: false,
                 content: None,
                 holder: None,

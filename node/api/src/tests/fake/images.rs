@@ -1,5 +1,6 @@
 //! The images and volume files of the fake cluster.
 
+use godwit_proto::cluster::{Command, GrowthReport, ResourceCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId, VolumeId};
 use godwit_proto::peer::{NewVolume, VolumeSource};
@@ -71,5 +72,28 @@ impl Images for Fake {
             self.files.lock().unwrap().remove(&volume.to_string());
         }
         Box::pin(async {})
+    }
+}
+
+impl Fake {
+    /// Completes the resizes, as their nodes do.
+    pub(super) fn end_growths(&self) {
+        let state = self.state();
+        let reports: Vec<_> = state
+            .volumes()
+            .filter_map(|volume| {
+                Some(GrowthReport {
+                    volume: volume.id,
+                    began: volume.growing()?.began,
+                    node: state.growth_node(volume)?,
+                    error: None,
+                })
+            })
+            .collect();
+        drop(state);
+        for report in reports {
+            let end = ResourceCommand::EndGrowth(Box::new(report));
+            self.apply(Command::Resource(end)).unwrap();
+        }
     }
 }

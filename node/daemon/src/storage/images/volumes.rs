@@ -12,7 +12,7 @@ use godwit_storage::InitialContent;
 use super::Images;
 use super::{UNDECIDED, locked};
 use crate::rpc::peer::{peer_of, wrong_answer};
-use crate::storage::volumes::prepare_growth;
+use crate::storage::growth::prepare_growth;
 
 /// How long another node may take to make a file. It may have to fetch an image first, and notices by itself when that
 /// stops.

@@ -277,6 +277,7 @@ pub(super) fn volume() -> Volume {
         node: None,
         size_bytes: 512,
         attached: None,
+        growth: None,
         erasing: false,
         content: Some(VolumeContent { is_blank: false }),
         holder: None,

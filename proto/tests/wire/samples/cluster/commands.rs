@@ -292,6 +292,9 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
         ResourceCommand::CreateRbdPool { .. } => "resource-command-create-rbd-pool",
         ResourceCommand::UpdateRbdPool { .. } => "resource-command-update-rbd-pool",
         ResourceCommand::GrowVolume { .. } => "resource-command-grow-volume",
+        ResourceCommand::BeginGrowth { .. }
+        | ResourceCommand::CancelGrowth { .. }
+        | ResourceCommand::EndGrowth(_) => unreachable!("`growth` has these samples"),
         ResourceCommand::CreateVolume { .. } => "resource-command-create-volume",
         ResourceCommand::EraseVolume { .. } => "resource-command-erase-volume",
         ResourceCommand::DeleteVolume { .. } => "resource-command-delete-volume",

@@ -1,0 +1,168 @@
+//! A resize that is committed before its file changes (REP-13).
+
+use godwit_proto::cluster::{
+    Command, FeatureLevel, GrowthReport, OperationRecord, OperationType, Quota, ResourceCommand,
+    Volume,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::replicated::{Cluster, node, volume};
+use super::teams::{GIB, Teams};
+use crate::state::{Cancellation, State};
+use crate::volumes::{
+    FileFacts, GrowthStep, VolumeError, check_length, growth_canceled, growth_step, trimmed_length,
+};
+
+const fn begin(volume: &Volume, size_bytes: u64) -> Command {
+    Command::Resource(ResourceCommand::BeginGrowth {
+        id: volume.id,
+        size_bytes,
+    })
+}
+
+fn end(volume: &Volume, by: u8, error: Option<CodedError>) -> Command {
+    Command::Resource(ResourceCommand::EndGrowth(Box::new(GrowthReport {
+        volume: volume.id,
+        began: volume.growing().unwrap().began,
+        node: node(by),
+        error,
+    })))
+}
+
+fn first(cluster: &Cluster) -> &Volume {
+    cluster.state().volume(volume(1)).unwrap()
+}
+
+fn records(state: &State) -> Vec<&OperationRecord> {
+    let all = state.objects::<OperationRecord>();
+    all.filter(|record| record.kind == OperationType::Resize)
+        .collect()
+}
+
+fn step(volume: &Volume, size_bytes: u64) -> GrowthStep {
+    growth_step(
+        volume,
+        false,
+        Some(FileFacts {
+            size_bytes,
+            inode: 7,
+        }),
+        None,
+    )
+    .unwrap()
+}
+
+#[test]
+fn a_resize_reserves_its_quota_until_it_ends() {
+    let mut teams = Teams::new();
+    let quota = |bytes| Quota {
+        disk_bytes: Some(bytes),
+        ..Quota::default()
+    };
+    teams.set_quota("red", quota(3 * GIB)).unwrap();
+    let [a, b] = ["red/a", "red/b"].map(|name| {
+        teams.create_volume(name, GIB).unwrap();
+        begin(teams.named(name), 2 * GIB)
+    });
+    teams.apply(a.clone()).unwrap();
+    teams.apply(a).unwrap();
+    assert_eq!(records(teams.state()).len(), 1);
+    assert!(
+        teams
+            .apply(b.clone())
+            .unwrap_err()
+            .to_string()
+            .contains("quota")
+    );
+    for (name, is_reserved) in [("red/a", true), ("red/b", false)] {
+        let volume = teams.named(name);
+        assert_eq!(check_length(volume, 2 * GIB, 0).is_ok(), is_reserved);
+        let trimmed = |by| trimmed_length(teams.state(), node(by), volume, 2 * GIB, 0);
+        assert_eq!(
+            (trimmed(1), trimmed(2)),
+            ((!is_reserved).then_some(GIB), None)
+        );
+    }
+
+    let full = CodedError::new(ErrorCode::Disk, "the pool is full");
+    teams
+        .apply(end(teams.named("red/a"), 1, Some(full.clone())))
+        .unwrap();
+    assert_eq!(records(teams.state())[0].error, Some(Box::new(full)));
+    teams.apply(b).unwrap();
+    teams.set_quota("red", quota(GIB)).unwrap();
+    teams.apply(end(teams.named("red/b"), 1, None)).unwrap();
+    assert_eq!(teams.named::<Volume>("red/b").size_bytes, 2 * GIB);
+    assert_eq!(teams.state().used_by("red").disk_bytes, 3 * GIB);
+}
+
+#[test]
+fn a_resize_delays_a_migration_and_follows_a_failover() {
+    let mut cluster = Cluster::running(3);
+    cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
+    cluster.apply(begin(first(&cluster), 3 * GIB)).unwrap_err();
+    assert!(
+        cluster
+            .migrate(2)
+            .unwrap_err()
+            .to_string()
+            .contains("resize-v1")
+    );
+    cluster.lapse(1).unwrap();
+    cluster.fail_over(2).unwrap();
+    assert_eq!(cluster.state().growing_on(node(2)).count(), 1);
+    cluster.apply(end(first(&cluster), 1, None)).unwrap_err();
+    cluster.apply(end(first(&cluster), 2, None)).unwrap();
+    assert_eq!(first(&cluster).size_bytes, 2 * GIB);
+    assert!(cluster.vm().controls.is_changing());
+    let record = records(cluster.state())[0];
+    assert!(record.ended.is_some() && record.error.is_none());
+}
+
+#[test]
+fn a_resize_is_canceled_only_if_its_file_has_not_grown() {
+    let mut cluster = Cluster::new(1);
+    cluster.create_plain(1, 1, 1).unwrap();
+    cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
+    assert_eq!(step(first(&cluster), GIB), GrowthStep::Extend);
+    assert_eq!(
+        step(first(&cluster), 512),
+        GrowthStep::Fail(VolumeError::Missing)
+    );
+    let Ok(Cancellation::Command(cancel)) =
+        cluster.state().cancellation(records(cluster.state())[0])
+    else {
+        panic!("it cannot be canceled");
+    };
+    cluster.apply((*cancel).clone()).unwrap();
+    assert_eq!(step(first(&cluster), GIB), GrowthStep::Cancel);
+    assert_eq!(step(first(&cluster), 2 * GIB), GrowthStep::Extend);
+    let report = end(first(&cluster), 1, Some(growth_canceled()));
+    cluster.apply(report.clone()).unwrap();
+    assert_eq!(first(&cluster).reserved_bytes(), GIB);
+
+    // Late commands do not affect the next resize, but a deletion ends it.
+    cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
+    cluster.apply(report).unwrap_err();
+    cluster.apply(*cancel).unwrap_err();
+    let erase = ResourceCommand::EraseVolume { id: volume(1) };
+    cluster.apply(Command::Resource(erase)).unwrap();
+    assert_eq!(cluster.state().open_records().count(), 0);
+}
+
+#[test]
+fn a_resize_in_one_entry_has_a_record_from_level_4() {
+    for (level, count) in [(FeatureLevel::COMMITTED, 0), (FeatureLevel::OPERATIONS, 1)] {
+        let mut cluster = Cluster::at_level(2, level);
+        cluster.create_plain(1, 1, 1).unwrap();
+        let grow = ResourceCommand::GrowVolume {
+            id: volume(1),
+            size_bytes: 2 * GIB,
+        };
+        cluster.apply(Command::Resource(grow)).unwrap();
+        cluster.create_vm(&[1]);
+        assert_eq!(first(&cluster).growth.iter().count(), count);
+        assert_eq!(records(cluster.state()).len(), count);
+        assert_eq!(cluster.state().open_records().count(), 0);
+    }
+}

@@ -1,0 +1,113 @@
+//! This node's part in resizing volumes (REP-13). It follows the log, so a resize outlives its request and any crash.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{Command, Owner, ResourceCommand};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, PoolId, VolumeId};
+use godwit_storage::Storage;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::storage::pool_tasks::PoolTasks;
+
+/// A change of the log ends this wait.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often to check for a free pool while a resize is in progress.
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause after a failed attempt.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Completes the resizes that wait for this node, as long as the daemon runs.
+pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) {
+    let mut tasks = PoolTasks::default();
+    let has_work = |state: &State| state.growing_on(me).next().is_some();
+    loop {
+        if !log.with_state(has_work) {
+            log.learn(IDLE_INTERVAL, has_work).await;
+        }
+        tasks.reap();
+        let mut pools = BTreeMap::<PoolId, Vec<VolumeId>>::new();
+        log.with_state(|state| {
+            for volume in state.growing_on(me) {
+                pools.entry(volume.pool).or_default().push(volume.id);
+            }
+        });
+        for (pool, volumes) in pools {
+            tasks.start(pool, grow_all(log.clone(), storage.clone(), volumes));
+        }
+        sleep(BUSY_INTERVAL).await;
+    }
+}
+
+/// Prepares this node's files for the growth of a volume, for this node's API or another's. See [`Storage::prepare_growth`].
+pub(crate) async fn prepare_growth(
+    log: &Arc<ClusterLog>,
+    storage: &Arc<Storage>,
+    volume: VolumeId,
+    size_bytes: u64,
+) -> Result<(), CodedError> {
+    // The request may be newer than this node's state.
+    log.linearize().await?;
+    let is_unused = log.with_state(|state| {
+        let guest = state
+            .volume(volume)
+            .and_then(|found| state.guest(found.attached?));
+        guest.is_none_or(|guest| guest.ownership.owner == Owner::Nobody)
+    });
+    let (log, storage) = (log.clone(), storage.clone());
+    spawn_blocking(move || {
+        if is_unused {
+            trim_oversized(&Handle::current(), &log, &storage, volume)?;
+        }
+        storage.prepare_growth(&*log, volume, size_bytes)
+    })
+    .await
+    .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+}
+
+/// [`Storage::trim_oversized`], for a thread that may block.
+pub(crate) fn trim_oversized(
+    runtime: &Handle,
+    log: &ClusterLog,
+    storage: &Storage,
+    volume: VolumeId,
+) -> Result<(), CodedError> {
+    storage.trim_oversized(log, volume, &|| runtime.block_on(log.linearize()))
+}
+
+async fn grow_all(log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<VolumeId>) {
+    let mut has_failed = false;
+    for volume in volumes {
+        if let Err(error) = grow(&log, &storage, volume).await {
+            tracing::warn!(%error, %volume, "cannot complete the resize of a volume; retrying");
+            has_failed = true;
+        }
+    }
+    if has_failed {
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn grow(
+    log: &Arc<ClusterLog>,
+    storage: &Arc<Storage>,
+    volume: VolumeId,
+) -> Result<(), CodedError> {
+    // An outdated state may show a resize whose reservation has been released.
+    log.linearize().await?;
+    let (reader, storage) = (log.clone(), storage.clone());
+    let report = spawn_blocking(move || storage.continue_growth(&*reader, volume))
+        .await
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
+    if let Some(report) = report {
+        let end = ResourceCommand::EndGrowth(Box::new(report));
+        log.propose_as_node(Command::Resource(end)).await?;
+    }
+    Ok(())
+}
