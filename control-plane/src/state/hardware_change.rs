@@ -378,7 +378,7 @@ impl State {
         Ok(message)
     }
 
-    /// Records that an added volume may have data. The report comes too late for that, because the VM may crash before it.
+    /// Records that a volume may have data. The report comes too late for that, because the VM may crash before it.
     pub(super) fn use_volume(
         &mut self,
         guest: &Guest,

@@ -144,6 +144,7 @@ impl Volumes {
             );
             if migration.is_none() {
                 memory = volumes.open_memory(launch, dir, &mut attachments)?;
+                volumes.record_boot(&runtime, launch, check_wanted)?;
             }
             Ok(PreparedDisks {
                 local,
@@ -151,6 +152,29 @@ impl Volumes {
                 memory,
             })
         })
+    }
+
+    /// Records the use of a booting VM's blank volumes. The first report is too late: the guest may write and crash before it.
+    fn record_boot(
+        &self,
+        runtime: &Handle,
+        launch: &Launch,
+        check_wanted: CheckWanted<'_>,
+    ) -> Result<(), CodedError> {
+        let _runtime = runtime.enter();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        for disk in &launch.machine.disks {
+            // A leader change must not fail the start.
+            while let Err(error) = self.record_use(launch.guest, launch.epoch, disk.volume) {
+                check_wanted()?;
+                if Instant::now() >= deadline {
+                    return Err(error
+                        .with_fix("check that the cluster has quorum, then start the VM again"));
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        Ok(())
     }
 
     /// Opens the memory of a snapshot, if this is the start with which a rollback has ended (BAK-05).
@@ -272,7 +296,7 @@ impl Volumes {
             .map(|()| has_replicas)
     }
 
-    /// Commits that an added volume is no longer blank (CLU-51), in a blocking task. Its file must exist, and the guest must
+    /// Commits that a volume is no longer blank (CLU-51), in a blocking task. Its file must exist, and the guest must
     /// not get it before this succeeds.
     pub(crate) fn record_use(
         &self,
