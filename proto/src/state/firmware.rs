@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::field::{self, Optional};
 use crate::record;
 use crate::record::Kind;
 
@@ -28,6 +29,9 @@ pub struct VariableFlashState {
     pub status: u8,
     /// The pages of 4 KiB that are not erased, with their numbers.
     pub pages: Vec<(u32, Vec<u8>)>,
+    /// Whether the guest waits for its last change to reach stable storage.
+    #[rkyv(with = Optional<{ field::name("flash.waiting") }>)]
+    pub is_waiting: bool,
 }
 record!(VariableFlashState, Kind::VariableFlash, version = 1);
 

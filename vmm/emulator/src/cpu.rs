@@ -498,8 +498,11 @@ impl Cpu {
             if mailbox.kicked.load(Ordering::SeqCst) {
                 return Some(Exit::Kicked);
             }
-            // Stop before the next block if a device asked to end the run, or if the fence is closed.
-            if outside.yield_requested.load(Ordering::Acquire) || outside.fence.is_closed() {
+            // Stop before the next block if a device asked to end the run, or if the fence is closed or stalled.
+            if outside.yield_requested.load(Ordering::Acquire)
+                || outside.fence.is_closed()
+                || outside.fence.is_stalled()
+            {
                 return Some(Exit::Served);
             }
             if mailbox.events.load(Ordering::Relaxed) != 0 {

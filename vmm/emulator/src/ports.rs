@@ -61,10 +61,12 @@ impl Cpu {
         }
     }
 
-    /// Runs no further block if a device has asked to end the run.
+    /// Runs no further block if a device has asked to end the run, or has stalled the vCPUs.
     fn notice_end(&mut self) {
         let outside = self.outside.as_ref();
-        if outside.is_some_and(|outside| outside.yield_requested.load(Ordering::Acquire)) {
+        if outside.is_some_and(|outside| {
+            outside.yield_requested.load(Ordering::Acquire) || outside.fence.is_stalled()
+        }) {
             self.budget = -1;
         }
     }

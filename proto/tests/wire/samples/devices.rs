@@ -45,6 +45,16 @@ pub(super) fn records() -> Vec<Sample> {
                 command: 0x10,
                 status: 0x80,
                 pages: vec![(0, vec![0x5f, 0x46]), (131, vec![0x56])],
+                is_waiting: false,
+            },
+        ),
+        record(
+            "variable-flash-waiting",
+            VariableFlashState {
+                command: 0xff,
+                status: 0x80,
+                pages: Vec::new(),
+                is_waiting: true,
             },
         ),
         record(

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use godwit_proto::state::firmware::VariableFlashState;
 
 use super::store;
+use crate::fence::Stall;
 use crate::memory::layout::VARIABLES_BYTES;
 
 /// The block that is erased at once, and the unit in which the content is saved, bytes.
@@ -31,6 +32,8 @@ pub(super) struct Chip {
     status: u8,
     /// The pages that differ from the file, or may.
     pub(super) unsaved: BTreeSet<usize>,
+    /// Stops the vCPUs until the guest's last change is saved.
+    pub(super) stall: Option<Stall>,
 }
 
 impl Chip {
@@ -42,6 +45,7 @@ impl Chip {
             command: READ_ARRAY,
             status: 0,
             unsaved: BTreeSet::new(),
+            stall: None,
         }
     }
 
@@ -116,6 +120,7 @@ impl Chip {
         VariableFlashState {
             command: self.command,
             status: self.status,
+            is_waiting: self.stall.is_some(),
             pages: written
                 .map(|(number, page)| (number as u32, page.to_vec()))
                 .collect(),

@@ -7,24 +7,31 @@
 //! The content is a part of the guest's state, so it follows the guest wherever that goes. A reset keeps it. The file is
 //! for the time after the guest's end: each change is on stable storage before the guest continues. A file that may be
 //! older than the content, as after a restore, is written anew when the guest is resumed.
+//!
+//! A vCPU cannot always wait for the file in its access, because it must answer the pause that ends a migration or follows an
+//! expired lease. It is then kept out of the guest instead, while a thread retries.
 
 mod chip;
 mod store;
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
 
 use godwit_proto::state::firmware::VariableFlashState;
 
 use crate::bus::BusDevice;
 use crate::devices::virtio::block::DiskContent;
-use crate::fence::Fence;
+use crate::fence::{Fence, Stall};
 use crate::jail::calls::{Part, confine_thread};
 use crate::memory::layout::VARIABLES_BYTES;
 
 use chip::{Chip, PAGE};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why the file for the variables cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -67,8 +74,14 @@ pub(crate) struct VariablesFile {
 pub(crate) struct VariableFlash {
     chip: Mutex<Chip>,
     file: Option<VariablesFile>,
-    /// Brings the file up to date after the guest was resumed.
-    saver: Mutex<Option<JoinHandle<()>>>,
+    /// Brings the file up to date while the guest runs.
+    saver: Mutex<Option<Saver>>,
+}
+
+struct Saver {
+    /// Requests another attempt. Dropping it ends the thread.
+    wake: SyncSender<()>,
+    thread: JoinHandle<()>,
 }
 
 impl VariableFlash {
@@ -116,16 +129,14 @@ impl VariableFlash {
     /// # Errors
     /// The kernel's error when no thread can be created.
     pub(crate) fn resume(self: &Arc<Self>) -> io::Result<()> {
-        if self.file.is_none() || self.chip().unsaved.is_empty() {
+        if self.file.is_none() {
             return Ok(());
         }
-        let flash = self.clone();
-        let save = move || {
-            confine_thread(Part::Device);
-            flash.write_out(&mut flash.chip());
-        };
-        let saver = Builder::new().name("uefi-variables".into()).spawn(save)?;
-        *self.saver() = Some(saver);
+        self.end();
+        let (flash, (wake, woken)) = (self.clone(), mpsc::sync_channel(1));
+        let save = move || flash.keep_saving(&woken);
+        let thread = Builder::new().name("uefi-variables".into()).spawn(save)?;
+        *self.saver() = Some(Saver { wake, thread });
         Ok(())
     }
 
@@ -137,26 +148,52 @@ impl VariableFlash {
 
     /// Returns when the file is no longer used. The guest may have lost the right to use it.
     pub(crate) fn end(&self) {
-        if let Some(saver) = self.saver().take()
-            && saver.join().is_err()
-        {
+        let Some(Saver { wake, thread }) = self.saver().take() else {
+            return;
+        };
+        drop(wake);
+        if thread.join().is_err() {
             tracing::error!("the UEFI variable writer thread failed");
         }
     }
 
-    /// Writes the pages to the file that differ from it. What cannot be written now is written with the next change.
-    fn write_out(&self, chip: &mut Chip) {
-        let Some(file) = &self.file else {
-            chip.unsaved.clear();
-            return;
-        };
-        if chip.unsaved.is_empty() || file.fence.is_closed() {
-            return;
+    fn keep_saving(&self, woken: &Receiver<()>) {
+        confine_thread(Part::Device);
+        loop {
+            let must_retry = self.write_out(&mut self.chip());
+            let has_ended = match must_retry {
+                true => woken.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Disconnected),
+                false => woken.recv().is_err(),
+            };
+            if has_ended {
+                return;
+            }
         }
-        match write_pages(file, chip) {
+    }
+
+    /// Writes the pages to the file that differ from it. Returns whether that must be retried, because a replica, the lease or
+    /// free space is missing. A disk would wait for those too. After any other error, the pages are written with the next change.
+    fn write_out(&self, chip: &mut Chip) -> bool {
+        use io::ErrorKind::{Interrupted, QuotaExceeded, StorageFull};
+        let written = match self.file.as_ref().filter(|_| !chip.unsaved.is_empty()) {
+            None => Ok(()),
+            Some(file) if file.fence.is_closed() => return true,
+            Some(file) => write_pages(file, chip),
+        };
+        match written {
             Ok(()) => chip.unsaved.clear(),
+            Err(error) if matches!(error.kind(), Interrupted | QuotaExceeded | StorageFull) => {
+                tracing::warn!(%error, "cannot save UEFI variables yet; retrying");
+                return true;
+            }
             Err(error) => tracing::warn!(%error, "cannot save UEFI variables to their file"),
         }
+        chip.stall = None;
+        false
+    }
+
+    fn stall(&self) -> Option<Stall> {
+        self.file.as_ref().map(|file| file.fence.stall())
     }
 
     /// The state of the flash.
@@ -169,14 +206,17 @@ impl VariableFlash {
     /// # Errors
     /// The number of a page that cannot be.
     pub(crate) fn restore(&self, state: &VariableFlashState) -> Result<(), u32> {
-        self.chip().restore(state)
+        let mut chip = self.chip();
+        chip.restore(state)?;
+        chip.stall = state.is_waiting.then(|| self.stall()).flatten();
+        Ok(())
     }
 
     fn chip(&self) -> MutexGuard<'_, Chip> {
         self.chip.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn saver(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
+    fn saver(&self) -> MutexGuard<'_, Option<Saver>> {
         self.saver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -201,8 +241,12 @@ impl BusDevice for VariableFlash {
 
     fn write(&self, offset: u64, data: &[u8]) {
         let mut chip = self.chip();
-        if chip.write(offset as usize, data) {
-            self.write_out(&mut chip);
+        if chip.write(offset as usize, data) && self.write_out(&mut chip) {
+            chip.stall = self.stall();
+            if let Some(saver) = &*self.saver() {
+                // A full channel wakes it too.
+                let _ = saver.wake.try_send(());
+            }
         }
     }
 }

@@ -1,10 +1,13 @@
 use std::fs::File;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use super::*;
-use crate::devices::virtio::block::{Block, BlockConfig, CacheMode};
+use crate::devices::virtio::block::{Block, BlockConfig, CacheMode, DiskMirror};
 use crate::opened::OpenedFiles;
 
 const PROGRAM: u8 = 0x10;
@@ -101,6 +104,7 @@ fn a_file_that_could_not_be_written_gets_everything_later() {
     set(&flash, 0x5000, 7);
     flash.pause();
     assert_eq!(stored(&path, 0x5000), 0xff, "the guest is another's");
+    assert!(fence.is_stalled());
     fence.set(None);
     set(&flash, 0x9000, 8);
     assert_eq!((stored(&path, 0x5000), stored(&path, 0x9000)), (7, 8));
@@ -120,6 +124,7 @@ fn a_guest_goes_on_although_its_file_cannot_be_written() {
     assert_eq!(seen(&flash, 0x5000), 7);
     assert_eq!(stored(&path, 0x5000), 0);
     assert!(flash.chip().unsaved.contains(&5));
+    assert!(!is_stalled(&flash));
 }
 
 #[test]
@@ -165,4 +170,91 @@ fn a_file_of_another_size_or_content_is_refused_with_what_to_do() {
     cut[30..PAGE].fill(0xff);
     std::fs::write(&path, cut).unwrap();
     flash(&path).load(path.clone()).unwrap();
+}
+
+/// Completes no flush while it is set, as when the target's replica has failed in the handover window.
+#[derive(Debug, Default)]
+struct Blockable(AtomicBool);
+
+impl DiskMirror for Blockable {
+    fn bypass(&self) -> Option<Arc<()>> {
+        (!self.is_blocked()).then(Arc::default)
+    }
+
+    fn max_write_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
+    fn write(&self, _: u64, _: Vec<u8>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+        Some(Ok(()))
+    }
+
+    fn zero(&self, _: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+        None
+    }
+
+    fn flush(&self, _: &dyn Fn() -> bool) -> Option<u64> {
+        None
+    }
+
+    fn synced(&self, _: u64) {}
+
+    fn flushed(&self) -> u64 {
+        0
+    }
+
+    fn completions(&self) -> BorrowedFd<'_> {
+        unreachable!("the flash polls")
+    }
+
+    fn failed(&self, _: &io::Error) -> bool {
+        false
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+fn is_stalled(flash: &VariableFlash) -> bool {
+    flash.file.as_ref().unwrap().fence.is_stalled()
+}
+
+#[test]
+fn a_guest_does_not_continue_past_a_change_that_the_handover_window_blocks() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let paths = dirs.each_ref().map(empty);
+    let mirror = Arc::new(Blockable::default());
+    let mut disk = Block::open(&config(&paths[0]), &OpenedFiles::default()).unwrap();
+    disk.set_mirror(Some(mirror.clone()));
+    let source = Arc::new(VariableFlash::new(Some(VariablesFile {
+        content: disk.content(),
+        fence: Arc::default(),
+    })));
+    source.begin(None);
+    source.resume().unwrap();
+    mirror.0.store(true, Ordering::SeqCst);
+    set(&source, 0x5000, 7);
+    assert!(
+        is_stalled(&source),
+        "the guest would take the change as durable"
+    );
+    source.pause();
+
+    // The wait continues on whichever end runs the VM.
+    let target = flash(&paths[1]);
+    target.restore(&source.save()).unwrap();
+    source.resume().unwrap();
+    assert!(is_stalled(&source) && is_stalled(&target));
+    target.resume().unwrap();
+    mirror.0.store(false, Ordering::SeqCst);
+    let deadline = Instant::now() + Duration::from_secs(120);
+    for (flash, path) in [source, target].iter().zip(&paths) {
+        while is_stalled(flash) {
+            assert!(Instant::now() < deadline, "the change was never saved");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        assert_eq!(stored(path, 0x5000), 7);
+        flash.end();
+    }
 }
