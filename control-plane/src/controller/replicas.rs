@@ -38,8 +38,8 @@ pub(super) struct Repairs {
     postponed: BTreeMap<VolumeId, Duration>,
     /// The end and the length of the pause after each volume's last discard.
     discards: BTreeMap<VolumeId, (Duration, Duration)>,
-    /// By volume and number of scrubs: a time on this leader's clock, and the age of the last scrub at that time.
-    scrub_ages: BTreeMap<(VolumeId, u64), (Duration, Duration)>,
+    /// By volume, number of scrubs and end of the last one: a time on this leader's clock, and the age of the last scrub at that time.
+    scrub_ages: BTreeMap<(VolumeId, u64, u64), (Duration, Duration)>,
     blocked: BTreeMap<VolumeId, CodedError>,
     /// When the next timer expires.
     pub(super) wake_at: Option<Duration>,
@@ -237,10 +237,11 @@ impl Repairs {
                 continue;
             }
             // The age starts from the log's time, or frequent elections would postpone scrubs forever.
-            let last = replication.scrub.finished.unwrap_or(volume.meta.created);
+            let last = replication.scrub.canceled.or(replication.scrub.finished);
+            let last = last.unwrap_or(volume.meta.created);
             let age =
                 Duration::from_millis(state.now().as_millis().saturating_sub(last.as_millis()));
-            let key = (volume.id, replication.scrub.count);
+            let key = (volume.id, replication.scrub.count, last.as_millis());
             let (seen, age) = before.get(&key).copied().unwrap_or((now, age));
             self.scrub_ages.insert(key, (seen, age));
             let guest = volume.attached.and_then(|guest| state.guest(guest));

@@ -54,6 +54,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 | WriterReport::Diverged(_)
                 | WriterReport::CannotScrub,
             ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
+            ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),
         },
         Command::Backup(BackupCommand::ReplicateJob { .. }) => {

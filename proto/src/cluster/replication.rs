@@ -160,6 +160,10 @@ pub struct Scrub {
     #[rkyv(with = Required<{ field::name("scrub.barred") }, 4>)]
     #[serde(default)]
     pub barred_term: u64,
+    /// When a scrub was canceled, if none has finished since.
+    #[rkyv(with = Required<{ field::name("scrub.canceled") }, 4>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canceled: Option<Timestamp>,
 }
 
 /// Changes the replicas of a volume. Requires feature level 3.
@@ -203,6 +207,8 @@ pub enum ReplicaChange {
     Report(u64, WriterReport),
     /// From a replica's node: it has checked the files after seeing this version. Requires feature level 4.
     Confirm(ReplicaId, u64),
+    /// Stop the scrub. Requires feature level 4.
+    CancelScrub,
 }
 
 /// What a writer proposes.

@@ -235,6 +235,29 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
 }
 
 #[test]
+fn a_canceled_scrub_starts_again_only_after_the_interval() {
+    let mut cluster = Cluster::running(3);
+    let mut leader = Leader::of(&cluster);
+    for _ in 0..2 {
+        leader.run(&mut cluster, 0);
+        leader.run(&mut cluster, 6 * DAY);
+        assert!(!cluster.of(1).scrub.is_requested);
+        leader.run(&mut cluster, DAY);
+        cluster.change(1, ReplicaChange::CancelScrub).unwrap();
+    }
+}
+
+#[test]
+fn the_scrub_of_a_verified_migration_cannot_be_canceled() {
+    let mut cluster = Cluster::running(3);
+    cluster.terms.verify = true;
+    cluster.migrate(2).unwrap();
+    let refusal = cluster.change(1, ReplicaChange::CancelScrub).unwrap_err();
+    assert!(refusal.to_string().contains("verified for a migration"));
+    assert!(cluster.open_window().is_err());
+}
+
+#[test]
 fn a_migration_that_copies_disks_is_aborted_at_its_timeout() {
     let pause = Some(TimeoutAction::Pause);
     for (timeout_ms, action, wait) in [

@@ -72,6 +72,7 @@ impl State {
                 ReplicaChange::SetWanted(_) => author.operates(ObjectRef::Volume(command.volume)),
                 ReplicaChange::MovePool(_)
                 | ReplicaChange::Scrub
+                | ReplicaChange::CancelScrub
                 | ReplicaChange::Add(_)
                 | ReplicaChange::Retire(_) => author.needs(THIS, Operator, None),
                 _ => author.needs(THIS, Admin, None),

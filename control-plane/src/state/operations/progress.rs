@@ -88,6 +88,10 @@ impl State {
                     began: growth.began,
                 })
             }
+            (Type::Scrub, ObjectRef::Volume(volume)) => Command::Replica(ReplicaCommand {
+                volume,
+                change: ReplicaChange::CancelScrub,
+            }),
             (Type::VolumeMove, ObjectRef::Volume(volume))
                 if let Some([from, _]) = pools_of_move(record) =>
             {

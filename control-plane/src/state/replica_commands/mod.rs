@@ -110,11 +110,11 @@ impl State {
                 guest.ownership.owner != Owner::Nobody && self.has_disk_lease(&guest);
             self.release(context, &guest, ObservedState::Stopped);
         }
-        // An incremental backup would keep the damaged blocks of the previous one.
+        // An incremental backup would keep the damaged blocks of the previous one. A canceled scrub does not report its repairs.
         let scrubs = volume.mirrored().map_or(0, |before| before.scrub.count);
+        let has_repaired = replication.scrub.count > scrubs && replication.scrub.repaired_bytes > 0;
         if self.has_level_4()
-            && replication.scrub.count > scrubs
-            && replication.scrub.repaired_bytes > 0
+            && (has_repaired || command.change == ReplicaChange::CancelScrub)
             && let Some(mut guest) = volume.attached.and_then(|id| self.guest(id)).cloned()
         {
             super::backup::end_tracking(&mut guest);
@@ -212,6 +212,7 @@ impl Edit<'_> {
                 self.require(self.replication.can_scrub(), CANNOT_SCRUB, RENEW_PROCESS)?;
                 self.replication.scrub.is_requested = true;
             }
+            ReplicaChange::CancelScrub => self.cancel_scrub()?,
             ReplicaChange::Add(node) => {
                 self.add(*node)?;
                 self.event = Some(format!("adding a replica on {}", self.state.name_of(*node)));

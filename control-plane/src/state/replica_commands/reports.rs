@@ -122,6 +122,7 @@ impl Edit<'_> {
             repaired_bytes,
             conflict_bytes,
             barred_term: 0,
+            canceled: None,
         };
         let replicas = &mut self.replication.replicas;
         let are_equal = conflict_bytes == 0 && replicas.iter().all(VolumeReplica::is_in_sync);
@@ -140,6 +141,25 @@ impl Edit<'_> {
                 "a scrub repaired {repaired_bytes} bytes; check the disks"
             ));
         }
+        Ok(())
+    }
+
+    pub(super) fn cancel_scrub(&mut self) -> Result<(), Refusal> {
+        self.require(
+            self.replication.scrub.is_requested,
+            "is not being scrubbed",
+            "",
+        )?;
+        // The migration would take the end of the scrub for its success.
+        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+        self.require(
+            migration.is_none_or(|found| !found.terms.verify),
+            "is being verified for a migration",
+            "cancel the migration first",
+        )?;
+        let scrub = &mut self.replication.scrub;
+        (scrub.is_requested, scrub.canceled) = (false, Some(self.now));
+        self.event = Some("the scrub was canceled".into());
         Ok(())
     }
 

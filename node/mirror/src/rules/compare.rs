@@ -31,6 +31,8 @@ pub(super) struct Pass {
     /// The end of the furthest write that was sent. Before it, a reported hole may be out of date.
     sent_end: u64,
     spans: VecDeque<Span>,
+    /// Whether it ends with the spans that were requested. Only a scrub may end early.
+    pub(super) is_canceled: bool,
 }
 
 /// A range that was requested.
@@ -59,6 +61,7 @@ impl Pass {
             cursor: 0,
             sent_end: 0,
             spans: VecDeque::new(),
+            is_canceled: false,
         }
     }
 
@@ -74,7 +77,7 @@ impl Pass {
     pub(super) fn next_request<M: Medium>(&mut self) -> Option<u64> {
         // In a hole, the next response may cover much more than a chunk.
         let is_in_hole = self.spans.front().is_some_and(Span::is_hole);
-        if self.spans.len() >= if is_in_hole { 2 } else { WINDOW } {
+        if self.is_canceled || self.spans.len() >= if is_in_hole { 2 } else { WINDOW } {
             return None;
         }
         while self.cursor < self.size && !self.regions.contains(self.cursor / M::REGION_BYTES) {
@@ -148,7 +151,7 @@ impl Pass {
     }
 
     pub(super) fn is_finished(&self) -> bool {
-        self.cursor >= self.size && self.spans.is_empty()
+        (self.is_canceled || self.cursor >= self.size) && self.spans.is_empty()
     }
 
     pub(super) fn percent<M: Medium>(&self) -> u8 {

@@ -61,6 +61,23 @@ fn a_majority_repairs_any_replica_while_the_guest_writes() {
 }
 
 #[test]
+fn a_canceled_scrub_does_not_count_for_the_next_one() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 3);
+        world.rot(1 + seed % 3);
+        for change in [
+            ReplicaChange::Scrub,
+            ReplicaChange::CancelScrub,
+            ReplicaChange::Scrub,
+        ] {
+            world.change(change);
+            (0..world.random.below(200)).for_each(|_| world.step());
+        }
+        world.assert_repaired();
+    }
+}
+
+#[test]
 fn without_a_majority_both_versions_stay_and_a_later_copy_has_no_vote() {
     for seed in 0..SEEDS {
         let mut world = World::with_replicas(seed, 2);

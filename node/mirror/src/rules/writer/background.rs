@@ -294,17 +294,17 @@ impl<M: Medium> Writer<M> {
                 seed: self.seed,
             });
         }
-        if peer
+        if let Some(pass) = peer
             .pass
             .take_if(|pass| pass.is_finished() && peer.suspect.is_none())
-            .is_some()
         {
             if !peer.is_legacy {
                 peer.send(Request::Generation(self.generations.current));
             }
-            peer.is_scrubbed = peer.stage == Stage::Synced;
+            let was_scrub = peer.stage == Stage::Synced;
+            peer.is_scrubbed = was_scrub && !pass.is_canceled;
             peer.enter(
-                if peer.is_scrubbed {
+                if was_scrub {
                     Stage::Joining
                 } else {
                     Stage::Draining

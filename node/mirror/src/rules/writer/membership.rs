@@ -51,6 +51,9 @@ impl<M: Medium> Writer<M> {
             if resync_rate != self.resync_rate {
                 peer.next_at = now;
             }
+            if let (Some(scrub), Stage::Synced) = (&mut peer.pass, peer.stage) {
+                scrub.is_canceled |= view.scrub.canceled > self.view.scrub.canceled;
+            }
             peer.is_scrubbed &= view.scrub == self.view.scrub;
             peer.logged = logged.clone();
         }

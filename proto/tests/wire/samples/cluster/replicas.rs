@@ -61,6 +61,8 @@ pub(super) fn records() -> Vec<Sample> {
         in_sync: 13,
         all: 14,
     };
+    let mut canceled = volume.clone();
+    canceled.replication.as_mut().unwrap().scrub.canceled = Some(volume.meta.created);
     let mut disputed = volume.clone();
     let found = disputed.replication.as_mut().unwrap();
     (
@@ -72,6 +74,7 @@ pub(super) fn records() -> Vec<Sample> {
     let copy = &mut found.replicas[1];
     (copy.is_discarded, copy.is_disputed, copy.source) = (true, true, Some(1));
     let changes = [
+        ("cancel-scrub", ReplicaChange::CancelScrub),
         ("set-wanted", ReplicaChange::SetWanted(2)),
         ("move-pool", ReplicaChange::MovePool(POOL)),
         ("recover", ReplicaChange::Recover(replica)),
@@ -144,6 +147,7 @@ pub(super) fn records() -> Vec<Sample> {
         )
     });
     let objects = [
+        record("volume-with-canceled-scrub", canceled),
         record("volume-with-replicas", volume),
         record("heartbeat-answer-with-replicas", answer),
         record("settings-with-repair", settings),
