@@ -231,10 +231,27 @@ async function firmwareScreen(context, address) {
   await page.close();
 }
 
+/** @type {Check} */
+async function operations(context, address) {
+  // A drain cannot finish while a VM has no other node to go to.
+  await ask('POST', '/v1/guests', { name: 'anchor', memory_bytes: MEMORY, node: 'alpha' });
+  const nodes = (await ask('GET', '/v1/nodes')).items;
+  for (const { id } of nodes) await ask('POST', `/v1/nodes/${id}/cordon`, {});
+  await ask('POST', '/v1/nodes/alpha/drain', {});
+  const page = await open(context, address, '#/operations');
+  await shows(page, '.jobs', /drain-alpha.*Waiting: VM/);
+  await inspect(page, 'operations');
+  await confirm(page, 'Cancel drain-alpha', 'Cancel operation');
+  await shows(page, '.jobs li', /drain-alpha.*Canceled/);
+  check('an operation shows what it waits for, and can be canceled', true);
+  for (const { id } of nodes) await ask('POST', `/v1/nodes/${id}/uncordon`);
+  await page.close();
+}
+
 let browser = null;
 try {
   const address = await start();
-  await until('the cluster has feature level 3', async () => (await ask('GET', '/v1/cluster')).feature_level >= 3);
+  await until('the cluster has feature level 4', async () => (await ask('GET', '/v1/cluster')).feature_level >= 4);
   browser = await browse(tools('playwright-core'));
   // The accessibility checker adds its own scripts.
   const context = await browser.newContext({ bypassCSP: true });
@@ -243,7 +260,7 @@ try {
   await live(page);
   await page.close();
   const wanted = process.argv.slice(2);
-  for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen].filter(({ name }) => !wanted.length || wanted.includes(name))) {
+  for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen, operations].filter(({ name }) => !wanted.length || wanted.includes(name))) {
     await part(context, address.split('#')[0]).catch(async (error) => {
       const shown = await context.pages().at(-1)?.locator('main').innerText();
       const events = (await ask('GET', '/v1/events?limit=20')).items.map(({ message }) => message);

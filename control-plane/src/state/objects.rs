@@ -28,6 +28,15 @@ impl State {
         self.table::<T>().by_name(name)
     }
 
+    /// The name of an object of any kind, if it exists.
+    #[must_use]
+    pub fn object_name(&self, object: ObjectRef) -> Option<&str> {
+        let kind = object.kind();
+        self.tables()
+            .find(|table| table.definition().kind == kind)?
+            .name_of(object)
+    }
+
     /// The project of an object; `None` if it belongs to the cluster, or does not exist.
     #[must_use]
     pub fn project_of(&self, object: ObjectRef) -> Option<&str> {

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use godwit_control_plane::state::Watch as Changes;
 use godwit_proto::api::{Event, WatchLine};
 use godwit_proto::cluster::{
-    Change, Guest, Image, Job, Migration, Object, ObjectRef, SecurityGroup, VmSnapshot, Volume,
-    limits,
+    Change, Guest, Image, Job, Migration, Object, ObjectRef, OperationRecord, SecurityGroup,
+    VmSnapshot, Volume, limits,
 };
 use godwit_proto::id::Revision;
 use hyper::body::Bytes;
@@ -124,6 +124,7 @@ pub(super) fn visible_objects(state: &Scoped<'_>) -> BTreeSet<ObjectRef> {
             add::<VmSnapshot>,
             add::<Job>,
             add::<Migration>,
+            add::<OperationRecord>,
             add::<SecurityGroup>,
         ] {
             add(state, &mut known);

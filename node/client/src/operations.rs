@@ -5,9 +5,9 @@ use std::time::Duration;
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
     DrainPlan, Event, Explanation, Guest, History, MigrateGuest, Migration, MoveVolume, Node,
-    Operation, Page, Pool, Rebalance, RebalancePlan, RecoverVolume, ReplaceLabels, ResizeVolume,
-    Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings, StartDrain, StartGuest,
-    StartRestore, Strategy, Tuning, Usage, Volume, WatchLine, Written,
+    Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan, RecoverVolume, ReplaceLabels,
+    ResizeVolume, Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings, StartDrain,
+    StartGuest, StartRestore, Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -232,6 +232,14 @@ impl Client {
     /// Requests that the source cancel a migration. Its `phase` shows whether that was in time.
     pub fn cancel_migration(&self, migration: &str) -> Call<Option<Migration>> {
         self.action::<Migration, _>(Method::POST, migration, "cancel")
+    }
+}
+
+/// Operations of all kinds, which [`Client::list`] and [`Client::show`] return as [`OperationRecord`].
+impl Client {
+    /// Cancels an operation. A migration may still be running in the response, and may complete anyway.
+    pub fn cancel_operation_record(&self, operation: &str) -> Call<Written<OperationRecord>> {
+        self.action::<OperationRecord, _>(Method::POST, operation, "cancel")
     }
 }
 

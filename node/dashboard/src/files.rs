@@ -64,6 +64,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "views/new-rule.js"
         "views/new-volume.js"
         "views/node.js"
+        "views/operations.js"
         "views/overview.js"
         "views/restore.js"
         "views/rules.js"

@@ -5,7 +5,7 @@ import { h, morph } from './dom.js';
 import { db } from './store.js';
 import { stateOf, nodeState, stateWord, to } from './ui.js';
 
-const VIEWS = [['Overview', '#/'], ['VMs', '#/guests'], ['Migrations', '#/moves'], ['Volumes', '#/volumes'], ['Backups', '#/backups'], ['Rules', '#/rules'], ['Events', '#/events'], ['New VM', '#/new/guest'], ['New volume', '#/new/volume'], ['New rule', '#/new/rule'],
+const VIEWS = [['Overview', '#/'], ['VMs', '#/guests'], ['Migrations', '#/moves'], ['Volumes', '#/volumes'], ['Backups', '#/backups'], ['Rules', '#/rules'], ['Operations', '#/operations'], ['Events', '#/events'], ['New VM', '#/new/guest'], ['New volume', '#/new/volume'], ['New rule', '#/new/rule'],
   ['New backup target', '#/new/backup-target'], ['New backup schedule', '#/new/backup-schedule']];
 
 function found(text) {

@@ -169,7 +169,7 @@ fn state(job: &Job) -> String {
     }
 }
 
-fn progress(progress: &JobProgress) -> String {
+pub(super) fn progress(progress: &JobProgress) -> String {
     match progress.total_bytes {
         0 => progress.step.clone(),
         total => format!(

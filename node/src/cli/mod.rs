@@ -55,7 +55,8 @@ mod migrate;
 mod migration;
 mod network;
 mod node;
-pub mod output;
+pub mod operation;
+mod output;
 mod pool;
 mod pool_space;
 mod prepare_shutdown;
@@ -147,6 +148,7 @@ enum Command {
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
     Job(job::JobArgs),
+    Operation(operation::OperationArgs),
     Apply(apply::Apply),
     Inventory(inventory::Inventory),
     Project(project::ProjectArgs),
@@ -229,6 +231,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Rule(command) => command.execute(),
         Command::Backup(command) => command.execute(),
         Command::Job(command) => command.execute(),
+        Command::Operation(command) => command.execute(),
         Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),
         Command::Apply(command) => command.run(),
         Command::Inventory(command) => command.run(),

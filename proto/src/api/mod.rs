@@ -94,7 +94,7 @@ pub use node::{
     Cordon, LeaseState, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels, Scheduling,
 };
 pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker};
-pub use operation_record::OperationRecord;
+pub use operation_record::{OperationObject, OperationRecord, OperationStatus};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Resource;
+use super::{Failure, JobProgress, Named, Resource, Time};
 
 /// A long-running operation of any type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,6 +11,71 @@ pub struct OperationRecord {
     /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
+    /// The name, such as `snapshot-web`. Several operations can have the same name.
+    pub name: String,
+    /// The revision at which it began or ended. Its progress does not change this.
+    pub revision: u64,
+    /// When it began.
+    pub created: Time,
+    /// What it does, such as `migration`, `backup` or `drain`. Later versions may add kinds.
+    pub kind: String,
+    /// Whether it has ended, and how.
+    pub state: OperationStatus,
+    /// When it ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<Time>,
+    /// Why it failed or was canceled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Failure>,
+    /// The objects that it concerns, the main one first.
+    pub objects: Vec<OperationObject>,
+    /// The operation that started it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<Named>,
+    /// The user or component that requested it. Empty if it began below feature level 4.
+    pub requester: String,
+    /// Its current phase, such as `queued` or `copying-memory`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub phase: Option<String>,
+    /// The completed part of the phase or step, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub percent: Option<u8>,
+    /// The current step of a job or migration, as its node reports it. Lists and stale reads omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<JobProgress>,
+    /// What it is waiting for, one sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits_for: Vec<String>,
+    /// Whether its kind, its phase and the caller's roles allow canceling it.
+    pub cancelable: bool,
+}
+
+/// Whether an operation has ended, and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum OperationStatus {
+    /// It is queued, paused or in progress.
+    Running,
+    /// It has completed.
+    Succeeded,
+    /// It has ended with an error.
+    Failed,
+    /// It was canceled.
+    Canceled,
+}
+
+/// An object that an operation concerns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct OperationObject {
+    /// The object kind, such as `guest`, `volume` or `node`.
+    pub kind: String,
+    /// The ID.
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
+    pub id: String,
+    /// The object's name, or its ID if the object does not exist.
+    pub name: String,
 }
 
 impl Resource for OperationRecord {

@@ -71,7 +71,13 @@ impl State {
     pub fn cancellation(&self, record: &OperationRecord) -> Result<Cancellation, Refusal> {
         let command = match (record.kind, record.subject) {
             _ if record.ended.is_some() => return Err(Refusal::OperationEnded),
-            (_, ObjectRef::Migration(id)) => return Ok(Cancellation::Migration(id)),
+            (_, ObjectRef::Migration(id))
+                if self
+                    .migration(id)
+                    .is_some_and(|found| !found.phase.is_finished()) =>
+            {
+                return Ok(Cancellation::Migration(id));
+            }
             (_, ObjectRef::Job(id)) => Command::Backup(BackupCommand::CancelJob(id)),
             (_, ObjectRef::Operation(operation)) => {
                 Command::Cluster(ClusterCommand::AbortOperation {
@@ -130,8 +136,13 @@ impl State {
         Progress {
             phase: match migration.phase {
                 _ if migration.offline || self.is_copying_disks(migration) => "copying-disks",
-                MigrationPhase::Prepared => "preparing",
-                MigrationPhase::WindowOpen => "copying-memory",
+                MigrationPhase::Prepared
+                    if migration.token.is_none() || migration.is_in_place() =>
+                {
+                    "preparing"
+                }
+                MigrationPhase::Prepared => "copying-memory",
+                MigrationPhase::WindowOpen => "handover",
                 MigrationPhase::Completed { .. } | MigrationPhase::Aborted { .. } => "post-copy",
             },
             percent: slowest(volumes.filter_map(|(_, found)| found.on(migration.target))),

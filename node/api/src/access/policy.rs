@@ -60,6 +60,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/security-groups/{security-group}"
             | "/v1/jobs"
             | "/v1/jobs/{job}"
+            | "/v1/operation-records"
+            | "/v1/operation-records/{operation-record}"
             | "/v1/migrations"
             | "/v1/migrations/{migration}"
             | "/v1/projects"
@@ -109,6 +111,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/nodes/{node}/restore",
         ) => Cluster(Viewer),
         ("GET", "/v1/guests/{guest}/forecast") => Cluster(Operator),
+        // Most kinds need more, which the route checks.
+        ("POST", "/v1/operation-records/{operation-record}/cancel") => Project(Operator),
         (
             "POST",
             "/v1/guests"

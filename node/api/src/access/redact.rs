@@ -2,8 +2,8 @@
 //! the VMs of other projects, which members of a project must not learn.
 
 use godwit_proto::api::{
-    Event, EventName, Failover, Failure, Guest, GuestUsage, Job, Migration, PendingChange,
-    PendingStatus, Replication, Volume,
+    Event, EventName, Failover, Failure, Guest, GuestUsage, Job, Migration, OperationRecord,
+    PendingChange, PendingStatus, Replication, Volume,
 };
 use godwit_proto::codes::CodedError;
 
@@ -148,6 +148,14 @@ impl Redact for Job {
 impl Redact for Migration {
     fn redact(&mut self) {
         self.failure.redact();
+    }
+}
+
+impl Redact for OperationRecord {
+    fn redact(&mut self) {
+        self.failure.redact();
+        self.waits_for.truncate(1);
+        self.waits_for.fill(HIDDEN.into());
     }
 }
 

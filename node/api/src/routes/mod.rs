@@ -18,6 +18,7 @@ pub(super) mod images;
 mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
+mod operation_records;
 mod projects;
 mod rbd;
 mod rebalances;
@@ -49,6 +50,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         upgrade::routes,
         history::routes,
         jobs::routes,
+        operation_records::routes,
         snapshots::routes,
         backup_targets::routes,
         backups::routes,

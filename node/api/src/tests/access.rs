@@ -28,6 +28,7 @@ any     viewer   GET    /v1/images
 any     viewer   GET    /v1/snapshots
 any     viewer   GET    /v1/security-groups
 any     viewer   GET    /v1/jobs
+any     viewer   GET    /v1/operation-records
 any     viewer   GET    /v1/migrations
 any     viewer   GET    /v1/projects
 any     viewer   GET    /v1/projects/red
@@ -53,6 +54,7 @@ red     viewer   GET    /v1/volumes/red%2Fdata
 red     viewer   GET    /v1/images/red%2Fbase
 red     viewer   GET    /v1/security-groups/red%2Fssh
 red     viewer   GET    /v1/snapshots/red%2Fdb.s
+red     viewer   GET    /v1/operation-records/red%2Fsnapshot-db
 red     viewer   GET    /v1/jobs/red%2Fsnapshot-db
 red     viewer   GET    /v1/migrations/red%2Fweb
 red     viewer   GET    /v1/migrations/red%2Fweb/progress
@@ -87,6 +89,7 @@ red     operator POST   /v1/guests/red%2Fdb/template {"name":"new"}
 red     operator POST   /v1/guests/red%2Fdb/backups {"target":"offsite"}
 red     operator POST   /v1/snapshots/red%2Fdb.s/rollback {"discard_changes":true}
 red     operator DELETE /v1/snapshots/red%2Fdb.s
+red     operator POST   /v1/operation-records/red%2Fsnapshot-db/cancel
 red     operator POST   /v1/jobs/red%2Fsnapshot-db/cancel
 red     operator POST   /v1/volumes {"name":"red/new","pool":"shared","size_bytes":512}
 red     operator PUT    /v1/volumes/red%2Fdata/size {"size_bytes":2097152}

@@ -10,13 +10,14 @@ use super::World;
 use super::teams::backup_id;
 use super::watching::Watching;
 
-const OF_PROJECTS: [&str; 8] = [
+const OF_PROJECTS: [&str; 9] = [
     "guests",
     "volumes",
     "images",
     "snapshots",
     "security-groups",
     "jobs",
+    "operation-records",
     "migrations",
     "identities",
 ];
@@ -187,7 +188,7 @@ async fn a_member_sees_only_the_code_of_a_failure_that_a_node_reports() {
             is_transient: false,
         };
         world.fake.apply(Command::Backup(fail)).unwrap();
-        for path in [path, "/v1/events"] {
+        for path in [path, "/v1/events", "/v1/operation-records"] {
             let full = world.get(path).await.ok().to_string();
             assert!(full.contains("/pools/x"), "{full}");
             assert_reveals_nothing(&viewer.get(path).await.ok(), &[]);
