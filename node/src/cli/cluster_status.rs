@@ -67,6 +67,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add("without kvm", without_kvm(status).unwrap_or_default())
         .add("vms", counts(&status.guests))
         .add("volumes", volumes(status))
+        .add("conflicts", conflicts(status))
         .add("unprotected", unprotected(status))
         .add("migrations", format!("{} in progress", status.migrations))
         .add("failover", node_loss(status));
@@ -99,6 +100,16 @@ fn volumes(status: &ClusterStatus) -> String {
             counts(&status.volumes)
         ),
         None => counts(&status.volumes),
+    }
+}
+
+fn conflicts(status: &ClusterStatus) -> String {
+    match status.conflicting_volumes.as_slice() {
+        [] => String::new(),
+        volumes => format!(
+            "{}: the replicas differ; remove the damaged one with `godwit volume discard-replica`",
+            first_names(volumes)
+        ),
     }
 }
 

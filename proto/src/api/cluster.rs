@@ -81,6 +81,9 @@ pub struct ClusterStatus {
     /// The VMs with failover enabled that would not survive the loss of their node now.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<Named>,
+    /// The volumes whose replicas differ without a majority. A user must discard the damaged replica.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conflicting_volumes: Vec<Named>,
     /// The number of migrations in progress.
     pub migrations: u64,
     /// Failover capacity (N+1): whether the remaining nodes could host every VM if one node failed.

@@ -103,6 +103,7 @@ pub(in super::super) async fn status(api: Api) -> Response {
             volumes: count(volumes.iter().map(|found| found.state.name())),
             resync_percent: volumes.iter().filter_map(Replication::resync_percent).min(),
             unprotected: unprotected.map(|id| view::named_guest(state, id)).collect(),
+            conflicting_volumes: conflicting_volumes(state),
             migrations: state
                 .visible::<Migration>()
                 .filter(|migration| !migration.phase.is_finished())
@@ -207,4 +208,17 @@ pub(in super::super) async fn raise_baseline(
 async fn written(api: &Api, applied: Applied) -> Response {
     let view = |state: &Scoped<'_>| Some(view::settings(state));
     api.written(StatusCode::OK, applied, view).await
+}
+
+fn conflicting_volumes(state: &Scoped<'_>) -> Vec<Named> {
+    state
+        .visible::<Volume>()
+        .filter(|volume| {
+            !volume.erasing
+                && volume
+                    .mirrored()
+                    .is_some_and(godwit_proto::cluster::Replication::has_dispute)
+        })
+        .map(|volume| view::named_volume(state, volume.id))
+        .collect()
 }

@@ -195,6 +195,7 @@ mod tests {
             volumes: Default::default(),
             resync_percent: None,
             unprotected: Vec::new(),
+            conflicting_volumes: Vec::new(),
             name: "lab".into(),
             node: Named {
                 id: "1".into(),
