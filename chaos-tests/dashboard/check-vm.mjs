@@ -143,17 +143,15 @@ async function runningVm(context, address) {
 
   // Real rejections would depend on the size of this host.
   const rejections = ['Unschedulable', 'NoRoomForNodeLoss'];
-  await page.route('**/size', (route) => route.fulfill({ status: 409, json: { name: rejections.shift(), message: 'the VM does not fit', causes: [] } }));
-  // What the page keeps if it reads the VM just after the handover: the arrival of the last page changes only the migration.
-  await page.route(`**/v1/guests/${id}?*`, async (route) => {
-    const guest = await ask('GET', `/v1/guests/${id}`);
-    await route.fulfill({ json: { ...guest, memory_from: guest.node } });
-  });
+  await page.route(/\/(size|migrate)$/, (route) => route.fulfill({ status: 409, json: { name: rejections.shift(), message: 'the VM does not fit', causes: [] } }));
   await fill(page, 'memory_bytes', '0.25');
   await confirm(page, 'Resize', 'Migrate and resize');
   await press(page, 'Change anyway');
-  await shows(page, '.told', /Resized busy|Requested a change/);
   await shows(page, '.title', 'on bravo');
+  await until('the cluster has resized the VM', async () => {
+    const guest = await ask('GET', `/v1/guests/${id}`);
+    return (guest.pending ?? guest).memory_bytes === 2 * MEMORY;
+  });
   check('a VM that outgrows its node is migrated, and resized with failover capacity', true);
   await page.close();
 }

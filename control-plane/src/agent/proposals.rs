@@ -65,6 +65,7 @@ fn subject(command: &Command) -> Subject {
             MigrationCommand::Prepare { .. }
             | MigrationCommand::PrepareWithVolumes { .. }
             | MigrationCommand::PrepareOffline { .. }
+            | MigrationCommand::PrepareWithSize { .. }
             | MigrationCommand::PrepareInPlace { .. }
             | MigrationCommand::NoteReceipt { .. } => Subject::Other,
         },

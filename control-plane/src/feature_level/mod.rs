@@ -94,6 +94,10 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Migration(MigrationCommand::PrepareInPlace { .. }) => {
             (FeatureLevel::COMMITTED, "upgrading a VM in place")
         }
+        Command::Migration(MigrationCommand::PrepareWithSize { .. }) => (
+            FeatureLevel::OPERATIONS,
+            "resizing a VM as part of a migration",
+        ),
         Command::Image(_) => Image::REQUIRES.unwrap_or(NOTHING),
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
             (LOCAL_VOLUMES.level, MIGRATING_VOLUMES)

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestTemplate, NodeCommand,
-    OperationKind, OwnCordon, Owner, RunIntent, Scheduling,
+    Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestTemplate, MigrationCommand,
+    MigrationResize, NodeCommand, OperationKind, OwnCordon, Owner, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
@@ -46,6 +46,15 @@ pub fn check_room(state: &State, command: &Command) -> Result<(), CodedError> {
         }) => Ok(()),
         Command::Node(command) => check_node_command(state, command),
         Command::Guest(command) => check_guest_command(state, command),
+        Command::Migration(MigrationCommand::PrepareWithSize {
+            guest,
+            target,
+            size,
+            use_reserve: false,
+            ..
+        }) => state.guest(*guest).map_or(Ok(()), |guest| {
+            check_growth(state, &size.peak(guest), Some(*target))
+        }),
         _ => Ok(()),
     }
 }
@@ -218,32 +227,40 @@ fn check_change(state: &State, id: GuestId, wanted: &GuestTemplate) -> Result<()
     let Some(guest) = state.guest(id) else {
         return Ok(());
     };
-    let (Owner::Node { node, .. }, Ok((mut template, _))) =
+    let (Owner::Node { .. }, Ok((mut template, _))) =
         (guest.ownership.owner, state.plan_change(guest, wanted))
     else {
         return Ok(());
     };
     template.vcpus = template.vcpus.max(wanted.vcpus);
     template.memory_bytes = template.memory_bytes.max(wanted.memory_bytes);
+    check_growth(
+        state,
+        &Guest {
+            template,
+            ..guest.clone()
+        },
+        None,
+    )
+}
+
+/// `guest` has its new size, and migrates to `target` first if there is one.
+fn check_growth(state: &State, guest: &Guest, target: Option<NodeId>) -> Result<(), CodedError> {
+    let Owner::Node { node, .. } = guest.ownership.owner else {
+        return Ok(());
+    };
     let refusal = RefusedChange {
         sentence: format!("cannot change VM {}", guest.meta.name),
         fix: "add a node, or ask for less memory or fewer vCPUs",
         has_force: true,
     };
     let mut after = Outlook::of(state);
-    let counted = after.guest(id).cloned();
+    let counted = after.guest(guest.id).cloned();
     let node = counted
         .as_ref()
         .and_then(|counted| counted.ownership.hosts().next())
         .unwrap_or(node);
-    after.put(
-        counted.as_ref(),
-        &Guest {
-            template,
-            ..guest.clone()
-        },
-        node,
-    );
+    after.put(counted.as_ref(), guest, target.unwrap_or(node));
     after.check(&refusal, || Outlook::of(state))
 }
 
@@ -297,7 +314,14 @@ impl<'a> Outlook<'a> {
         let under_way = state.migrations().filter(|one| !one.phase.is_finished());
         for guest in under_way.filter_map(|migration| state.guest(migration.guest)) {
             if let Owner::Moving(handoff) = guest.ownership.owner {
-                outlook.put(Some(guest), guest, handoff.target);
+                let grown = match state
+                    .migration_of(guest)
+                    .and_then(|found| found.resize.as_deref())
+                {
+                    Some(MigrationResize::Planned(size)) => &size.peak(guest),
+                    _ => guest,
+                };
+                outlook.put(Some(guest), grown, handoff.target);
             }
         }
         let drains = state

@@ -2,8 +2,8 @@
 
 use godwit_proto::cluster::{
     AbortCause, EventKind, FailoverPolicy, Guest, Handoff, Meta, Migration, MigrationCommand,
-    MigrationPhase, MigrationReason, NodeState, ObjectRef, ObservedState, Owner, RunIntent, Window,
-    limits,
+    MigrationPhase, MigrationReason, MigrationResize, NodeState, ObjectRef, ObservedState, Owner,
+    RunIntent, Window, limits,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
@@ -51,6 +51,25 @@ impl State {
                 let offline = matches!(command, MigrationCommand::PrepareOffline { .. });
                 let how = (reason, terms, Purpose::Move, offline);
                 self.prepare(context, *migration, *guest, *target, how, *expected)
+            }
+            MigrationCommand::PrepareWithSize {
+                migration,
+                guest,
+                target,
+                terms,
+                size,
+                expected,
+                ..
+            } => {
+                self.check_size_on(self.guests.want_at(*guest, *expected)?, size, *target)?;
+                let how = (&MigrationReason::Asked, &**terms, Purpose::Move, false);
+                let object = self.prepare(context, *migration, *guest, *target, how, *expected)?;
+                self.set_migration_resize(
+                    context,
+                    *migration,
+                    Some(MigrationResize::Planned(*size)),
+                );
+                Ok(object)
             }
             MigrationCommand::PrepareInPlace { migration, guest } => {
                 self.prepare_in_place(context, *migration, *guest)
@@ -148,6 +167,7 @@ impl State {
             receipt: None,
             memory_follows: false,
             offline,
+            resize: None,
         };
         let (name, from) = (&guest.meta.name, self.name_of(source));
         let message = match migration.is_in_place() {

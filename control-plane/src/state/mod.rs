@@ -36,6 +36,7 @@ mod in_place;
 mod index;
 mod journal;
 mod migration;
+mod migration_resize;
 mod nat_addresses;
 mod node;
 mod objects;
@@ -204,6 +205,7 @@ impl State {
         };
         self.check_access(&context, &entry.command)?;
         let object = self.apply_command(&context, &entry.command)?;
+        self.resize_migrated_vms(&context);
         self.track_operations(&context);
         self.revision = context.revision;
         self.now = context.now;

@@ -122,6 +122,8 @@ fn of_guests(routes: Routes) -> Routes {
             )
             .note("The migration's `phase` shows when it has finished.")
             .fails(&[
+                ErrorCode::NoRoomForNodeLoss,
+                ErrorCode::QuotaExceeded,
                 Conflict,
                 WrongState,
                 NodeNotReady,

@@ -249,6 +249,9 @@ pub struct MigrateGuest {
     /// The migration options. Omitted options use their defaults.
     #[serde(default, skip_serializing_if = "Terms::is_default")]
     pub terms: Terms,
+    /// Resize the running VM once it has migrated. The migration's operation record has the result. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<SetSize>,
 }
 
 /// `PUT /v1/guests/{guest}/size`: resizes a running or stopped VM. Omitted fields are unchanged.

@@ -143,6 +143,7 @@ impl Command {
             Self::Guest(GuestCommand::Control { control, .. }) => {
                 matches!(**control, GuestControl::Change { .. })
             }
+            Self::Migration(MigrationCommand::PrepareWithSize { .. }) => true,
             Self::Guest(command) => matches!(
                 command,
                 GuestCommand::Start { .. }

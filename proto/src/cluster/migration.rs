@@ -2,8 +2,9 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::Meta;
+use super::{Guest, GuestTemplate, Meta};
 use crate::codes::CodedError;
+use crate::device::Queues;
 use crate::field::{self, Required};
 use crate::id::{Epoch, GuestId, MigrationId, NodeId, OperationId, Timestamp};
 use crate::migrate::Terms;
@@ -49,6 +50,9 @@ pub struct Migration {
     /// no handover window opens. The token only records that the target has begun its one attempt.
     #[rkyv(with = Required<{ field::name("migration.cold") }, 3>)]
     pub offline: bool,
+    /// The resize that follows, until it has succeeded.
+    #[rkyv(with = Required<{ field::name("migration.resize") }, 4>)]
+    pub resize: Option<Box<MigrationResize>>,
 }
 record!(Migration, Kind::Migration, version = 1);
 
@@ -58,6 +62,53 @@ impl Migration {
     #[must_use]
     pub fn is_in_place(&self) -> bool {
         self.source == self.target
+    }
+}
+
+/// A resize of the VM on the target.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum MigrationResize {
+    /// It waits until all memory has arrived.
+    Planned(NewSize),
+    /// The target is applying it.
+    Applying,
+    /// It was rejected, or the target could not apply it.
+    Failed(CodedError),
+}
+
+/// A change of a VM's size. `None` means unchanged.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NewSize {
+    /// The number of vCPUs.
+    pub vcpus: Option<u32>,
+    /// The memory size.
+    pub memory_bytes: Option<u64>,
+    /// The queues of disks and NICs.
+    pub queues: Option<Queues>,
+}
+
+impl NewSize {
+    /// The VM's configuration with its pending change and this size.
+    #[must_use]
+    pub fn wanted(&self, guest: &Guest) -> GuestTemplate {
+        let pending = guest.controls.change.as_ref();
+        let latest = pending.map_or(&guest.template, |change| &change.wanted);
+        GuestTemplate {
+            vcpus: self.vcpus.unwrap_or(latest.vcpus),
+            memory_bytes: self.memory_bytes.unwrap_or(latest.memory_bytes),
+            queues: self.queues.unwrap_or(latest.queues),
+            ..latest.clone()
+        }
+    }
+
+    /// The VM for which the target needs capacity. It arrives with its current size, of which a part may then shrink.
+    #[must_use]
+    pub fn peak(&self, guest: &Guest) -> Guest {
+        let (wanted, mut guest) = (self.wanted(guest), guest.clone());
+        let template = &mut guest.template;
+        template.vcpus = template.vcpus.max(wanted.vcpus);
+        template.memory_bytes = template.memory_bytes.max(wanted.memory_bytes);
+        guest
     }
 }
 

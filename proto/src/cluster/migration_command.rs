@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::MigrationReason;
+use super::{MigrationReason, NewSize};
 use crate::codes::CodedError;
 use crate::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
 use crate::migrate::Terms;
@@ -107,6 +107,23 @@ pub enum MigrationCommand {
         migration: MigrationId,
         /// The VM.
         guest: GuestId,
+    },
+    /// Begin a live migration, after which the cluster resizes the VM. Requires feature level 4.
+    PrepareWithSize {
+        /// The ID of the new migration.
+        migration: MigrationId,
+        /// The VM.
+        guest: GuestId,
+        /// The target, which must have capacity for the new size.
+        target: NodeId,
+        /// The options.
+        terms: Box<Terms>,
+        /// The new size.
+        size: NewSize,
+        /// Whether the new size may use the capacity that is reserved for failover.
+        use_reserve: bool,
+        /// The revision of the VM that the author read.
+        expected: Option<Revision>,
     },
 }
 record!(MigrationCommand, Kind::MigrationCommand, version = 1);

@@ -134,7 +134,7 @@ pub use job::{
 };
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
-pub use migration::{Migration, MigrationPhase, MigrationReason};
+pub use migration::{Migration, MigrationPhase, MigrationReason, MigrationResize, NewSize};
 pub use migration_command::{AbortCause, MigrationCommand};
 pub use node::{Capacity, CordonCause, KeyAccess, Node, NodeState, OwnCordon, Scheduling};
 pub use object::{Object, ObjectRef};

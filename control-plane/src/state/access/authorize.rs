@@ -88,6 +88,7 @@ impl State {
                 MigrationCommand::Prepare { .. }
                 | MigrationCommand::PrepareWithVolumes { .. }
                 | MigrationCommand::PrepareOffline { .. }
+                | MigrationCommand::PrepareWithSize { .. }
                 | MigrationCommand::PrepareInPlace { .. },
             )
             | Command::Node(

@@ -137,7 +137,11 @@ impl State {
         }
     }
 
-    fn check_resize(&self, guest: GuestId, wanted: &GuestTemplate) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_resize(
+        &self,
+        guest: GuestId,
+        wanted: &GuestTemplate,
+    ) -> Result<(), Refusal> {
         let Some(guest) = self.guest(guest) else {
             return Ok(());
         };

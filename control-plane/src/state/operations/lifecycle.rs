@@ -2,8 +2,9 @@
 
 use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
-    MigrationReason, MoveOutcome, Object, ObjectRef, ObservedState, Operation, OperationKind,
-    OperationRecord, OperationState, OperationType as Type, Rebalance, RunIntent, Volume,
+    MigrationReason, MigrationResize, MoveOutcome, Object, ObjectRef, ObservedState, Operation,
+    OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance, RunIntent,
+    Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{OperationId, Timestamp};
@@ -141,7 +142,13 @@ impl State {
         ]
         .into_iter()
         .filter(|(_, has_begun)| *has_begun)
-        .map(|(kind, _)| Beginning::on(kind, guest, guest.ownership.hosts().map(ObjectRef::Node)))
+        .map(|(kind, _)| Beginning {
+            parent: self
+                .resizing_migrations()
+                .find(|(_, found)| kind == Type::HardwareChange && found.guest == guest.id)
+                .map(|(operation, _)| operation),
+            ..Beginning::on(kind, guest, guest.ownership.hosts().map(ObjectRef::Node))
+        })
         .collect()
     }
 
@@ -226,7 +233,11 @@ fn canceled(reason: &str) -> Result<(), CodedError> {
 fn migration_outcome(migration: &Migration) -> Outcome {
     match &migration.phase {
         MigrationPhase::Prepared | MigrationPhase::WindowOpen => None,
-        MigrationPhase::Completed { .. } => (!migration.memory_follows).then_some(Ok(())),
+        MigrationPhase::Completed { .. } => match migration.resize.as_deref() {
+            None => (!migration.memory_follows).then_some(Ok(())),
+            Some(MigrationResize::Planned(_) | MigrationResize::Applying) => None,
+            Some(MigrationResize::Failed(error)) => Some(Err(error.clone())),
+        },
         MigrationPhase::Aborted { error, .. } => Some(Err(error.clone())),
     }
 }
@@ -240,7 +251,7 @@ fn start_outcome(guest: &Guest) -> Outcome {
     })
 }
 
-fn hardware_outcome(guest: &Guest) -> Outcome {
+pub(in crate::state) fn hardware_outcome(guest: &Guest) -> Outcome {
     Some(
         match guest.controls.change.as_ref().map(|change| &change.status) {
             Some(ChangeStatus::Applying) => return None,

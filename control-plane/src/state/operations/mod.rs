@@ -16,4 +16,5 @@ mod records;
 
 pub use activities::Conflict;
 pub use conflicts::{Activity, VmAction};
+pub(super) use lifecycle::hardware_outcome;
 pub use progress::{Cancellation, Progress};

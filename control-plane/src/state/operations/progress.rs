@@ -143,6 +143,7 @@ impl State {
                 }
                 MigrationPhase::Prepared => "copying-memory",
                 MigrationPhase::WindowOpen => "handover",
+                MigrationPhase::Completed { .. } if !migration.memory_follows => "resizing",
                 MigrationPhase::Completed { .. } | MigrationPhase::Aborted { .. } => "post-copy",
             },
             percent: slowest(volumes.filter_map(|(_, found)| found.on(migration.target))),

@@ -6,10 +6,11 @@ use godwit_control_plane::state::VmAction;
 use godwit_migration::options::Options;
 use godwit_proto::api::{self, MigrateGuest};
 use godwit_proto::cluster::{
-    Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationReason, Owner,
+    Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationReason, NewSize, Owner,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::MigrationId;
+use godwit_proto::device::Queues;
+use godwit_proto::id::{MigrationId, Revision};
 use godwit_proto::migrate::{Terms, Transport};
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
@@ -24,7 +25,7 @@ use super::super::idempotency::Requester;
 use super::super::lines::respond;
 use super::super::progress::{ProgressWatch, after_disks, disk_sample, elapsed_ms};
 use super::super::response::{json, raw_json};
-use super::super::service::{Api, Decision, ReadQuery};
+use super::super::service::{Api, Decision, ForceQuery, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
 use crate::access::Scoped;
 use godwit_system::random;
@@ -61,7 +62,7 @@ pub(in super::super) async fn begin(
     api: Api,
     Name(name): Name,
     requester: Requester,
-    _: NoQuery,
+    Query(ForceQuery { force }): Query<ForceQuery>,
     Json(request): Json<MigrateGuest>,
 ) -> Result<Response, ApiError> {
     check_terms(&request.terms)?;
@@ -77,6 +78,26 @@ pub(in super::super) async fn begin(
             .map_err(|refusal| refusal.to_coded_error())?;
         if guest.ownership.owner != Owner::Nobody || state.volume_node(guest).is_none() {
             movable(guest)?;
+        }
+        if let Some(wanted) = request.size {
+            let size = NewSize {
+                vcpus: wanted.vcpus,
+                memory_bytes: wanted.memory_bytes,
+                queues: wanted.queues.map(Queues::requested),
+            };
+            let prepare = MigrationCommand::PrepareWithSize {
+                migration: id,
+                guest: guest.id,
+                target: placing::target(state, &space, &size.peak(guest), target)?,
+                terms: Box::new(supported_terms(state, &request.terms)),
+                size,
+                use_reserve: force,
+                expected: Some(wanted.revision.map_or(guest.meta.revision, Revision::new)),
+            };
+            return Ok(Decision {
+                command: Command::Migration(prepare),
+                again: wanted.revision.is_none(),
+            });
         }
         let prepare = MigrationCommand::Prepare {
             migration: id,

@@ -79,3 +79,30 @@ async fn a_member_does_not_see_the_operations_of_the_cluster() {
         ["red/snapshot-db"; 2]
     );
 }
+
+#[tokio::test]
+async fn a_migration_is_rejected_if_its_new_size_is_invalid_too_large_or_over_quota() {
+    let world = World::with_teams().await;
+    let migrate = async |size| {
+        world
+            .post("/v1/guests/red%2Fweb/migrate", json!({"size": size}))
+            .await
+    };
+    migrate(json!({"memory_bytes": 32_u64 << 30}))
+        .await
+        .refused(422, 63);
+    for size in [
+        json!({"vcpus": 0}),
+        json!({"vcpus": u32::MAX}),
+        json!({"memory_bytes": u64::MAX}),
+    ] {
+        assert!(migrate(size).await.status.is_client_error());
+    }
+    world
+        .put("/v1/projects/red/quota", json!({"vcpus": 3}))
+        .await
+        .ok();
+    let over = migrate(json!({"vcpus": 3})).await.error();
+    assert!(over.contains("quota"), "{over}");
+    migrate(json!({"vcpus": 2})).await.ok();
+}

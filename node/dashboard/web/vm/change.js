@@ -28,19 +28,22 @@ export async function change(guest, method, action, body, done) {
 }
 
 /**
- * The same for a change that needs capacity: it asks before using the capacity that is reserved for failover.
- * @type {typeof change}
+ * Sends a request that needs capacity, and asks before using the capacity that is reserved for failover.
+ * @type {<T>(request: (query: string) => Promise<T>) => Promise<T>}
  */
-export async function changeWithinReserve(guest, method, action, body, done) {
+export async function withinReserve(request) {
   try {
-    await change(guest, method, action, body, done);
+    return await request('');
   } catch (failure) {
     if (failure.name !== 'NoRoomForNodeLoss' || !may('operator')) throw failure;
     const sure = await ask({ title: 'Use failover capacity?', text: `${sentence(failure.message)} If a node fails, some VMs may not restart.`, yes: 'Change anyway', danger: true });
     if (sure === null) throw failure;
-    await change(guest, method, `${action}?force=true`, body, done);
+    return request('?force=true');
   }
 }
+
+/** @type {typeof change} */
+export const changeWithinReserve = (guest, method, action, body, done) => withinReserve((query) => change(guest, method, action + query, body, done));
 
 /** Shows the failure of an action that has no form. @type {(action: Promise<unknown>) => Promise<unknown>} */
 export const reported = (action) => action.catch((failure) => say('', failure));

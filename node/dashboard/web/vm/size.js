@@ -5,9 +5,9 @@ import { Failure, get, send } from '../api.js';
 import { h } from '../dom.js';
 import { entry, form, text } from '../form.js';
 import { bytes } from '../format.js';
-import { db } from '../store.js';
-import { ask, fact, sentence } from '../ui.js';
-import { Draft, changeWithinReserve, inGib, memoryOf, until } from './change.js';
+import { db, need } from '../store.js';
+import { ask, fact, say, sentence } from '../ui.js';
+import { Draft, changeWithinReserve, inGib, memoryOf, until, withinReserve } from './change.js';
 
 /** @typedef {import('./change.js').Guest} Guest */
 /** @typedef {{vcpus?: number, memory_bytes?: number}} Size */
@@ -27,18 +27,29 @@ async function resize(guest, size, tell) {
       const others = nodes.filter((node) => node.id !== guest.node.id).map((node) => `${node.name}: ${node.reasons.join(', ') || 'not eligible'}`);
       throw new Failure({ message: failure.message, causes: [...failure.causes, ...others], fix: 'choose a smaller size, or free capacity on a node' });
     }
+    const isByCluster = db.cluster.feature_level >= 4;
     const sure = await ask({
       title: `Migrate ${guest.name} to ${chosen.name}?`, yes: 'Migrate and resize',
-      text: `${sentence(failure.message)} The new size fits on ${chosen.name}. Keep the dashboard open: it resizes the VM after the migration.`,
+      text: `${sentence(failure.message)} The new size fits on ${chosen.name}.${isByCluster ? '' : ' Keep the dashboard open: it resizes the VM after the migration.'}`,
     });
     if (sure === null) throw failure;
     tell(`Migrating to ${chosen.name}…`);
+    if (isByCluster) return migrateWithSize(guest, chosen, size);
     await migrate(guest, chosen);
   }
   await setSize(guest, size);
 }
 
-/** Returns when the VM can be changed on `target`. @type {(guest: Guest, target: {id: string, name: string}) => Promise<void>} */
+/** The cluster does both steps, so this only reports the result. @type {(guest: Guest, target: {id: string}, size: Size) => Promise<void>} */
+async function migrateWithSize(guest, target, size) {
+  const { id } = await withinReserve((query) => send('POST', `/v1/guests/${guest.id}/migrate${query}`, { target: target.id, size }));
+  await until(() => need('operation-records') && Boolean(db['operation-records'].get(id)?.ended));
+  const { failure } = db['operation-records'].get(id);
+  if (failure) throw new Failure(failure);
+  say(db.guests.get(guest.id)?.pending ? `Requested a change to ${guest.name}` : `Resized ${guest.name}`);
+}
+
+/** For clusters below feature level 4. Returns when the VM can be changed on `target`. @type {(guest: Guest, target: {id: string, name: string}) => Promise<void>} */
 async function migrate(guest, target) {
   const { id } = await send('POST', `/v1/guests/${guest.id}/migrate`, { target: target.id });
   await until(() => Boolean(db.migrations.get(id)?.ended));

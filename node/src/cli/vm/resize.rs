@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use godwit_proto::api::{Guest, MigrateGuest, Migration, MigrationPhase, SetSize};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::super::confirm::agrees;
+use super::super::operation;
 use super::super::session::Session;
 use super::super::waiting::{Wait, tell_on_interrupt};
 use super::watch;
@@ -68,13 +70,51 @@ impl ResizeArgs {
         session.output.say(&format!(
             "migrating VM {name} from node {from} to node {to}"
         ));
+        if session.feature_level()? >= FeatureLevel::OPERATIONS {
+            return self.migrate_with_size(session, &guest, &target.id, size, wait);
+        }
         let migrated = migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX));
         migrated.map_err(|error| error.causing(format!("VM {name} was not resized")))?;
         resize(&guest.id)
     }
+
+    /// The cluster resizes the VM even if this command exits.
+    fn migrate_with_size(
+        self,
+        session: &Session,
+        guest: &Guest,
+        target: &str,
+        size: &SetSize,
+        wait: Wait,
+    ) -> Result<Value, CodedError> {
+        let request = MigrateGuest {
+            target: Some(target.into()),
+            size: Some(*size),
+            ..MigrateGuest::default()
+        };
+        let begun = session
+            .client
+            .migrate_guest(&guest.id, &request)
+            .force(self.force)
+            .wait()?;
+        let record = operation::follow(session, &begun.id, wait.limit(Duration::MAX))?;
+        let now = session.fetch(session.client.show::<Guest>(&guest.id).document())?;
+        // A change that has reached the node is reported like one without a migration.
+        let is_pending = now.pending != guest.pending
+            && now.pending.as_ref().is_some_and(|pending| {
+                size.vcpus.is_none_or(|vcpus| vcpus == pending.vcpus)
+                    && size
+                        .memory_bytes
+                        .is_none_or(|bytes| bytes == pending.memory_bytes)
+            });
+        if !is_pending {
+            operation::check_success(&record)?;
+        }
+        Ok(json!({"revision": now.revision, "id": now.id, "object": now}))
+    }
 }
 
-/// Also waits for the end of post-copy, during which the VM cannot change.
+/// For clusters below feature level 4. Also waits for the end of post-copy, during which the VM cannot change.
 fn migrate(
     session: &Session,
     guest: &str,

@@ -29,6 +29,7 @@ mod certificates;
 mod commands;
 mod controls;
 mod growth;
+mod migration_resize;
 mod operation_records;
 mod rebalancing;
 mod replicas;
@@ -60,6 +61,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(typed_fields::records());
     samples.extend(growth::records());
     samples.extend(rebalancing::records());
+    samples.extend(migration_resize::records());
     samples.extend(replicas::records());
     samples.extend(operation_records::records());
     samples.extend(security_groups::records());
@@ -281,6 +283,7 @@ fn migration(phase: MigrationPhase, reason: MigrationReason) -> Migration {
         receipt: Some("{}".into()),
         memory_follows: true,
         offline: false,
+        resize: None,
     }
 }
 

@@ -223,6 +223,7 @@ fn migration_commands() -> impl Iterator<Item = (&'static str, MigrationCommand)
     ];
     let name = |command: &MigrationCommand| match command {
         MigrationCommand::PrepareInPlace { .. } => "migration-command-prepare-in-place",
+        MigrationCommand::PrepareWithSize { .. } => "migration-command-prepare-with-size",
         MigrationCommand::PrepareOffline { .. } => "migration-command-prepare-offline",
         MigrationCommand::Prepare { .. } => "migration-command-prepare",
         MigrationCommand::TargetReady { .. } => "migration-command-target-ready",
