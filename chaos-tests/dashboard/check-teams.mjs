@@ -234,6 +234,8 @@ async function severalProjects(page) {
   await go(page, '#/new/guest');
   await page.locator('select[name=image]').selectOption({ index: 0 });
   await page.locator('input[name=disk]').fill('0.1');
+  await page.evaluate(() => new Promise(requestAnimationFrame));
+  check('a field keeps the focus when the form is redrawn', await page.locator('input[name=disk]:focus').count() === 1);
   await audit(page, 'the form of a member of several projects');
   if (existsSync('/usr/share/seabios/bios-256k.bin')) {
     await submitVm(page, 'imaged');
