@@ -1,25 +1,22 @@
 //! A throttled vCPU does less work and can still be paused at once.
 
-use crate::support::{Running, spec};
+use crate::support::{Running, field, spec};
 
-/// Number of pages that the guest dirtied between two of its reports.
+/// The pages that the guest dirties per second, over four of its reports.
 fn pages_of_a_second(guest: &mut Running) -> u64 {
     guest.drain();
-    let first = guest.report("dirty id=", "pages");
-    for _ in 0..4 {
-        guest.report("dirty id=", "pages");
-    }
-    guest.report("dirty id=", "pages") - first
+    let lines = [(); 5].map(|()| guest.line("dirty id=0 cpu=0 pages="));
+    let increase = |key| field(&lines[4], key) - field(&lines[0], key);
+    increase("pages") * 1_000_000_000 / increase("time_ns")
 }
 
 #[test]
 fn a_throttled_guest_dirties_fewer_pages() {
     let mut guest = Running::start(&spec("every=200 dirty=16M,cpu:0"));
     let free = pages_of_a_second(&mut guest);
-    guest.guest.throttle(0, 90).unwrap();
+    guest.guest.throttle(0, 97).unwrap();
     let throttled = pages_of_a_second(&mut guest);
-    // The vCPU should run a tenth of the time. The guest's reports follow its clock, which is not
-    // throttled.
+    // Beside other tests, even a free vCPU may run only a fifth of the time, so the throttle leaves it far less.
     assert!(
         throttled < free / 2,
         "{throttled} pages throttled, {free} free"

@@ -303,14 +303,16 @@ async fn strangers_that_keep_coming_keep_no_client_out_and_end_no_watch() {
     assert!(watcher.read(&mut chunk).await.unwrap() > 0);
     // Always more than the limit of connections.
     let address = server.address;
+    // The first ones come without a pause, and would displace the handshake of a client among them.
+    let mut silent = VecDeque::new();
+    while silent.len() < 2 * few().connections {
+        silent.push_back(TcpStream::connect(address).await);
+    }
     let strangers = tokio::spawn(async move {
-        let mut silent = VecDeque::new();
         loop {
             silent.push_back(TcpStream::connect(address).await);
-            if silent.len() > 2 * few().connections {
-                silent.pop_front();
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            silent.pop_front();
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
     tokio::time::sleep(Duration::from_millis(500)).await;

@@ -1,6 +1,7 @@
 //! What all nodes and guests use, in one document and in a watch.
 
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use serde_json::json;
 
@@ -45,6 +46,7 @@ async fn each_node_is_asked_once_in_a_period_however_many_watch() {
     for _ in 0..50 {
         watchers.push(Watching::of(&world, "/v1/usage?watch=true").await);
     }
+    let began = Instant::now();
     let mut times = std::collections::BTreeSet::new();
     for _ in 0..3 {
         for watching in &mut watchers {
@@ -54,7 +56,11 @@ async fn each_node_is_asked_once_in_a_period_however_many_watch() {
     // Two nodes, and a reading for each line at the most: some were read by others before.
     let asked = world.fake.asked_for_usage.load(Ordering::SeqCst) as usize;
     assert_eq!(asked, 2 * times.len());
-    assert!((3..10).contains(&times.len()), "{times:?}");
+    let periods = began.elapsed().as_millis() / super::fake::options().usage_period.as_millis();
+    assert!(
+        (3..=periods + 1).contains(&(times.len() as u128)),
+        "{times:?}"
+    );
     drop(watchers);
     tokio::time::sleep(super::fake::options().usage_period * 2).await;
     let later = world.fake.asked_for_usage.load(Ordering::SeqCst) as usize;

@@ -325,12 +325,20 @@ async fn a_node_that_is_not_known_to_be_a_member_has_one_request_under_way() {
     for (peers, goes_on) in [(&unknown.peers, false), (&known.peers, true)] {
         let asked = async {
             // It would be answered once there is a majority, which never happens here.
-            let silent = peers.call(&one.here, &PeerRequest::ReadRevision, soon);
+            let silent = peers.call(&one.here, &PeerRequest::ReadRevision, LONG);
+            let received = || one.echo.asked.lock().unwrap().len();
+            let before = received();
             let other = async {
-                tokio::time::sleep(soon / 5).await;
-                peers.call(&one.here, &PeerRequest::Wake, soon / 2).await
+                while received() == before {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                let timeout = if goes_on { LONG } else { soon };
+                peers.call(&one.here, &PeerRequest::Wake, timeout).await
             };
-            tokio::join!(silent, other).1
+            tokio::select! {
+                ended = silent => panic!("the first request ended first: {ended:?}"),
+                response = other => response,
+            }
         };
         assert_eq!(asked.await.is_ok(), goes_on);
         // A request that the peer has given up no longer counts.
@@ -514,6 +522,11 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
 async fn a_peer_that_does_not_answer_or_is_gone_is_given_up_in_time() {
     let authority = Authority::generate().unwrap();
     let (one, two) = (node(1, same(&authority)), node(2, authority));
+    // The handshake may take longer than the short timeout.
+    one.peers
+        .call(&two.here, &PeerRequest::Wake, LONG)
+        .await
+        .unwrap();
     let soon = Duration::from_millis(100);
     let silent = one.peers.call(&two.here, &PeerRequest::ReadRevision, soon);
     assert!(!silent.await.unwrap_err().unsent);

@@ -237,15 +237,17 @@ mod tests {
     #[test]
     fn a_check_that_hangs_does_not_hold_up_the_others_and_keeps_what_it_found() {
         let (release, held) = mpsc::channel::<()>();
+        let (report, reported) = mpsc::channel();
         let hanging = Group::new("slow", move |found| {
             found.add([Finding::ok("first", "")]);
+            report.send(()).unwrap();
             let _ = held.recv();
         });
         let quick = Group::new("quick", |found| found.add([Finding::ok("second", "")]));
-        let deadline = Instant::now() + Duration::from_millis(100);
-        let found = hanging.findings(deadline);
+        reported.recv().unwrap();
+        let found = hanging.findings(Instant::now());
         assert_eq!((found.len(), found[1].code()), (2, Some(75)));
-        assert_eq!(quick.findings(deadline).len(), 1);
+        assert_eq!(quick.findings(Instant::now() + PATIENCE).len(), 1);
         drop(release);
     }
 }

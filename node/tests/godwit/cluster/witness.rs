@@ -51,10 +51,14 @@ impl Witness {
     pub(super) fn end(mut self) -> Vec<Run> {
         self.stop.store(true, Ordering::Release);
         let thread = self.thread.take().expect("it is ended once");
-        let mut runs: Vec<_> = thread.join().unwrap().into_values().collect();
-        runs.sort_by_key(|run| run.from);
-        runs
+        in_order(thread.join().unwrap())
     }
+}
+
+fn in_order(runs: BTreeMap<PathBuf, Run>) -> Vec<Run> {
+    let mut runs: Vec<_> = runs.into_values().collect();
+    runs.sort_by_key(|run| run.from);
+    runs
 }
 
 impl Drop for Witness {
@@ -102,18 +106,18 @@ fn a_witness_sees_two_that_write_by_turns_and_not_one_after_the_other() {
     use std::io::Write;
 
     let seen = |turns: &[&str]| {
-        let dir = tempfile::tempdir().unwrap();
-        let witness = Witness::of(vec![dir.path().to_owned()]);
+        let node = tempfile::tempdir().unwrap();
+        let mut runs = BTreeMap::new();
         for guest in turns {
-            let dir = dir.path().join("guests").join(guest);
+            let dir = node.path().join("guests").join(guest);
             std::fs::create_dir_all(&dir).unwrap();
             let mut options = std::fs::File::options();
             let log = options.append(true).create(true);
             let mut log = log.open(dir.join("serial.log")).unwrap();
             log.write_all(&[b'x'; 300]).unwrap();
-            thread::sleep(20 * LOOK);
+            look(node.path(), &mut runs);
         }
-        let runs = witness.end();
+        let runs = in_order(runs);
         assert_eq!(runs.len(), 2);
         std::panic::catch_unwind(|| assert_one_after_the_other(&runs)).is_err()
     };

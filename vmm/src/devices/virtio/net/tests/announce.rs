@@ -148,11 +148,11 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     let announcer = Announcer::start(vec![handle.clone()]).unwrap();
     for round in 1..=5 {
         assert_eq!(received(&far), expected(), "round {round}");
-        eventually("the driver is asked", || rig.status() == 3);
-        assert_eq!(rig.command(ACK.0, ACK.1, &[]), VIRTIO_NET_OK as u8);
     }
-    assert_eq!(rig.interrupt.config_count(), 5);
     drop(announcer);
+    // The driver responds only now: a late response would merge two rounds into one request.
+    assert_eq!((rig.status(), rig.interrupt.config_count()), (3, 1));
+    assert_eq!(rig.command(ACK.0, ACK.1, &[]), VIRTIO_NET_OK as u8);
     nothing_comes(&far);
     // A second announcer that is stopped at once has made only its first round.
     let before = Instant::now();
@@ -160,6 +160,7 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     if before.elapsed() < Duration::from_millis(50) {
         assert_eq!(handle.counters().announced.load(Ordering::Relaxed), 6);
     }
+    assert_eq!((rig.status(), rig.interrupt.config_count()), (3, 2));
     let announced = handle.counters().announced.load(Ordering::Relaxed);
     std::thread::sleep(Duration::from_millis(120));
     assert_eq!(
