@@ -12,6 +12,7 @@ use std::time::Duration;
 use godwit_api as api;
 use godwit_api::{UnixSocket, router, serve};
 use godwit_proto::cluster::{MigrationPhase, ObservedState, Owner, RunIntent};
+use godwit_system::wait::{self, Watched};
 use rustix::fs::{Mode, OFlags};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -626,14 +627,19 @@ fn how_far_a_migration_is_is_shown_on_a_terminal() {
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let (mut control, terminal) = terminal();
     let mut command = daemon.command(&["vm", "migrate", "web"]);
-    let moved = command.stderr(Stdio::from(terminal)).output().unwrap();
+    daemon.hold.store(true, Ordering::SeqCst);
+    let mover = thread::spawn(move || command.stderr(terminal).output().unwrap());
+    let (mut shown, mut chunk) = (String::new(), [0; 4096]);
+    let deadline = std::time::Instant::now() + PATIENCE;
+    while !shown.contains("web: copying round 2") {
+        let [is_readable] = wait::ready([Watched::readable(&control)], Some(deadline)).unwrap();
+        assert!(is_readable && deadline.elapsed().is_zero(), "{shown:?}");
+        let length = control.read(&mut chunk).unwrap();
+        shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
+    }
+    daemon.hold.store(false, Ordering::SeqCst);
+    let moved = mover.join().unwrap();
     assert!(moved.status.success(), "{moved:?}");
-    drop(command);
-    let mut shown = Vec::new();
-    // The other end is closed: an error, after all that was written.
-    let _ = control.read_to_end(&mut shown);
-    let shown = String::from_utf8_lossy(&shown);
-    assert!(shown.contains("web: copying round 2"), "{shown:?}");
 }
 
 #[test]

@@ -288,7 +288,9 @@ fn a_token_lets_one_source_in_and_the_second_waits_for_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let quiet = "heartbeat=20 every=50 check=2M,rate:100,verify:5000 regs";
-    let first = run(dir, "a.sock", "1", quiet);
+    // Its migration takes four seconds, in which the second source must start and connect.
+    let mut first = run(dir, "a.sock", "1", &quiet.replace("2M", "16M"));
+    assert_healthy(&mut first);
     let mut second = run(dir, "b.sock", "1", quiet);
     let (mut target, to, token) = receive(dir, "token", &[]);
     let mover = move_slowly(dir, "a.sock", &to, &token);

@@ -204,7 +204,14 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
 fn the_cap_holds_for_all_addresses_together() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let source = run(dir, "a.sock", "1", "heartbeat=100 check=32M");
+    // With unlimited writes, the time to converge would depend on the machine's speed.
+    let mut source = run(
+        dir,
+        "a.sock",
+        "1",
+        "heartbeat=100 check=48M,rate:100,verify:100",
+    );
+    source.line("check id=");
     let (mut target, to, token) = receive_at_two(dir, "token", &[]);
     let options = ["--bandwidth=16M", "--compression=off", "--mode=pre-copy"];
     let (moved, receipt) = migrate(dir, "a.sock", &to.join(","), &token, &options);
@@ -231,7 +238,7 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
     assert_healthy(&mut source);
     let (mut target, to, token) = receive_at_two(dir, "token", &[]);
     let mut slow = request(&to.join(","), &token);
-    slow.terms.bandwidth_cap = Some(32 << 20);
+    slow.terms.bandwidth_cap = Some(12 << 20);
     let moving = mover(dir, "a.sock", slow);
     let mut client = Client::connect(&dir.join("a.sock")).unwrap();
     let deadline = Instant::now() + PATIENCE;

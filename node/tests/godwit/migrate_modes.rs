@@ -328,12 +328,12 @@ fn a_guest_that_resets_while_its_memory_follows_starts_anew_where_it_is() {
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    // Resets when 6 s have passed; its memory takes as long on this link.
+    // Resets when 6 s have passed; its memory takes 8 s on this link.
     let cmdline = "heartbeat=20 every=100 dirty=24M,rate:100,entropy:100 for=6000 end=reset";
     let mut source = run(dir, "a.sock", "2", cmdline);
     source.line("dirty id=0 cpu=1 filled=");
     let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
-    let request = slow_post_copy(&to, &token, 4 << 20);
+    let request = slow_post_copy(&to, &token, 3 << 20);
     let moving = mover(dir, "a.sock", request);
     await_post_copy(dir, "a.sock");
     target.line("end how=reset");
@@ -491,11 +491,11 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     let mut source = run(dir, "a.sock", "1", CHECK);
     assert_healthy(&mut source);
     let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
+    let (_third, onward, onward_token) = receive(dir, "token2", &[]);
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 16 << 20));
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     let mut client = Client::connect(&dir.join("b.sock")).unwrap();
-    let (_third, onward, onward_token) = receive(dir, "token2", &[]);
     for refused in [
         client.pause().unwrap_err(),
         client.reset().unwrap_err(),

@@ -174,6 +174,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
     let writes = "heartbeat=20 check=16M,rate:100";
     cluster.create_with(0, "web", "never", writes, &[]);
     let home = cluster.until_running(0, "web");
+    cluster.until_filled(home, "check");
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
     let command = Command::new(GODWIT)
         .args(["vm", "migrate", "web", "--target", NAMES[target]])

@@ -159,6 +159,7 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     let busy = "heartbeat=20 dirty=32M,rate:100000,entropy:100";
     cluster.create_with(0, "busy", "never", busy, &["--node", "a"]);
     cluster.until_running(0, "busy");
+    cluster.until_filled(0, "dirty");
     let slowly = [
         "vm",
         "migrate",

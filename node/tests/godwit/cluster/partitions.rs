@@ -131,6 +131,7 @@ fn on_its_way(cluster: &Cluster) -> (usize, usize) {
     create_network(cluster, "lan", "br0", 3);
     create_guest(cluster, "web", "check=128M,rate:500,verify:20000");
     let source = cluster.until_running(0, "web");
+    cluster.until_filled(source, "check");
     reach("before");
     for node in &cluster.nodes {
         node.site.slow_down();

@@ -43,9 +43,7 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let writes = "heartbeat=20 check=16M,rate:200";
     cluster.create_with(0, "web", "never", writes, &["--node", "a"]);
     cluster.until_running(0, "web");
-    cluster.until("it has filled its memory", |cluster| {
-        cluster.last_line(0, "check id=")
-    });
+    cluster.until_filled(0, "check");
     let slowly = ["--bandwidth", "4M", "--compression", "off", "--no-wait"];
     let begin = ["vm", "migrate", "web", "--target", "b"];
     cluster.done(0, &[&begin[..], &slowly].concat());

@@ -13,6 +13,13 @@ use crate::support::PATIENCE;
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Cluster {
+    /// Waits until the only VM on `node` has filled the memory of `workload`. Until then, even a slow migration is short.
+    pub(super) fn until_filled(&self, node: usize, workload: &str) {
+        self.until("the VM has filled its memory", |cluster| {
+            cluster.last_line(node, &format!("{workload} id="))
+        });
+    }
+
     /// The node on which a VM runs, according to node `via`.
     pub(super) fn runs_on(&self, via: usize, name: &str) -> Option<usize> {
         let show = self.api(via).show::<Guest>(name);

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,10 @@ fn holds_back_interrupts(pid: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let blocked = status.lines().find_map(|line| line.strip_prefix("SigBlk:"));
     let blocked = blocked.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
-    blocked.is_none_or(|set| set & 2 != 0) || status.contains("State:\tZ")
+    // The C library also blocks it, with all other signals, while it starts a thread.
+    let [interrupt, other] =
+        [Signal::INT, Signal::URG].map(|signal| 1_u64 << (signal.as_raw() - 1));
+    blocked.is_none_or(|set| set & (interrupt | other) == interrupt) || status.contains("State:\tZ")
 }
 
 /// `command` as the last arguments of `program`.
@@ -34,20 +38,12 @@ fn through(program: &str, args: &[&str], command: &Command) -> Command {
 
 #[test]
 fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
-    // On a stalled machine, the migration can complete before the signal arrives.
-    assert!(
-        (0..5).any(|_| interrupt_a_migration()),
-        "the command ignores the signal"
-    );
-}
-
-/// Returns whether the signal arrived in time.
-fn interrupt_a_migration() -> bool {
     let daemon = Daemon::start();
+    daemon.hold.store(true, Ordering::SeqCst);
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let command = daemon.command(&["vm", "migrate", "web"]);
     // Tests that run in the background of a shell ignore SIGINT, and so would the command.
-    let child = through("env", &["--default-signal=INT"], &command)
+    let mut child = through("env", &["--default-signal=INT"], &command)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -59,13 +55,14 @@ fn interrupt_a_migration() -> bool {
         thread::sleep(Duration::from_millis(1));
     }
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    while child.try_wait().unwrap().is_none() {
+        assert!(Instant::now() < deadline, "the command ignores the signal");
+        thread::sleep(Duration::from_millis(5));
+    }
+    daemon.hold.store(false, Ordering::SeqCst);
     let ended = child.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();
-    if !said.contains("godwit migration watch ") {
-        let moves = daemon.json(&["migration", "list"]);
-        assert_eq!(moves["items"][0]["phase"], "completed", "{said}");
-        return false;
-    }
+    assert!(said.contains("godwit migration watch "), "{said}");
     assert_eq!(ended.status.signal(), Some(2), "shells look for that");
     assert!(said.contains("godwit migration cancel "), "{said}");
     let id = said
@@ -77,7 +74,6 @@ fn interrupt_a_migration() -> bool {
         .unwrap();
     let moved = daemon.ok(&["migration", "watch", id]);
     assert!(moved.contains("VM web is running on node b"), "{moved}");
-    true
 }
 
 #[test]
