@@ -170,6 +170,13 @@ fn a_restored_guest_continues_its_heartbeat() {
     let snap = dir.path().join("snap").to_str().unwrap().to_owned();
     client.snapshot(&snap).unwrap();
     refused(client.snapshot(&snap), ErrorCode::SnapshotWrite);
+    // More heartbeats, or part of one, may have come before the pause. Discard them.
+    stream
+        .set_read_timeout(Some(Duration::from_millis(300)))
+        .unwrap();
+    let silence = stream.read_to_end(&mut text).unwrap_err();
+    assert_eq!(silence.kind(), ErrorKind::WouldBlock);
+    text.clear();
     client.resume().unwrap();
     let last = heartbeat(&mut stream, &mut text);
     client.stop().unwrap();
@@ -352,6 +359,10 @@ fn what_is_done_to_a_process_over_and_over_does_not_fill_its_log() {
 #[test]
 fn a_process_that_never_stops_talking_is_kept_short_and_its_last_error_told() {
     use std::os::unix::fs::PermissionsExt;
+    // A child of another test could inherit the script while it is open for writing, which prevents its execution.
+    if !godwit_testkit::in_own_process() {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("chatty");
     let text = "#!/bin/sh\necho first\nyes 'one more message' | head -n 3000000\n\

@@ -27,14 +27,7 @@ impl Cluster {
                 "volume", "create", "root", "--pool", "shared", "--size", "16M",
             ],
         );
-        self.until("all nodes say that they reach it", |cluster| {
-            let reached = NAMES.iter().filter(|name| {
-                let node = cluster.ask(0, &["node", "show", name]).document;
-                let pools = node["pools"].as_array();
-                pools.is_some_and(|pools| !pools.is_empty())
-            });
-            (reached.count() == 3).then_some(())
-        });
+        self.reached_by("shared", self.nodes.len());
         self.create_with(0, name, "restart", cmdline, &["--disk", "root"]);
         pool
     }

@@ -200,7 +200,7 @@ fn send_segments(port: u16, flags: u8, count: u64) {
 }
 
 /// Waits until the VM's node has confirmed the change. If it dies before that, the VM is not restarted.
-fn enable_failover(cluster: &Cluster, vm: &str) {
+pub(super) fn enable_failover(cluster: &Cluster, vm: &str) {
     cluster.run(0, &format!("vm set {vm} --failover restart"));
     cluster.until("the VM would survive the loss of its node", |cluster| {
         let shown = cluster.run(0, &format!("vm show {vm}"));

@@ -100,7 +100,7 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
         cluster.until("it says so", |cluster| (told(cluster) > 0).then_some(()));
         thread::sleep(Duration::from_secs(3));
         assert_eq!(told(&cluster), 1, "{}", cluster.log(old));
-        let nodes = cluster.ask(ask, &["node", "list"]).document;
+        let nodes = cluster.answered(ask, &["node", "list"]).document;
         assert_eq!(nodes["items"].as_array().unwrap().len(), 2, "{nodes:#}");
         cluster.kill(old);
         std::fs::write(cluster.lab.log(old), "").unwrap();
@@ -128,7 +128,7 @@ fn a_leader_that_is_removed_has_another_one_lead() {
     // The other two go down to the last, which stays.
     let other = (leader + 2) % 3;
     cluster.remove(ask, other, &[]);
-    let last = cluster.ask(ask, &["node", "remove", NAMES[ask]]);
+    let last = cluster.answered(ask, &["node", "remove", NAMES[ask]]);
     assert_eq!(last.code, Some(24), "{}", last.stderr);
     assert!(last.stderr.contains("last node"), "{}", last.stderr);
 }
@@ -465,7 +465,7 @@ impl Cluster {
 
     /// Who is listed, as a node says.
     pub(super) fn listed(&self, ask: usize) -> BTreeSet<String> {
-        let nodes = self.ask(ask, &["node", "list"]).document;
+        let nodes = self.answered(ask, &["node", "list"]).document;
         let nodes = nodes["items"].as_array().into_iter().flatten();
         nodes
             .filter_map(|node| node["name"].as_str())
@@ -515,7 +515,7 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     });
     cluster.done(last, &["node", "cordon", NAMES[last]]);
     assert_eq!(cluster.runs_on(last, "stays"), Some(last));
-    let refused = cluster.ask(last, &["cluster", "leave"]);
+    let refused = cluster.answered(last, &["cluster", "leave"]);
     assert_eq!(refused.code, Some(24), "{}", refused.stderr);
     assert!(
         refused.stderr.contains("the last node"),

@@ -49,7 +49,9 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     // Who asks any node is told it as well.
     let shown = cluster.until("all is measured", |cluster| {
         let shown = cluster.done(elsewhere, &["vm", "show", "busy"]);
-        (shown["usage"]["processor_permille"].as_u64() > Some(0)).then_some(shown)
+        let exceeds = |name: &str, least| shown["usage"][name].as_f64() > Some(least);
+        (exceeds("processor_permille", 0.0) && exceeds("dirty_bytes_per_second", 1e6))
+            .then_some(shown)
     });
     let usage = &shown["usage"];
     assert!(usage["resident_bytes"].as_f64() >= Some(8e6), "{shown}");
@@ -60,8 +62,6 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     {
         assert!(usage["huge_page_bytes"].as_u64() > Some(0), "{shown}");
     }
-    let dirty = usage["dirty_bytes_per_second"].as_f64();
-    assert!(dirty > Some(1e6), "{shown}");
     let name = shown["node"]["name"].as_str().unwrap();
     let shown = cluster.done(elsewhere, &["node", "show", name]);
     assert!(

@@ -7,7 +7,7 @@ use super::{Cluster, NAMES};
 
 impl Cluster {
     fn epoch(&self, guest: &str) -> u64 {
-        let found = self.ask(0, &["vm", "show", guest]).document;
+        let found = self.done(0, &["vm", "show", guest]);
         found["epoch"]
             .as_u64()
             .unwrap_or_else(|| panic!("{found:#}"))

@@ -21,7 +21,7 @@ fn leader(cluster: &Cluster, ask: usize) -> Option<usize> {
 }
 
 fn scheduling(cluster: &Cluster, ask: usize, node: usize) -> String {
-    let node = cluster.ask(ask, &["node", "show", NAMES[node]]).document;
+    let node = cluster.done(ask, &["node", "show", NAMES[node]]);
     node["scheduling"].to_string()
 }
 

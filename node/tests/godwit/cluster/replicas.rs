@@ -86,7 +86,7 @@ fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
     let mut cluster = Cluster::with_default_pool(3);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
-    cluster.run(0, "vm set g --failover restart");
+    super::firewall::enable_failover(&cluster, "g");
     let other = cluster.await_in_sync(0, 2)[1];
     let status = fs::read_to_string(format!(
         "/proc/{}/status",

@@ -84,7 +84,10 @@ fn the_leader_tells_which_voter_does_not_answer() {
         NAMES.iter().position(|name| *name == leader)
     });
     let reachable = |cluster: &Cluster, voter: usize| {
-        let status = cluster.ask(leader, &["cluster", "status"]).document;
+        // A busy machine can cause an election.
+        let status = cluster
+            .ask(cluster.leader(leader), &["cluster", "status"])
+            .document;
         let voters = status["voters"].as_array()?.clone();
         let found = voters.into_iter().find(|one| one["name"] == NAMES[voter])?;
         found["reachable"].as_bool()
@@ -96,8 +99,8 @@ fn the_leader_tells_which_voter_does_not_answer() {
             .then_some(())
     });
     cluster.kill(gone);
-    cluster.until("one is missed", |cluster| {
-        (reachable(cluster, gone) == Some(false)).then_some(())
+    cluster.until("only that one is missed", |cluster| {
+        let found = [gone, other, leader].map(|voter| reachable(cluster, voter));
+        (found == [false, true, true].map(Some)).then_some(())
     });
-    assert_eq!(reachable(&cluster, other), Some(true));
 }

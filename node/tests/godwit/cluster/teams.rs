@@ -195,6 +195,8 @@ fn a_revocation_ends_open_sessions_on_another_node_and_everything_is_audited() {
 
     let create = "identity create auditor --role viewer --certificate --data-dir";
     admin.run(&format!("{create} {}", data.display()));
+    // This read brings the node that serves the API up to date.
+    cluster.run(1, "identity list");
     let auditor = cluster.user_with(format!("--api {api} --identity auditor.pem"));
     assert_eq!(auditor.run("whoami")["roles"], json!([{"role": "viewer"}]));
     auditor.fails("project create green", DENIED);
