@@ -185,6 +185,10 @@ uuid_id! {
     SecurityGroupId
 }
 uuid_id! {
+    /// A retained copy of a volume.
+    RetainedCopyId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

@@ -195,6 +195,15 @@ impl World {
             job.task.snapshot().is_some() && found.ownership.owner != Owner::Nobody
         });
         if found.is_some_and(|found| found.intent == RunIntent::Running) {
+            if view.has_level_4() {
+                return match view.check_rollback(job) {
+                    Ok(()) => Command::Backup(BackupCommand::StopForRollback {
+                        job: job.id,
+                        attempt: job.attempt,
+                    }),
+                    Err(_) => failure(job),
+                };
+            }
             return Command::Guest(GuestCommand::Stop {
                 guest,
                 expected: None,

@@ -66,7 +66,7 @@ impl Pool {
                 let inode = self.names.remove(name).unwrap();
                 assert_eq!(self.names.insert(to.clone(), inode), None, "{op:?}");
             }
-            FileOp::Remove { name } => {
+            FileOp::Remove { name, .. } => {
                 self.names.remove(name).unwrap();
             }
         }

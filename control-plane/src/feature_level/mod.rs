@@ -57,6 +57,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),
         },
+        Command::Backup(BackupCommand::StopForRollback { .. }) => {
+            (FeatureLevel::OPERATIONS, "stopping a VM for a rollback")
+        }
         Command::Backup(BackupCommand::ReplicateJob { .. }) => {
             (FeatureLevel::OPERATIONS, "replicating the volumes of a job")
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{Job, JobPhase, ObjectRef, VmSnapshot};
+use godwit_proto::cluster::{Job, JobPhase, ObjectRef, RetainedCopy, RetentionPhase, VmSnapshot};
 
 use crate::state::State;
 
@@ -26,6 +26,11 @@ pub(super) fn check(state: &State) -> Vec<String> {
         );
         if state.guest(snapshot.guest).is_none() {
             wrong.push(format!("snapshot {} has no VM", snapshot.meta.name));
+        }
+    }
+    for copy in state.objects::<RetainedCopy>() {
+        if let RetentionPhase::Restoring(volume) = copy.phase {
+            holders.insert(volume, ObjectRef::RetainedCopy(copy.id));
         }
     }
     for volume in state.volumes() {

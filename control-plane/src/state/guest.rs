@@ -355,7 +355,7 @@ impl State {
         Ok(object)
     }
 
-    fn stop(
+    pub(super) fn stop(
         &mut self,
         context: &Context<'_>,
         id: GuestId,
@@ -367,7 +367,8 @@ impl State {
         }
         let mut guest = self.guests.want_at(id, expected)?.clone();
         let object = ObjectRef::Guest(id);
-        if guest.intent == RunIntent::Stopped {
+        let cancels_restart = self.keep_off_after_rollback(context, &guest);
+        if guest.intent == RunIntent::Stopped && !cancels_restart {
             return Err(Refusal::GuestState {
                 name: guest.meta.name,
                 found: "is already stopped or stopping".into(),

@@ -55,6 +55,7 @@ mod replica_removal;
 mod replication;
 mod resize;
 mod resource;
+mod retention;
 mod security_group;
 mod snapshot;
 mod table;
@@ -484,7 +485,10 @@ impl State {
     }
 
     fn changed(&mut self, context: &Context<'_>, object: ObjectRef) {
-        self.journal.changed(context.revision, object, false);
+        // Operations know an object by its own ID, and watchers by its public one. Equal changes are merged.
+        for object in [object, self.public_reference(object)] {
+            self.journal.changed(context.revision, object, false);
+        }
     }
 
     fn deleted(&mut self, context: &Context<'_>, object: ObjectRef) {
@@ -501,7 +505,7 @@ impl State {
         self.journal.happened(Event {
             revision: context.revision,
             at: context.now,
-            object,
+            object: self.public_reference(object),
             kind,
             actor: context.actor.into(),
             message,

@@ -576,6 +576,7 @@ impl State {
         self.index.inventory.remove_node(id);
         self.index.told.remove(&id);
         self.forget_replicas_of(context, id);
+        self.abandon_retained(context, |copy| copy.node == Some(id));
         self.deleted(context, object);
         self.remember_removed(context, id, node.meta.name.clone());
         let message = format!("removed node {}", node.meta.name);

@@ -17,6 +17,23 @@ impl State {
         self.table::<T>().find(id)
     }
 
+    /// The object that a user means by this ID.
+    #[must_use]
+    pub fn object_known_as<T: Object>(&self, id: T::Id) -> Option<&T> {
+        self.table::<T>().find_public(id)
+    }
+
+    /// The same reference with the ID that users see.
+    #[must_use]
+    pub fn public_reference(&self, object: ObjectRef) -> ObjectRef {
+        match object {
+            ObjectRef::Volume(id) => {
+                ObjectRef::Volume(self.volume(id).map_or(id, Object::public_id))
+            }
+            _ => object,
+        }
+    }
+
     /// The objects of one kind, by ID.
     pub fn objects<T: Object>(&self) -> impl ExactSizeIterator<Item = &T> {
         self.table::<T>().iter()
@@ -120,10 +137,12 @@ impl State {
         id: T::Id,
     ) -> Result<ObjectRef, Refusal> {
         let table = self.table_mut::<T>();
-        let name = &table.want(id)?.meta().name;
-        let reference = T::REFERENCE(id);
+        let object = table.want(id)?;
+        let (name, reference) = (&object.meta().name, T::REFERENCE(object.public_id()));
         let message = format!("deleted {} {name}", T::Document::NOUN);
         table.remove(id);
+        // Operations know it by its own ID, and watchers by its public one. Equal changes are merged.
+        self.deleted(context, T::REFERENCE(id));
         self.deleted(context, reference);
         self.happened(context, reference, EventKind::Deleted, message);
         Ok(reference)

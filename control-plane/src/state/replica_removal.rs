@@ -47,7 +47,12 @@ impl State {
             due.append(&mut guarded);
         }
         for id in due {
-            remove(replication, id);
+            // Nothing writes to the volume of a snapshot, so its stale replicas have nothing to recover.
+            remove(
+                replication,
+                id,
+                self.has_level_4() && volume.holder.is_none(),
+            );
         }
         replication
             .removed
@@ -95,7 +100,8 @@ impl State {
     }
 }
 
-pub(super) fn remove(replication: &mut Replication, id: ReplicaId) {
+/// With `retains`, the removed entry records that the replica was stale (RET-02).
+pub(super) fn remove(replication: &mut Replication, id: ReplicaId, retains: bool) {
     for replica in replication
         .replicas
         .extract_if(.., |replica| replica.id == id)
@@ -104,9 +110,21 @@ pub(super) fn remove(replication: &mut Replication, id: ReplicaId) {
         let earlier = replication.removed.extract_if(.., |other| {
             (other.node, other.pool) == (replica.node, replica.pool)
         });
-        let is_disputed = earlier.fold(replica.is_disputed, |any, other| any | other.is_disputed);
+        let (mut is_disputed, mut is_stale) = (
+            replica.is_disputed,
+            retains && replica.sync == SyncState::Stale,
+        );
+        for other in earlier {
+            is_disputed |= other.is_disputed;
+            is_stale |= other.sync == SyncState::Stale;
+        }
         replication.removed.push(VolumeReplica {
             is_disputed,
+            sync: if is_stale {
+                SyncState::Stale
+            } else {
+                SyncState::New
+            },
             ..VolumeReplica::new(id, replica.node, replica.pool, replica.since)
         });
     }

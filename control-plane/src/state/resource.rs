@@ -1,9 +1,9 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, ObjectRef,
-    PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand, Resources,
-    RuleKind, SecurityGroup, Strength, VmSnapshot, Volume,
+    BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, Object,
+    ObjectRef, PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand,
+    Resources, RuleKind, SecurityGroup, Strength, VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -24,6 +24,7 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
         Box::new(Table::<Identity>::new()),
         Box::new(Table::<SecurityGroup>::new()),
         Box::new(Table::<godwit_proto::cluster::OperationRecord>::new()),
+        Box::new(Table::<godwit_proto::cluster::RetainedCopy>::new()),
     ]
 }
 
@@ -89,6 +90,7 @@ impl State {
                     content: *content,
                     replication: replication.map(Box::new),
                     holder: None,
+                    inherited_id: None,
                 };
                 self.create_volume(context, volume)
             }
@@ -118,6 +120,9 @@ impl State {
                     strength: *strength,
                 };
                 self.create_rule(context, &rule)
+            }
+            ResourceCommand::ChangeRetained(id, change) => {
+                self.change_retained(context, *id, change)
             }
             ResourceCommand::DeleteRule { id } => self.delete_rule(context, *id),
         }
@@ -166,6 +171,7 @@ impl State {
             node.pools.retain(|pool| *pool != id);
             node.pools.len() != before
         });
+        self.abandon_retained(context, |copy| copy.pool == id);
         self.delete_object::<Pool>(context, id)
     }
 
@@ -226,6 +232,7 @@ impl State {
         let mut volume = self.want_free(id)?;
         let object = ObjectRef::Volume(id);
         if !volume.erasing {
+            self.delete_retained(context, |copy| copy.volume == volume.public_id());
             volume.erasing = true;
             volume.meta.revision = context.revision;
             volume.meta.generation = volume.meta.generation.next();
@@ -241,7 +248,11 @@ impl State {
         Ok(object)
     }
 
-    fn delete_volume(&mut self, context: &Context<'_>, id: VolumeId) -> Result<ObjectRef, Refusal> {
+    pub(super) fn delete_volume(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+    ) -> Result<ObjectRef, Refusal> {
         let volume = self.want_free(id)?;
         let replicas = volume
             .mirrored()
@@ -252,6 +263,7 @@ impl State {
             .chain(volume.node)
             .filter(|node| self.node(*node).is_some())
             .collect();
+        self.delete_leftovers(context, &volume);
         let object = self.delete_object::<Volume>(context, id)?;
         for node in &nodes {
             self.index.tell(*node, context.revision);

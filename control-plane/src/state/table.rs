@@ -24,6 +24,8 @@ pub(super) struct Table<T: Object> {
     objects: BTreeMap<T::Id, Arc<T>>,
     /// Empty unless [`Object::UNIQUE_NAMES`].
     names: BTreeMap<String, T::Id>,
+    /// The objects whose [`Object::public_id`] is not their ID.
+    aliases: BTreeMap<T::Id, T::Id>,
 }
 
 impl<T: Object> Table<T> {
@@ -31,11 +33,16 @@ impl<T: Object> Table<T> {
         Self {
             objects: BTreeMap::new(),
             names: BTreeMap::new(),
+            aliases: BTreeMap::new(),
         }
     }
 
     pub(super) fn find(&self, id: T::Id) -> Option<&T> {
         self.objects.get(&id).map(|object| &**object)
+    }
+
+    pub(super) fn find_public(&self, id: T::Id) -> Option<&T> {
+        self.find(self.aliases.get(&id).copied().unwrap_or(id))
     }
 
     pub(super) fn by_name(&self, name: &str) -> Option<&T> {
@@ -69,7 +76,7 @@ impl<T: Object> Table<T> {
 
     /// Checks whether an object with this id and name can be created.
     pub(super) fn check_new(&self, id: T::Id, name: &str) -> Result<(), Refusal> {
-        if self.objects.contains_key(&id) {
+        if self.find_public(id).is_some() {
             return Err(Refusal::Exists {
                 object: T::REFERENCE(id),
             });
@@ -99,12 +106,16 @@ impl<T: Object> Table<T> {
             }
             self.names.insert(object.meta().name.clone(), id);
         }
+        if object.public_id() != id {
+            self.aliases.insert(object.public_id(), id);
+        }
         self.objects.insert(id, Arc::new(object));
     }
 
     pub(super) fn remove(&mut self, id: T::Id) -> Option<Arc<T>> {
         let object = self.objects.remove(&id)?;
         self.names.remove(&object.meta().name);
+        self.aliases.remove(&object.public_id());
         Some(object)
     }
 
@@ -187,11 +198,11 @@ impl<T: Object> AnyTable for Table<T> {
     }
 
     fn name_of(&self, object: ObjectRef) -> Option<&str> {
-        Some(&self.find(object.id_of::<T>()?)?.meta().name)
+        Some(&self.find_public(object.id_of::<T>()?)?.meta().name)
     }
 
     fn project_of(&self, object: ObjectRef) -> Option<&str> {
-        self.find(object.id_of::<T>()?)?.project()
+        self.find_public(object.id_of::<T>()?)?.project()
     }
 
     fn freeze(&self) -> Box<dyn FrozenTable> {

@@ -189,7 +189,8 @@ pub enum FileOp {
         /// Its new name.
         to: String,
     },
-    /// Remove a name.
+    /// Remove a name. Other crates need a [`Permit`](super::Permit) for this.
+    #[non_exhaustive]
     Remove {
         /// The file.
         name: String,

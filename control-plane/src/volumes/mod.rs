@@ -14,6 +14,7 @@
 //! Everything here is pure: the cluster's state and a directory listing go in, [`FileOp`]s come out. The daemon and the
 //! simulation carry them out.
 
+mod erase_gate;
 mod files;
 mod growth;
 mod handover;
@@ -24,6 +25,9 @@ mod replica_files;
 mod tests;
 mod tracking;
 
+pub use erase_gate::{
+    Evidence, Permit, Verdict, has_expired, is_expendable, judge, retained_name, retention_of,
+};
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
 pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step, trimmed_length};
 pub use handover::{

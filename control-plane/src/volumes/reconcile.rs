@@ -145,6 +145,11 @@ impl Pass<'_> {
                 );
                 self.report(&name, reason);
             }
+            Location::Nowhere
+                if self
+                    .state
+                    .retained_copies()
+                    .any(|copy| copy.file == name && copy.node == Some(self.me)) => {}
             Location::Nowhere => self.report(&name, "no volume in this pool has this ID".into()),
         }
     }

@@ -129,6 +129,7 @@ fn plan(
         erasing: false,
         content: None,
         holder: None,
+        inherited_id: None,
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;

@@ -76,13 +76,14 @@ fn id_of(state: &Scoped<'_>, kind: &str, name: &str) -> Option<Result<String, Co
         name: &str,
     ) -> Option<Result<String, CodedError>> {
         (kind == T::Document::KIND)
-            .then(|| T::find(state, name).map(|object| object.id().to_string()))
+            .then(|| T::find(state, name).map(|object| object.public_id().to_string()))
     }
     let kinds = [
         of::<Guest>,
         of::<Node>,
         of::<cluster::Pool>,
         of::<cluster::Volume>,
+        of::<cluster::RetainedCopy>,
         of::<cluster::Image>,
         of::<cluster::Network>,
         of::<cluster::PlacementRule>,

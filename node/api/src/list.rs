@@ -89,13 +89,17 @@ impl<I: Ord + ToString> Part<I> {
         view: impl Fn(&T) -> V,
     ) -> (Vec<V>, Option<String>) {
         let mut objects = objects
-            .filter(|object| self.after.as_ref().is_none_or(|after| object.id() > *after))
+            .filter(|object| {
+                self.after
+                    .as_ref()
+                    .is_none_or(|after| object.public_id() > *after)
+            })
             .filter(|object| object.labels().matches(&self.labels));
         let mut items = Vec::new();
         let mut last = None;
         for object in objects.by_ref().take(self.limit) {
             items.push(view(object));
-            last = Some(object.id());
+            last = Some(object.public_id());
         }
         let next = objects.next().and(last);
         (items, next.map(|id| id.to_string()))

@@ -284,8 +284,8 @@ impl Api {
             let (object, warnings) = seen.unzip();
             Written {
                 revision: applied.revision.get(),
-                id: applied
-                    .object
+                id: self
+                    .look(|state| state.public_reference(applied.object))
                     .id()
                     .unwrap_or_else(|| applied.object.kind().into()),
                 object,

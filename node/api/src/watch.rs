@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use godwit_control_plane::state::Watch as Changes;
 use godwit_proto::api::{Event, WatchLine};
 use godwit_proto::cluster::{
-    Change, Guest, Image, Job, Migration, Object, ObjectRef, OperationRecord, SecurityGroup,
-    VmSnapshot, Volume, limits,
+    Change, Guest, Image, Job, Migration, Object, ObjectRef, OperationRecord, RetainedCopy,
+    SecurityGroup, VmSnapshot, Volume, limits,
 };
 use godwit_proto::id::Revision;
 use hyper::body::Bytes;
@@ -113,13 +113,18 @@ impl Watch {
 /// The first value of [`Watch::known`].
 pub(super) fn visible_objects(state: &Scoped<'_>) -> BTreeSet<ObjectRef> {
     fn add<T: Object>(state: &Scoped<'_>, known: &mut BTreeSet<ObjectRef>) {
-        known.extend(state.visible::<T>().map(|object| T::REFERENCE(object.id())));
+        known.extend(
+            state
+                .visible::<T>()
+                .map(|object| T::REFERENCE(object.public_id())),
+        );
     }
     let mut known = BTreeSet::new();
     if state.access.is_member() {
         for add in [
             add::<Guest>,
             add::<Volume>,
+            add::<RetainedCopy>,
             add::<Image>,
             add::<VmSnapshot>,
             add::<Job>,
@@ -176,6 +181,8 @@ fn lines(
     };
     for change in changes
         .iter()
+        // The change of a volume that was rolled back is listed under both of its IDs.
+        .filter(|change| change.deleted || state.public_reference(change.object) == change.object)
         .filter(|change| is_seen(change) && with_changes)
     {
         let revision = change.revision.get();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Ceph, Lab, Place};
-use godwit_proto::api::{Guest, Node, Volume};
+use godwit_proto::api::{Guest, Node, RetainedCopy, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::damage::{self, Damage};
@@ -377,6 +377,16 @@ impl Run {
             let api = target.api();
             let vms = api.list::<Guest>().wait()?.items;
             let volumes = api.list::<Volume>().wait()?.items;
+            // A retained copy is no orphan as long as the cluster can delete its file.
+            for copy in api
+                .list::<RetainedCopy>()
+                .wait()?
+                .items
+                .iter()
+                .filter(|copy| !copy.deleting)
+            {
+                api.delete::<RetainedCopy>(&copy.id).wait()?;
+            }
             let mut found = orphans::find(&target.lab, &vms, &volumes);
             if let Some(ceph) = target.lab.ceph() {
                 found.extend(orphans::rbd_images(ceph, &volumes)?);

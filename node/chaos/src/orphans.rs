@@ -64,7 +64,11 @@ pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> 
 /// Describes each RBD image that belongs to none of `volumes`.
 pub(crate) fn rbd_images(ceph: &Ceph, volumes: &[Volume]) -> Result<Vec<String>, CodedError> {
     let images = ceph.run("rbd ls")?;
-    let is_orphan = |image: &&str| !volumes.iter().any(|volume| image.ends_with(&volume.id));
+    let is_orphan = |image: &&str| {
+        !volumes
+            .iter()
+            .any(|volume| image.ends_with(volume.file_name()))
+    };
     let orphans = images.lines().filter(is_orphan);
     Ok(orphans.map(|image| format!("RBD image {image}")).collect())
 }
@@ -91,7 +95,8 @@ fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
     let file = file.strip_suffix(".replica").unwrap_or(file);
     let is_it = |volume: &Volume| {
         let is_home = volume.node.as_ref().map(|node| node.name.as_str()) == node;
-        volume.id == file && (is_home || node.is_some_and(|node| replicas::is_on(volume, node)))
+        volume.file_name() == file
+            && (is_home || node.is_some_and(|node| replicas::is_on(volume, node)))
     };
     stem.parse::<VolumeId>().is_ok() && !volumes.iter().any(is_it)
 }

@@ -196,12 +196,12 @@ pub(crate) fn is_on(volume: &Volume, node: &str) -> bool {
 
 pub(crate) fn is_server_of(process: &Process, volume: &Volume) -> bool {
     process.role == Role::ReplicaServer
-        && key(&process.path.to_string_lossy()).contains(&key(&volume.id))
+        && key(&process.path.to_string_lossy()).contains(&key(volume.file_name()))
 }
 
 /// The data file of a replica in the default pool, relative to its node's directory.
 pub(crate) fn file(volume: &Volume) -> PathBuf {
-    Path::new("guest-volumes").join(&volume.id)
+    Path::new("guest-volumes").join(volume.file_name())
 }
 
 fn all(volume: &Volume) -> impl DoubleEndedIterator<Item = &Replica> {

@@ -2,8 +2,8 @@
 
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
-    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RestoreBackup, Rollback, SetGuestAgent,
-    Snapshot, VerifyBackups, Written,
+    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RestoreBackup, RestoreRetainedCopy,
+    RetainedCopy, Rollback, SetGuestAgent, Snapshot, VerifyBackups, Volume, Written,
 };
 use hyper::Method;
 
@@ -15,6 +15,12 @@ impl Client {
     pub fn create_snapshot(&self, guest: &str, request: &CreateSnapshot) -> Call<Written<Job>> {
         self.action::<Guest, _>(Method::POST, guest, "snapshots")
             .json(request)
+    }
+
+    /// Turns a retained copy into the new volume `name`, which is ready once it has no `holder`.
+    pub fn restore_retained_copy(&self, copy: &str, name: &str) -> Call<Written<Volume>> {
+        self.action::<RetainedCopy, _>(Method::POST, copy, "restore")
+            .json(&RestoreRetainedCopy { name: name.into() })
     }
 
     /// Returns a VM to a snapshot, given by ID or as `VM.NAME`.

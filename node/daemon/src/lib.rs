@@ -59,7 +59,7 @@ use self::node::{Node, Opened};
 use self::rpc::api_backend::ApiBackend;
 use self::rpc::peer;
 use self::storage::space_guard::SpaceGuard;
-use self::storage::{growth, volume_gc};
+use self::storage::{growth, retention, volume_gc};
 use self::vms::agent::AgentLoop;
 use self::vms::host_shutdown;
 use self::vms::ledger::LedgerFile;
@@ -267,6 +267,7 @@ async fn serve(
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
     tasks.spawn(growth::run(me, node.log.clone(), storage.clone()));
+    tasks.spawn(retention::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));
     tasks.spawn(node.images.clone().run_gc());
     tasks.spawn(node.images.clone().run_replication());

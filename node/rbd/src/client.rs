@@ -75,6 +75,11 @@ impl Client {
         self.run(&Operation::List { prefix }, METADATA_TIMEOUT)
     }
 
+    /// Renames an image.
+    pub fn rename(&self, image: String, to: String) -> Result<(), CodedError> {
+        self.run(&Operation::Rename { image, to }, REMOVE_TIMEOUT)
+    }
+
     /// Removes an image, if it exists.
     pub fn remove(&self, image: String) -> Result<(), CodedError> {
         self.run(&Operation::Remove { image }, REMOVE_TIMEOUT)

@@ -78,6 +78,10 @@ pub(crate) enum Operation {
     RemoveBase {
         base: String,
     },
+    Rename {
+        image: String,
+        to: String,
+    },
     Attach(AttachOptions),
 }
 

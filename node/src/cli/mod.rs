@@ -72,6 +72,7 @@ mod replica_text;
 mod replicas;
 mod resource;
 mod restore;
+mod retained;
 mod roll;
 mod rule;
 mod run;

@@ -60,6 +60,7 @@ pub(super) fn facts(volume: &Volume) -> String {
     let mut facts = Facts::default()
         .add("name", &volume.name)
         .add("id", &volume.id)
+        .add("file", volume.file_id.clone().unwrap_or_default())
         .add("size", bytes(volume.size_bytes))
         .add("pool", &volume.pool.name)
         .add("node", volume.node.as_ref().map_or("", |node| &node.name))
@@ -83,7 +84,13 @@ pub(super) fn facts(volume: &Volume) -> String {
             .add("replicas", replicas.join("\n"))
             .add("last scrub", scrub.unwrap_or_default());
     }
-    facts.add("created", volume.created.to_string()).to_string()
+    facts
+        .add(
+            "retained copies",
+            super::text::names(&volume.retained, "\n"),
+        )
+        .add("created", volume.created.to_string())
+        .to_string()
 }
 
 /// Which files have the current data after `volume delete --keep-image`. Empty unless there are several.

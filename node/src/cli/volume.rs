@@ -80,6 +80,9 @@ enum VolumeCommand {
     #[command(flatten)]
     Replicas(ReplicaCommand),
     Export(super::export::Export),
+    /// Recover the old disks of a rollback, and replicas that were replaced
+    #[command(subcommand)]
+    Retained(super::retained::RetainedCommand),
     /// Grow a volume; its VM may be running, except in an RBD pool
     Resize {
         /// Volume name or ID
@@ -139,6 +142,7 @@ impl VolumeArgs {
                 }
             }
             VolumeCommand::Replicas(command) => command.run(session),
+            VolumeCommand::Retained(command) => command.run(session),
             VolumeCommand::Export(export) => export.run(session),
             VolumeCommand::List => list(session, session.client.list::<Volume>()),
             VolumeCommand::Resize { volume, size } => {
@@ -351,7 +355,7 @@ fn delete(
         let copies = kept_copies(&volume);
         let line = format!(
             "deleted volume {name}; kept its image file {}{copies}",
-            deleted.id
+            volume.file_name()
         );
         return session.done(&deleted, &line);
     }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::{fs, io};
 
 use godwit_proto::api::{HostSpace, PoolRoom, PoolSpace};
-use godwit_proto::cluster::Pool;
+use godwit_proto::cluster::{Pool, RetainedCopy};
 use godwit_proto::id::{PoolId, VolumeId};
 
 use crate::Storage;
@@ -16,7 +16,7 @@ const MAX_RESERVE_BYTES: u64 = 1 << 30;
 /// They leave this much more where the Raft store is, for its log and a snapshot.
 const STORE_RESERVE_BYTES: u64 = 256 << 20;
 /// The unit of `st_blocks`, see stat(2).
-const BLOCK_BYTES: u64 = 512;
+pub(crate) const BLOCK_BYTES: u64 = 512;
 
 /// A pool that is available on this node.
 #[derive(Debug)]
@@ -48,22 +48,52 @@ impl Storage {
     }
 
     /// Measures the free space of the `local` pools that are available, and the volumes in them.
-    pub fn measure_pools(&self, local: &[Pool]) -> HostSpace {
+    ///
+    /// The `expendable` copies count as free, because they are deleted as the pool fills up (RET-04).
+    pub fn measure_pools(&self, local: &[Pool], expendable: &[RetainedCopy]) -> HostSpace {
         let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
         let mut space = HostSpace::default();
+        let mut reclaimable = BTreeMap::<u64, u64>::new();
         for pool in local {
             let Some(directory) = self.open_pool(pool) else {
                 continue;
             };
+            let copies = expendable.iter().filter(|copy| copy.pool == pool.id);
+            let retained: u64 = copies
+                .filter_map(|copy| self.retained_bytes(&directory, copy))
+                .sum();
             // Free space comes first: data that arrives in between must not count as both used and still to come.
             if let Ok(Some(free)) = free_space(&directory, store) {
+                *reclaimable.entry(free.file_system).or_default() += retained;
                 space.pools.insert(pool.id.to_string(), free);
             }
             space
                 .volumes
                 .extend(allocated(&directory).unwrap_or_default());
         }
+        for pool in space.pools.values_mut() {
+            pool.free_bytes += reclaimable[&pool.file_system];
+        }
         space
+    }
+
+    /// The free bytes of a pool, and the number below which retained copies are deleted. That is above the reserve, so that no
+    /// copy in progress reaches it first. `None` if they are unknown.
+    pub(crate) fn free_and_minimum(&self, pool: &Pool) -> Option<(u64, u64)> {
+        if pool.rbd.is_some() {
+            let room = self.probe_rbd_pool(pool).ok()?;
+            return (room.total_bytes > 0)
+                .then(|| (room.free_bytes, 2 * reserve_bytes(room.total_bytes)));
+        }
+        let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
+        let space = free_space(&self.open_pool(pool)?, store).ok()??;
+        Some((space.free_bytes, 2 * space.reserve_bytes))
+    }
+
+    /// The device number of a pool's file system.
+    pub fn file_system_of(&self, pool: &Pool) -> Option<u64> {
+        let directory = pool.rbd.is_none().then(|| self.open_pool(pool))??;
+        Some(fs::metadata(directory.path()).ok()?.dev())
     }
 }
 
@@ -93,7 +123,7 @@ fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpa
 fn allocated(pool: &Directory) -> io::Result<Vec<(String, u64)>> {
     let mut newest = BTreeMap::new();
     for name in pool.names()? {
-        if name.ends_with(godwit_proto::replica_file::SUFFIX) {
+        if name.ends_with(godwit_proto::replica_file::SUFFIX) || name.contains(".retained.") {
             continue;
         }
         let id = name.split('.').next().unwrap_or_default();

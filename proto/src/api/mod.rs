@@ -51,6 +51,7 @@ mod rbd;
 mod rebalance;
 mod replication;
 mod resource;
+mod retained;
 mod rule;
 #[cfg(feature = "schema")]
 mod schema;
@@ -105,6 +106,7 @@ pub use rebalance::{
 };
 pub use replication::*;
 pub use resource::*;
+pub use retained::{RestoreRetainedCopy, RetainedCopy, RetentionReason};
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use security_group::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
 pub use stall::{Stall, StallReason};

@@ -136,7 +136,7 @@ impl CreateVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Volume {
-    /// The ID, which is also the name of the volume's file.
+    /// The ID. It is also the name of the volume's file, unless `file_id` is present.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
     /// The name.
@@ -167,6 +167,20 @@ pub struct Volume {
     /// The snapshot that the volume belongs to, or the job that is writing it. It cannot be attached or deleted then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<super::ObjectName>,
+    /// The name of the volume's file, if a rollback has replaced the original one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_id: Option<String>,
+    /// The retained copies of the volume that can be restored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retained: Vec<Named>,
+}
+
+impl Volume {
+    /// The name of the volume's file in its pool.
+    #[must_use]
+    pub fn file_name(&self) -> &str {
+        self.file_id.as_ref().unwrap_or(&self.id)
+    }
 }
 
 /// The reason the cluster cannot determine which copy of a volume is current. Both copies are kept until this is

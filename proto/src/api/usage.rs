@@ -155,7 +155,7 @@ pub struct HostSpace {
 pub struct PoolSpace {
     /// Equal for pools of a node that share a file system.
     pub file_system: u64,
-    /// Free bytes.
+    /// Free bytes, including those of retained copies that are deleted on demand.
     pub free_bytes: u64,
     /// The part of the free bytes that migrations must not use.
     pub reserve_bytes: u64,

@@ -28,6 +28,9 @@ pub struct VmSnapshot {
     pub baseline: Option<BaselineId>,
     /// What was taken.
     pub result: JobResult,
+    /// The CPU vendor of the node that saved the memory.
+    #[rkyv(with = crate::field::Required<{ crate::field::name("snapshot.vendor") }, 4>)]
+    pub cpu_vendor: Option<String>,
 }
 
 record!(VmSnapshot, Kind::VmSnapshot, version = 1);
@@ -219,6 +222,13 @@ pub enum BackupCommand {
         attempt: u32,
         /// The size of each of its volumes.
         sizes: Vec<u64>,
+    },
+    /// From the node of a rollback: stop its VM if the rollback can finish. A failure of the job undoes that. Requires feature level 4.
+    StopForRollback {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
     },
 }
 

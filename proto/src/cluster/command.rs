@@ -532,6 +532,8 @@ pub enum ResourceCommand {
     },
     /// Give a volume its new size, or release the reservation.
     EndGrowth(Box<super::GrowthReport>),
+    /// Change a retained copy.
+    ChangeRetained(crate::id::RetainedCopyId, Box<super::RetentionChange>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

@@ -37,9 +37,21 @@ pub struct Job {
     /// Whether those are complete, and are getting their replicas (BAK-20).
     #[rkyv(with = Required<{ field::name("job.written") }, 4>)]
     pub is_written: bool,
+    /// Who last stopped the VM during a rollback.
+    #[rkyv(with = Required<{ field::name("job.stopped-by") }, 4>)]
+    pub stopped_by: Option<StoppedBy>,
 }
 
 record!(Job, Kind::Job, version = 1);
+
+/// Who has stopped the VM of a rollback.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoppedBy {
+    /// The rollback. The VM starts again if it fails.
+    Job,
+    /// A user. The VM stays off.
+    User,
+}
 
 /// How far a job is.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

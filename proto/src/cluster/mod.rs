@@ -80,6 +80,7 @@ pub mod released_text;
 mod replication;
 mod resource;
 mod response;
+mod retained;
 mod rule;
 mod security_group;
 mod settings;
@@ -130,7 +131,8 @@ pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
 pub use job::{
-    BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration, Task,
+    BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration,
+    StoppedBy, Task,
 };
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
@@ -150,6 +152,7 @@ pub use replication::{
 };
 pub use resource::*;
 pub use response::{Applied, Response};
+pub use retained::{RetainedCopy, RetentionChange, RetentionPhase};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
 pub use security_group::{
     InboundRule, SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource,

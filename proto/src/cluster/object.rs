@@ -44,6 +44,11 @@ pub trait Object: Record + Clone + Debug + Send + Sync + 'static {
     /// Its ID.
     fn id(&self) -> Self::Id;
 
+    /// The ID that users see. Only that of a volume can differ.
+    fn public_id(&self) -> Self::Id {
+        self.id()
+    }
+
     /// Its name, labels and age.
     fn meta(&self) -> &Meta;
 
@@ -110,6 +115,8 @@ pub enum ObjectRef {
     SecurityGroup(SecurityGroupId),
     /// An operation of any type.
     OperationRecord(OperationId),
+    /// A retained copy of a volume.
+    RetainedCopy(crate::id::RetainedCopyId),
 }
 
 impl ObjectRef {
@@ -146,6 +153,7 @@ impl ObjectRef {
             Self::Migration(id) => of::<Migration>(id),
             Self::Pool(id) => of::<Pool>(id),
             Self::Volume(id) => of::<Volume>(id),
+            Self::RetainedCopy(id) => of::<super::RetainedCopy>(id),
             Self::Network(id) => of::<Network>(id),
             Self::Rule(id) => of::<PlacementRule>(id),
             Self::Operation(id) => of::<Operation>(id),
@@ -190,6 +198,7 @@ impl ResourceCommand {
             }
             Self::CreateNetwork { .. } | Self::DeleteNetwork { .. } => Network::REQUIRES,
             Self::CreateRule { .. } | Self::DeleteRule { .. } => PlacementRule::REQUIRES,
+            Self::ChangeRetained(..) => super::RetainedCopy::REQUIRES,
         }
     }
 }
@@ -284,6 +293,10 @@ impl Object for Volume {
 
     fn id(&self) -> VolumeId {
         self.id
+    }
+
+    fn public_id(&self) -> VolumeId {
+        self.inherited_id.unwrap_or(self.id)
     }
 
     fn meta(&self) -> &Meta {

@@ -413,6 +413,12 @@ impl VolumeReplica {
         self.sync == SyncState::InSync
     }
 
+    /// Whether a resync may overwrite it. Otherwise it is about to be retained as it is (RET-02).
+    #[must_use]
+    pub fn may_be_overwritten(&self) -> bool {
+        !(self.is_disputed || self.is_discarded && self.sync == SyncState::Stale)
+    }
+
     /// Replicas with the same origin are no evidence for each other's content.
     #[must_use]
     pub fn origin(&self) -> ReplicaId {

@@ -74,6 +74,9 @@ pub struct Volume {
     /// The job that is writing it, or the snapshot that it belongs to. Users cannot attach or delete such a volume.
     #[rkyv(with = field::Required<{ field::name("volume.holder") }, 3>)]
     pub holder: Option<super::ObjectRef>,
+    /// The ID that users know it by, if a rollback has put it in the place of another volume (RET-06).
+    #[rkyv(with = field::Required<{ field::name("volume.inherited") }, 4>)]
+    pub inherited_id: Option<VolumeId>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
 

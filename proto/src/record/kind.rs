@@ -135,6 +135,7 @@ kinds! {
     Project = 0x0138 => cluster::Project,
     SecurityGroup = 0x0139 => cluster::SecurityGroup,
     OperationRecord = 0x013a => cluster::OperationRecord,
+    RetainedCopy = 0x013d => cluster::RetainedCopy,
     RaftIdentity = 0x0140 => raft::StoreIdentity,
     RaftVote = 0x0141 => raft::Vote,
     RaftLogEntry = 0x0142 => raft::LogEntry,

@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     AccessCommand, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest, GuestCommand,
     GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
     MigrationCommand, Network, NewGuest, NicFilter, NodeCommand, ObjectRef, PublishedPort,
-    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RuleKind,
+    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RetentionChange, RuleKind,
     SecurityGroupCommand, Task, project_name,
 };
 use godwit_proto::firmware::Firmware;
@@ -68,6 +68,12 @@ impl State {
             Command::SecurityGroup(
                 SecurityGroupCommand::Update { id, .. } | SecurityGroupCommand::Delete(id),
             ) => author.operates(ObjectRef::SecurityGroup(*id)),
+            Command::Resource(ResourceCommand::ChangeRetained(id, change)) => match **change {
+                RetentionChange::Restore(..) | RetentionChange::Delete => {
+                    author.operates(ObjectRef::RetainedCopy(*id))
+                }
+                _ => author.needs(THIS, Admin, None),
+            },
             Command::Replica(command) => match command.change {
                 ReplicaChange::SetWanted(_) => author.operates(ObjectRef::Volume(command.volume)),
                 ReplicaChange::MovePool(_)

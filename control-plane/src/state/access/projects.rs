@@ -115,7 +115,11 @@ impl State {
             });
         match user {
             Some(user) => Err(self.in_use(ObjectRef::Project(id), self.called(user))),
-            None => self.delete_object::<Project>(context, id),
+            None => {
+                let name = name.to_owned();
+                self.delete_retained(context, |copy| copy.project() == Some(&name));
+                self.delete_object::<Project>(context, id)
+            }
         }
     }
 

@@ -177,6 +177,7 @@ impl State {
             source: None,
             volumes: Vec::new(),
             is_written: false,
+            stopped_by: None,
         };
         Ok(self.put_job(context, job))
     }
@@ -260,6 +261,7 @@ impl State {
                 replication: home
                     .map(|node| Box::new(Replication::new(node, planned.pool, 1, context.now))),
                 holder: Some(ObjectRef::Job(id)),
+                inherited_id: None,
             });
             self.changed(context, ObjectRef::Volume(volume));
             job.volumes.push(volume);
@@ -383,6 +385,7 @@ impl State {
                 format!("job {name} failed: {error}"),
             ),
         }
+        self.undo_rollback_stop(context, &job);
         job.phase = JobPhase::Failed(Box::new(error));
         self.put_job(context, job)
     }
@@ -465,7 +468,7 @@ impl State {
     }
 
     /// Takes a volume from its job, snapshot or VM, and has its files deleted.
-    pub(super) fn discard_volume(&mut self, context: &Context<'_>, id: VolumeId) {
+    pub(in crate::state) fn discard_volume(&mut self, context: &Context<'_>, id: VolumeId) {
         if let Some(volume) = self.volume(id).cloned() {
             self.volumes.put(Volume {
                 holder: None,

@@ -79,6 +79,9 @@ impl State {
                 attempt,
                 sizes,
             } => self.replicate_job(context, *job, *attempt, sizes),
+            BackupCommand::StopForRollback { job, attempt } => {
+                self.stop_for_rollback(context, *job, *attempt)
+            }
             BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,
@@ -129,7 +132,7 @@ pub(super) fn end_tracking(guest: &mut Guest) {
 }
 
 /// An ID that every replica derives alike.
-fn derive_id(parts: &[&[u8]]) -> [u8; 16] {
+pub(super) fn derive_id(parts: &[&[u8]]) -> [u8; 16] {
     xxhash_rust::xxh3::xxh3_128(&parts.concat()).to_be_bytes()
 }
 

@@ -40,12 +40,16 @@ impl State {
                 self.release_volumes(context, job, sizes, names, Some(ObjectRef::Snapshot(id)));
                 let mut meta = new_meta(context, &name);
                 meta.created = taken;
+                let memory = job.volumes.get(source.template.volumes.len()).copied();
+                let node = job.node.filter(|_| memory.is_some() && self.has_level_4());
                 let snapshot = VmSnapshot {
                     id,
                     meta,
                     guest: *guest,
                     template: with_volumes(&source.template, job),
-                    memory: job.volumes.get(source.template.volumes.len()).copied(),
+                    memory,
+                    cpu_vendor: node
+                        .and_then(|node| Some(self.node(node)?.cpu.features.vendor.clone())),
                     baseline: source.baseline,
                     result: result.clone(),
                 };

@@ -1,9 +1,10 @@
 //! A rollback replaces the disks of a VM (BAK-05). What could make it fail is checked before the VM is stopped.
 
 use godwit_proto::cluster::{
-    CpuChoice, Guest, GuestTemplate, Job, JobResult, RunIntent, Task, VmSnapshot, project_name,
+    CpuChoice, Guest, GuestTemplate, Job, JobPhase, JobResult, Object, ObjectRef, Owner, RunIntent,
+    StoppedBy, Task, VmSnapshot, Volume, project_name,
 };
-use godwit_proto::id::{GuestId, NodeId, SnapshotId};
+use godwit_proto::id::{GuestId, JobId, NodeId, SnapshotId, VolumeId};
 
 use super::results::with_volumes;
 use super::{JobPlace, end_tracking};
@@ -35,7 +36,69 @@ impl State {
             return Ok(());
         };
         let snapshot = self.table::<VmSnapshot>().want(snapshot)?;
+        if job.stopped_by == Some(StoppedBy::User)
+            && self.guests.want(snapshot.guest)?.intent == RunIntent::Stopped
+        {
+            return Ok(());
+        }
         self.check_restart(snapshot, with_volumes(&snapshot.template, job), node)
+    }
+
+    pub(super) fn stop_for_rollback(
+        &mut self,
+        context: &Context<'_>,
+        id: JobId,
+        attempt: u32,
+    ) -> Result<ObjectRef, Refusal> {
+        let mut job = self.want_attempt(id, Some(attempt))?;
+        let (&Task::Rollback { guest, .. }, JobPhase::Running) = (&job.task, &job.phase) else {
+            return Err(Refusal::invalid("job", "is not a running rollback"));
+        };
+        self.check_rollback(&job)?;
+        let guest = self.guests.want(guest)?;
+        // Stopping a VM whose node is down would only delay its failover.
+        guest
+            .ownership
+            .hosts()
+            .try_for_each(|node| self.want_ready(node))?;
+        if guest.intent == RunIntent::Running {
+            self.stop(context, guest.id, None, None)?;
+            job.stopped_by = Some(StoppedBy::Job);
+        }
+        Ok(self.put_job(context, job))
+    }
+
+    /// Records that a user stops `guest`. Returns whether a rollback might have started it again.
+    pub(in crate::state) fn keep_off_after_rollback(
+        &mut self,
+        context: &Context<'_>,
+        guest: &Guest,
+    ) -> bool {
+        let found = self.jobs_of(guest.id).find(|job| match job.stopped_by {
+            Some(by) => by == StoppedBy::Job,
+            None => matches!(job.task, Task::Rollback { start: true, .. }),
+        });
+        let Some(mut job) = found.filter(|_| self.has_level_4()).cloned() else {
+            return false;
+        };
+        job.stopped_by = Some(StoppedBy::User);
+        self.put_job(context, job);
+        true
+    }
+
+    /// Has a VM started again that a rollback has stopped before it failed.
+    pub(super) fn undo_rollback_stop(&mut self, context: &Context<'_>, job: &Job) {
+        let guest = job.task.guest().and_then(|guest| self.guest(guest));
+        let stopped = guest.filter(|guest| {
+            job.stopped_by == Some(StoppedBy::Job) && guest.intent == RunIntent::Stopped
+        });
+        if let Some(mut guest) = stopped.cloned() {
+            (guest.intent, guest.meta.generation) =
+                (RunIntent::Running, guest.meta.generation.next());
+            // Its process may be exiting already, which must not count as a power-off by the guest.
+            guest.controls.is_rebooting = matches!(guest.ownership.owner, Owner::Node { .. });
+            self.put_guest(context, guest);
+        }
     }
 
     /// Checks that `task` erases no disputed replica: the snapshot may have been copied from the damaged one.
@@ -53,6 +116,11 @@ impl State {
         let Err(refusal) = check(preferred) else {
             return JobPlace::On(preferred);
         };
+        let error = refusal.to_coded_error();
+        let cause = match error.causes.is_empty() {
+            true => [error.message].into_iter().chain(error.fix).collect(),
+            false => error.causes,
+        };
         let volumes: Vec<_> = snapshot
             .volumes()
             .filter_map(|id| self.volume(id))
@@ -67,7 +135,7 @@ impl State {
             Some(node) => JobPlace::On(node),
             None => JobPlace::Nowhere(format!(
                 "no node that has the snapshot could start the VM afterwards ({}); resolve that, or wait until the snapshot has followed its VM",
-                refusal.to_coded_error().causes.join("; ")
+                cause.join("; ")
             )),
         }
     }
@@ -85,6 +153,23 @@ impl State {
             ..as_restarted(guest)
         };
         let resumes = self.restore_configuration(&mut restarted, snapshot, template, true);
+        let promised = snapshot
+            .baseline
+            .and_then(|id| self.baseline(id))
+            .map(|baseline| &baseline.features.vendor);
+        if let Some(vendor) = snapshot.cpu_vendor.as_ref().or(promised)
+            && resumes
+            && *vendor != node.cpu.features.vendor
+        {
+            return Err(Refusal::GuestState {
+                name: guest.meta.name.clone(),
+                found: format!(
+                    "cannot resume memory from a CPU of vendor {vendor} on node {}",
+                    node.meta.name
+                ),
+                fix: "roll back with --no-start, then start the VM",
+            });
+        }
         restarted.template.hardware.headroom =
             snapshot.template.hardware.headroom.filter(|_| resumes);
         let mut inventory = self.inventory().clone();
@@ -112,12 +197,13 @@ impl State {
     ) -> Result<String, Refusal> {
         let mut guest = self.want_stopped(id, None, VmAction::ReplaceDisks)?;
         check_gone(&guest)?;
+        let start = start && job.stopped_by != Some(StoppedBy::User);
         self.check_replaceable(&job.task)?;
         let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
         let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
         let (mut names, mut counts) = (Vec::new(), Vec::new());
-        for disk in &snapshot.template.volumes {
+        for (disk, new) in snapshot.template.volumes.iter().zip(&job.volumes) {
             let current = guest
                 .template
                 .volumes
@@ -133,6 +219,10 @@ impl State {
                     .and_then(|current| self.volume(current.volume))
                     .cloned()
                 {
+                    Some(old) if self.has_level_4() => {
+                        self.replace_volume(context, &old, *new);
+                        old.meta.name
+                    }
                     Some(old) => {
                         let project = project_name::project(&old.meta.name);
                         let name = project_name::join(project, &format!("replaced.{}", old.id));
@@ -143,6 +233,12 @@ impl State {
                     None => format!("{}-{}", guest.meta.name, disk.id),
                 },
             );
+        }
+        if self
+            .retained_copies()
+            .any(|copy| copy.meta.revision == context.revision)
+        {
+            result.notes.push("the old disks stay recoverable for a day, or until their space is needed; see `godwit volume retained list`".into());
         }
         self.release_volumes(context, job, sizes, names, None);
         for (volume, wanted) in job.volumes.iter().zip(counts) {
@@ -196,6 +292,18 @@ impl State {
             }
         }
         Ok(message)
+    }
+
+    /// Retains the files of a detached volume, and passes its public ID on to `new`. No file changes (RET-06).
+    fn replace_volume(&mut self, context: &Context<'_>, old: &Volume, new: VolumeId) {
+        self.retain_volume(context, old);
+        if let Some(mut new) = self.volume(new).cloned() {
+            // Watchers have known the job's volume by its own ID.
+            self.deleted(context, ObjectRef::Volume(new.id));
+            self.changed(context, ObjectRef::Volume(old.public_id()));
+            (new.inherited_id, new.meta.created) = (Some(old.public_id()), old.meta.created);
+            self.volumes.put(new);
+        }
     }
 
     /// Gives `guest` the snapshot's `template`. Returns whether it resumes the snapshot's memory.

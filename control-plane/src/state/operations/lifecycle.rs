@@ -37,7 +37,7 @@ impl Beginning {
     }
 
     fn on<T: Object>(kind: Type, object: &T, others: impl IntoIterator<Item = ObjectRef>) -> Self {
-        let objects = std::iter::once(T::REFERENCE(object.id()))
+        let objects = std::iter::once(T::REFERENCE(object.public_id()))
             .chain(others)
             .collect();
         Self {

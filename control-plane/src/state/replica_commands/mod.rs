@@ -37,7 +37,7 @@ struct Edit<'a> {
 /// A copy of a volume that a job is still writing would count as in sync without the later writes.
 fn is_held_against(state: &State, volume: &Volume, change: &ReplicaChange) -> bool {
     let Some(ObjectRef::Job(job)) = volume.holder else {
-        return false;
+        return matches!(volume.holder, Some(ObjectRef::RetainedCopy(_)));
     };
     match change {
         ReplicaChange::Erased(_) => false,
@@ -119,6 +119,9 @@ impl State {
         {
             super::backup::end_tracking(&mut guest);
             self.guests.put(guest);
+        }
+        if let ReplicaChange::Erased(id) = command.change {
+            self.retain_replica(context, &volume, id);
         }
         self.put_replication(context, volume.id, replication);
         if let Some(text) = event {
@@ -233,7 +236,7 @@ impl Edit<'_> {
                 )?;
                 self.note(*id, "was discarded");
                 match is_new || !self.state.has_level_4() {
-                    true => remove(&mut self.replication, *id),
+                    true => remove(&mut self.replication, *id, false),
                     false => self.replica(*id)?.is_discarded = true,
                 }
             }
@@ -403,6 +406,8 @@ impl Edit<'_> {
                 };
             } else if replica.is_in_sync() {
                 (replica.sync, replica.since) = (SyncState::Stale, self.now);
+                // It has the newer writes, so it is retained instead of resynced.
+                replica.is_discarded |= self.state.has_level_4();
             }
         }
         // Releasing the VM, in the same entry, may use up a term and a version.

@@ -94,7 +94,10 @@ impl Edit<'_> {
                 self.require_current(is_stale)?;
                 let replica = self.replica(*id)?;
                 (replica.is_disputed, replica.is_discarded) = (true, true);
-                self.note(*id, "has data that the primary lacks; its file is set aside, and `godwit doctor` lists it");
+                self.note(
+                    *id,
+                    "has data that the primary lacks; see `godwit volume retained list`",
+                );
             }
         }
         Ok(())

@@ -280,7 +280,7 @@ fn what_jobs_create_stays_in_the_project_even_with_the_longest_names() {
             .backup(BackupCommand::DeleteSnapshot(snapshot))
             .unwrap();
         let used = teams.state().used_by(&project);
-        assert_eq!((used.vms, used.disk_bytes), (2, 4 * GIB));
+        assert_eq!((used.vms, used.disk_bytes), (2, 3 * GIB));
     }
 }
 

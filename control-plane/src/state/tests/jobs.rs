@@ -152,7 +152,12 @@ fn a_rollback_discards_the_old_volume_only_when_the_vm_is_off_and_keeps_its_repl
         .find(|found| found.meta.name == "v1")
         .unwrap();
     assert_eq!((new.attached, cluster.wanted(new.id)), (Some(VM), 3));
-    assert!(cluster.state().volume(volume(1)).unwrap().erasing);
+    assert!(
+        cluster
+            .state()
+            .retained_copies()
+            .any(|copy| copy.file == volume(1))
+    );
     assert!(
         restored(cluster.state())
             .objects::<VmSnapshot>()

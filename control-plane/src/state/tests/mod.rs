@@ -30,6 +30,7 @@ pub(crate) mod replicated;
 mod requests;
 mod resize;
 mod restore;
+mod retention;
 mod security_groups;
 mod slots;
 mod teams;

@@ -34,7 +34,7 @@ impl<'a> Scoped<'a> {
         // A name may look like an ID. The ID takes precedence, because it never changes.
         let id = name.parse().ok();
         let by_id = id
-            .and_then(|id| self.state.object::<T>(id))
+            .and_then(|id| self.state.object_known_as::<T>(id))
             .filter(|object| self.sees(*object));
         let found = match (by_id, T::IN_PROJECT) {
             (Some(object), _) => Some(object),

@@ -24,6 +24,7 @@ mod rbd;
 mod rebalances;
 mod replicas;
 mod resources;
+mod retained;
 mod rules;
 mod security_groups;
 mod snapshots;
@@ -41,6 +42,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         resources::routes,
         volume_size::routes,
         replicas::routes,
+        retained::routes,
         rules::routes,
         security_groups::routes,
         rebalances::routes,

@@ -5,7 +5,7 @@ use axum::response::Response;
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
-    Command, FeatureLevel, Network, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
+    Command, FeatureLevel, Network, Object, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -50,6 +50,12 @@ impl Deletable for Pool {
 impl Collection for Volume {
     fn view(&self, state: &Scoped<'_>) -> api::Volume {
         state.access.redacted(view::volume(state, self))
+    }
+
+    fn all<'a>(state: &'a Scoped<'_>) -> impl Iterator<Item = &'a Self> {
+        let mut volumes: Vec<&'a Self> = state.visible::<Self>().collect();
+        volumes.sort_by_key(|volume| volume.public_id());
+        volumes.into_iter()
     }
 }
 

@@ -83,7 +83,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post("/v1/guests/{guest}/snapshots", create, queues("createSnapshot", "Takes a snapshot of a VM."))
         .note("The snapshot exists once the job has succeeded.")
         .post("/v1/snapshots/{snapshot}/rollback", roll_back, queues("rollBack", "Returns a VM to a snapshot."))
-        .note("The VM is forced off once its new disks are complete. Its current volumes are then deleted.")
+        .note("The VM is forced off once its new disks are complete. Its volumes keep their IDs, and their old files become retained copies.")
         .post("/v1/guests/{guest}/clone", clone, queues("cloneGuest", "Creates a copy of a VM or of one of its snapshots."))
         .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
         .post("/v1/guests/{guest}/template", template, queues("createTemplate", "Creates a disk image from a disk of a VM."))
@@ -251,7 +251,12 @@ async fn export(
     let (node, volume) = api.look(|state| {
         let volume = state.resolve::<Volume>(&name)?;
         let reason = match state.place_of_volume(volume) {
-            _ if volume.erasing || matches!(volume.holder, Some(ObjectRef::Job(_))) => {
+            _ if volume.erasing
+                || matches!(
+                    volume.holder,
+                    Some(ObjectRef::Job(_) | ObjectRef::RetainedCopy(_))
+                ) =>
+            {
                 "it is being written or deleted".into()
             }
             JobPlace::On(node) => return Ok((node, volume.id)),

@@ -95,6 +95,10 @@ red     operator POST   /v1/volumes {"name":"red/new","pool":"shared","size_byte
 red     operator PUT    /v1/volumes/red%2Fdata/size {"size_bytes":2097152}
 red     operator PUT    /v1/volumes/red%2Fdata/replicas {"replicas":1}
 red     operator DELETE /v1/volumes/red%2Fdata
+any     viewer   GET    /v1/retained-copies
+red     viewer   GET    /v1/retained-copies/red%2Fdata.1
+red     operator POST   /v1/retained-copies/red%2Fdata.1/restore {"name":"old"}
+red     operator DELETE /v1/retained-copies/red%2Fdata.1
 red     operator POST   /v1/images?name=red/new&size_bytes=1 x
 red     operator DELETE /v1/images/red%2Fbase
 red     operator POST   /v1/security-groups {"name":"red/new","rules":["icmp"]}

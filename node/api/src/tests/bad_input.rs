@@ -414,6 +414,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "/v1/volumes",
             json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 512, "replicas": 1}),
         ),
+        (
+            "POST",
+            "/v1/retained-copies/v.1/restore",
+            json!({"name": "old"}),
+        ),
         ("PUT", "/v1/volumes/v/replicas", json!({"replicas": 2})),
         ("POST", "/v1/volumes/v/move", json!({"pool": "local"})),
         (

@@ -14,6 +14,7 @@ mod under_way;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::Named;
+use godwit_proto::cluster::{Object, Volume};
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, VolumeId};
 
 pub(super) use cluster::settings;
@@ -43,5 +44,13 @@ macro_rules! named {
 named!(named_node, NodeId, node);
 named!(named_guest, GuestId, guest);
 named!(named_pool, PoolId, pool);
-named!(named_volume, VolumeId, volume);
 named!(named_network, NetworkId, network);
+
+/// The same for a volume, with its public ID.
+pub(super) fn named_volume(state: &State, id: VolumeId) -> Named {
+    let found = state.object_known_as::<Volume>(id);
+    Named {
+        id: found.map_or(id, Object::public_id).to_string(),
+        name: found.map_or_else(|| id.to_string(), |volume| volume.meta.name.clone()),
+    }
+}

@@ -3,7 +3,7 @@
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::doubt;
 use godwit_proto::api;
-use godwit_proto::cluster::{Image, Network, Node, Pool, Volume};
+use godwit_proto::cluster::{Image, Network, Node, Object, Pool, RetentionPhase, Volume};
 
 use super::{named_guest, named_node, named_pool};
 
@@ -21,7 +21,16 @@ pub(in super::super) fn pool(state: &State, pool: &Pool) -> api::Pool {
 
 pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
     api::Volume {
-        id: volume.id.to_string(),
+        id: volume.public_id().to_string(),
+        file_id: volume.inherited_id.map(|_| volume.id.to_string()),
+        retained: state
+            .retained_copies()
+            .filter(|copy| copy.volume == volume.public_id() && copy.phase == RetentionPhase::Kept)
+            .map(|copy| api::Named {
+                id: copy.id.to_string(),
+                name: copy.meta.name.clone(),
+            })
+            .collect(),
         name: volume.meta.name.clone(),
         revision: volume.meta.revision.get(),
         created: volume.meta.created.into(),

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::protocol::{JobError, Outcome, Question, Report};
 use super::worker_process::Worker;
 use super::{Jobs, RETRY_INTERVAL, other_error};
+use crate::storage::retention;
 
 /// How long a rollback or a boot test waits for its VM to be off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -143,6 +144,14 @@ impl Jobs {
                     is_read.store(true, Ordering::Relaxed);
                     worker.send(&point.map(|point| point.to_string())).await?;
                 }
+                Report::Question(Question::Reclaim {
+                    file_system,
+                    needed_bytes,
+                }) => {
+                    retention::reclaim_on(&self.log, &self.storage, file_system, needed_bytes)
+                        .await;
+                    worker.send(&()).await?;
+                }
                 Report::Done(outcome) => {
                     break serde_json::from_value(outcome).map_err(other_error)?;
                 }
@@ -166,10 +175,20 @@ impl Jobs {
         match &job.task {
             Task::Rollback { guest, .. } => {
                 self.log.linearize().await?;
-                let checked = self.log.with_state(|state| state.check_rollback(job));
-                checked.map_err(|refusal| refusal.to_coded_error())?;
-                self.power_off(*guest).await?;
-                // If a replica has dropped out since the check, failing now would leave the VM off.
+                if self.log.with_state(State::has_level_4) {
+                    self.commit(BackupCommand::StopForRollback {
+                        job: job.id,
+                        attempt: job.attempt,
+                    })
+                    .await?;
+                    self.vm_requests.end(*guest).await?;
+                    self.await_off(*guest).await;
+                } else {
+                    let checked = self.log.with_state(|state| state.check_rollback(job));
+                    checked.map_err(|refusal| refusal.to_coded_error())?;
+                    self.power_off(*guest).await?;
+                }
+                // If a replica has dropped out since the check, the job could not finish.
                 self.await_replicas(job).await?;
             }
             Task::BootTest(test) => {
@@ -212,13 +231,17 @@ impl Jobs {
     /// Forces a VM off, and waits for that.
     pub(super) async fn power_off(&self, guest: GuestId) -> Result<(), CodedError> {
         self.force_off(guest).await?;
+        self.await_off(guest).await;
+        Ok(())
+    }
+
+    async fn await_off(&self, guest: GuestId) {
         let is_off = |state: &State| {
             state
                 .guest(guest)
                 .is_none_or(|guest| guest.ownership.owner == Owner::Nobody)
         };
         self.log.learn(STOP_TIMEOUT, is_off).await;
-        Ok(())
     }
 
     pub(super) async fn force_off(&self, guest: GuestId) -> Result<(), CodedError> {

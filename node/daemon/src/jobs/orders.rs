@@ -181,6 +181,12 @@ impl Jobs {
             let Some(pool) = pool.filter(|pool| pool.kind == PoolKind::Rbd) else {
                 continue;
             };
+            if crate::storage::retention::reclaim(&self.log, &self.storage, pool.clone(), needed)
+                .await
+                .is_some()
+            {
+                continue;
+            }
             let (storage, name) = (self.storage.clone(), pool.meta.name.clone());
             let room = spawn_blocking(move || storage.probe_rbd_pool(&pool))
                 .await

@@ -113,6 +113,8 @@ pub(super) enum Question {
     /// The disks are read, from the capture with this number. The answer is an `Option` of the backup's point. There is no
     /// answer if what was read is not valid.
     MayCommit(Option<u32>),
+    /// Delete retained copies until this much fits. The answer is empty.
+    Reclaim { file_system: u64, needed_bytes: u64 },
 }
 
 /// Where to find all writes since a backup.

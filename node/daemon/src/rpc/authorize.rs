@@ -5,7 +5,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
     GuestControl, Job, MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange,
-    ReplicaCommand, ResourceCommand,
+    ReplicaCommand, ResourceCommand, RetentionChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -39,6 +39,23 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         },
         Command::Resource(ResourceCommand::EndGrowth(report)) => itself(report.node, "report"),
         Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),
+        Command::Resource(ResourceCommand::ChangeRetained(id, change))
+            if !matches!(
+                **change,
+                RetentionChange::Restore(..) | RetentionChange::Delete
+            ) =>
+        {
+            match state
+                .object(*id)
+                .and_then(|copy| state.node_of_retained(copy))
+            {
+                Some(node) => itself(node, "report on a retained copy"),
+                None => Err(CodedError::new(
+                    ErrorCode::NotFound,
+                    "retained copy not found",
+                )),
+            }
+        }
         Command::Backup(BackupCommand::Trigger { .. }) => leader("trigger a schedule"),
         Command::Backup(BackupCommand::DeleteTestVm(_)) => leader("delete the VM of a boot test"),
         Command::Backup(BackupCommand::BeginJob(_, node)) => itself(*node, "begin a job"),
@@ -47,6 +64,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             | BackupCommand::FinishTemplate { job, .. }
             | BackupCommand::CreateTestVm { job, .. }
             | BackupCommand::ReplicateJob { job, .. }
+            | BackupCommand::StopForRollback { job, .. }
             | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {
             Some(node) => itself(node, "report on a job"),

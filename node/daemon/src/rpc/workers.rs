@@ -7,7 +7,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
     GuestControl, GuestFact, Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand,
-    OperationKind, OwnCordon, ReplicaChange, ResourceCommand, Task, released_text,
+    OperationKind, OwnCordon, ReplicaChange, ResourceCommand, RetentionChange, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -189,9 +189,14 @@ impl Worker<'_> {
                 | BackupCommand::FinishTemplate { job, attempt, .. }
                 | BackupCommand::CreateTestVm { job, attempt, .. }
                 | BackupCommand::ReplicateJob { job, attempt, .. }
+                | BackupCommand::StopForRollback { job, attempt }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
             Command::Resource(ResourceCommand::EndGrowth(report)) => report.node == self.id,
+            Command::Resource(ResourceCommand::ChangeRetained(_, change)) => matches!(
+                **change,
+                RetentionChange::Expire | RetentionChange::Restored | RetentionChange::Gone
+            ),
             // The node has removed the file of a volume that a user has deleted.
             Command::Resource(ResourceCommand::DeleteVolume { id }) => {
                 self.state.volume(*id).is_some_and(|volume| {

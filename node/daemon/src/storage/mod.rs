@@ -7,6 +7,7 @@ mod pool_tasks;
 pub(crate) mod pools;
 pub(crate) mod rbd;
 pub(crate) mod replicas;
+pub(crate) mod retention;
 pub(crate) mod space_guard;
 mod transfer;
 pub(crate) mod volume_gc;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::is_expendable;
 use godwit_proto::api::{HostSpace, PoolRoom};
 use godwit_proto::cluster::{Pool, PoolKind};
 use godwit_proto::id::{NodeId, PoolId};
@@ -108,13 +109,19 @@ impl Pools {
             let is_host = state.check_not_witness(self.me).is_ok();
             local.filter(|_| is_host).cloned().collect()
         });
+        let expendable: Vec<_> = self.replica.with_state(|state| {
+            let own = state
+                .retained_copies()
+                .filter(|copy| copy.node == Some(self.me) && is_expendable(state, copy));
+            own.cloned().collect()
+        });
         let measured = async {
             let measuring = self.measuring.clone().lock_owned().await;
             let storage = self.storage.clone();
             let measure = move || {
                 // The thread holds the lock, because it outlives the timeout.
                 let _measuring = measuring;
-                storage.measure_pools(&local)
+                storage.measure_pools(&local, &expendable)
             };
             spawn_blocking(measure).await.ok()
         };

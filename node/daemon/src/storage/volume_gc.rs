@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, ResourceCommand, Volume};
+use godwit_proto::cluster::{Command, Object, ResourceCommand, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 use godwit_storage::Storage;
@@ -80,19 +80,31 @@ async fn erase(
 /// The volumes that `me` must delete, and whether it has their files: those on this node, those in a shared pool if `me`
 /// is its [`State::node_with_pool`], and those of removed nodes if `me` is the leader.
 fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>> {
-    // The other replicas go first. One on a node that is down stays there, and is reported as unexplained later.
-    let has_replicas = |volume: &Volume| {
-        volume.mirrored().is_some_and(|found| {
-            found.removed.iter().any(|replica| {
-                state.node(replica.node).is_some_and(|node| {
-                    state.holds_lease(node.id) && node.pools.contains(&replica.pool)
-                })
+    // The other replicas and the retained copies go first. Those on a node that is down are deleted when it returns.
+    let can_erase = |node, pool| {
+        state.holds_lease(node)
+            && state
+                .node(node)
+                .is_some_and(|node| node.pools.contains(&pool))
+    };
+    let has_copies = |volume: &Volume| {
+        let mut removed = volume
+            .mirrored()
+            .into_iter()
+            .flat_map(|found| &found.removed);
+        let mut retained = state
+            .retained_copies()
+            .filter(|copy| copy.volume == volume.public_id());
+        removed.any(|replica| can_erase(replica.node, replica.pool))
+            || retained.any(|copy| {
+                state
+                    .node_of_retained(copy)
+                    .is_some_and(|node| can_erase(node, copy.pool))
             })
-        })
     };
     let volumes = state
         .volumes()
-        .filter(|volume| volume.erasing && !has_replicas(volume));
+        .filter(|volume| volume.erasing && !has_copies(volume));
     let own = volumes.filter_map(|volume| {
         let (eraser, has_file) = match volume.node {
             Some(node) if state.node(node).is_none() => (state.leader()?, false),

@@ -121,6 +121,11 @@ pub(super) fn list(pool: Pool, prefix: &str) -> Result<Vec<String>, CodedError> 
     Ok(names)
 }
 
+pub(super) fn rename(pool: Pool, name: &str, to: &str) -> Result<(), CodedError> {
+    pool.rename(name, to)
+        .map_err(cannot("rename RBD image", name))
+}
+
 pub(super) fn remove(pool: Pool, name: &str) -> Result<(), CodedError> {
     ignore(pool.remove(name), &[ErrorKind::NotFound]).map_err(cannot("remove RBD image", name))
 }

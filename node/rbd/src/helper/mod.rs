@@ -82,6 +82,7 @@ fn run() -> io::Result<()> {
             image,
             size_bytes,
         } => images::clone_base(pool, &base, &input, &image, size_bytes),
+        Operation::Rename { image, to } => images::rename(pool, &image, &to),
         Operation::Remove { image } => images::remove(pool, &image),
         Operation::RemoveBase { base } => images::remove_base(pool, &base),
         Operation::Attach(options) => match Volume::open(pool, options) {

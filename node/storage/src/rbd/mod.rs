@@ -19,6 +19,8 @@ use crate::{InitialContent, JobAccess, LocalCopy, StateReader, Storage};
 /// The VM process requires whole blocks of this size for direct I/O on a FUSE file.
 const BLOCK_BYTES: u64 = 4096;
 
+const IMAGE_PREFIX: &str = "godwit-";
+
 impl Storage {
     /// Verifies `access` to the Ceph pool `pool`, and stores its key. Returns what the log may contain, and warnings.
     pub fn register_ceph(
@@ -182,10 +184,30 @@ impl Storage {
         Ok(!self.rbd_client(pool)?.list(image_name(volume))?.is_empty())
     }
 
+    /// The volumes that have an image.
+    pub(crate) fn rbd_volumes(&self, pool: &Pool) -> Result<Vec<VolumeId>, CodedError> {
+        let names = self.rbd_client(pool)?.list(IMAGE_PREFIX.into())?;
+        Ok(names
+            .iter()
+            .filter_map(|name| name.strip_prefix(IMAGE_PREFIX)?.parse().ok())
+            .collect())
+    }
+
+    pub(crate) fn rename_rbd_volume(
+        &self,
+        pool: &Pool,
+        volume: VolumeId,
+        to: VolumeId,
+    ) -> Result<(), CodedError> {
+        self.rbd_client(pool)?
+            .rename(image_name(volume), image_name(to))
+    }
+
     pub(crate) fn remove_rbd_volume(
         &self,
         pool: &Pool,
         volume: VolumeId,
+        _: godwit_control_plane::volumes::Permit,
     ) -> Result<(), CodedError> {
         self.rbd_client(pool)?.remove(image_name(volume))
     }
@@ -239,7 +261,7 @@ pub(crate) fn find_volume(cluster: &impl StateReader, id: VolumeId) -> Option<(V
 }
 
 fn image_name(volume: VolumeId) -> String {
-    format!("godwit-{volume}")
+    format!("{IMAGE_PREFIX}{volume}")
 }
 
 /// Contains the pool's ID, because several clusters may use one Ceph pool.

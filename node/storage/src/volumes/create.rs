@@ -4,7 +4,7 @@
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use godwit_control_plane::volumes::FileOp;
+use godwit_control_plane::volumes::Permit;
 use godwit_image::{clone_file, grow};
 use godwit_proto::api::Seed;
 use godwit_proto::cluster::{Pool, project_name};
@@ -87,14 +87,15 @@ impl Storage {
     ///
     /// # Errors
     /// The pool is unavailable, or the file cannot be deleted.
-    pub fn discard_volume(&self, pool: &Pool, id: VolumeId) -> io::Result<()> {
+    pub fn discard_volume(&self, pool: &Pool, id: VolumeId, permit: Permit) -> io::Result<()> {
         if pool.rbd.is_some() {
-            return self.remove_rbd_volume(pool, id).map_err(io::Error::other);
+            return self
+                .remove_rbd_volume(pool, id, permit)
+                .map_err(io::Error::other);
         }
         let not_mounted = || io::Error::other(format!("pool {} is not mounted", pool.path));
         let directory = self.open_pool(pool).ok_or_else(not_mounted)?;
-        let name = id.to_string();
-        pool_files::apply(&directory, &[FileOp::Remove { name }])
+        pool_files::apply(&directory, &[permit.remove(&id)])
     }
 }
 
@@ -119,6 +120,8 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::MetadataExt;
 
+    use godwit_control_plane::state::State;
+    use godwit_control_plane::volumes::{Evidence, Verdict, judge};
     use godwit_proto::cluster::PoolKind;
     use godwit_proto::id::ImageId;
 
@@ -136,6 +139,9 @@ mod tests {
         let directory = path.join("pool");
         fs::create_dir(&directory).unwrap();
         let pool = test_node::pool(&directory, PoolKind::Local);
+        let Verdict::Erase(permit) = judge(Evidence::NeverCreated(&State::new("test"), id)) else {
+            panic!("the state has no volumes")
+        };
         let create = || {
             let content = InitialContent::Image {
                 id: image,
@@ -147,7 +153,7 @@ mod tests {
             (size.ok(), is_created)
         };
         assert_eq!(create(), (None, false), "the pool may not be mounted");
-        assert!(storage.discard_volume(&pool, id).is_err());
+        assert!(storage.discard_volume(&pool, id, permit).is_err());
 
         assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
         assert_eq!(create(), (Some(1 << 20), true));
@@ -159,8 +165,8 @@ mod tests {
         assert_eq!(create(), (None, false));
         assert_eq!(fs::read(&file).unwrap(), b"data");
 
-        storage.discard_volume(&pool, id).unwrap();
-        storage.discard_volume(&pool, id).unwrap();
+        storage.discard_volume(&pool, id, permit).unwrap();
+        storage.discard_volume(&pool, id, permit).unwrap();
         let left = fs::read_dir(&directory).unwrap().count();
         assert_eq!(left, 1, "only the marker remains");
     }

@@ -244,6 +244,7 @@ mod tests {
             content: None,
             replication: Some(Box::new(replication.clone())),
             holder: None,
+            inherited_id: None,
         };
         let file = directory.join(id.to_string());
         fs::write(&file, [7; 512]).unwrap();

@@ -8,12 +8,15 @@ mod oversized;
 mod pool_files;
 mod reconcile;
 mod replicas;
+mod retained;
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
 
 use godwit_control_plane::state::State;
-use godwit_control_plane::volumes::{self as rules, FileOp, Handover, VolumeFiles};
+use godwit_control_plane::volumes::{
+    self as rules, Evidence, FileOp, Handover, Verdict, VolumeFiles, judge,
+};
 use godwit_proto::cluster::{Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, VolumeId};
@@ -143,8 +146,15 @@ impl Storage {
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
     pub fn erase_volume(&self, cluster: &impl StateReader, id: VolumeId) -> Result<(), CodedError> {
+        let verdict = cluster.read_state(|state| Some(judge(Evidence::Deleted(state.volume(id)?))));
+        let Some(Verdict::Erase(permit)) = verdict else {
+            return Err(CodedError::new(
+                ErrorCode::WrongState,
+                format!("volume {id} is not being deleted"),
+            ));
+        };
         if let Some((_, pool)) = crate::rbd::find_volume(cluster, id) {
-            return self.remove_rbd_volume(&pool, id);
+            return self.remove_rbd_volume(&pool, id, permit);
         }
         let (volume, pool) = self.find_volume(cluster, id)?;
         let _changing = volume.node.map(|_| self.lock_local_volumes());
@@ -156,7 +166,7 @@ impl Storage {
         let names = files.transit.iter().map(|(name, _)| name.to_string());
         let ops = names
             .chain([id.to_string(), replicas::metadata_name(id)])
-            .map(|name| FileOp::Remove { name });
+            .map(|name| permit.remove(&name));
         change(&volume, &pool, Ok(ops.collect()))
     }
 

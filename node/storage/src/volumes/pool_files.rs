@@ -69,7 +69,7 @@ pub(super) fn apply(pool: &Directory, ops: &[FileOp]) -> io::Result<()> {
             }
             FileOp::Link { name, to } => pool.link(name, to)?,
             FileOp::Rename { name, to } => pool.rename_no_replace(name, to)?,
-            FileOp::Remove { name } => match pool.remove(name) {
+            FileOp::Remove { name, .. } => match pool.remove(name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             },

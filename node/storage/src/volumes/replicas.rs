@@ -5,7 +5,9 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
-use godwit_control_plane::volumes::{FileOp, ReplicaAction, check_copied_replica, check_replica};
+use godwit_control_plane::volumes::{
+    Evidence, ReplicaAction, Verdict, check_copied_replica, check_replica, judge, retained_name,
+};
 use godwit_proto::cluster::{Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
 use godwit_proto::id::VolumeId;
 use godwit_proto::replica_file::{
@@ -81,7 +83,7 @@ impl Storage {
     }
 
     /// Deletes the files of a replica that the log has removed, or of an earlier one (REP-09). A data file that the metadata does
-    /// not name is kept, and a disputed one is set aside.
+    /// not name is kept, and a stale or disputed one is retained.
     ///
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
@@ -91,30 +93,29 @@ impl Storage {
         volume: &Volume,
         replica: &VolumeReplica,
     ) -> io::Result<()> {
-        let is_kept = replica.is_disputed && !volume.erasing;
-        let (volume, replica) = (volume.id, replica.id);
         let pool = self.require_pool(pool).map_err(io::Error::other)?;
         let _changing = self.lock_local_volumes();
-        let Some(header) = read_header(&pool, volume)?
-            .filter(|header| header.node == self.node && header.replica <= replica)
-        else {
+        let Some(header) = read_header(&pool, volume.id)? else {
             return Ok(());
         };
-        if is_kept {
-            set_aside(&pool, volume, replica)?;
+        let (name, retained) = (volume.id.to_string(), retained_name(volume.id, replica.id));
+        let data = pool_files::facts(&pool, &name)?;
+        let is_named = data.is_some_and(|data| data.inode == header.inode);
+        match judge(Evidence::Removed(volume, replica, header)) {
+            Verdict::Keep => return Ok(()),
+            Verdict::Erase(permit) if is_named => {
+                pool_files::apply(&pool, &[permit.remove(&name)])?;
+            }
+            Verdict::Erase(_) => {}
+            // After a recovery of the cluster, a replica's ID may have been used before.
+            Verdict::SetAside if is_named && pool.stat(&retained)?.is_none() => {
+                pool.rename_no_replace(&name, &retained)?;
+            }
+            Verdict::SetAside => set_aside(&pool, volume.id, replica.id)?,
         }
-        let data = pool_files::facts(&pool, &volume.to_string())?
-            .filter(|data| data.inode == header.inode);
-        let names = data
-            .map(|_| volume.to_string())
-            .into_iter()
-            .chain([metadata_name(volume)]);
-        pool_files::apply(
-            &pool,
-            &names
-                .map(|name| FileOp::Remove { name })
-                .collect::<Vec<_>>(),
-        )
+        pool.sync()?;
+        pool.remove(&metadata_name(volume.id))?;
+        pool.sync()
     }
 
     /// Whether a volume of a released version has no copies from migrations left here, so that it can get replicas.
@@ -237,7 +238,11 @@ pub(super) fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Opti
 }
 
 /// Whether the metadata file is a copy of the one that Godwit wrote.
-fn is_copy(pool: &Directory, volume: VolumeId, header: &ReplicaHeader) -> io::Result<bool> {
+pub(super) fn is_copy(
+    pool: &Directory,
+    volume: VolumeId,
+    header: &ReplicaHeader,
+) -> io::Result<bool> {
     let file = pool.open_existing(&metadata_name(volume))?.metadata()?;
     Ok(match (header.file_id, file.created()) {
         // Format version 3 has no ID. A copy that preserves times was modified before it was created.
@@ -273,9 +278,11 @@ fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Resu
     if pool_files::is_locked(pool, volume) {
         return Err(io::Error::other("it exists and is in use"));
     }
-    match rustix::fs::seek(pool.open_existing(&name)?, rustix::fs::SeekFrom::Data(0)) {
-        Err(rustix::io::Errno::NXIO) => pool.remove(&name),
-        _ => {
+    let first = rustix::fs::seek(pool.open_existing(&name)?, rustix::fs::SeekFrom::Data(0));
+    let has_data = first != Err(rustix::io::Errno::NXIO);
+    match judge(Evidence::Unknown { has_data }) {
+        Verdict::Erase(permit) => pool_files::apply(pool, &[permit.remove(&name)]),
+        Verdict::Keep | Verdict::SetAside => {
             let mut number = replica;
             while pool.stat(&format!("{name}.stale.{number}"))?.is_some() {
                 number += 1;

@@ -259,7 +259,7 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     assert!(conflict.contains("no majority"), "{conflict}");
     cluster.run(0, "volume discard-replica v --node b --yes");
     await_repair(&cluster);
-    assert!(fs::read(files[1].with_extension("stale.2")).unwrap() == damaged);
+    assert!(fs::read(files[1].with_extension("retained.2")).unwrap() == damaged);
     cluster.run(0, "volume scrub v");
 
     fs::remove_file(&files[1]).unwrap();

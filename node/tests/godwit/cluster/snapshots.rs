@@ -132,6 +132,58 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
 }
 
 #[test]
+fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::with_long_leases(1);
+    let [pool, image] = ["small", "image"].map(|name| cluster.lab.dir().join(name));
+    let path = pool.display();
+    shell(&format!("mkdir {path}"));
+    shell(&format!("mount -t tmpfs -o size=30m,mode=700 none {path}"));
+    cluster.run(0, &format!("pool create small --kind local --path {path}"));
+    cluster.reached_by("small", 1);
+    let [before, after] = [1, 2].map(|byte| vec![byte; 8 << 20]);
+    fs::write(&image, &before).unwrap();
+    cluster.run(
+        0,
+        &format!("volume create v --pool small --from {}", image.display()),
+    );
+    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.run(0, "vm snapshot g before");
+    let id = cluster.disk_of("g");
+    fs::write(pool.join(&id), &after).unwrap();
+
+    cluster.run(0, "vm rollback g before --yes");
+    let retained = |cluster: &Cluster| {
+        cluster.run(0, "volume show v")["retained"][0]["name"]
+            .as_str()
+            .map(String::from)
+    };
+    cluster.run(
+        0,
+        &format!(
+            "volume retained restore {} old",
+            retained(&cluster).unwrap()
+        ),
+    );
+    assert!(cluster.content("old") == after && cluster.content(&id) == before);
+    cluster.run(0, "volume delete old --yes");
+
+    // The pool holds three copies, so the second rollback needs the space that the first has retained.
+    cluster.run(0, "vm rollback g before --yes");
+    cluster.run(0, "vm rollback g before --yes");
+    assert_eq!(cluster.disk_of("g"), id);
+    assert!(retained(&cluster).is_some());
+    fs::write(pool.join("filler"), vec![1; 4 << 20]).ok();
+    cluster.until("the copy yields", |cluster| {
+        retained(cluster).is_none().then_some(())
+    });
+    unmount(&pool, UnmountFlags::DETACH).unwrap();
+}
+
+#[test]
 fn clones_images_and_exports_have_the_content_of_their_vm() {
     let cluster = Cluster::with_default_pool(1);
     let (_, original) = cluster.import_volume();

@@ -28,11 +28,13 @@ impl Cluster {
         self.nodes[node].dir.join("guest-volumes")
     }
 
-    /// The names of a node's files of a volume.
+    /// The names of a node's files of a volume, without retained ones: a slow replica may go stale before it is removed.
     pub(super) fn copies(&self, node: usize, volume: &str) -> Vec<String> {
         let files = fs::read_dir(self.default_pool(node)).unwrap().flatten();
         let names = files.map(|file| file.file_name().into_string().unwrap());
-        names.filter(|name| name.starts_with(volume)).collect()
+        names
+            .filter(|name| name.starts_with(volume) && !name.contains(".retained."))
+            .collect()
     }
 
     /// Creates volume `v` on the first node from 4 MiB that do not compress. Returns its id and content.

@@ -33,6 +33,7 @@ mod migration_resize;
 mod operation_records;
 mod rebalancing;
 mod replicas;
+mod retained;
 mod security_groups;
 mod typed_fields;
 
@@ -64,6 +65,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(migration_resize::records());
     samples.extend(replicas::records());
     samples.extend(operation_records::records());
+    samples.extend(retained::records());
     samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
@@ -410,6 +412,7 @@ fn objects() -> Vec<Sample> {
                 erasing: false,
                 content: None,
                 holder: None,
+                inherited_id: None,
             },
         ),
         record(

@@ -70,16 +70,22 @@ pub(super) fn run(
         .zip(&shared)
         .zip(&volumes)
         .filter(|((_, shared), _)| shared.is_none());
-    space::check(&Vec::from_iter(needs.filter_map(|((file, _), volume)| {
-        Some((&volume.file, space::allocated(file.as_ref()?)))
-    })))?;
+    space::check(
+        daemon,
+        &Vec::from_iter(needs.filter_map(|((file, _), volume)| {
+            Some((&volume.file, space::allocated(file.as_ref()?)))
+        })),
+    )?;
 
     let memory = (outputs.len() > disks.files.len())
         .then(|| tempfile::tempfile_in(&disks.scratch))
         .transpose()?;
     if let Some(memory) = &memory {
         // The VM's process writes it, and cannot be stopped half way.
-        space::check(&[(memory, outputs[disks.files.len()].file.size_bytes)])?;
+        space::check(
+            daemon,
+            &[(memory, outputs[disks.files.len()].file.size_bytes)],
+        )?;
         daemon.begin_step("saving memory", 0);
     }
     let mut moment = Moment::take(daemon, disks, memory.as_ref())?;

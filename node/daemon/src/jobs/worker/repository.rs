@@ -103,9 +103,10 @@ pub(super) fn restore(
         .iter()
         .zip(outputs)
         .filter(|(_, (_, output))| !output.file.is_rbd);
-    space::check(&Vec::from_iter(
-        needs.map(|(volume, (_, output))| (&volume.file, output.data_bytes)),
-    ))?;
+    space::check(
+        daemon,
+        &Vec::from_iter(needs.map(|(volume, (_, output))| (&volume.file, output.data_bytes))),
+    )?;
     let reader = Reader::open(repository, backup)?;
     let files = outputs
         .iter()

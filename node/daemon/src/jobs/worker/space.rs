@@ -10,7 +10,7 @@ use godwit_storage::reserve_bytes;
 use godwit_system::size::bytes;
 
 use super::Daemon;
-use crate::jobs::protocol::{JobError, Report};
+use crate::jobs::protocol::{JobError, Question, Report};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A file this small is not why a pool is nearly full.
@@ -32,7 +32,7 @@ pub(super) fn allocated(file: &File) -> u64 {
 }
 
 /// Checks that each file can grow by its number of bytes.
-pub(super) fn check(needs: &[(&File, u64)]) -> Result<(), JobError> {
+pub(super) fn check(daemon: &Daemon, needs: &[(&File, u64)]) -> Result<(), JobError> {
     let device = |file: &File| file.metadata().ok().map(|found| found.dev());
     for (file, _) in needs {
         let needed: u64 = needs
@@ -40,9 +40,15 @@ pub(super) fn check(needs: &[(&File, u64)]) -> Result<(), JobError> {
             .filter(|(other, _)| device(other) == device(file))
             .map(|(_, bytes)| bytes)
             .sum();
-        if let Some((free, reserve)) =
-            free(file).filter(|(free, reserve)| needed > free.saturating_sub(*reserve))
-        {
+        let shortage =
+            || free(file).filter(|(free, reserve)| needed > free.saturating_sub(*reserve));
+        if let Some(file_system) = shortage().and(device(file)) {
+            daemon.ask::<()>(Question::Reclaim {
+                file_system,
+                needed_bytes: needed,
+            })?;
+        }
+        if let Some((free, reserve)) = shortage() {
             let text = format!(
                 "the copy needs {}, but its pool has {} free, of which {} is reserved for running VMs",
                 bytes(needed),

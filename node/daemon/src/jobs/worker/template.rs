@@ -27,7 +27,7 @@ pub(super) fn run(
     };
     let (image, source) = (NewVolume::open(daemon, &output)?, &disks.files[index].1);
     if let Some(source) = source.open(false).ok().filter(|_| !source.is_rbd) {
-        space::check(&[(&image.file, space::allocated(&source))])?;
+        space::check(daemon, &[(&image.file, space::allocated(&source))])?;
     }
     let mut moment = Moment::of_one(daemon, disks, index)?;
     let (size_bytes, mut result) = (moment.sizes[index], moment.result.clone());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::{Evidence, Verdict, judge};
 use godwit_proto::cluster::Image;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId, PoolId, Revision, VolumeId};
@@ -126,12 +127,12 @@ impl Images {
             return Ok(());
         };
         self.log.linearize().await?;
-        if self
+        if let Verdict::Erase(permit) = self
             .replica
-            .with_state(|state| state.volume(volume).is_none())
+            .with_state(|state| judge(Evidence::NeverCreated(state, volume)))
         {
             let storage = self.storage.clone();
-            let removed = spawn_blocking(move || storage.discard_volume(&pool, volume));
+            let removed = spawn_blocking(move || storage.discard_volume(&pool, volume, permit));
             let removed = removed.await.unwrap_or_else(|error| Err(error.into()));
             removed.map_err(|error| failed(&error))?;
         }

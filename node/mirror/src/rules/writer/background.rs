@@ -251,7 +251,7 @@ impl<M: Medium> Writer<M> {
                 peer.conflict_bytes += differing * u64::from(!was_written);
             }
             Some(_)
-                if peer.logged.is_disputed
+                if !peer.logged.may_be_overwritten()
                     || peer.conflict_bytes > 0 && peer.logged.sync != SyncState::New =>
             {
                 return self.keep_peer(

@@ -281,6 +281,7 @@ pub(super) fn volume() -> Volume {
         erasing: false,
         content: Some(VolumeContent { is_blank: false }),
         holder: None,
+        inherited_id: None,
     }
 }
 

@@ -159,6 +159,7 @@ pub(super) fn records() -> Vec<Sample> {
                 source: Some(Box::new(source)),
                 volumes: vec![VOLUME],
                 is_written: false,
+                stopped_by: None,
             },
         ),
         record(
@@ -169,6 +170,7 @@ pub(super) fn records() -> Vec<Sample> {
                 guest: GUEST,
                 template,
                 memory: Some(VOLUME),
+                cpu_vendor: None,
                 baseline: None,
                 result,
             },

@@ -288,6 +288,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
         ResourceCommand::DeleteRule { id: RULE },
     ];
     let name = |command: &ResourceCommand| match command {
+        ResourceCommand::ChangeRetained(..) => "resource-command-change-retained",
         ResourceCommand::CreatePool { .. } => "resource-command-create-pool",
         ResourceCommand::DeletePool { .. } => "resource-command-delete-pool",
         ResourceCommand::CreateRbdPool { .. } => "resource-command-create-rbd-pool",

@@ -1,0 +1,278 @@
+//! Finds, restores and deletes the files of retained copies (`docs/spec/retention.md`).
+//!
+//! No volume uses their names, and each step is one rename or removal, so they need no lock.
+
+use std::io;
+
+use godwit_control_plane::volumes::{Evidence, FileOp, Permit, Verdict, judge, retained_name};
+use godwit_proto::cluster::{Pool, RetainedCopy, RetentionChange, RetentionPhase};
+use godwit_proto::id::VolumeId;
+
+use super::pool_files;
+use super::replicas::{is_copy, metadata_name, read_header};
+use crate::directory::Directory;
+use crate::pool_space::BLOCK_BYTES;
+use crate::{StateReader, Storage};
+
+/// An open pool.
+enum Place<'a> {
+    Directory(Directory),
+    /// With the volumes that have an image.
+    Rbd(&'a Pool, Vec<VolumeId>),
+}
+
+impl Storage {
+    /// Does what the log asks for with the `copies` in `pool`. Returns the report for each, if there is one.
+    ///
+    /// # Errors
+    /// The pool is unavailable.
+    pub fn settle_retained(
+        &self,
+        pool: &Pool,
+        copies: &[RetainedCopy],
+    ) -> io::Result<Vec<io::Result<Option<RetentionChange>>>> {
+        let place = self.open_place(pool)?;
+        Ok(copies
+            .iter()
+            .map(|copy| self.settle(&place, copy))
+            .collect())
+    }
+
+    /// Deletes retained copies, the oldest first, until `pool` can take `needed_bytes` without running short. It needs no
+    /// quorum, which a full disk may prevent. Returns how many bytes are to spare, if that is known.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or a file cannot be deleted.
+    pub fn reclaim_space(
+        &self,
+        cluster: &impl StateReader,
+        pool: &Pool,
+        needed_bytes: u64,
+    ) -> io::Result<Option<u64>> {
+        let Some((free, minimum)) = self.free_and_minimum(pool) else {
+            return Ok(None);
+        };
+        let wanted = minimum.saturating_add(needed_bytes);
+        if free >= wanted {
+            return Ok(Some(free - wanted));
+        }
+        let mut copies: Vec<RetainedCopy> = cluster.read_state(|state| {
+            let here = state.retained_copies().filter(|copy| {
+                copy.pool == pool.id && copy.node.is_none_or(|node| node == self.node)
+            });
+            here.cloned().collect()
+        });
+        copies.sort_by_key(|copy| copy.meta.revision);
+        let (place, mut missing) = (self.open_place(pool)?, wanted - free);
+        for copy in copies {
+            // A restore may have begun while the previous copy was deleted.
+            let verdict = cluster.read_state(|state| {
+                Some(judge(Evidence::Shortage(
+                    state,
+                    state.object(copy.id)?,
+                    missing,
+                )))
+            });
+            if let Some(Verdict::Erase(permit)) = verdict
+                && let Some(freed) = self.erase_retained(&place, &copy, permit)?
+            {
+                tracing::info!(
+                    copy = copy.meta.name,
+                    "deleted a retained copy to free space"
+                );
+                // Some file systems report freed space only later.
+                missing = missing.saturating_sub(freed);
+            }
+        }
+        Ok((missing == 0).then_some(0))
+    }
+
+    /// The bytes that are allocated to a copy.
+    pub(crate) fn retained_bytes(&self, pool: &Directory, copy: &RetainedCopy) -> Option<u64> {
+        let found = pool.stat(&self.find_retained(pool, copy).ok()??).ok()??;
+        Some(found.st_blocks.unsigned_abs() * BLOCK_BYTES)
+    }
+
+    fn open_place<'a>(&self, pool: &'a Pool) -> io::Result<Place<'a>> {
+        let place = match pool.rbd {
+            Some(_) => self.rbd_volumes(pool).map(|found| Place::Rbd(pool, found)),
+            None => self.require_pool(pool).map(Place::Directory),
+        };
+        place.map_err(io::Error::other)
+    }
+
+    fn settle(
+        &self,
+        place: &Place<'_>,
+        copy: &RetainedCopy,
+    ) -> io::Result<Option<RetentionChange>> {
+        if let RetentionPhase::Restoring(volume) = copy.phase {
+            return Ok(Some(match self.restore_retained(place, copy, volume)? {
+                true => RetentionChange::Restored,
+                false => RetentionChange::Gone,
+            }));
+        }
+        let exists = match (judge(Evidence::Released(copy)), place) {
+            (Verdict::Erase(permit), _) => {
+                self.erase_retained(place, copy, permit).map(|_| false)?
+            }
+            (_, Place::Rbd(_, images)) => images.contains(&copy.file),
+            (_, Place::Directory(pool)) => self.find_retained(pool, copy)?.is_some(),
+        };
+        Ok((!exists).then_some(RetentionChange::Gone))
+    }
+
+    /// Returns whether `volume` has its file, which an interrupted attempt may have renamed.
+    fn restore_retained(
+        &self,
+        place: &Place<'_>,
+        copy: &RetainedCopy,
+        volume: VolumeId,
+    ) -> io::Result<bool> {
+        let pool = match place {
+            Place::Rbd(_, images) if images.contains(&volume) => return Ok(true),
+            Place::Rbd(_, images) if !images.contains(&copy.file) => return Ok(false),
+            Place::Rbd(pool, _) => {
+                return self
+                    .rename_rbd_volume(pool, copy.file, volume)
+                    .map(|()| true)
+                    .map_err(io::Error::other);
+            }
+            Place::Directory(pool) => pool,
+        };
+        let name = volume.to_string();
+        if pool.stat(&name)?.is_none() {
+            let Some(found) = self.find_retained(pool, copy)? else {
+                return Ok(false);
+            };
+            pool.rename_no_replace(&found, &name)?;
+        }
+        // A stale replica may have missed a growth. This also syncs the file and its new name.
+        pool_files::apply(
+            pool,
+            &[FileOp::Create {
+                name,
+                size_bytes: copy.size_bytes,
+            }],
+        )?;
+        self.remove_metadata(pool, copy).map(|()| true)
+    }
+
+    /// Returns about how many bytes it has freed, or `None` if the copy has no file.
+    fn erase_retained(
+        &self,
+        place: &Place<'_>,
+        copy: &RetainedCopy,
+        permit: Permit,
+    ) -> io::Result<Option<u64>> {
+        match place {
+            Place::Rbd(_, images) if !images.contains(&copy.file) => Ok(None),
+            Place::Rbd(pool, _) => self
+                .remove_rbd_volume(pool, copy.file, permit)
+                .map(|()| Some(copy.size_bytes))
+                .map_err(io::Error::other),
+            Place::Directory(pool) => {
+                let freed = self.retained_bytes(pool, copy);
+                let op = self
+                    .find_retained(pool, copy)?
+                    .map(|name| permit.remove(&name));
+                pool_files::apply(pool, op.as_slice())?;
+                self.remove_metadata(pool, copy).map(|()| freed)
+            }
+        }
+    }
+
+    /// The name of a copy's file. It was set aside only if its replica left the volume before the volume ended.
+    fn find_retained(&self, pool: &Directory, copy: &RetainedCopy) -> io::Result<Option<String>> {
+        if let Some(name) = copy
+            .replica
+            .map(|replica| retained_name(copy.file, replica))
+            && pool.stat(&name)?.is_some()
+        {
+            return Ok(Some(name));
+        }
+        let name = copy.file.to_string();
+        let Some(data) = pool_files::facts(pool, &name)? else {
+            return Ok(None);
+        };
+        let is_it = match copy.replica {
+            None => true,
+            // A later replica has the same file name, and so has that of another node that uses this directory.
+            Some(replica) => match read_header(pool, copy.file)? {
+                Some(header) if header.node == self.node && header.replica <= replica => {
+                    data.inode == header.inode || is_copy(pool, copy.file, &header)?
+                }
+                _ => false,
+            },
+        };
+        Ok(is_it.then_some(name))
+    }
+
+    fn remove_metadata(&self, pool: &Directory, copy: &RetainedCopy) -> io::Result<()> {
+        let is_own = read_header(pool, copy.file)?.is_some_and(|header| {
+            header.node == self.node && copy.replica.is_none_or(|replica| header.replica <= replica)
+        });
+        if is_own {
+            pool.remove(&metadata_name(copy.file))?;
+            pool.sync()?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use godwit_proto::api::RetentionReason;
+    use godwit_proto::cluster::{Meta, PoolKind};
+    use godwit_proto::id::RetainedCopyId;
+
+    use super::*;
+    use crate::test_node;
+
+    #[test]
+    fn a_restore_can_be_repeated_and_no_step_touches_a_later_replica() {
+        let (_dir, path, layout) = test_node::layout();
+        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
+        fs::create_dir(&directory).unwrap();
+        let pool = test_node::pool(&directory, PoolKind::Local);
+        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let [file, new, other] = [1, 2, 3].map(|byte| VolumeId::from_bytes([byte; 16]));
+        fs::write(directory.join(file.to_string()), "live").unwrap();
+        fs::write(directory.join(retained_name(file, 2)), "old").unwrap();
+        for (phase, report) in [
+            (RetentionPhase::Kept, None),
+            (
+                RetentionPhase::Restoring(new),
+                Some(RetentionChange::Restored),
+            ),
+            (
+                RetentionPhase::Restoring(new),
+                Some(RetentionChange::Restored),
+            ),
+            (
+                RetentionPhase::Restoring(other),
+                Some(RetentionChange::Gone),
+            ),
+            (RetentionPhase::Deleting, Some(RetentionChange::Gone)),
+        ] {
+            let copy = RetainedCopy {
+                id: RetainedCopyId::from_bytes([4; 16]),
+                meta: Meta::default(),
+                volume: file,
+                file,
+                replica: Some(2),
+                pool: pool.id,
+                node: Some(storage.node),
+                size_bytes: 4,
+                reason: RetentionReason::Stale,
+                phase,
+            };
+            let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
+            assert_eq!(reports.remove(0).unwrap(), report);
+        }
+        let read = |id: VolumeId| fs::read(directory.join(id.to_string())).unwrap();
+        assert_eq!([read(file), read(new)], [b"live", b"old\0"]);
+    }
+}
