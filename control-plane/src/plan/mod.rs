@@ -16,6 +16,7 @@ mod protection;
 pub mod rebalance;
 mod replicas;
 mod restart;
+pub mod roll;
 mod standby;
 #[cfg(test)]
 mod tests;

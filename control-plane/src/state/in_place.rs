@@ -3,7 +3,7 @@
 //! From there on they follow the rules of any live migration, with the node as both source and target.
 
 use godwit_proto::cluster::{Guest, MigrationReason, ObjectRef};
-use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::migrate::{Mode, Terms};
 
 use super::guest_control::want_running;
@@ -21,15 +21,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         self.check_new_migration(id)?;
         let guest = self.guests.want(guest)?.clone();
-        self.check_conflicts(&guest, VmAction::Upgrade)?;
-        let (node, epoch) = want_running(&guest)?;
-        self.want_ready(node)?;
-        self.check_migration_limits(node)?;
-        self.check_replicas_can_migrate(&guest, node)?;
-        if let Some((found, fix)) = self.in_place_blocker(&guest) {
-            let (name, found) = (guest.meta.name, found.into());
-            return Err(Refusal::GuestState { name, found, fix });
-        }
+        let (node, epoch) = self.check_in_place(&guest)?;
         let terms = Terms {
             mode: Some(Mode::Local),
             timeout_ms: Some(TIMEOUT_MS),
@@ -38,6 +30,20 @@ impl State {
         };
         let how = (&MigrationReason::Asked, &terms, false);
         self.begin_migration(context, id, guest, (node, epoch, node), how)
+    }
+
+    /// Checks that a VM can move to a new process now, and returns its node and epoch.
+    pub(crate) fn check_in_place(&self, guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
+        self.check_conflicts(guest, VmAction::Upgrade)?;
+        let (node, epoch) = want_running(guest)?;
+        self.want_ready(node)?;
+        self.check_migration_limits(node)?;
+        self.check_replicas_can_migrate(guest, node)?;
+        if let Some((found, fix)) = self.in_place_blocker(guest) {
+            let (name, found) = (guest.meta.name.clone(), found.into());
+            return Err(Refusal::GuestState { name, found, fix });
+        }
+        Ok((node, epoch))
     }
 
     fn in_place_blocker(&self, guest: &Guest) -> Option<(&'static str, &'static str)> {

@@ -49,6 +49,9 @@ impl State {
             } => {
                 let mut node = self.nodes.want_at(*node, *expected)?.clone();
                 check::labels("labels", labels)?;
+                if labels.value(crate::plan::rebalance::ROLL_LABEL).is_some() {
+                    self.check_no_roll()?;
+                }
                 node.meta.labels = labels.clone();
                 node.keys = self.granted_keys(&node);
                 node.meta.generation = node.meta.generation.next();
@@ -576,6 +579,7 @@ impl State {
         self.index.inventory.remove_node(id);
         self.index.told.remove(&id);
         self.forget_replicas_of(context, id);
+        self.remove_from_roll(context, id);
         self.abandon_retained(context, |copy| copy.node == Some(id));
         self.deleted(context, object);
         self.remember_removed(context, id, node.meta.name.clone());

@@ -41,6 +41,7 @@ impl State {
             now: now.max(self.now),
             actor: "recovery",
         };
+        self.abort_roll_for_recovery(context);
         for job in Vec::from_iter(
             self.objects::<Job>()
                 .filter(|job| !job.phase.is_finished())

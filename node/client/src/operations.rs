@@ -6,8 +6,9 @@ use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
     DrainPlan, Event, Explanation, Guest, History, MigrateGuest, Migration, MoveVolume, Node,
     Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan, RecoverVolume, ReplaceLabels,
-    ResizeVolume, Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings, StartDrain,
-    StartGuest, StartRestore, Strategy, Tuning, Usage, Volume, WatchLine, Written,
+    ReportRoll, ResizeVolume, Resource, Restore, Roll, SetNic, SetPolicy, SetReplicas, SetSize,
+    Settings, StartDrain, StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage, Volume,
+    WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -409,6 +410,23 @@ impl Client {
         self.plan_rebalance(None)
             .param("make_room_for", Some(guest))
             .param("node", node)
+    }
+
+    /// Continues a roll with a new driver.
+    pub fn resume_roll(&self, roll: &str, request: &StartRoll) -> Call<Written<Roll>> {
+        self.action::<Roll, _>(Method::POST, roll, "resume")
+            .json(request)
+    }
+
+    /// Requests a step of a roll, or reports its result.
+    pub fn report_roll(&self, roll: &str, request: &ReportRoll) -> Call<Written<Roll>> {
+        self.action::<Roll, _>(Method::POST, roll, "report")
+            .json(request)
+    }
+
+    /// Aborts a roll or an upgrade.
+    pub fn abort_roll(&self, roll: &str) -> Call<Written<Roll>> {
+        self.action::<Roll, _>(Method::POST, roll, "abort")
     }
 
     /// Pauses a rebalance.

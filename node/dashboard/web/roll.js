@@ -1,4 +1,4 @@
-// A rolling maintenance. Each node that it has yet to complete has a label `DRIVER.STEP` (node/src/cli/roll/progress.rs).
+// A rolling maintenance. Each node that it has yet to complete has a label `DRIVER.STEP` (control-plane/src/state/roll/label.rs).
 
 import { h } from './dom.js';
 import { db } from './store.js';

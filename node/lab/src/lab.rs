@@ -34,6 +34,8 @@ pub(crate) struct Node {
     disk: Option<Disk>,
     command: Vec<OsString>,
     daemon: Option<Child>,
+    /// Stands in for the boot ID of the kernel, which all nodes share.
+    boots: u32,
 }
 
 /// A cluster on this machine. Dropping it kills its processes and removes its files.
@@ -150,6 +152,7 @@ impl Lab {
             disk: None,
             command,
             daemon: None,
+            boots: 0,
         });
         Ok(())
     }
@@ -238,6 +241,7 @@ impl Lab {
         command.arg("--data-dir").arg(&node.dir);
         command.arg("--socket").arg(self.socket(index));
         command.env(NODE_VARIABLE, &node.dir);
+        command.env("GODWIT_BOOT_ID", format!("lab-{}", node.boots));
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = node.site.spawn(command.stderr(log));
         child.map_err(|error| failed("cannot start a node process", &error))
@@ -295,6 +299,7 @@ impl Lab {
         let node = &mut self.nodes[index];
         let _ = node.disk.as_mut().map(|disk| disk.set_stalled(false));
         processes::kill_below(&node.dir);
+        node.boots += 1;
     }
 
     /// Kills all processes of a node and discards its unsynced writes, until [`Disk::restore_power`].

@@ -52,6 +52,7 @@ mod rebalance;
 mod replication;
 mod resource;
 mod retained;
+mod roll;
 mod rule;
 #[cfg(feature = "schema")]
 mod schema;
@@ -107,6 +108,7 @@ pub use rebalance::{
 pub use replication::*;
 pub use resource::*;
 pub use retained::{RestoreRetainedCopy, RetainedCopy, RetentionReason};
+pub use roll::{ReportRoll, Roll, RollGuest, RollNode, RollReport, StartRoll};
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use security_group::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
 pub use stall::{Stall, StallReason};

@@ -107,6 +107,9 @@ pub struct NodeUsage {
     /// Whether the daemon runs another binary than the one that is installed. Absent if the daemon cannot restart itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated: Option<bool>,
+    /// The kernel's boot ID, which changes at each reboot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_id: Option<String>,
 }
 
 impl NodeUsage {

@@ -94,6 +94,8 @@ families! {
     SecurityGroup(super::SecurityGroupCommand),
     /// Commands about node certificates and the CA.
     Certificate(super::CertificateCommand),
+    /// Commands about rolls and upgrades.
+    Roll(super::RollCommand),
 }
 
 impl Command {

@@ -25,6 +25,7 @@
 //! | `guest_note` | an event that a node raises about a VM |
 //! | `guest_options` | a VM's published ports and image name |
 //! | `guest_tuning` | a VM's limits, start priority and pinning |
+//! | `roll` | rolls and in-place upgrades, and the commands about them |
 //! | `rebalance` | migrations that improve the placement of VMs, and the commands about them |
 //! | `backup`, `job` | snapshots, backup targets and schedules; the jobs that copy disks |
 //! | `released` | the formats below feature level 3 |
@@ -81,6 +82,7 @@ mod replication;
 mod resource;
 mod response;
 mod retained;
+mod roll;
 mod rule;
 mod security_group;
 mod settings;
@@ -153,6 +155,10 @@ pub use replication::{
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use retained::{RetainedCopy, RetentionChange, RetentionPhase};
+pub use roll::{
+    DriverReport, HostCommand, Roll, RollChange, RollCommand, RollDecision, RollNode, RollOptions,
+    RollStep, VmUpgradeStep,
+};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
 pub use security_group::{
     InboundRule, SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource,

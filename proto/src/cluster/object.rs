@@ -117,6 +117,8 @@ pub enum ObjectRef {
     OperationRecord(OperationId),
     /// A retained copy of a volume.
     RetainedCopy(crate::id::RetainedCopyId),
+    /// A roll or an upgrade.
+    Roll(OperationId),
 }
 
 impl ObjectRef {
@@ -159,6 +161,7 @@ impl ObjectRef {
             Self::Operation(id) => of::<Operation>(id),
             Self::Image(id) => of::<Image>(id),
             Self::Rebalance(id) => of::<Rebalance>(id),
+            Self::Roll(id) => of::<super::Roll>(id),
             Self::Job(id) => of::<Job>(id),
             Self::Snapshot(id) => of::<VmSnapshot>(id),
             Self::Target(id) => of::<BackupTarget>(id),

@@ -38,6 +38,7 @@ pub fn automatic_request(state: &State, now: Timestamp) -> Option<Request> {
         || state
             .nodes()
             .any(|node| node.meta.labels.value(ROLL_LABEL).is_some())
+        || state.active_roll().is_some()
         || returning.any(|(_, status)| matches!(status, Return::Waiting | Return::Moving));
     let max_moves = state.rebalance_allowance(now.as_millis());
     (!is_in_maintenance && max_moves > 0).then(|| Request {

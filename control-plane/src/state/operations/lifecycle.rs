@@ -3,14 +3,14 @@
 use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
     MigrationReason, MigrationResize, MoveOutcome, Object, ObjectRef, ObservedState, Operation,
-    OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance, RunIntent,
-    Volume,
+    OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance, Roll,
+    RollStep, RunIntent, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{OperationId, Timestamp};
 
 use super::records::record_name;
-use crate::state::{Context, State};
+use crate::state::{Context, State, upgrade_migration_id};
 
 /// `None` while the operation is in progress.
 type Outcome = Option<Result<(), CodedError>>;
@@ -72,11 +72,31 @@ impl State {
             ObjectRef::Job(id) => self.object::<Job>(id).map(|job| vec![begun_job(job)]),
             ObjectRef::Operation(id) => self.operation(id).map(|drain| {
                 let OperationKind::Drain { node } = drain.kind;
+                let is_parent = |roll: &&Roll| {
+                    roll.batch()
+                        .any(|one| (one.id, one.step) == (node, RollStep::Draining))
+                };
+                vec![Beginning {
+                    parent: self.active_roll().filter(is_parent).map(|roll| roll.id),
+                    ..Beginning::dedicated(
+                        Type::Drain,
+                        id.as_bytes(),
+                        &drain.meta,
+                        vec![ObjectRef::Node(node)],
+                    )
+                }]
+            }),
+            ObjectRef::Roll(id) => self.object::<Roll>(id).map(|roll| {
+                let nodes = roll
+                    .nodes
+                    .iter()
+                    .map(|one| ObjectRef::Node(one.id))
+                    .collect();
                 vec![Beginning::dedicated(
-                    Type::Drain,
+                    roll.kind(),
                     id.as_bytes(),
-                    &drain.meta,
-                    vec![ObjectRef::Node(node)],
+                    &roll.meta,
+                    nodes,
                 )]
             }),
             ObjectRef::Rebalance(id) => self.object::<Rebalance>(id).map(|found| {
@@ -122,7 +142,7 @@ impl State {
                 .subject(record)
                 .map(|drain: &Operation| state_outcome(&drain.state)),
             Type::Rebalance => self.subject(record).map(rebalance_outcome),
-            Type::Roll | Type::Upgrade => None,
+            Type::Roll | Type::Upgrade => self.subject(record).map(roll_outcome),
         };
         found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
     }
@@ -166,7 +186,10 @@ impl State {
         Beginning {
             name: record_name(kind, &vm.name),
             parent: match migration.reason {
-                MigrationReason::Asked => None,
+                MigrationReason::Asked => self
+                    .active_roll()
+                    .map(|roll| roll.id)
+                    .filter(|id| upgrade_migration_id(*id, migration.guest) == migration.id),
                 MigrationReason::Drain(drain) => Some(drain),
                 MigrationReason::Rebalance => self
                     .active_rebalance()
@@ -330,6 +353,11 @@ fn state_outcome(state: &OperationState) -> Outcome {
         }
         OperationState::Aborted { reason, .. } => Some(canceled(reason)),
     }
+}
+
+fn roll_outcome(roll: &Roll) -> Outcome {
+    roll.ended
+        .map(|_| roll.error.as_deref().cloned().map_or(Ok(()), Err))
 }
 
 fn rebalance_outcome(rebalance: &Rebalance) -> Outcome {

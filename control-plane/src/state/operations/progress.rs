@@ -4,7 +4,8 @@ use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, GrowthPhase, Guest, Job, JobPhase, Migration,
     MigrationPhase, MoveOutcome, ObjectRef, Operation, OperationKind, OperationRecord,
     OperationState, OperationType as Type, Rebalance, RebalanceCommand, ReplicaChange,
-    ReplicaCommand, ResourceCommand, Volume, VolumeReplica, limits,
+    ReplicaCommand, ResourceCommand, Roll, RollChange, RollCommand, RollStep, Volume,
+    VolumeReplica, limits,
 };
 use godwit_proto::id::{MigrationId, NodeId};
 
@@ -57,7 +58,7 @@ impl State {
             }
             Type::Drain => self.drain_progress(self.subject(record)?),
             Type::Rebalance => self.rebalance_progress(self.subject(record)?),
-            Type::Roll | Type::Upgrade => return None,
+            Type::Roll | Type::Upgrade => roll_progress(self.subject(record)?),
         };
         progress.waits_for.dedup();
         progress.waits_for.truncate(limits::MAX_BLOCKERS);
@@ -85,6 +86,10 @@ impl State {
                     reason: "the drain was canceled".into(),
                 })
             }
+            (_, ObjectRef::Roll(roll)) => Command::Roll(RollCommand {
+                roll,
+                change: RollChange::Abort,
+            }),
             (_, ObjectRef::Rebalance(id)) => Command::Rebalance(RebalanceCommand::Abort(id)),
             (Type::Resize, ObjectRef::Volume(id))
                 if let Some(growth) = self.volume(id).and_then(Volume::growing) =>
@@ -290,6 +295,34 @@ impl State {
                 .filter_map(|one| self.in_the_way(self.guest(one.guest)?, VmAction::Rebalance))
                 .collect(),
         }
+    }
+}
+
+fn roll_progress(roll: &Roll) -> Progress {
+    let step = roll.batch().map(|node| node.step).min();
+    let left = roll.nodes.iter().filter(|node| node.step != RollStep::Done);
+    Progress {
+        phase: match step {
+            _ if roll.error.is_some() => "stopped",
+            Some(RollStep::Pending | RollStep::DrainRequested) => "checking",
+            Some(RollStep::Cordoned | RollStep::Draining) => "draining",
+            Some(RollStep::Drained | RollStep::CommandRequested | RollStep::CommandGranted) => {
+                "maintaining"
+            }
+            Some(RollStep::Rebooting | RollStep::Down) => "rebooting",
+            Some(RollStep::Restarting) => "restarting",
+            Some(RollStep::Returning) => "returning",
+            Some(RollStep::Restoring) => "restoring",
+            Some(RollStep::Done) | None => "upgrading-vms",
+        },
+        percent: step.and(percent(left.count(), roll.nodes.len())),
+        waits_for: match &roll.error {
+            Some(error) => vec![
+                error.to_string(),
+                "run `godwit cluster roll` with --resume or --abort".into(),
+            ],
+            None => roll.waits_for.clone(),
+        },
     }
 }
 

@@ -105,6 +105,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/cluster/rebalance"
             | "/v1/operations/{operation}"
             | "/v1/rebalances/{rebalance}"
+            | "/v1/rolls"
+            | "/v1/rolls/{roll}"
             | "/v1/rules/{rule}"
             | "/v1/backup-schedules/{backup-schedule}"
             | "/v1/migrations/{migration}/receipt"

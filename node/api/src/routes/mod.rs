@@ -25,6 +25,7 @@ mod rebalances;
 mod replicas;
 mod resources;
 mod retained;
+mod rolls;
 mod rules;
 mod security_groups;
 mod snapshots;
@@ -46,6 +47,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         rules::routes,
         security_groups::routes,
         rebalances::routes,
+        rolls::routes,
         tuning::routes,
         controls::routes,
         hardware::routes,

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::plan::rebalance::ROLL_LABEL;
 use godwit_proto::api::{self, Cordon, ReplaceLabels, labels};
 use godwit_proto::cluster::{
     Command, CordonCause, Node, NodeCommand, ObjectRef, OwnCordon, released_text,
@@ -142,9 +143,21 @@ pub(in super::super) async fn replace_labels(
     Json(request): Json<ReplaceLabels>,
 ) -> Result<Response, ApiError> {
     change(&api, &requester.request(&request), |state| {
+        let node = find::node(state, &name)?;
+        let mut wanted = request.labels.clone();
+        if let Some(shown) = state.roll_label(node.id) {
+            if wanted.get(ROLL_LABEL) == Some(&shown) {
+                wanted.remove(ROLL_LABEL);
+            } else if request.revision.is_some() && labels(&wanted) == node.meta.labels {
+                // A released CLI aborts a roll by removing its label, and must not report success.
+                state
+                    .check_no_roll()
+                    .map_err(|refusal| refusal.to_coded_error())?;
+            }
+        }
         let command = NodeCommand::SetLabels {
-            node: find::node(state, &name)?.id,
-            labels: labels(&request.labels),
+            node: node.id,
+            labels: labels(&wanted),
             expected: request.revision.map(Revision::new),
         };
         Ok(Decision::once(Command::Node(command)))

@@ -118,6 +118,8 @@ cluster viewer   GET    /v1/cluster/ca
 cluster viewer   GET    /v1/cluster/rebalance
 cluster viewer   GET    /v1/operations/x
 cluster viewer   GET    /v1/rebalances/x
+cluster viewer   GET    /v1/rolls
+cluster viewer   GET    /v1/rolls/x
 cluster viewer   GET    /v1/rules/hidden-rule
 cluster viewer   GET    /v1/backup-schedules/x
 cluster viewer   GET    /v1/migrations/red%2Fweb/receipt
@@ -166,6 +168,10 @@ cluster admin    PUT    /v1/pools/shared/ceph {"conf":"c","keyring":"k"}
 cluster admin    DELETE /v1/pools/local
 cluster admin    PUT    /v1/nodes/a/labels {"labels":{}}
 cluster admin    POST   /v1/nodes/a/restart
+cluster admin    POST   /v1/rolls {"batches":[],"timeout_seconds":1}
+cluster admin    POST   /v1/rolls/x/resume {"batches":[],"timeout_seconds":1}
+cluster admin    POST   /v1/rolls/x/report {"driver":1,"report":{"request-drain":{"node":"a"}}}
+cluster admin    POST   /v1/rolls/x/abort
 cluster admin    DELETE /v1/nodes/b
 cluster admin    POST   /v1/projects {"name":"new"}
 cluster admin    PUT    /v1/projects/red/quota {"vms":9}

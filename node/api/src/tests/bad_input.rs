@@ -451,6 +451,21 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "POST",
+            "/v1/rolls",
+            json!({"batches": [["a"]], "driver": 1, "commands": [{"digest": 1, "reboots": true}], "timeout_seconds": 9}),
+        ),
+        (
+            "POST",
+            "/v1/rolls/x/resume",
+            json!({"batches": [["a"]], "timeout_seconds": 9}),
+        ),
+        (
+            "POST",
+            "/v1/rolls/x/report",
+            json!({"driver": 1, "report": {"succeeded": {"node": "a", "index": 0}}}),
+        ),
+        (
+            "POST",
             "/v1/rebalances",
             json!({"moves": [{"guest": "g", "source": "a", "target": "b", "reason": "cpu-wait", "detail": "x", "expected_gain_permille": 1}]}),
         ),

@@ -473,6 +473,7 @@ impl Cluster for Fake {
                 clock: None,
                 feature_level: Some(3),
                 outdated: Some(false),
+                boot_id: None,
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
             space: self.space.lock().unwrap().clone(),

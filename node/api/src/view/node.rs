@@ -1,5 +1,6 @@
 //! Nodes.
 
+use godwit_control_plane::plan::rebalance::ROLL_LABEL;
 use godwit_control_plane::state::State;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
@@ -14,12 +15,18 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
         used_vcpus += u64::from(guest.template.vcpus);
         used_memory_bytes += guest.template.memory_bytes;
     }
+    let mut labels = label_map(&node.meta.labels);
+    labels.extend(
+        state
+            .roll_label(node.id)
+            .map(|value| (ROLL_LABEL.into(), value)),
+    );
     let capacity = &node.capacity;
     let certificate = node.certificate.map(|byte| format!("{byte:02x}")).concat();
     api::Node {
         id: node.id.to_string(),
         name: node.meta.name.clone(),
-        labels: label_map(&node.meta.labels),
+        labels,
         revision: node.meta.revision.get(),
         generation: node.meta.generation.get(),
         created: node.meta.created.into(),

@@ -49,8 +49,16 @@ pub(crate) fn usage() -> Option<NodeUsage> {
     Some(NodeUsage {
         load_permille: (load * 1000.0).round() as u32,
         available_bytes: memory_of(&memory, "MemAvailable:")?,
+        boot_id: boot_id(),
         ..NodeUsage::default()
     })
+}
+
+/// Nodes that share a kernel, such as containers, can be given their own boot IDs.
+fn boot_id() -> Option<String> {
+    let id = std::env::var("GODWIT_BOOT_ID")
+        .or_else(|_| fs::read_to_string("/proc/sys/kernel/random/boot_id"));
+    Some(id.ok()?.trim().into())
 }
 
 /// The value of a line of `/proc/meminfo`, in bytes.

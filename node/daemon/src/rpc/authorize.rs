@@ -5,7 +5,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
     GuestControl, Job, MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange,
-    ReplicaCommand, ResourceCommand, RetentionChange,
+    ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -78,6 +78,9 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         }
         Command::Certificate(CertificateCommand::AddCa(..) | CertificateCommand::SwitchCa(_)) => {
             leader("introduce a new CA")
+        }
+        Command::Roll(command) if matches!(command.change, RollChange::Leader(..)) => {
+            leader("take a step of a roll")
         }
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),

@@ -1,17 +1,17 @@
 //! The operator's commands.
 
 use std::fs;
-use std::io;
+use std::io::{self, BufRead};
 use std::process::{self, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use godwit_proto::cluster::HostCommand;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use super::super::session::LOOK_EVERY;
+use super::super::session::{LOOK_EVERY, Session};
 use super::Reboots;
-use super::progress::CommandStep;
 
 /// The exit code of ssh when the host closes the connection, as one that reboots may.
 const SSH_DISCONNECTED: i32 = 255;
@@ -61,10 +61,35 @@ impl Commands {
         })
     }
 
-    /// Whether the commands that were completed before `step` are these.
-    pub(super) fn can_resume(&self, step: CommandStep) -> bool {
-        step.index <= self.0.len() && step.earlier == self.digest(step.index)
+    /// Whether the first `count` commands have this digest.
+    pub(super) fn begin_with(&self, count: usize, digest: u32) -> bool {
+        count <= self.0.len() && digest == self.digest(count)
     }
+
+    /// What the cluster learns about the commands.
+    pub(super) fn for_cluster(&self) -> Vec<HostCommand> {
+        (1..)
+            .zip(&self.0)
+            .map(|(count, command)| HostCommand {
+                digest: self.digest(count),
+                reboots: command.reboots,
+            })
+            .collect()
+    }
+}
+
+/// Waits for the operator of a roll without commands.
+pub(super) fn wait_for_done(session: &Session) -> Result<(), CodedError> {
+    // Not just Enter, which may have been pressed during the drain.
+    session
+        .output
+        .say("type `done` when the maintenance is complete and the nodes are up");
+    let mut lines = io::stdin().lock().lines().map_while(Result::ok);
+    if lines.any(|line| line.trim() == "done") {
+        return Ok(());
+    }
+    let text = "the roll is waiting for the operator, but its input has ended";
+    Err(CodedError::new(ErrorCode::Cancelled, text).with_fix("maintain the drained nodes"))
 }
 
 /// Errs toward yes: waiting for a reboot in vain only stops the roll, whereas missing one returns VMs to a host that goes down.
@@ -192,13 +217,9 @@ mod tests {
 
     #[test]
     fn a_step_is_resumed_only_after_the_same_commands() {
-        let step = CommandStep {
-            index: 1,
-            earlier: commands(&["one", "tow"]).digest(1),
-            incarnation: None,
-        };
-        assert!(commands(&["one", "two"]).can_resume(step));
-        assert!(!commands(&["zero", "one", "two"]).can_resume(step));
-        assert!(!commands(&[]).can_resume(step));
+        let digest = commands(&["one", "tow"]).digest(1);
+        assert!(commands(&["one", "two"]).begin_with(1, digest));
+        assert!(!commands(&["zero", "one", "two"]).begin_with(1, digest));
+        assert!(!commands(&[]).begin_with(1, digest));
     }
 }

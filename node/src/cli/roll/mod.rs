@@ -1,29 +1,33 @@
 //! `godwit cluster roll`: drains, maintains and restores one node after another.
 //!
-//! The commands run on the operator's machine, so this process drives the roll, and the cluster only records its progress.
+//! The cluster carries out the roll. This process plans it, and runs the operator's commands when the cluster grants them.
 
+mod by_labels;
 pub(super) mod checks;
 mod command;
-mod maintenance;
+mod driver;
+pub(super) mod follow;
 mod plan;
-mod progress;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use godwit_proto::api::{Node, Scheduling};
+use godwit_proto::api::{self, Node, ReportRoll, RollReport, Scheduling, StartRoll};
+use godwit_proto::cluster::RollStep;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::random;
 use serde_json::json;
 
+use self::by_labels::{Maintenance, Progress, Step};
 use self::command::Commands;
-use self::maintenance::Maintenance;
+use self::driver::Driver;
 use self::plan::Plan;
-use self::progress::Progress;
 use super::confirm::Confirm;
 use super::find::Purpose;
 use super::session::{Reach, Session, print};
 
+const IF_INTERRUPTED: &str = "if this command is interrupted, run it again with --resume";
 const RESUME: &str =
     "run the same command with --resume to continue, or `godwit cluster roll --abort` to give up";
 
@@ -31,7 +35,8 @@ const RESUME: &str =
 ///
 /// For each node, checks quorum, failover capacity (N+1) and replicas, drains the node, runs the commands on this machine,
 /// waits until the node is back and its replicas are in sync, and migrates its VMs back. Stops at the first failure.
-/// Without --run, waits for the operator at each drained node.
+/// Without --run, waits for the operator at each drained node. If this command is interrupted, the cluster still restores
+/// the nodes whose commands are done.
 #[derive(Args, Debug)]
 pub(super) struct Roll {
     #[command(flatten)]
@@ -45,7 +50,7 @@ pub(super) struct Roll {
     /// Which nodes to maintain concurrently
     #[arg(long, value_enum, value_name = "UNIT", default_value_t = Unit::Node)]
     by: Unit,
-    /// Which commands reboot the node. After those, the roll waits until the node has gone down and is back
+    /// Which commands reboot the node. After those, the roll waits until the node is back with a new boot ID
     #[arg(long, value_enum, value_name = "WHICH", default_value_t = Reboots::Auto)]
     reboots: Reboots,
     /// How long a node must stay up before its VMs return
@@ -88,29 +93,85 @@ enum Reboots {
     None,
 }
 
+/// The roll that is running or has stopped, if any.
+struct Unfinished {
+    /// Whether the CLI takes the steps, of this roll or a new one.
+    uses_labels: bool,
+    /// The roll, unless it uses labels.
+    roll: Option<api::Roll>,
+    /// The nodes that it has yet to complete.
+    nodes: Vec<Node>,
+    /// The IDs of those that it has begun with.
+    started: Vec<String>,
+}
+
+impl Unfinished {
+    fn fetch(session: &Session) -> Result<Self, CodedError> {
+        let client = &session.client;
+        let is_supported = follow::is_supported(client)?;
+        let roll = if is_supported {
+            follow::unfinished(client)?.filter(|roll| !roll.upgrade)
+        } else {
+            None
+        };
+        let mut nodes = client.list::<Node>().wait()?.items;
+        // `None` for a node that needs nothing more.
+        let has_started = |node: &Node| match &roll {
+            Some(roll) => {
+                let step = roll.nodes.iter().find(|one| one.node.id == node.id)?.step;
+                (step != RollStep::Done).then_some(step > RollStep::DrainRequested)
+            }
+            None => by_labels::is_marked(node).then(|| Step::of(node) != Step::Pending),
+        };
+        nodes.retain(|node| has_started(node).is_some());
+        let started = nodes.iter().filter(|node| has_started(node) == Some(true));
+        Ok(Self {
+            started: started.map(|node| node.id.clone()).collect(),
+            uses_labels: !is_supported || roll.is_none() && !nodes.is_empty(),
+            roll,
+            nodes,
+        })
+    }
+}
+
 impl Roll {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.without_project().run(|session| {
             // Old data could hide that a node has VMs.
             session.stale = false;
-            let timeout = Duration::from_secs(self.timeout.into());
-            let progress = Progress::new(session.client.clone(), timeout)?;
+            let driver = u128::from_le_bytes(random::id()?) as u32;
             match self.abort {
-                true => abort(session, &progress),
-                false => self.roll(session, &progress, timeout),
+                true => abort(
+                    session,
+                    &Progress::new(session.client.clone(), driver, self.timeout()),
+                ),
+                false => self.roll(session, driver),
             }
         })
     }
 
-    fn roll(
-        &self,
-        session: &Session,
-        progress: &Progress,
-        timeout: Duration,
-    ) -> Result<(), CodedError> {
-        let commands = Commands::new(&self.run, self.reboots)?;
-        let nodes = self.select(session)?;
-        let plan = Plan::new(&session.client, &nodes, self.by, &commands, self.force)?;
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout.into())
+    }
+
+    fn roll(&self, session: &Session, driver: u32) -> Result<(), CodedError> {
+        let commands = &Commands::new(&self.run, self.reboots)?;
+        let unfinished = Unfinished::fetch(session)?;
+        if self.resume && !self.plan && !unfinished.uses_labels && acknowledge_latest(session)? {
+            return session.done(
+                &json!({ "batches": [] }),
+                "the cluster has completed the roll",
+            );
+        }
+        let nodes = self.select(session, unfinished.nodes)?;
+        let plan = Plan::new(
+            &session.client,
+            &nodes,
+            &unfinished.started,
+            self.by,
+            commands,
+            self.force,
+        )?;
         if self.plan {
             return session.done(&plan, &plan.to_string());
         }
@@ -125,52 +186,89 @@ impl Roll {
             true => "Resume this roll? Its previous command must have exited.",
             false => "Start this roll?",
         })?;
-        progress.claim(&nodes)?;
-        session
-            .output
-            .say("if this command is interrupted, run it again with --resume");
-        let maintenance = Maintenance {
-            session,
-            progress,
-            commands: &commands,
-            timeout,
-            settle: Duration::from_secs(self.settle.into()),
-            force: self.force,
+        let timeout = self.timeout();
+        let result = if unfinished.uses_labels {
+            let progress = &Progress::new(session.client.clone(), driver, timeout);
+            progress.claim(&nodes)?;
+            session.output.say(IF_INTERRUPTED);
+            let maintenance = Maintenance {
+                session,
+                progress,
+                commands,
+                timeout,
+                settle: Duration::from_secs(self.settle.into()),
+                force: self.force,
+            };
+            plan.batches
+                .iter()
+                .try_for_each(|batch| maintenance.run(&batch.nodes))
+        } else {
+            let request = self.request(&plan, commands, driver);
+            let roll = &match unfinished.roll {
+                Some(roll) => follow::retry(timeout, || {
+                    Ok(session.client.resume_roll(&roll.id, &request).wait()?.id)
+                })?,
+                None => follow::start(&session.client, &request)?,
+            };
+            session.output.say(IF_INTERRUPTED);
+            Driver {
+                session,
+                roll,
+                id: driver,
+                commands,
+                timeout,
+            }
+            .run()
         };
-        for batch in &plan.batches {
-            maintenance.run(&batch.nodes).map_err(with_resume_hint)?;
-        }
+        result.map_err(with_resume_hint)?;
         let line = format!("the roll is complete; nodes maintained: {}", nodes.len());
         session.done(&json!({ "batches": plan.batches }), &line)
     }
 
+    fn request(&self, plan: &Plan, commands: &Commands, driver: u32) -> StartRoll {
+        let batches = plan
+            .batches
+            .iter()
+            .map(|batch| batch.nodes.iter().map(|node| node.id.clone()).collect());
+        StartRoll {
+            upgrade: false,
+            batches: batches.collect(),
+            driver,
+            commands: commands.for_cluster(),
+            timeout_seconds: self.timeout,
+            settle_seconds: self.settle,
+            force: self.force,
+        }
+    }
+
     /// The nodes that this roll has yet to complete.
-    fn select(&self, session: &Session) -> Result<Vec<Node>, CodedError> {
-        let all = session.client.list::<Node>().wait()?.items;
-        let (marked, unmarked): (Vec<_>, Vec<_>) = all.into_iter().partition(progress::is_marked);
-        match (self.resume, marked.first()) {
-            (true, Some(_)) => return Ok(marked),
+    fn select(&self, session: &Session, unfinished: Vec<Node>) -> Result<Vec<Node>, CodedError> {
+        match (self.resume, unfinished.first()) {
+            (true, Some(_)) => return Ok(unfinished),
             (true, None) => return Err(no_roll()),
-            (false, Some(node)) => return Err(progress::in_use(node)),
+            (false, Some(node)) => return Err(in_use(node)),
             (false, None) => {}
         }
+        let all = session.client.list::<Node>().wait()?.items;
         let find = |name: &String| session.find::<Node>(name, Purpose::End);
         let wanted: Vec<_> = self.nodes.iter().map(find).collect::<Result<_, _>>()?;
         let is_wanted = |node: &Node| {
             wanted.is_empty() || wanted.contains(&node.name) || wanted.contains(&node.id)
         };
-        Ok(unmarked.into_iter().filter(is_wanted).collect())
+        Ok(all.into_iter().filter(is_wanted).collect())
     }
 }
 
 fn abort(session: &Session, progress: &Progress) -> Result<(), CodedError> {
-    let mut nodes = session.client.list::<Node>().wait()?.items;
-    nodes.retain(progress::is_marked);
+    let Unfinished { roll, nodes, .. } = Unfinished::fetch(session)?;
     if nodes.is_empty() {
         return Err(no_roll());
     }
+    match roll {
+        Some(roll) => session.client.abort_roll(&roll.id).wait().map(drop)?,
+        None => nodes.iter().try_for_each(|node| progress.forget(node))?,
+    }
     for node in &nodes {
-        progress.forget(node)?;
         if node.scheduling != Scheduling::Enabled {
             let name = &node.name;
             session.warn(&[format!(
@@ -183,8 +281,44 @@ fn abort(session: &Session, progress: &Progress) -> Result<(), CodedError> {
     session.done(&json!({ "not_completed": names }), &line)
 }
 
+/// Returns whether the latest roll has completed without its driver, as when the last reboot ended the CLI.
+fn acknowledge_latest(session: &Session) -> Result<bool, CodedError> {
+    let rolls = session.client.list::<api::Roll>().wait()?.items;
+    let latest = rolls
+        .iter()
+        .filter(|roll| !roll.upgrade)
+        .max_by_key(|roll| roll.revision);
+    let Some(roll) =
+        latest.filter(|roll| roll.ended.is_some() && roll.failure.is_none() && !roll.acknowledged)
+    else {
+        return Ok(false);
+    };
+    let report = ReportRoll {
+        driver: roll.driver,
+        report: RollReport::Acknowledge,
+    };
+    session.client.report_roll(&roll.id, &report).wait()?;
+    Ok(true)
+}
+
 fn no_roll() -> CodedError {
     CodedError::new(ErrorCode::WrongState, "no roll is in progress")
+}
+
+fn in_use(node: &Node) -> CodedError {
+    let text = format!(
+        "another roll is running or has stopped, and has not completed node {}",
+        node.name
+    );
+    CodedError::new(ErrorCode::InUse, text)
+        .with_fix("wait for it; if it has stopped, continue it with --resume or use --abort")
+}
+
+fn taken_over() -> CodedError {
+    CodedError::new(
+        ErrorCode::Conflict,
+        "another operator has started, resumed or aborted the roll",
+    )
 }
 
 fn with_resume_hint(mut error: CodedError) -> CodedError {

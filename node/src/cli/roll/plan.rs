@@ -8,12 +8,12 @@ use godwit_proto::api::{ClusterStatus, Guest, Named, Node};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 
+use super::super::drain::survival;
 use super::super::table::Table;
 use super::super::text::names;
 use super::Unit;
-use super::checks::Snapshot;
+use super::checks::{Snapshot, ids};
 use super::command::Commands;
-use super::progress::Step;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Plan {
@@ -32,16 +32,18 @@ pub(super) struct Batch {
 }
 
 impl Plan {
+    /// `started` has the IDs of the nodes at which a resumed roll stopped.
     pub(super) fn new(
         client: &Client,
         nodes: &[Node],
+        started: &[String],
         unit: Unit,
         commands: &Commands,
         force: bool,
     ) -> Result<Self, CodedError> {
         let cluster = Snapshot::fetch(client)?;
         let mut batches = Vec::new();
-        for members in order(nodes, unit, &cluster.status) {
+        for members in order(nodes, started, unit, &cluster.status) {
             let named = members.iter().map(|node| Named {
                 id: node.id.clone(),
                 name: node.name.clone(),
@@ -49,7 +51,7 @@ impl Plan {
             let mut batch = Batch {
                 nodes: named.collect(),
                 vms: members.iter().map(|node| node.guests).sum(),
-                started: members.iter().any(|node| Step::of(node) != Step::Pending),
+                started: members.iter().any(|node| started.contains(&node.id)),
                 blockers: Vec::new(),
             };
             if !batch.started {
@@ -81,7 +83,13 @@ pub(super) fn blockers(
     batch: &[Named],
     force: bool,
 ) -> Result<Vec<String>, CodedError> {
-    let mut reasons = cluster.against_draining(batch, force);
+    let mut reasons = cluster.safety.against_draining(&ids(batch)?);
+    let lacking = cluster
+        .status
+        .survival
+        .as_ref()
+        .filter(|now| !now.survives_loss && !force);
+    reasons.extend(lacking.map(|now| format!("{}; --force ignores this", survival(now))));
     for node in batch {
         let drain = client.plan_drain(&node.id).wait()?;
         // Stopped VMs stay on their node.
@@ -100,14 +108,19 @@ pub(super) fn blockers(
 
 /// Started nodes come first. The leader comes late, so that there is one election, and the node that serves this command
 /// last, because its reboot may end the command.
-fn order<'a>(nodes: &'a [Node], unit: Unit, status: &ClusterStatus) -> Vec<Vec<&'a Node>> {
+fn order<'a>(
+    nodes: &'a [Node],
+    started: &[String],
+    unit: Unit,
+    status: &ClusterStatus,
+) -> Vec<Vec<&'a Node>> {
     let mut batches = BTreeMap::<_, Vec<&Node>>::new();
     for node in nodes {
         let shares_domain = unit == Unit::FailureDomain && !node.failure_domain.is_empty();
-        let key = match Step::of(node) {
-            Step::Pending if shares_domain => Some((&*node.failure_domain, "")),
-            Step::Pending => Some(("", &*node.name)),
-            _ => None,
+        let key = match started.contains(&node.id) {
+            false if shares_domain => Some((&*node.failure_domain, "")),
+            false => Some(("", &*node.name)),
+            true => None,
         };
         batches.entry(key).or_default().push(node);
     }

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_client::EventFilter;
+use godwit_proto::api::ReplaceLabels;
 
 use super::volume_safety::WRITES;
 use super::{CHECKS_MEMORY, Cluster, NAMES};
@@ -284,4 +285,31 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
     });
     let error = cluster.failed_roll(&by, 24);
     assert!(error.contains("2 of 5 voters would remain"), "{error}");
+}
+
+#[test]
+fn a_roll_that_began_below_level_4_excludes_a_new_one_and_is_resumed_or_aborted() {
+    let cluster = Cluster::with_long_leases(3);
+    let request = ReplaceLabels {
+        labels: [("godwit.roll".into(), "0badcafe.draining".into())].into(),
+        revision: None,
+    };
+    for end in ["--abort", "--resume"] {
+        cluster
+            .lab
+            .api(0)
+            .replace_node_labels("b", &request)
+            .wait()
+            .unwrap();
+        assert!(cluster.failed_roll(&[], 66).contains("another roll"));
+        cluster.done(
+            0,
+            &["cluster", "roll", "--settle", "0", "--run", "true", end],
+        );
+        assert_eq!(cluster.roll_label("b"), None);
+    }
+    assert_eq!(
+        cluster.done(0, &["node", "show", "b"])["scheduling"],
+        "enabled"
+    );
 }

@@ -34,6 +34,7 @@ mod operation_records;
 mod rebalancing;
 mod replicas;
 mod retained;
+mod rolls;
 mod security_groups;
 mod typed_fields;
 
@@ -64,6 +65,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(rebalancing::records());
     samples.extend(migration_resize::records());
     samples.extend(replicas::records());
+    samples.extend(rolls::records());
     samples.extend(operation_records::records());
     samples.extend(retained::records());
     samples.extend(security_groups::records());

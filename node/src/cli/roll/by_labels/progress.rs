@@ -4,21 +4,20 @@
 //! names the process that drives the roll, which therefore cannot take a step after another has taken over.
 
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use godwit_client::{Client, is_transient};
+use godwit_client::Client;
 use godwit_proto::api::{Node, ReplaceLabels};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_system::random;
 
-use super::super::session::LOOK_EVERY;
+use super::super::{follow, in_use, taken_over};
 
 /// Its value is `DRIVER.STEP`.
 const LABEL: &str = godwit_control_plane::plan::rebalance::ROLL_LABEL;
 
 /// The step that a node has reached, and that may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Step {
+pub(in super::super) enum Step {
     Pending,
     Draining,
     Command(CommandStep),
@@ -28,13 +27,13 @@ pub(super) enum Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CommandStep {
+pub(in super::super) struct CommandStep {
     /// The number of commands that have succeeded.
-    pub(super) index: usize,
+    pub(in super::super) index: usize,
     /// Identifies those commands, which the operator may have changed before resuming.
-    pub(super) earlier: u32,
+    pub(in super::super) earlier: u32,
     /// The node's lease, while the reboot that the last of them requested is outstanding.
-    pub(super) incarnation: Option<u64>,
+    pub(in super::super) incarnation: Option<u64>,
 }
 
 impl fmt::Display for Step {
@@ -54,7 +53,7 @@ impl fmt::Display for Step {
 
 impl Step {
     /// The recorded step. One that cannot be parsed counts as the start of the drain, from which everything is repeated.
-    pub(super) fn of(node: &Node) -> Self {
+    pub(in super::super) fn of(node: &Node) -> Self {
         node.labels.get(LABEL).map_or(Self::Pending, |value| {
             let step = value
                 .split_once('.')
@@ -81,26 +80,12 @@ impl Step {
     }
 }
 
-/// Whether a reboot of the leader or of the responding node explains `error`. Timeouts count as busy.
-pub(super) fn is_temporary(error: &CodedError) -> bool {
-    is_transient(error) || error.code() == ErrorCode::Busy
-}
-
-pub(super) fn is_marked(node: &Node) -> bool {
+pub(in super::super) fn is_marked(node: &Node) -> bool {
     node.labels.contains_key(LABEL)
 }
 
-pub(super) fn in_use(node: &Node) -> CodedError {
-    let text = format!(
-        "another roll is running or has stopped, and has not completed node {}",
-        node.name
-    );
-    CodedError::new(ErrorCode::InUse, text)
-        .with_fix("wait for it; if it has stopped, continue it with --resume or use --abort")
-}
-
 /// The labels, as written by this process.
-pub(super) struct Progress {
+pub(in super::super) struct Progress {
     client: Client,
     /// The start of this process's label values.
     driver: String,
@@ -108,17 +93,16 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(client: Client, timeout: Duration) -> Result<Self, CodedError> {
-        let id: [u8; 16] = random::id()?;
-        Ok(Self {
+    pub(in super::super) fn new(client: Client, driver: u32, timeout: Duration) -> Self {
+        Self {
             client,
-            driver: format!("{:08x}.", u128::from_le_bytes(id) as u32),
+            driver: format!("{driver:08x}."),
             timeout,
-        })
+        }
     }
 
     /// Becomes the driver for `nodes`, unless their labels have changed since they were read.
-    pub(super) fn claim(&self, nodes: &[Node]) -> Result<(), CodedError> {
+    pub(in super::super) fn claim(&self, nodes: &[Node]) -> Result<(), CodedError> {
         let claimed = nodes.iter().try_for_each(|node| {
             let value = format!("{}{}", self.driver, Step::of(node));
             let seen = node.labels.get(LABEL).map(String::as_str);
@@ -142,34 +126,26 @@ impl Progress {
     }
 
     /// Records that `node` enters `step`. Fails if this process is no longer the driver.
-    pub(super) fn enter(&self, node: &str, step: Step) -> Result<(), CodedError> {
+    pub(in super::super) fn enter(&self, node: &str, step: Step) -> Result<(), CodedError> {
         let value = format!("{}{step}", self.driver);
         self.replace(node, Some(&value), |now| self.is_mine(now))
     }
 
-    pub(super) fn complete(&self, node: &str) -> Result<(), CodedError> {
+    pub(in super::super) fn complete(&self, node: &str) -> Result<(), CodedError> {
         self.replace(node, None, |now| self.is_mine(now))
     }
 
     /// Removes the label of any driver.
-    pub(super) fn forget(&self, node: &Node) -> Result<(), CodedError> {
+    pub(in super::super) fn forget(&self, node: &Node) -> Result<(), CodedError> {
         self.replace(&node.id, None, |_| true)
     }
 
     /// Repeats `call` while the cluster has no leader or the daemon restarts, which a roll itself causes.
-    pub(super) fn retry<T>(
+    pub(in super::super) fn retry<T>(
         &self,
-        mut call: impl FnMut() -> Result<T, CodedError>,
+        call: impl FnMut() -> Result<T, CodedError>,
     ) -> Result<T, CodedError> {
-        let deadline = Instant::now() + self.timeout;
-        loop {
-            match call() {
-                Err(error) if is_temporary(&error) && Instant::now() < deadline => {
-                    std::thread::sleep(LOOK_EVERY);
-                }
-                result => return result,
-            }
-        }
+        follow::retry(self.timeout, call)
     }
 
     fn is_mine(&self, value: Option<&str>) -> bool {
@@ -192,8 +168,7 @@ impl Progress {
                     return Ok(true);
                 }
                 if !may_replace(now.as_deref()) {
-                    let text = "another operator has started, resumed or aborted the roll";
-                    return Err(CodedError::new(ErrorCode::Conflict, text));
+                    return Err(taken_over());
                 }
                 node.labels
                     .extend(value.map(|value| (LABEL.into(), value.into())));

@@ -1,40 +1,36 @@
 //! Takes one batch of nodes through its maintenance. Every step can be repeated, so a roll resumes at the recorded one.
 
-use std::io::{self, BufRead};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_client::Client;
+use godwit_control_plane::plan::roll::{CORDON_REASON, DOWN_AFTER, RETAIN_MS};
 use godwit_proto::api::{Cordon, Named, Node, NodeState, Scheduling, StartDrain, StartRestore};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
 
-use super::super::drain;
-use super::super::session::Session;
-use super::super::text::names;
-use super::checks::{Snapshot, is_up};
-use super::command::{Commands, Outcome};
-use super::plan;
-use super::progress::{CommandStep, Progress, Step, is_temporary};
+use super::super::checks::{Snapshot, ids, is_up, parse_id};
+use super::super::command::{Commands, Outcome, wait_for_done};
+use super::super::follow::is_temporary;
+use super::super::plan;
+use super::progress::{CommandStep, Progress, Step};
+use crate::cli::drain;
+use crate::cli::session::Session;
+use crate::cli::text::names;
 
-const CORDON_REASON: &str = "rolling maintenance";
-/// How long a drained node retains the memory of its VMs, for a maintenance without a reboot.
-const RETAIN_MS: u64 = 3_600_000;
-/// A node that is unreachable for this long has gone down; a busy one may miss a single request.
-const DOWN_AFTER: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) struct Maintenance<'a> {
-    pub(super) session: &'a Session,
-    pub(super) progress: &'a Progress,
-    pub(super) commands: &'a Commands,
-    pub(super) timeout: Duration,
-    pub(super) settle: Duration,
-    pub(super) force: bool,
+pub(in super::super) struct Maintenance<'a> {
+    pub(in super::super) session: &'a Session,
+    pub(in super::super) progress: &'a Progress,
+    pub(in super::super) commands: &'a Commands,
+    pub(in super::super) timeout: Duration,
+    pub(in super::super) settle: Duration,
+    pub(in super::super) force: bool,
 }
 
 impl Maintenance<'_> {
-    pub(super) fn run(&self, batch: &[Named]) -> Result<(), CodedError> {
+    pub(in super::super) fn run(&self, batch: &[Named]) -> Result<(), CodedError> {
         let mut unmaintained = Vec::new();
         for node in batch {
             let step = Step::of(&self.node(node)?);
@@ -124,16 +120,7 @@ impl Maintenance<'_> {
         if nodes.is_empty() {
             return Ok(());
         }
-        // Not just Enter, which may have been pressed during the drain.
-        self.session
-            .output
-            .say("type `done` when the maintenance is complete and the nodes are up");
-        let mut lines = io::stdin().lock().lines().map_while(Result::ok);
-        if !lines.any(|line| line.trim() == "done") {
-            let text = "the roll is waiting for the operator, but its input has ended";
-            let error = CodedError::new(ErrorCode::Cancelled, text);
-            return Err(error.with_fix("maintain the drained nodes"));
-        }
+        wait_for_done(self.session)?;
         let mut nodes = nodes.iter();
         nodes.try_for_each(|(node, _)| self.progress.enter(&node.id, Step::Returning))
     }
@@ -141,7 +128,7 @@ impl Maintenance<'_> {
     fn run_commands(&self, batch: &[Named], node: &Named, step: Step) -> Result<(), CodedError> {
         let mut first = 0;
         if let Step::Command(step) = step {
-            if self.commands.can_resume(step) {
+            if self.commands.begin_with(step.index, step.earlier) {
                 first = step.index;
             }
             let rebooted = first
@@ -222,12 +209,13 @@ impl Maintenance<'_> {
     }
 
     fn wait_until_stoppable(&self, batch: &[Named], node: &Named) -> Result<(), CodedError> {
+        let batch = &ids(batch)?;
         self.wait(
             &format!("node {} cannot be stopped safely", node.name),
             || {
                 Ok(Snapshot::fetch(self.client())?
                     .probe(self.client(), batch)?
-                    .against_stopping(batch, node))
+                    .against_stopping(batch, parse_id(&node.id)?))
             },
         )
     }
@@ -235,7 +223,9 @@ impl Maintenance<'_> {
     fn wait_until_back(&self, node: &Named) -> Result<(), CodedError> {
         self.wait_until_up(node, self.settle)?;
         self.wait(&format!("node {} has not resynced", node.name), || {
-            Ok(Snapshot::fetch(self.client())?.against_restoring(node))
+            Ok(Snapshot::fetch(self.client())?
+                .safety
+                .against_restoring(parse_id(&node.id)?, &[]))
         })
     }
 

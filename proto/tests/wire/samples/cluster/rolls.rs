@@ -1,0 +1,136 @@
+//! Samples of rolls and upgrades.
+
+use godwit_proto::cluster::{
+    DriverReport, HostCommand, Roll, RollChange, RollCommand, RollDecision, RollNode, RollOptions,
+    RollStep, VmUpgradeStep,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Generation, OperationId, Timestamp, VolumeId};
+
+use super::{GUEST, NODE, OTHER, Sample, meta, record};
+
+const ROLL: OperationId = OperationId::from_bytes([0x3b; 16]);
+
+pub(super) fn records() -> Vec<Sample> {
+    let driver = |report| RollChange::Driver(7, report);
+    let leader = |decision| RollChange::Leader(Generation::new(2), decision);
+    let advance = RollDecision::Advance {
+        node: NODE,
+        from: RollStep::Down,
+        to: RollStep::Drained,
+        boot: Some(9),
+        plan: None,
+    };
+    let changes = [
+        (
+            "roll-command-start",
+            RollChange::Start(options(), vec![vec![NODE], vec![OTHER]]),
+        ),
+        (
+            "roll-command-resume",
+            RollChange::Resume(options(), vec![vec![OTHER]]),
+        ),
+        ("roll-command-abort", RollChange::Abort),
+        (
+            "roll-command-acknowledge",
+            driver(DriverReport::Acknowledge),
+        ),
+        (
+            "roll-command-request-drain",
+            driver(DriverReport::RequestDrain(NODE)),
+        ),
+        (
+            "roll-command-request-command",
+            driver(DriverReport::RequestCommand(NODE, 1)),
+        ),
+        (
+            "roll-command-succeeded",
+            driver(DriverReport::Succeeded {
+                node: NODE,
+                index: 1,
+                went_down: true,
+            }),
+        ),
+        (
+            "roll-command-failed",
+            driver(DriverReport::Failed(error().into())),
+        ),
+        ("roll-command-advance", leader(advance)),
+        (
+            "roll-command-advance-vm",
+            leader(RollDecision::AdvanceVm(GUEST, VmUpgradeStep::Moving)),
+        ),
+        (
+            "roll-command-wait",
+            leader(RollDecision::Wait(vec!["node a is down".into()])),
+        ),
+        (
+            "roll-command-fail",
+            leader(RollDecision::Fail(error().into())),
+        ),
+        ("roll-command-complete", leader(RollDecision::Complete)),
+    ];
+    let commands = changes
+        .into_iter()
+        .map(|(name, change)| record(name, RollCommand { roll: ROLL, change }));
+    commands.chain([record("roll", roll())]).collect()
+}
+
+fn roll() -> Roll {
+    use RollStep::*;
+    let steps = [
+        Pending,
+        DrainRequested,
+        Cordoned,
+        Draining,
+        Drained,
+        CommandRequested,
+        CommandGranted,
+        Rebooting,
+        Down,
+        Restarting,
+        Returning,
+        Restoring,
+        Done,
+    ];
+    let node = |step| RollNode {
+        id: NODE,
+        batch: 2,
+        step,
+        commands_done: 1,
+        boot: Some(9),
+        behind: vec![VolumeId::from_bytes([3; 16])],
+    };
+    Roll {
+        id: ROLL,
+        meta: meta("roll"),
+        options: options(),
+        nodes: steps.map(node).into(),
+        vms: vec![
+            (GUEST, VmUpgradeStep::Upgraded),
+            (GUEST, VmUpgradeStep::Skipped("paused".into())),
+        ],
+        waits_for: vec!["node a is down".into()],
+        error: Some(error().into()),
+        ended: Some(Timestamp::from_millis(5)),
+        is_acknowledged: true,
+    }
+}
+
+fn options() -> RollOptions {
+    RollOptions {
+        is_upgrade: false,
+        driver: 7,
+        commands: vec![HostCommand {
+            digest: 8,
+            reboots: true,
+        }],
+        timeout_s: 1800,
+        settle_s: 10,
+        force: true,
+    }
+}
+
+fn error() -> CodedError {
+    CodedError::new(ErrorCode::TimedOut, "node a did not reboot")
+}
