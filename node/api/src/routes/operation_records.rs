@@ -208,7 +208,7 @@ fn cancellation(state: &Scoped<'_>, record: &OperationRecord) -> Result<Cancella
         Cancellation::Migration(_) => {
             state
                 .access
-                .require("canceling a migration", AccessRole::Operator, None)?
+                .require("canceling a migration", AccessRole::Operator, None)?;
         }
     }
     Ok(found)
