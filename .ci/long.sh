@@ -11,7 +11,7 @@ long_steps=(
     rolling_upgrade in_place_upgrade
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_database
     backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model
-    emulated_host
+    emulated_host chaos_all_operations
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
 
@@ -156,22 +156,29 @@ ownership_model() { run_ignored 30m "--release -p godwit-control-plane" one_copy
 handover_model() { run_ignored 60m "--release -p godwit-control-plane" one_copy_runs_whatever_two_faults_come_at_a_handover; }
 emulated_host() { run_ignored 30m --test=nested own_tests; }
 
-# replay_scenario STEP FILE: leaves the summary and the timeline in target/chaos.
-replay_scenario() {
+# run_chaos STEP ARGUMENT...: leaves the summary and the timeline in target/chaos.
+run_chaos() {
     local report=target/chaos/$1 status=0
     apt_install iproute2 nftables e2fsprogs
-    if grep -q disk=rbd "$2"; then
-        apt_install ceph-mon ceph-osd ceph-common
-    fi
     cargo build --locked
     mkdir -p target/chaos
     # After SIGINT, the run removes its cluster.
     timeout --verbose --signal=INT --kill-after=60 45m \
-        target/debug/godwit chaos replay --shrink 0s --report "$report.html" "$2" >"$report.txt" || status=$?
+        target/debug/godwit chaos "${@:2}" --shrink 0s --report "$report.html" >"$report.txt" || status=$?
     cat "$report.txt"
-    # A replay omits the faults that the host does not support, and still succeeds.
+    # A run omits the faults that the host does not support, and still succeeds.
     sed -n "s/^ *Not tested:* */SKIPPED $1: /p" "$report.txt"
     return "$status"
+}
+
+chaos_all_operations() { run_chaos chaos_all_operations run --all-operations --duration 20m; }
+
+# replay_scenario STEP FILE
+replay_scenario() {
+    if grep -q disk=rbd "$2"; then
+        apt_install ceph-mon ceph-osd ceph-common
+    fi
+    run_chaos "$1" replay "$2"
 }
 
 # One step per scenario: tcp-faults.chaos becomes chaos_tcp_faults.

@@ -8,11 +8,12 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Instant, SystemTime};
 
+use godwit_proto::api::Guest;
 use godwit_proto::process::DeviceStats;
 
 use crate::journal::{Check, Journal};
-use crate::lock;
 use crate::spare_disk::SpareDisk;
+use crate::{data_disks, lock};
 
 /// How many writes the guest has in flight, and repeats after a boot.
 pub(crate) const QUEUE_DEPTH: u64 = 8;
@@ -54,9 +55,11 @@ struct Canary {
     gaps: Vec<Range<u64>>,
     /// While a rollback may happen: the writes that even the snapshot has, and `trusted_from` before.
     rollback: Option<(u64, u64)>,
+    /// The writes that a boot has missed meanwhile. They are lost unless the rollback happens.
+    excused: u64,
     /// A rollback has discarded the writes of earlier epochs.
     first_epoch: u64,
-    /// The disks that were plugged, by ID.
+    /// The disks after the first, by ID.
     spares: BTreeMap<String, SpareDisk>,
     reported: BTreeSet<Check>,
 }
@@ -91,6 +94,16 @@ impl Canaries {
             .unwrap_or_default()
     }
 
+    /// The number of flushed writes on each permanent disk.
+    pub(crate) fn flushed(&self, vm: &Guest) -> Vec<u64> {
+        let disks = data_disks::permanent(vm).iter().skip(1);
+        let others =
+            disks.map(|disk| self.with_spare(&vm.id, &disk.id, |disk| disk.flushed_writes()));
+        std::iter::once(self.progress(&vm.id).flushed_writes)
+            .chain(others)
+            .collect()
+    }
+
     /// The sums over all canaries.
     #[must_use]
     pub fn total(&self) -> Progress {
@@ -117,12 +130,21 @@ impl Canaries {
         progress.started.insert(node.into(), Instant::now());
     }
 
-    /// Until [`Self::settle_rollback`], a boot need only find the writes up to `kept`.
-    pub(crate) fn expect_rollback(&self, id: &str, kept: u64) {
+    /// Until [`Self::settle_rollback`], a boot need only find the writes up to `kept` on each permanent disk.
+    pub(crate) fn expect_rollback(&self, id: &str, kept: &[u64]) {
         let mut all = lock(&self.all);
         let canary = all.entry(key(id)).or_default();
-        let (earlier, _) = canary.rollback.get_or_insert((kept, canary.trusted_from));
-        *earlier = kept.min(*earlier);
+        let (earlier, _) = canary
+            .rollback
+            .get_or_insert((kept[0], canary.trusted_from));
+        *earlier = kept[0].min(*earlier);
+        for (index, kept) in kept.iter().enumerate().skip(1) {
+            canary
+                .spares
+                .entry(data_disks::id(index))
+                .or_default()
+                .expect_rollback(*kept);
+        }
     }
 
     /// If the rollback has happened, `rewound` has the VM's epoch now, and the write by which every block of the snapshot is
@@ -130,9 +152,18 @@ impl Canaries {
     pub(crate) fn settle_rollback(&self, id: &str, rewound: Option<(Option<u64>, u64)>) {
         let mut all = lock(&self.all);
         let canary = all.entry(key(id)).or_default();
+        let lost = std::mem::take(&mut canary.excused);
         let (Some((kept, trusted_before)), Some((epoch, rewritten))) =
             (canary.rollback.take(), rewound)
         else {
+            for disk in canary.spares.values_mut() {
+                disk.settle_rollback(None);
+            }
+            drop(all);
+            if lost > 0 {
+                let what = format!("lost {lost} flushed writes, although it was not rolled back");
+                self.violation(id, Check::DurableWrites, &what);
+            }
             return;
         };
         let after_last = canary
@@ -140,6 +171,9 @@ impl Canaries {
             .last_key_value()
             .map_or(0, |((epoch, _), _)| epoch + 1);
         canary.first_epoch = epoch.unwrap_or(after_last).max(canary.first_epoch);
+        for disk in canary.spares.values_mut() {
+            disk.settle_rollback(Some(canary.first_epoch));
+        }
         canary.durable = canary.durable.split_off(&(canary.first_epoch, None));
         canary.durable.insert((0, None), kept);
         canary.progress.flushed_writes = canary.durable.values().copied().max().unwrap_or(kept);
@@ -229,10 +263,15 @@ impl Canaries {
 
 impl Canary {
     fn read(&mut self, instance: Instance, node: &str, line: &str) -> Option<(Check, String)> {
+        (instance.0 >= self.first_epoch).then_some(())?;
         if let Some((disk, line)) = SpareDisk::split(line) {
-            return self.spares.get_mut(disk)?.read(instance, &line);
+            return self
+                .spares
+                .entry(disk.into())
+                .or_default()
+                .read(instance, &line);
         }
-        let (kind, fields) = parse(line).filter(|_| instance.0 >= self.first_epoch)?;
+        let (kind, fields) = parse(line)?;
         let field = |name: &str| fields.get(name).copied();
         let progress = &mut self.progress;
         match kind {
@@ -281,10 +320,11 @@ impl Canary {
                         .push(last - QUEUE_DEPTH..self.trusted_from + QUEUE_DEPTH);
                 }
                 let earlier = self.durable.range(..instance).map(|(_, durable)| *durable);
-                let flushed = earlier
-                    .max()
-                    .unwrap_or(0)
-                    .min(self.rollback.map_or(u64::MAX, |(kept, _)| kept));
+                let mut flushed = earlier.max().unwrap_or(0);
+                if let Some((kept, _)) = self.rollback {
+                    self.excused = self.excused.max(flushed.saturating_sub(complete));
+                    flushed = flushed.min(kept);
+                }
                 let lost = flushed.saturating_sub(complete) + bad;
                 progress.lost_writes += lost;
                 let what = format!("lost {lost} of {flushed} flushed writes after a restart");
@@ -347,6 +387,31 @@ mod tests {
         assert_eq!(judged(&[(1, fragment), (2, booted(5, 5))]), []);
         let gap = [(1, booted(10, 40)), (1, flushed(45)), (2, booted(10, 45))];
         assert_eq!(judged(&gap), []);
+    }
+
+    #[test]
+    fn only_a_rollback_that_happens_may_discard_writes_and_only_those_after_its_snapshot() {
+        let violations = |has_happened: bool, found: u64| {
+            let journal = Arc::new(Journal::new(false));
+            let canaries = Canaries::new(journal.clone());
+            let read = |epoch, line: &str| canaries.read("id", (epoch, None), "a", line);
+            read(1, &flushed(100));
+            read(
+                1,
+                "added-blk serial=data1 lost=0 repeated=0 foreign=0 durable=90 time_ns=1",
+            );
+            canaries.expect_rollback("id", &[10, 40]);
+            read(2, &booted(10, 10));
+            canaries.settle_rollback("id", has_happened.then_some((Some(2), 74)));
+            read(
+                3,
+                &format!("added-blk-verify serial=data1 complete={found} bad=0 time_ns=1"),
+            );
+            journal.violations().len()
+        };
+        assert_eq!(violations(true, 40), 0);
+        assert_eq!(violations(true, 39), 1);
+        assert_eq!(violations(false, 90), 1);
     }
 
     #[test]

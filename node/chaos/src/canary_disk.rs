@@ -68,6 +68,12 @@ impl CanaryDisk {
         self.writes.values().copied().max().unwrap_or(0)
     }
 
+    /// The last write with none missing before it.
+    pub(crate) fn complete(&self, blocks: u64) -> u64 {
+        let missing = self.missing(blocks).into_iter().min();
+        missing.map_or(self.last(), |first| first - 1)
+    }
+
     /// For each of the `blocks` that lacks a write up to the last one, the first such write.
     #[must_use]
     pub fn missing(&self, blocks: u64) -> Vec<u64> {

@@ -1,26 +1,27 @@
-//! Snapshots, templates, rollbacks and backups of canaries. Requests may have an unknown outcome, so each check looks at what
+//! Snapshots, clones, templates, rollbacks and backups of canaries. Requests may have an unknown outcome, so each check looks at what
 //! exists: every new snapshot and image, and every new backup once it is restored, must show one moment of the canary's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use godwit_client::{Call, Client, StopMode};
+use godwit_client::{Call, Client};
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
-    BackupTarget, BootBackup, Consistency, CreateBackup, CreateBackupTarget, CreateSnapshot,
-    CreateTemplate, CreateVolume, Guest, Image, Intent, Job, JobState, RestoreBackup, Rollback,
-    Snapshot, Volume, Written,
+    BackupTarget, BootBackup, CloneGuest, Consistency, CreateBackup, CreateBackupTarget,
+    CreateSnapshot, CreateTemplate, CreateVolume, Guest, Image, Job, JobState, RestoreBackup,
+    Rollback, Snapshot, VerifyBackups, Volume, Written,
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::canary::QUEUE_DEPTH;
 use crate::canary_disk::CanaryDisk;
-use crate::hot_plug;
+use crate::create::canary_blocks;
 use crate::journal::{Check, Kind};
 use crate::scenario::CopyKind;
-use crate::workload::{Failure, Target, Workload, canary_blocks, require, retry};
+use crate::workload::{Failure, Target, Workload, require, retry};
+use crate::{data_disks, hot_plug};
 
 const TARGET: &str = "chaos";
 /// The nodes' disks are small.
@@ -35,22 +36,37 @@ pub(crate) struct Copies {
     pub(crate) directory: PathBuf,
     pub(crate) verified: u64,
     requests: u64,
-    /// By VM name, the last write that its copies since the last check must have.
-    floors: BTreeMap<String, u64>,
-    /// The IDs of the backups that are verified.
-    backups: BTreeSet<String>,
+    /// By VM name, the last write that its copies since the last check must have on each disk.
+    floors: BTreeMap<String, Vec<u64>>,
+    /// By ID, the writes that each verified backup has on each disk.
+    backups: BTreeMap<String, Vec<u64>>,
+    /// The IDs of the backups whose deletion was requested.
+    deleted_backups: BTreeSet<String>,
+    /// By name, the original of each clone and restored VM that was requested, and the backup.
+    new_vms: BTreeMap<String, (String, Option<String>)>,
     /// By name, the VM of each image that was requested, and its number of blocks.
     templates: BTreeMap<String, (String, u64)>,
-    /// By ID, the last write of each verified snapshot, and the last one with none missing before it.
-    snapshots: BTreeMap<String, (u64, u64)>,
-    /// By VM name, the volume that a rollback would replace, and the snapshot's last write.
-    rollbacks: BTreeMap<String, (String, u64)>,
+    /// By ID, the last write of each verified snapshot, and each disk's last one with none missing before it.
+    snapshots: BTreeMap<String, (u64, Vec<u64>)>,
+    /// By VM name, the file that a rollback would replace, the snapshot's last write, and whether the VM was to run.
+    rollbacks: BTreeMap<String, (String, u64, bool)>,
 }
 
 impl Copies {
-    fn lower_floor(&mut self, vm: &str, write: u64) {
-        let floor = self.floors.entry(vm.into()).or_insert(write);
-        *floor = write.min(*floor);
+    fn lower_floor(&mut self, vm: &str, writes: &[u64]) {
+        let floors = self.floors.entry(vm.into()).or_insert(writes.into());
+        *floors = floors
+            .iter()
+            .zip(writes)
+            .map(|(old, new)| *old.min(new))
+            .collect();
+    }
+
+    /// Names a copy of `vm`, which the next check reads and deletes.
+    fn new_vm(&mut self, vm: &str, backup: Option<String>) -> String {
+        let name = format!("{vm}-copy{}", self.requests);
+        self.new_vms.insert(name.clone(), (vm.into(), backup));
+        name
     }
 }
 
@@ -65,6 +81,44 @@ fn volume_of(vm: &Guest) -> Result<&str, Failure> {
         .ok_or(Failure::Step("the VM has no disk".into()))?
         .volume
         .id)
+}
+
+fn file_of(api: &Client, volume: &str) -> Result<String, Failure> {
+    Ok(api.show::<Volume>(volume).wait()?.file_name().into())
+}
+
+fn export<'a>(
+    api: &Client,
+    volumes: impl Iterator<Item = &'a String>,
+) -> Result<Vec<CanaryDisk>, Failure> {
+    volumes
+        .map(|volume| CanaryDisk::export(api, volume).map_err(failed))
+        .collect()
+}
+
+/// The IDs of a VM's backups, oldest first.
+fn backups_of(api: &Client, vm: &str) -> Result<Vec<String>, Failure> {
+    let all = api.list_backups(TARGET).wait()?.items.into_iter();
+    Ok(all
+        .filter(|backup| backup.vm == vm)
+        .map(|backup| backup.id)
+        .collect())
+}
+
+fn latest_backup(api: &Client, vm: &str) -> Result<String, Failure> {
+    backups_of(api, vm)?
+        .pop()
+        .ok_or(Failure::Step("the VM has no backup".into()))
+}
+
+fn restore(api: &Client, backup: &str, name: &str) -> Call<Written<Job>> {
+    let request = RestoreBackup {
+        backup: backup.into(),
+        name: Some(name.into()),
+        isolated: true,
+        ..RestoreBackup::default()
+    };
+    api.restore_backup(TARGET, &request)
 }
 
 fn snapshots_of(api: &Client, vm: &str) -> Result<Vec<Snapshot>, Failure> {
@@ -104,13 +158,12 @@ impl Workload {
         let api = target.api();
         let vm: Guest = api.show(name).wait()?;
         let volume = volume_of(&vm)?;
-        // The checks know only a VM's first disk.
-        require(!hot_plug::is_enabled(&vm), || {
+        // The checks know only a VM's permanent disks.
+        require(!hot_plug::has_spares(&vm), || {
             "a VM with hot-plug=yes cannot be copied".into()
         })?;
         self.copies.requests += 1;
-        self.copies
-            .lower_floor(name, self.canaries.progress(&vm.id).flushed_writes);
+        self.copies.lower_floor(name, &self.canaries.flushed(&vm));
         let call = match kind {
             CopyKind::Snapshot { memory } => api.create_snapshot(
                 name,
@@ -144,16 +197,39 @@ impl Workload {
                     },
                 )
             }
+            CopyKind::Clone => api.clone_guest(
+                name,
+                &CloneGuest {
+                    name: self.copies.new_vm(name, None),
+                    snapshot: None,
+                },
+            ),
+            CopyKind::Restore => {
+                let backup = latest_backup(&api, name)?;
+                restore(
+                    &api,
+                    &backup,
+                    &self.copies.new_vm(name, Some(backup.clone())),
+                )
+            }
+            CopyKind::Verify => api.verify_backups(
+                TARGET,
+                &VerifyBackups {
+                    vm: Some(name.into()),
+                    backup: None,
+                },
+            ),
+            CopyKind::Prune => {
+                for old in backups_of(&api, name)?.iter().rev().skip(1) {
+                    if self.copies.backups.contains_key(old) {
+                        self.copies.deleted_backups.insert(old.clone());
+                        api.delete_backup(TARGET, old).wait()?;
+                    }
+                }
+                api.prune_backups(TARGET)
+            }
             CopyKind::BootTest => {
-                let latest = api
-                    .list_backups(TARGET)
-                    .wait()?
-                    .items
-                    .into_iter()
-                    .rfind(|backup| backup.vm == name);
-                let backup = latest
-                    .ok_or(Failure::Step("the VM has no backup".into()))?
-                    .id;
+                let backup = latest_backup(&api, name)?;
                 api.boot_backup(
                     TARGET,
                     &BootBackup {
@@ -168,16 +244,24 @@ impl Workload {
                 let verified = snapshots_of(&api, name)?
                     .into_iter()
                     .rev()
-                    .find_map(|found| Some((*self.copies.snapshots.get(&found.id)?, found.id)));
+                    .find_map(|found| {
+                        Some((self.copies.snapshots.get(&found.id)?.clone(), found.id))
+                    });
                 let ((last, complete), snapshot) = verified.ok_or(Failure::Step(
                     "the VM has no snapshot from before the last check".into(),
                 ))?;
-                self.copies
-                    .rollbacks
-                    .entry(name.into())
-                    .or_insert((volume.into(), last));
-                self.copies.lower_floor(name, complete);
-                self.canaries.expect_rollback(&vm.id, complete);
+                // After a rollback that has not been settled, it is unknown which files the flushed writes are in.
+                if !self.copies.rollbacks.contains_key(name) {
+                    self.expect_retention(&api, &vm)?;
+                }
+                let (.., was_running) = self.copies.rollbacks.entry(name.into()).or_insert((
+                    file_of(&api, volume)?,
+                    last,
+                    true,
+                ));
+                *was_running &= self.should_run.get(name) == Some(&true);
+                self.copies.lower_floor(name, &complete);
+                self.canaries.expect_rollback(&vm.id, &complete);
                 api.roll_back(
                     &snapshot,
                     &Rollback {
@@ -218,7 +302,7 @@ impl Workload {
         vm: &str,
     ) -> Result<(), Failure> {
         if self.copies.requests > 0 {
-            self.copies.lower_floor(vm, 0);
+            self.copies.lower_floor(vm, &[]);
             for snapshot in snapshots_of(&target.api(), vm)? {
                 target.api().delete::<Snapshot>(&snapshot.id).wait()?;
             }
@@ -262,7 +346,8 @@ impl Workload {
         let checked = retry(target, timeout, |target| {
             self.check_snapshots(&target.api())?;
             self.check_templates(&target.api(), &jobs)?;
-            self.check_backups(target, &jobs, timeout)
+            self.check_backups(target, &jobs, timeout)?;
+            self.check_new_vms(&target.api())
         });
         if self.judge(checked, Check::Copies, timeout)?.is_some() {
             self.copies.floors.clear();
@@ -277,19 +362,17 @@ impl Workload {
     }
 
     fn settle_rollbacks(&mut self, target: &mut impl Target) -> Result<(), Failure> {
-        for (name, (volume, last)) in self.copies.rollbacks.clone() {
+        for (name, (file, last, was_running)) in self.copies.rollbacks.clone() {
             if let Some(vm) = self.vms(target)?.into_iter().find(|vm| vm.name == name) {
-                let rewound =
-                    (volume_of(&vm)? != volume).then(|| (vm.epoch, last + canary_blocks(&vm)));
+                let rewound = (file_of(&target.api(), volume_of(&vm)?)? != file)
+                    .then(|| (vm.epoch, last + canary_blocks(&vm)));
                 self.canaries.settle_rollback(&vm.id, rewound);
-                // A rollback that fails may leave the VM stopped, or about to be.
-                if vm.intent == Intent::Stopped && vm.node.is_some() {
-                    target.api().stop_guest(&name, StopMode::Force).wait()?;
-                }
                 match self.should_run.get(&name) {
-                    Some(true) => self.start(target, &name)?,
-                    _ => self.stop(target, &name)?,
-                };
+                    // The cluster must start it again, however the rollback has ended.
+                    Some(true) if was_running => {}
+                    Some(true) => drop(self.start(target, &name)?),
+                    _ => drop(self.stop(target, &name)?),
+                }
             }
             self.copies.rollbacks.remove(&name);
         }
@@ -301,19 +384,18 @@ impl Workload {
             let snapshots = snapshots_of(api, &name)?;
             for snapshot in &snapshots {
                 if !self.copies.snapshots.contains_key(&snapshot.id) {
-                    let disk = CanaryDisk::export(api, &snapshot.volumes[0].id).map_err(failed)?;
+                    let vm: Guest = api.show(&name).wait()?;
+                    let volumes = snapshot.volumes.iter().map(|volume| &volume.id);
+                    let disks = export(api, volumes.take(data_disks::permanent(&vm).len()))?;
                     let complete = self.judge_copy(
                         &format!("snapshot {}", snapshot.name),
-                        &name,
-                        &disk,
-                        (
-                            canary_blocks(&api.show(&name).wait()?),
-                            Some(snapshot.consistency),
-                        ),
+                        (&name, None),
+                        &disks,
+                        (canary_blocks(&vm), Some(snapshot.consistency)),
                     );
                     self.copies
                         .snapshots
-                        .insert(snapshot.id.clone(), (disk.last(), complete));
+                        .insert(snapshot.id.clone(), (disks[0].last(), complete));
                 }
             }
             for old in snapshots.iter().rev().skip(KEPT_SNAPSHOTS) {
@@ -344,8 +426,8 @@ impl Workload {
                 .and_then(|job| job.result.as_ref()?.consistency);
             self.judge_copy(
                 &format!("image {}", image.name),
-                &vm,
-                &disk,
+                (&vm, None),
+                &[disk],
                 (blocks, consistency),
             );
             api.delete::<Image>(&image.id).wait()?;
@@ -368,6 +450,7 @@ impl Workload {
         for id in jobs
             .iter()
             .filter_map(|job| job.result.as_ref()?.backup.as_ref())
+            .filter(|id| !self.copies.deleted_backups.contains(*id))
         {
             require(backups.iter().any(|backup| backup.id == *id), || {
                 format!("backup {id} has succeeded, but is not in the repository")
@@ -376,58 +459,91 @@ impl Workload {
         for backup in Vec::from_iter(
             backups
                 .iter()
-                .filter(|backup| !self.copies.backups.contains(&backup.id)),
+                .filter(|backup| !self.copies.backups.contains_key(&backup.id)),
         ) {
             let project = project_name::project(&backup.vm);
             let name = project_name::join(project, &format!("restored-{}", &backup.id[..8]));
             if api.show::<Guest>(&name).wait().is_err() {
-                let request = RestoreBackup {
-                    backup: backup.id.clone(),
-                    name: Some(name.clone()),
-                    isolated: true,
-                    ..RestoreBackup::default()
-                };
-                complete(target, &api.restore_backup(TARGET, &request), timeout)?;
+                complete(target, &restore(&api, &backup.id, &name), timeout)?;
             }
             let restored: Guest = api.show(&name).wait()?;
-            let disk = CanaryDisk::export(&api, volume_of(&restored)?).map_err(failed)?;
-            self.judge_copy(
+            let disks = export(&api, restored.disks.iter().map(|disk| &disk.volume.id))?;
+            let complete = self.judge_copy(
                 &format!("backup {} of VM {}", &backup.id[..8], backup.vm),
-                &backup.vm,
-                &disk,
+                (&backup.vm, None),
+                &disks,
                 (canary_blocks(&restored), backup.consistency),
             );
-            self.copies.backups.insert(backup.id.clone());
-            self.volumes.push(restored.disks[0].volume.name.clone());
-            api.delete::<Guest>(&name).wait()?;
-            api.delete::<Volume>(volume_of(&restored)?).wait()?;
+            self.copies.backups.insert(backup.id.clone(), complete);
+            self.delete_copy(&api, &restored)?;
         }
         Ok(())
     }
 
-    /// Returns the last write with none missing before it.
+    fn check_new_vms(&mut self, api: &Client) -> Result<(), Failure> {
+        for copy in api.list::<Guest>().wait()?.items {
+            if let Some((vm, backup)) = self.copies.new_vms.get(&copy.name).cloned() {
+                let disks = export(api, copy.disks.iter().map(|disk| &disk.volume.id))?;
+                // The original may have been down after a power cut.
+                let shape = (canary_blocks(&copy), Some(Consistency::Stopped));
+                self.judge_copy(
+                    &format!("VM {}", copy.name),
+                    (&vm, backup.as_deref()),
+                    &disks,
+                    shape,
+                );
+                self.delete_copy(api, &copy)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_copy(&mut self, api: &Client, copy: &Guest) -> Result<(), Failure> {
+        self.volumes
+            .extend(copy.disks.iter().map(|disk| disk.volume.name.clone()));
+        api.delete::<Guest>(&copy.id).wait()?;
+        for disk in &copy.disks {
+            api.delete::<Volume>(&disk.volume.id).wait()?;
+        }
+        Ok(())
+    }
+
+    /// Judges a copy of a VM, or of one of its verified backups. Returns each disk's last write with none missing before it.
     fn judge_copy(
         &mut self,
         what: &str,
-        vm: &str,
-        disk: &CanaryDisk,
+        (vm, backup): (&str, Option<&str>),
+        disks: &[CanaryDisk],
         (blocks, consistency): (u64, Option<Consistency>),
-    ) -> u64 {
-        let (last, missing, floor) = (
-            disk.last(),
-            disk.missing(blocks),
-            self.copies.floors.get(vm).copied().unwrap_or(0),
-        );
-        let complete = missing.iter().min().map_or(last, |first| first - 1);
-        // A power cut leaves gaps among the writes that were not flushed.
-        let may_have_gaps =
-            consistency == Some(Consistency::Stopped) || self.canaries.had_gaps(vm, last);
-        if disk.torn > 0 || complete < floor || missing.len() as u64 > QUEUE_DEPTH && !may_have_gaps
-        {
-            let (torn, lacking) = (disk.torn, missing.len());
-            self.journal.violation(Check::Copies, format!("{what} has write {last}, {torn} torn blocks, and lacks {lacking} writes after {complete}; {floor} were flushed before it"));
-        }
+    ) -> Vec<u64> {
         self.copies.verified += 1;
-        complete
+        let floors = match backup {
+            Some(backup) => self.copies.backups.get(backup),
+            None => self.copies.floors.get(vm),
+        };
+        let mut found = Vec::new();
+        for (index, disk) in disks.iter().enumerate() {
+            let blocks = if index == 0 {
+                blocks
+            } else {
+                hot_plug::SPARE_BLOCKS
+            };
+            let (last, missing) = (disk.last(), disk.missing(blocks));
+            let floor = *floors.and_then(|all| all.get(index)).unwrap_or(&0);
+            let complete = disk.complete(blocks);
+            // A power cut leaves gaps among the writes that were not flushed. Only those of the first disk are tracked.
+            let may_have_gaps = index > 0
+                || consistency == Some(Consistency::Stopped)
+                || self.canaries.had_gaps(vm, last);
+            let (number, torn, lacking) = (index + 1, disk.torn, missing.len() as u64);
+            if torn > 0 || complete < floor || lacking > QUEUE_DEPTH && !may_have_gaps {
+                let message = format!(
+                    "disk {number} of {what} has write {last}, {torn} torn blocks, and lacks {lacking} writes after {complete}; {floor} were flushed before it"
+                );
+                self.journal.violation(Check::Copies, message);
+            }
+            found.push(complete);
+        }
+        found
     }
 }

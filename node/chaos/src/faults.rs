@@ -15,6 +15,7 @@ use godwit_lab::Lab;
 use godwit_lab::links::Impaired;
 use godwit_lab::processes::{Process, Role};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::unix_path;
 use rustix::process::Signal;
 
 use crate::canary::key;
@@ -55,6 +56,8 @@ pub(crate) struct FaultyLab {
     next_api: Cell<usize>,
     /// When the last fault ended, if none was recovered from since.
     pub(crate) healed: Option<Instant>,
+    /// How often a node that had power has lost it.
+    pub(crate) power_cuts: u64,
     /// The roll that is in progress.
     pub(crate) roll: Option<Roll>,
 }
@@ -68,6 +71,7 @@ impl FaultyLab {
             active: Vec::new(),
             next_api: Cell::new(0),
             healed: None,
+            power_cuts: 0,
             roll: None,
         }
     }
@@ -122,7 +126,11 @@ impl FaultyLab {
             FaultKind::Reboot => self.lab.kill_node(node),
             FaultKind::KillDaemon => self.lab.kill_daemon(node),
             FaultKind::KillNode => self.lab.kill_node(node),
-            FaultKind::PowerCut => self.lab.cut_power(node).map_err(disk_error)?,
+            FaultKind::PowerCut => {
+                self.power_cuts +=
+                    u64::from(self.lab.disk(node).is_some_and(|disk| disk.is_powered()));
+                self.lab.cut_power(node).map_err(disk_error)?;
+            }
             FaultKind::KillVm | FaultKind::KillReplica => {
                 hit.drain(..).for_each(|one| one.signal(Signal::KILL));
             }
@@ -192,7 +200,7 @@ impl FaultyLab {
         if let Some(roll) = &mut self.roll
             && roll.advance(&mut self.lab, &self.journal)?
         {
-            self.journal.note("the roll is complete");
+            self.journal.note("the roll has ended");
             self.roll = None;
         }
         for one in &mut self.active {
@@ -273,14 +281,16 @@ impl FaultyLab {
 }
 
 impl Target for FaultyLab {
-    /// Rotates over the nodes without a fault, other than workers.
+    /// Rotates over the nodes that listen and have no fault, other than workers.
     fn api(&self) -> Client {
         let all = self.lab.api_nodes();
         let count = all.len();
         let first = self.next_api.replace((self.next_api.get() + 1) % count);
         let mut nodes = (0..count).map(|offset| all[(first + offset) % count]);
         let healthy = nodes.find(|node| {
-            !self.is_rebooting(*node) && self.active.iter().all(|one| one.node != *node)
+            !self.is_rebooting(*node)
+                && self.active.iter().all(|one| one.node != *node)
+                && unix_path::connect(&self.lab.socket(*node)).is_ok()
         });
         self.lab.api(healthy.unwrap_or(all[first]))
     }

@@ -10,10 +10,10 @@ use godwit_proto::api::{
 use godwit_proto::codes::CodedError;
 
 use crate::canary_disk::CanaryDisk;
-use crate::host;
 use crate::journal::{Check, Kind};
 use crate::scenario::{DiskKind, HardwareChange};
 use crate::workload::{CANARY_MEMORY_BYTES, Failure, Target, Workload, require, retry};
+use crate::{data_disks, host};
 
 /// Makes the canary use its spare disks again after a restart, and keeps its vCPUs removable.
 const ADOPTS: &str = "hot-plug=adopt:on";
@@ -23,7 +23,7 @@ const SPARE_BYTES: u64 = 2 << 20;
 const GROWTH_BYTES: u64 = 1 << 20;
 /// The guest uses no more added disks at a time, and this many blocks of each (`vmm/payload/README.md`).
 const MAX_PLUGGED: usize = 4;
-const SPARE_BLOCKS: u64 = 64;
+pub(crate) const SPARE_BLOCKS: u64 = 64;
 
 /// A volume that one canary plugs and unplugs.
 pub(crate) struct Spare {
@@ -45,7 +45,12 @@ pub(crate) fn enable(guest: &mut CreateGuest, cmdline: &mut String) {
     *cmdline += &format!(" {ADOPTS}");
 }
 
-pub(crate) fn is_enabled(vm: &Guest) -> bool {
+/// Whether the canary's disks come and go.
+pub(crate) fn has_spares(vm: &Guest) -> bool {
+    is_enabled(vm) && data_disks::permanent(vm).len() == 1
+}
+
+fn is_enabled(vm: &Guest) -> bool {
     let cmdline = vm.boot.cmdline.as_ref();
     cmdline.is_some_and(|line| line.contains(ADOPTS))
 }
@@ -74,6 +79,10 @@ impl Workload {
         let vm = self.show_hardware(&api, name)?;
         require(is_enabled(&vm) && !vm.disks.is_empty(), || {
             "the VM must be created with a disk and hot-plug=yes".into()
+        })?;
+        let changes_disks = matches!(change, HardwareChange::Plug(_) | HardwareChange::Unplug);
+        require(!changes_disks || has_spares(&vm), || {
+            "a VM with disks=N keeps its disks".into()
         })?;
         let leaving = vm
             .pending
@@ -142,7 +151,7 @@ impl Workload {
         let (start, mut count) = (self.journal.seconds(), 0_u64);
         let checked = retry(target, timeout, |target| {
             let api = target.api();
-            for vm in self.vms(target)?.iter().filter(|vm| is_enabled(vm)) {
+            for vm in self.vms(target)?.iter().filter(|vm| has_spares(vm)) {
                 if is_final {
                     self.stop(target, &vm.name)?;
                 }
@@ -267,8 +276,7 @@ impl Workload {
             .canaries
             .with_spare(vm, name, |disk| disk.flushed_writes());
         let disk = CanaryDisk::export(api, name).map_err(|error| Failure::Step(error.message))?;
-        let missing = disk.missing(SPARE_BLOCKS).into_iter().min();
-        let complete = missing.map_or(disk.last(), |first| first - 1);
+        let complete = disk.complete(SPARE_BLOCKS);
         if complete < flushed || disk.torn > 0 {
             let what = format!(
                 "flushed {flushed} writes to volume {name}, which has those up to {complete}, and {} torn blocks",

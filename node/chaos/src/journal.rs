@@ -36,6 +36,8 @@ pub enum Check {
     Panics,
     /// The user's probe succeeds.
     Probe,
+    /// After healing, every operation ends.
+    Operations,
 }
 
 impl Check {
@@ -54,6 +56,7 @@ impl Check {
             Self::Orphans => "no orphaned resources",
             Self::Linearizable => "the API is linearizable",
             Self::Panics => "no daemon panics",
+            Self::Operations => "every operation ends",
             Self::Probe => "the probe succeeds",
         }
     }

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use godwit_lab::{Ceph, Lab, Place};
 use godwit_proto::api::{Guest, Node, RetainedCopy, Volume};
+use godwit_proto::cluster::OperationType;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
-use crate::generate::{Generator, Seed};
+use crate::generate::{AllOperations, Generator, Seed};
 use crate::history::Clients;
 use crate::journal::{Check, Journal, Kind};
-use crate::maintenance::Roll;
+use crate::maintenance::{Binaries, Roll};
 use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{
@@ -56,6 +57,8 @@ pub enum Plan {
         vms: usize,
         /// The kinds of faults.
         faults: Vec<FaultKind>,
+        /// Whether every type of operation runs, overlapping, on VMs with several replicated disks.
+        all_operations: bool,
     },
 }
 
@@ -74,6 +77,28 @@ impl Plan {
         match self {
             Self::Random { seed, .. } => seed.varies_transfer(),
             Self::Scenario(scenario) => scenario.steps.iter().any(Step::uses_tcp),
+        }
+    }
+
+    /// Whether the lab must be prepared for a type of operation that ordinary seeds do not draw.
+    fn needs(&self, kind: OperationType) -> bool {
+        match self {
+            Self::Random { all_operations, .. } => *all_operations,
+            Self::Scenario(scenario) => scenario
+                .steps
+                .iter()
+                .any(|step| step.operation_type() == Some(kind)),
+        }
+    }
+
+    /// How long the cluster may delay a restart on purpose. Outages in quick succession look like a crash loop (CLU-07).
+    fn restart_backoff(&self) -> Duration {
+        match self {
+            Self::Random {
+                all_operations: true,
+                ..
+            } => Duration::from_mins(5),
+            _ => Duration::ZERO,
         }
     }
 
@@ -135,8 +160,9 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     let mut run = Run {
         workload: Workload::new(&journal),
         target: FaultyLab::new(lab, journal.clone()),
-        timeout: options.recovery_timeout,
+        timeout: options.recovery_timeout + plan.restart_backoff(),
         damage: Damage::default(),
+        binaries: Binaries::new(&options.program),
         executed: Vec::new(),
         api_calls: 0,
         echoes: 0,
@@ -170,9 +196,15 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             run.workload.canaries.detached_samples(),
             "VM process samples",
         ),
+        (
+            Check::Operations,
+            run.workload.operations.ended(),
+            "operations",
+        ),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
+    report.power_cuts = run.target.power_cuts;
     let interrupted = report.error.as_ref().map(CodedError::code) == Some(ErrorCode::Cancelled);
     if !report.ok && options.attended && (!interrupted || journal.has_violations()) {
         run.target.lab.keep_files();
@@ -205,6 +237,7 @@ struct Run {
     target: FaultyLab,
     timeout: Duration,
     damage: Damage,
+    binaries: Binaries,
     executed: Vec<Step>,
     api_calls: u64,
     echoes: u64,
@@ -217,7 +250,14 @@ struct Run {
 impl Run {
     fn execute(&mut self, plan: &Plan) -> Result<(), CodedError> {
         let lab = &mut self.target.lab;
-        lab.form()?;
+        if plan.needs(OperationType::Upgrade) {
+            self.binaries.install_next(lab)?;
+        }
+        if plan.needs(OperationType::VolumeMove) {
+            lab.form_with_second_pool()?;
+        } else {
+            lab.form()?;
+        }
         lab.create_shared_pool()?;
         self.workload.copies.directory = lab.dir().join("backups");
         if plan.needs_ceph() {
@@ -247,10 +287,14 @@ impl Run {
                 nodes,
                 vms,
                 mut faults,
+                all_operations,
             } => {
                 faults.retain(|kind| !kind.needs_disk() || lab.no_disks.is_none());
                 let deadline = Instant::now() + duration;
-                let steps = Generator::new(seed, nodes, vms, faults);
+                let steps: Box<dyn Iterator<Item = Step>> = match all_operations {
+                    true => Box::new(AllOperations::new(seed, nodes, vms, faults)),
+                    false => Box::new(Generator::new(seed, nodes, vms, faults)),
+                };
                 Box::new(steps.take_while(move |_| Instant::now() < deadline))
             }
         };
@@ -279,6 +323,7 @@ impl Run {
 
     fn step(&mut self, step: &Step) -> Result<(), CodedError> {
         let (workload, target) = (&mut self.workload, &mut self.target);
+        workload.operations.count_attempt(step);
         match &step.action {
             Action::Wait(time) => target.sleep(*time),
             Action::Roll if target.roll.is_some() => Ok(()),
@@ -286,6 +331,9 @@ impl Run {
                 target.roll = Some(Roll::new(&target.lab)?);
                 target.sleep(Duration::ZERO)
             }
+            Action::UpgradeCluster => workload.step(target, step, Kind::Operation, |_, t| {
+                self.binaries.upgrade(t)
+            }),
             Action::Heal => target.heal(),
             Action::Check => self.check(),
             Action::Operation(operation) => workload.step(target, step, Kind::Operation, |w, t| {
@@ -345,6 +393,10 @@ impl Run {
         self.target.roll = None;
         self.workload
             .restore_resync_rate(&mut self.target, self.timeout)?;
+        self.workload
+            .check_operations(&mut self.target, self.timeout)?;
+        self.workload
+            .check_retained(&mut self.target, self.timeout)?;
         self.workload.check_copies(&mut self.target, self.timeout)?;
         let recovered = self
             .workload

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use godwit_lab::processes::Role;
-use godwit_lab::{Ceph, Lab, SHARED_POOL};
+use godwit_lab::{Ceph, Lab, SECOND_POOL, SHARED_POOL};
 use godwit_proto::api::{Guest, Volume};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::VolumeId;
@@ -17,7 +17,11 @@ use crate::{host, replicas};
 pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> {
     let mut found = stray_files(&lab.dir().join(SHARED_POOL), None, volumes);
     for (index, (name, dir)) in lab.names().iter().zip(lab.data_dirs()).enumerate() {
-        found.extend(stray_files(&dir.join("guest-volumes"), Some(name), volumes));
+        for pool in ["guest-volumes", SECOND_POOL] {
+            let mut here = volumes.to_vec();
+            here.retain(|volume| replicas::file(volume).starts_with(pool));
+            found.extend(stray_files(&dir.join(pool), Some(name), &here));
+        }
         let here = vms.iter().filter(|vm| host(vm) == *name);
         let mut expected: Vec<_> = here.clone().map(|vm| key(&vm.id)).collect();
         // Without a router the nodes share the host's network, whose taps are not theirs.

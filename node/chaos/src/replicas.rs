@@ -4,8 +4,12 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use godwit_lab::SECOND_POOL;
 use godwit_lab::processes::{Process, Role};
-use godwit_proto::api::{Configure, Guest, Named, Replica, ReplicaState, ReplicationState, Volume};
+use godwit_proto::api::{
+    Configure, Disk, Failover, Guest, Named, Replica, ReplicaState, ReplicationState, Snapshot,
+    Volume,
+};
 use godwit_proto::codes::CodedError;
 
 use crate::canary::key;
@@ -102,10 +106,15 @@ impl Workload {
             if self.journal.has_violations() {
                 return Ok(0);
             }
-            self.vms(target)?
-                .iter()
-                .map(|vm| self.compare_replicas(target, vm))
-                .sum()
+            let (vms, mut count) = (self.vms(target)?, 0);
+            require_redundancy(target, &vms)?;
+            for vm in &vms {
+                // Read first: a replica that is in sync afterwards must have all of these writes.
+                for (disk, flushed) in vm.disks.iter().zip(self.canaries.flushed(vm)) {
+                    count += self.compare_replicas(target, vm, disk, flushed)?;
+                }
+            }
+            Ok(count)
         });
         let count = self.judge(compared, Check::Replicas, timeout)?.unwrap_or(0);
         if count > 0 && !self.journal.has_violations() {
@@ -116,12 +125,13 @@ impl Workload {
         Ok(count)
     }
 
-    fn compare_replicas(&self, target: &FaultyLab, vm: &Guest) -> Result<u64, Failure> {
-        let Some(disk) = vm.disks.first() else {
-            return Ok(0);
-        };
-        // Read first: a replica that is in sync afterwards must have all of these writes.
-        let flushed = self.canaries.progress(&vm.id).flushed_writes;
+    fn compare_replicas(
+        &self,
+        target: &FaultyLab,
+        vm: &Guest,
+        disk: &Disk,
+        flushed: u64,
+    ) -> Result<u64, Failure> {
         let show = target.api().show::<Volume>(&disk.volume.id);
         let volume = show.wait()?;
         let (Some(replication), Some(primary)) = (&volume.replication, &volume.node) else {
@@ -138,7 +148,7 @@ impl Workload {
                 let open = |node| File::open(target.lab.dir().join(node).join(file(&volume)));
                 let found = open(first)
                     .and_then(|one| replica_files::difference(&[one, open(second)?], flushed));
-                let nodes = format!("in-sync replicas on {first} and {second}");
+                let nodes = format!("in-sync replicas of {} on {first} and {second}", disk.id);
                 match found {
                     Ok(found) => Ok(found.map(|what| format!("has {nodes}, but {what}"))),
                     Err(error) => Err(Failure::Step(format!(
@@ -162,6 +172,37 @@ impl Workload {
         }
         Ok(count)
     }
+}
+
+/// Fails unless the disks and snapshots of `vms` have all their replicas, which for a VM with failover is at least two.
+fn require_redundancy(target: &impl Target, vms: &[Guest]) -> Result<(), Failure> {
+    let snapshots = target.api().list::<Snapshot>().wait()?.items;
+    let volumes = target.api().list::<Volume>().wait()?.items;
+    for vm in vms {
+        let mut own: Vec<_> = vm.disks.iter().map(|disk| &disk.volume.id).collect();
+        for snapshot in snapshots.iter().filter(|found| found.guest.id == vm.id) {
+            require(!snapshot.degraded, || {
+                format!("snapshot {} is degraded", snapshot.name)
+            })?;
+            own.extend(snapshot.volumes.iter().map(|volume| &volume.id));
+        }
+        let least = 1 + u8::from(matches!(vm.failover, Failover::Restart { .. }));
+        for volume in volumes.iter().filter(|volume| own.contains(&&volume.id)) {
+            if let Some(found) = &volume.replication {
+                require(
+                    found.state == ReplicationState::InSync && found.wanted >= least,
+                    || {
+                        format!(
+                            "{}, and should have {} replicas",
+                            describe(volume),
+                            found.wanted.max(least)
+                        )
+                    },
+                )?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// The volume of a canary, also without a quorum.
@@ -199,9 +240,13 @@ pub(crate) fn is_server_of(process: &Process, volume: &Volume) -> bool {
         && key(&process.path.to_string_lossy()).contains(&key(volume.file_name()))
 }
 
-/// The data file of a replica in the default pool, relative to its node's directory.
+/// The data file of a replica, relative to its node's directory.
 pub(crate) fn file(volume: &Volume) -> PathBuf {
-    Path::new("guest-volumes").join(volume.file_name())
+    let pool = match volume.pool.name.as_str() {
+        SECOND_POOL => SECOND_POOL,
+        _ => "guest-volumes",
+    };
+    Path::new(pool).join(volume.file_name())
 }
 
 fn all(volume: &Volume) -> impl DoubleEndedIterator<Item = &Replica> {

@@ -13,6 +13,8 @@ pub(crate) struct SpareDisk {
     durable: BTreeMap<(Instance, u64), u64>,
     /// When the cluster said that the VM of this epoch does not have the disk, unless it may have been plugged since.
     pub(crate) detached: Option<(Instant, u64)>,
+    /// While a rollback may happen: the writes that even the snapshot has.
+    rollback: Option<u64>,
     /// The process samples that were compared with `detached`.
     pub(crate) samples: u64,
 }
@@ -27,6 +29,18 @@ impl SpareDisk {
 
     pub(crate) fn flushed_writes(&self) -> u64 {
         self.durable.values().copied().max().unwrap_or(0)
+    }
+
+    pub(crate) fn expect_rollback(&mut self, kept: u64) {
+        self.rollback = Some(kept.min(self.rollback.unwrap_or(kept)));
+    }
+
+    /// If the rollback has happened, it has discarded the writes before `first_epoch`.
+    pub(crate) fn settle_rollback(&mut self, first_epoch: Option<u64>) {
+        if let (Some(kept), Some(epoch)) = (self.rollback.take(), first_epoch) {
+            self.durable = self.durable.split_off(&((epoch, None), 0));
+            self.durable.insert(((0, None), 0), kept);
+        }
     }
 
     /// Takes a line from [`Self::split`]. Reading a line twice is harmless.
@@ -47,7 +61,10 @@ impl SpareDisk {
             }
             "added-blk-verify" => {
                 let earlier = self.durable.range(..moment).map(|(_, durable)| *durable);
-                let flushed = earlier.max().unwrap_or(0);
+                let flushed = earlier
+                    .max()
+                    .unwrap_or(0)
+                    .min(self.rollback.unwrap_or(u64::MAX));
                 let lost = flushed.saturating_sub(field("complete")?) + field("bad")?;
                 let what = format!("lost {lost} of {flushed} flushed writes to a plugged disk");
                 (lost > 0).then_some((Check::DurableWrites, what))

@@ -5,36 +5,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_client::{Call, Client, Error, MigrationProgress, Outcome, StopMode};
-use godwit_lab::{RBD_POOL, SHARED_POOL};
 use godwit_proto::api::{
-    CreateGuest, CreateVolume, Failover, Guest, GuestState, HugePages, Intent, LabelMap,
-    MigrateGuest, Migration, MigrationPhase, NewDisk, Node, ReplicationState, Scheduling,
-    StartDrain, StartGuest, StartRestore, Volume, Written,
+    Guest, GuestState, Intent, LabelMap, MigrateGuest, Migration, MigrationPhase, Node,
+    ReplicationState, Scheduling, StartDrain, StartGuest, StartRestore, Volume, Written,
 };
-use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{Terms, TimeoutAction};
 
 use crate::canary::Canaries;
 use crate::copies::Copies;
-use crate::hot_plug::{self, Spare};
+use crate::hot_plug::Spare;
 use crate::journal::{Journal, Kind};
+use crate::operations::{self, Operations};
+use crate::retained::Retained;
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{ca, echo, host, maintenance, project, replicas};
+use crate::{ca, data_disks, host, maintenance, replicas};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
-const CANARY_DISK_BYTES: u64 = 4 << 20;
-/// Four regions of the write-intent bitmap. The canary rewrites a block only after 13 s, so it does not hide a missed write.
-const REPLICATED_DISK_BYTES: u64 = 64 << 20;
-const REPLICATED_LOAD: &str = "every=100 blk=rate:40,stride:128K,flush:2";
-/// Leaves a gap, so that migrations and failovers must preserve explicit slots.
-const CANARY_DISK_SLOT: u8 = 7;
 /// Light enough for the emulator on a small machine.
 pub(crate) const MEMORY_LOAD: &str = "tick=20000 every=250 check=2M,verify:500";
-const PAGE_BYTES: u64 = 4096;
-const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
 /// How long a step with `try` waits for its result, and how long any other step is retried.
 const TRY_TIMEOUT: Duration = Duration::from_secs(12);
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -140,7 +131,9 @@ pub(crate) struct Workload {
     pub(crate) copies: Copies,
     pub(crate) spares: Vec<Spare>,
     migrations: BTreeMap<String, Migration>,
-    creations: usize,
+    pub(crate) operations: Operations,
+    pub(crate) retained: Retained,
+    pub(crate) creations: usize,
     /// How long the current step may wait.
     pub(crate) timeout: Duration,
 }
@@ -164,6 +157,8 @@ impl Workload {
             copies: Copies::default(),
             spares: Vec::new(),
             migrations: BTreeMap::new(),
+            operations: Operations::default(),
+            retained: Retained::default(),
             creations: 0,
             timeout: STEP_TIMEOUT,
         }
@@ -240,12 +235,13 @@ impl Workload {
                 node,
                 dirty_rate,
                 has_hot_plug,
+                data_disks,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
                     target,
                     vm,
-                    *disk,
+                    (*disk, *data_disks),
                     node.as_deref(),
                     *dirty_rate,
                     *has_hot_plug,
@@ -292,7 +288,14 @@ impl Workload {
                     Ok(migration.phase.name().into())
                 })
             }
-            Operation::Drain(node, transfer) => {
+            Operation::Request(vm, request) => operations::request(&target.api(), vm, *request),
+            Operation::RestoreRetained(vm) => self.restore_retained(&target.api(), vm),
+            Operation::CancelAny(index) => operations::cancel(&target.api(), *index),
+            Operation::Drain {
+                node,
+                transfer,
+                waits,
+            } => {
                 let name = self.resolve(target, node)?;
                 let node: Node = target.api().show(&name).wait()?;
                 if !matches!(node.scheduling, Scheduling::Draining { .. }) {
@@ -305,6 +308,10 @@ impl Workload {
                         ..StartDrain::default()
                     };
                     target.api().drain_node(&name, &request).wait()?;
+                }
+                if !waits {
+                    self.operations.draining = Some(name);
+                    return Ok(String::new());
                 }
                 retry(target, self.timeout, |target| {
                     let left = target.api().show::<Node>(&name).wait()?.guests;
@@ -419,104 +426,10 @@ impl Workload {
         let found = show(target, vm).wait()?;
         self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
-        if let Some(disk) = found.disks.first() {
+        for disk in data_disks::permanent(&found) {
             target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }
         Ok(String::new())
-    }
-
-    fn create(
-        &mut self,
-        target: &mut impl Target,
-        vm: &str,
-        disk: DiskKind,
-        node: Option<&str>,
-        dirty_rate: u64,
-        has_hot_plug: bool,
-    ) -> Result<String, Failure> {
-        match show(target, vm).wait() {
-            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
-            found => {
-                return found
-                    .map_err(Failure::from)
-                    .and_then(|_| self.start(target, vm));
-            }
-        }
-        project::create_for(&target.api(), vm)?;
-        let mut guest = CreateGuest {
-            labels: [(CANARY_LABEL.into(), "0".into())].into(),
-            memory_bytes: CANARY_MEMORY_BYTES,
-            node: node.map(Into::into),
-            ..CreateGuest::new(vm)
-        };
-        // A local disk ties its VM to one node.
-        if disk != DiskKind::Local {
-            guest.failover = Failover::Restart { priority: 0 };
-        }
-        let mut cmdline = format!("{MEMORY_LOAD},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
-        if let Some(limits) = &self.confinement {
-            guest
-                .labels
-                .insert(CANARY_LABEL.into(), limits.expires.to_string());
-            guest.node_selector.clone_from(&limits.selector);
-            cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
-        }
-        if has_hot_plug {
-            hot_plug::enable(&mut guest, &mut cmdline);
-        }
-        self.creations += 1;
-        // Both page sizes, independently of the disk slot, which alternates.
-        if self.creations % 3 == 2 {
-            guest.huge_pages = Some(HugePages::None);
-        }
-        if self.with_nics {
-            let (nic, words) = echo::nic(self.creations);
-            guest.networks.push(nic);
-            cmdline += &format!(" {words}");
-        }
-        let mut volume = None;
-        if disk != DiskKind::None {
-            let name = format!("{vm}-disk{}", self.volumes.len() + 1);
-            let mut request = CreateVolume::new(&name, SHARED_POOL, CANARY_DISK_BYTES);
-            let mut load = DISK_LOAD;
-            if let DiskKind::Replicated(count) = disk {
-                request = CreateVolume::new(&name, "default", REPLICATED_DISK_BYTES);
-                (request.replicas, load) = (Some(count), REPLICATED_LOAD);
-            }
-            if disk == DiskKind::Rbd {
-                request.pool = RBD_POOL.into();
-            } else if disk != DiskKind::Shared {
-                let node = match node {
-                    Some(node) => node.into(),
-                    None => schedule(target, &guest)?,
-                };
-                (request.pool, request.node) = ("default".into(), Some(node));
-            }
-            let level = target.api().cluster_status().wait()?.feature_level;
-            let has_slots = level >= Some(FeatureLevel::COMMITTED.0);
-            // Two of three canaries write through a second queue, which needs the same level as slots.
-            guest.queues = (has_slots && !self.creations.is_multiple_of(3)).then_some(2);
-            self.volumes.push(name.clone());
-            target.api().create(&request).wait()?;
-            guest.disks.push(NewDisk {
-                // A plugged disk would fill the gap, and be the guest's first disk after a restart.
-                slot: (has_slots && !has_hot_plug && self.creations % 2 == 1)
-                    .then_some(CANARY_DISK_SLOT),
-                ..NewDisk::new(&name)
-            });
-            cmdline += &format!(" {load}");
-            volume = Some(name);
-        }
-        guest.boot.cmdline = Some(cmdline);
-        let created = self.change(vm, &target.api().create(&guest));
-        if let (Err(error), Some(volume)) = (&created, volume)
-            && error.outcome() == Outcome::Rejected
-        {
-            // If this fails too, the end of the run deletes it.
-            let _ = target.api().delete::<Volume>(&volume).wait();
-        }
-        self.canaries.name(&created?.id, vm);
-        self.start(target, vm)
     }
 
     fn migrate(&mut self, target: &mut impl Target, how: &Migrate) -> Result<String, Failure> {
@@ -608,7 +521,11 @@ impl Workload {
     }
 
     /// Sends a request that changes whether `vm` exists or should run.
-    fn change(&mut self, vm: &str, call: &Call<Written<Guest>>) -> Result<Written<Guest>, Error> {
+    pub(crate) fn change(
+        &mut self,
+        vm: &str,
+        call: &Call<Written<Guest>>,
+    ) -> Result<Written<Guest>, Error> {
         let result = call.wait();
         // A forced stop is committed before the VM's node is told, which can fail.
         let is_in_doubt = |error: &Error| {
@@ -619,26 +536,6 @@ impl Workload {
         }
         result
     }
-}
-
-/// The number of blocks that a canary writes to.
-pub(crate) fn canary_blocks(vm: &Guest) -> u64 {
-    match vm
-        .boot
-        .cmdline
-        .as_ref()
-        .is_some_and(|line| line.contains(REPLICATED_LOAD))
-    {
-        true => 512,
-        false => 64,
-    }
-}
-
-/// The node that the scheduler would choose for a new VM. A local volume has to be there first.
-fn schedule(target: &impl Target, guest: &CreateGuest) -> Result<String, Failure> {
-    let chosen = target.api().explain_new_guest(guest).wait()?.chosen;
-    let missing = || Failure::Step("no target node is available for the VM".into());
-    Ok(chosen.ok_or_else(missing)?.name)
 }
 
 fn show(target: &impl Target, vm: &str) -> Call<Guest> {

@@ -50,6 +50,7 @@ pub struct Lab {
     pub(crate) ceph_site: Option<Site>,
     pub(crate) ceph: Option<Ceph>,
     claim: Option<Claim>,
+    pub(crate) has_second_pool: bool,
     /// Why the nodes have no [`Disk`], if faults were requested.
     pub no_disks: Option<String>,
     /// Why migration traffic bypasses network faults, if faults were requested.
@@ -97,6 +98,7 @@ impl Lab {
             ceph_site: None,
             ceph: None,
             claim: Some(claim),
+            has_second_pool: false,
             no_disks: None,
             no_router: None,
         };
@@ -202,6 +204,9 @@ impl Lab {
         // The default list of allowed paths may not cover other places.
         if !self.dir.starts_with(std::env::temp_dir()) {
             command.arg("--guest-files").arg(&self.dir);
+        }
+        if self.has_second_pool {
+            command.current_dir(&self.nodes[index].dir);
         }
         adjust(&mut command);
         self.nodes[index].daemon = Some(self.spawn_on_node(index, command)?);

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::ops::Range;
+use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -15,6 +16,8 @@ use crate::{Ceph, Lab, failed};
 
 /// The name of the pool that all nodes share, and of its directory.
 pub const SHARED_POOL: &str = "shared-pool";
+/// The name of a second local pool, and of its directory in each node's.
+pub const SECOND_POOL: &str = "second-pool";
 /// The name of the RBD pool, and of Ceph's directory.
 pub const RBD_POOL: &str = "ceph";
 /// A node tests its Ceph permissions before it creates an RBD pool.
@@ -31,6 +34,34 @@ impl Lab {
             self.set_up(index)?;
         }
         self.until_ready()
+    }
+
+    /// As [`Self::form`], and also creates [`SECOND_POOL`].
+    ///
+    /// # Errors
+    /// As [`Self::form`], or the pool's directories cannot be created.
+    pub fn form_with_second_pool(&mut self) -> Result<(), CodedError> {
+        self.has_second_pool = true;
+        self.form()?;
+        self.claim_entry(SECOND_POOL)?;
+        let path = self.dir().join(SECOND_POOL);
+        let create = || {
+            for dir in self.data_dirs() {
+                fs::create_dir(dir.join(SECOND_POOL))?;
+                fs::File::open(dir)?.sync_all()?;
+            }
+            // A local pool has the same path on all nodes, so each daemon resolves it to its own working directory. With a
+            // mount namespace each, the nodes would keep each other's disks mounted during a power cut.
+            symlink(format!("/proc/self/cwd/{SECOND_POOL}"), &path)
+        };
+        create().map_err(|error| failed("cannot create the second pool", &error))?;
+        self.create_pool(&CreatePool {
+            name: SECOND_POOL.into(),
+            kind: PoolKind::Local,
+            path: path.to_string_lossy().into(),
+            rbd_pool: None,
+            ceph: None,
+        })
     }
 
     /// Creates and starts a node that was added after [`Self::form`], and waits as that does.

@@ -49,6 +49,10 @@ pub(super) struct Run {
         conflicts_with = "cluster"
     )]
     faults: Vec<FaultKind>,
+    /// Run every kind of operation, overlapping, on HA VMs with several replicated disks. Unless you specify --faults, the
+    /// faults are power cuts or, without root, killed nodes
+    #[arg(long, conflicts_with = "cluster")]
+    all_operations: bool,
     /// Number of nodes
     #[arg(
         long,
@@ -160,7 +164,9 @@ impl Run {
             duration: self.duration,
             nodes: self.nodes.into(),
             vms: self.canaries.into(),
+            all_operations: self.all_operations,
             faults: match self.faults.is_empty() {
+                true if self.all_operations => vec![FaultKind::PowerCut],
                 true => FaultKind::NAMES.map(|(_, kind)| kind).into(),
                 false => self.faults.clone(),
             },

@@ -25,8 +25,12 @@ pub struct Report {
     pub operations: usize,
     /// How many of them failed, which faults may cause.
     pub failed_operations: usize,
+    /// The operations of a throwaway cluster, by kind.
+    pub operation_kinds: BTreeMap<String, OperationCounts>,
     /// The number of faults by kind.
     pub faults: BTreeMap<String, usize>,
+    /// The power cuts, without those of a node that was already off.
+    pub power_cuts: u64,
     /// The faults that this machine or user cannot inject, with the reason.
     pub left_out: Vec<String>,
     /// The downtime of completed migrations.
@@ -50,6 +54,17 @@ pub struct Report {
     pub scenario: Option<String>,
     /// The timeline.
     pub events: Vec<Event>,
+}
+
+/// How often one kind of operation ran.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct OperationCounts {
+    /// The steps that attempted it, including those that the cluster rejected.
+    pub attempted: u64,
+    /// The cluster's records of it, including those that a check or another operation caused.
+    pub started: u64,
+    /// How many of those succeeded.
+    pub succeeded: u64,
 }
 
 /// A property, and how much evidence it was checked against.
@@ -129,7 +144,9 @@ impl Report {
             seconds: workload.journal.seconds(),
             operations: of(Kind::Operation).count(),
             failed_operations: of(Kind::Operation).filter(|event| !event.ok).count(),
+            operation_kinds: workload.operations.counts.clone(),
             faults,
+            power_cuts: 0,
             left_out: Vec::new(),
             downtime_ms: Percentiles::of(workload.downtimes_ms.values().copied().collect()),
             recovery_ms: Percentiles::of(workload.recoveries_ms.clone()),
@@ -192,11 +209,24 @@ impl fmt::Display for Report {
                 None => writeln!(f, "{name:<20}{:>8}", 0)?,
             }
         }
+        if !self.operation_kinds.is_empty() {
+            writeln!(f, "\nOPERATION          ATTEMPTED   STARTED SUCCEEDED")?;
+        }
+        for (kind, counts) in &self.operation_kinds {
+            writeln!(
+                f,
+                "{kind:<18}{:>10}{:>10}{:>10}",
+                counts.attempted, counts.started, counts.succeeded
+            )?;
+        }
         let (all, failed) = (self.operations, self.failed_operations);
         writeln!(
             f,
             "\nOperations: {all} total, {failed} failed (faults can cause failures)"
         )?;
+        if self.power_cuts > 0 {
+            writeln!(f, "Power cuts of running nodes: {}", self.power_cuts)?;
+        }
         let faults = self
             .faults
             .iter()

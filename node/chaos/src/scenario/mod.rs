@@ -1,12 +1,15 @@
 //! Scenarios: the steps of a run, one per line. `docs/guide/chaos.md` describes the format.
 
 mod parse;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use godwit_proto::api::{CaStage, ReplicationState};
+use godwit_proto::cluster::OperationType;
 use godwit_proto::migrate::{Mode, Transport};
 
 pub use parse::{ParseError, parse_duration};
@@ -67,6 +70,7 @@ pub(crate) enum Action {
     WaitReplicas { vm: String, state: ReplicationState },
     WaitFailover(String),
     Roll,
+    UpgradeCluster,
     Heal,
     Check,
 }
@@ -81,13 +85,25 @@ pub(crate) enum Operation {
         dirty_rate: u64,
         /// Whether the canary accepts [`Operation::Change`], and no copies.
         has_hot_plug: bool,
+        /// The number of permanent disks after the first.
+        data_disks: usize,
     },
     Start(String),
     Stop(String),
     Delete(String),
     Migrate(Migrate),
     Cancel(String),
-    Drain(NodeRef, Transfer),
+    /// Unless it `waits`, the step returns when the drain has begun.
+    Drain {
+        node: NodeRef,
+        transfer: Transfer,
+        waits: bool,
+    },
+    /// The step returns when the cluster has accepted the request.
+    Request(String, Request),
+    /// Cancels the operation in progress with this index, modulo their number.
+    CancelAny(usize),
+    RestoreRetained(String),
     Restore(NodeRef),
     RotateCertificate(NodeRef),
     /// The step returns when the replacement has come this far.
@@ -117,6 +133,48 @@ pub(crate) enum Operation {
     },
 }
 
+impl Operation {
+    fn kind(&self) -> Option<OperationType> {
+        Some(match self {
+            Self::Migrate(_) => OperationType::Migration,
+            Self::Upgrade(..) => OperationType::VmUpgrade,
+            Self::Drain { .. } => OperationType::Drain,
+            Self::Change {
+                change: HardwareChange::Grow,
+                ..
+            } => OperationType::Resize,
+            Self::Change { .. } => OperationType::HardwareChange,
+            Self::Request(_, request) => match request {
+                Request::Reboot => OperationType::Reboot,
+                Request::Rebalance => OperationType::Rebalance,
+                Request::MoveVolume(_) => OperationType::VolumeMove,
+                Request::Scrub(_) => OperationType::Scrub,
+            },
+            Self::Copy { kind, .. } => match kind {
+                CopyKind::Snapshot { .. } => OperationType::Snapshot,
+                CopyKind::Rollback => OperationType::Rollback,
+                CopyKind::Backup => OperationType::Backup,
+                CopyKind::Template => OperationType::Template,
+                CopyKind::BootTest => OperationType::BootTest,
+                CopyKind::Clone => OperationType::Clone,
+                CopyKind::Restore => OperationType::Restore,
+                CopyKind::Verify => OperationType::Verify,
+                CopyKind::Prune => OperationType::Prune,
+            },
+            _ => return None,
+        })
+    }
+}
+
+/// An operation on a VM, or on its disk with an index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Request {
+    Reboot,
+    Rebalance,
+    MoveVolume(usize),
+    Scrub(usize),
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HardwareChange {
     Plug(DiskKind),
@@ -140,6 +198,12 @@ pub(crate) enum CopyKind {
     Template,
     /// Of the latest backup.
     BootTest,
+    Clone,
+    /// Of the latest backup, as a new VM.
+    Restore,
+    Verify,
+    /// Deletes the VM's older backups first.
+    Prune,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,10 +238,25 @@ pub(crate) struct Transfer {
 }
 
 impl Step {
+    /// The type of operation that the step attempts.
+    pub(crate) fn operation_type(&self) -> Option<OperationType> {
+        Some(match &self.action {
+            Action::Operation(operation) => return operation.kind(),
+            Action::Roll => OperationType::Roll,
+            Action::UpgradeCluster => OperationType::Upgrade,
+            Action::Fault(Fault {
+                kind: FaultKind::PowerCut | FaultKind::KillNode,
+                node: NodeRef::Host(_),
+                ..
+            }) => OperationType::Failover,
+            _ => return None,
+        })
+    }
+
     pub(crate) fn uses_tcp(&self) -> bool {
         match &self.action {
             Action::Operation(
-                Operation::Migrate(Migrate { transfer, .. }) | Operation::Drain(_, transfer),
+                Operation::Migrate(Migrate { transfer, .. }) | Operation::Drain { transfer, .. },
             ) => transfer.transport == Some(Transport::Tcp),
             _ => false,
         }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -13,17 +14,21 @@ use godwit_system::size::Size;
 
 use super::{
     Action, CopyKind, DiskKind, Fault, FaultKind, HardwareChange, Migrate, NODE_NAMES, NodeRef,
-    Operation, ReplicaStep, ReplicaStepKind, Scenario, Stage, Step, Transfer, VERSION,
+    Operation, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step, Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
+    clone, restore-backup, verify-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
+    upgrade-cluster, cancel-operation, restore-retained, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 const DEFAULT_DIRTY_RATE: u64 = 200 << 10;
+/// The guest uses no more.
+const MAX_DISKS: usize = 5;
 const MAX_NAME_BYTES: usize = 40;
 
 /// A mistake in a scenario file.
@@ -227,6 +232,17 @@ impl<'a> Arguments<'a> {
             .unwrap_or(false))
     }
 
+    fn number(&mut self, key: &str, range: RangeInclusive<usize>) -> Result<usize, String> {
+        let (least, most) = range.into_inner();
+        let number = self.option(key, |text| {
+            let number = text.parse().ok().filter(|n| (least..=most).contains(n));
+            number.ok_or_else(|| {
+                format!("invalid value {text:?}; use a number from {least} to {most}")
+            })
+        })?;
+        Ok(number.unwrap_or(least))
+    }
+
     fn until(&mut self) -> Result<Stage, String> {
         let stage = self.option("until", |name| choice("step", name, &Stage::NAMES))?;
         Ok(stage.unwrap_or(Stage::Finished))
@@ -293,6 +309,7 @@ impl Known<'_> {
             "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
             "discard-replica" => self.replica_step(ReplicaStepKind::Discard, &mut args)?,
             "roll" => Action::Roll,
+            "upgrade-cluster" => Action::UpgradeCluster,
             "heal" => Action::Heal,
             "check" => Action::Check,
             _ => match verb.parse() {
@@ -330,8 +347,17 @@ impl Known<'_> {
                 if has_hot_plug && vm.contains('/') {
                     return Err("a VM with hot-plug=yes cannot be in a project".into());
                 }
+                let data_disks = args.number("disks", 1..=MAX_DISKS)? - 1;
+                if data_disks > 0
+                    && (has_hot_plug || args.options.get("disk") != Some(&"replicated"))
+                {
+                    return Err(
+                        "disks=N requires disk=replicated, and excludes hot-plug=yes".into(),
+                    );
+                }
                 Operation::Create {
                     vm,
+                    data_disks,
                     disk: match args.option("disk", |name| choice("disk", name, &disks))? {
                         Some(DiskKind::Replicated(default)) => {
                             let count = args.option("replicas", |text| self.replicas(text, 2))?;
@@ -350,7 +376,22 @@ impl Known<'_> {
             "stop" => Operation::Stop(self.vm(args.subject("a VM")?)?),
             "delete" => Operation::Delete(self.vm(args.subject("a VM")?)?),
             "cancel" => Operation::Cancel(self.vm(args.subject("a VM")?)?),
-            "drain" => Operation::Drain(self.node(args.subject("a node")?)?, args.transfer()?),
+            "drain" => Operation::Drain {
+                node: self.node(args.subject("a node")?)?,
+                transfer: args.transfer()?,
+                waits: args.waits()?,
+            },
+            "restore-retained" => Operation::RestoreRetained(self.vm(args.subject("a VM")?)?),
+            "cancel-operation" => Operation::CancelAny(args.number("index", 0..=999)?),
+            "reboot-vm" | "rebalance-vm" | "move-volume" | "scrub" => Operation::Request(
+                self.vm(args.subject("a VM")?)?,
+                match args.verb {
+                    "reboot-vm" => Request::Reboot,
+                    "rebalance-vm" => Request::Rebalance,
+                    "move-volume" => Request::MoveVolume(args.number("disk", 1..=MAX_DISKS)? - 1),
+                    _ => Request::Scrub(args.number("disk", 1..=MAX_DISKS)? - 1),
+                },
+            ),
             "restore" => Operation::Restore(self.node(args.subject("a node")?)?),
             "rotate-certificate" => {
                 Operation::RotateCertificate(self.node(args.subject("a node")?)?)
@@ -373,7 +414,8 @@ impl Known<'_> {
             "resync-rate" => Operation::ResyncRate(size(args.subject("a size")?)?),
             "upgrade" => Operation::Upgrade(self.vm(args.subject("a VM")?)?, args.until()?),
             "restart-daemon" => Operation::RestartDaemon(self.node(args.subject("a node")?)?),
-            "snapshot" | "rollback" | "backup" | "template" | "boot-test" => Operation::Copy {
+            "snapshot" | "rollback" | "backup" | "template" | "boot-test" | "clone"
+            | "restore-backup" | "verify-backups" | "prune-backups" => Operation::Copy {
                 vm: self.vm(args.subject("a VM")?)?,
                 kind: match args.verb {
                     "snapshot" => CopyKind::Snapshot {
@@ -382,6 +424,10 @@ impl Known<'_> {
                     "rollback" => CopyKind::Rollback,
                     "template" => CopyKind::Template,
                     "boot-test" => CopyKind::BootTest,
+                    "clone" => CopyKind::Clone,
+                    "restore-backup" => CopyKind::Restore,
+                    "verify-backups" => CopyKind::Verify,
+                    "prune-backups" => CopyKind::Prune,
                     _ => CopyKind::Backup,
                 },
                 waits: args.waits()?,
@@ -543,81 +589,4 @@ fn new_name(name: &str) -> Result<String, String> {
              up to {MAX_NAME_BYTES} characters, as NAME or as PROJECT/NAME outside default"
         )
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn repeat_expands_to_a_bounded_number_of_steps() {
-        let parse =
-            |count| format!("wait 1s\nrepeat {count}\nheal\ncheck\nend").parse::<Scenario>();
-        let lines: Vec<_> = parse(2)
-            .unwrap()
-            .steps
-            .iter()
-            .map(|step| step.line)
-            .collect();
-        assert_eq!(lines, [1, 3, 4, 3, 4]);
-        assert_eq!(parse(50_000).unwrap_err().line, 5);
-    }
-
-    #[test]
-    fn a_mistake_is_reported_with_its_line() {
-        for (line, message) in [
-            ("meteor a", "unknown operation or fault \"meteor\""),
-            (
-                "kill-node d",
-                "unknown node \"d\"; use one of a, b, c, leader",
-            ),
-            ("kill-node target:db", "unknown VM \"db\""),
-            ("kill-node", "requires a node"),
-            ("kill-node a b", "unexpected \"b\""),
-            ("kill-node a percent=3", "does not accept \"percent\""),
-            ("loss a percent=101", "from 1 to 100"),
-            ("migrate web until=lunch", "unknown step \"lunch\""),
-            ("migrate web transport=udp", "use one of quic, tcp"),
-            ("replace-ca until=idle", "unknown stage \"idle\""),
-            ("drain a urgent=1", "use one of yes, no"),
-            ("wait -1s", "invalid duration"),
-            ("wait 1e30h", "invalid duration"),
-            ("create a/b/c", "invalid name"),
-            ("create default/a", "invalid name"),
-            (
-                "create red/a hot-plug=yes",
-                "a VM with hot-plug=yes cannot be in a project",
-            ),
-            ("version 2", "version 1"),
-            ("nodes 5", "must precede the steps"),
-            ("create db disk=replicated replicas=4", "use 2 to 3"),
-            ("create db disk=shared replicas=2", "does not accept"),
-            ("set-replicas web", "requires count=N"),
-            ("rot-replica web for=1s", "does not accept"),
-            ("repeat 0", "requires a count"),
-            ("repeat 2", "without `end`"),
-            ("end", "without `repeat`"),
-            ("try", "requires a step"),
-        ] {
-            let text = format!("# comment\n\ncreate web\r\n{line} # why\n");
-            let error = text.parse::<Scenario>().unwrap_err();
-            assert_eq!(error.line, 4, "{line}");
-            assert!(error.message.contains(message), "{error}");
-        }
-        assert!("# nothing".parse::<Scenario>().is_err());
-    }
-
-    #[test]
-    fn workers_are_saved_with_a_scenario_and_leave_a_node_that_votes() {
-        let text = "version 1\nnodes 4\nworkers 1\n\ncheck\n";
-        assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
-        for bad in [
-            "workers 3\ncheck",
-            "workers 2\nnodes 2\ncheck",
-            "check\nworkers 1",
-        ] {
-            let error = bad.parse::<Scenario>().unwrap_err();
-            assert!(error.message.contains("`workers`"), "{error}");
-        }
-    }
 }

@@ -1,5 +1,7 @@
 //! Draws scenarios from a seed. A seed fixes the steps; the timing of real processes still varies between runs.
 
+mod all_operations;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
@@ -8,6 +10,8 @@ use std::time::Duration;
 use godwit_control_plane::workload::Random;
 
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
+
+pub(crate) use all_operations::AllOperations;
 
 /// Incremented whenever a seed stops producing the steps that it did before.
 const VERSION: u32 = 9;

@@ -1,0 +1,159 @@
+//! Creates canaries and their volumes.
+
+use godwit_client::Outcome;
+use godwit_lab::{RBD_POOL, SHARED_POOL};
+use godwit_proto::api::{CreateGuest, CreateVolume, Failover, Guest, HugePages, NewDisk, Volume};
+use godwit_proto::cluster::FeatureLevel;
+use godwit_proto::codes::ErrorCode;
+
+use crate::scenario::DiskKind;
+use crate::workload::{CANARY_LABEL, CANARY_MEMORY_BYTES, Failure, MEMORY_LOAD, Target, Workload};
+use crate::{data_disks, echo, hot_plug, project};
+
+const CANARY_DISK_BYTES: u64 = 4 << 20;
+/// Four regions of the write-intent bitmap. The canary rewrites a block only after 13 s, so it does not hide a missed write.
+const REPLICATED_DISK_BYTES: u64 = 64 << 20;
+const REPLICATED_LOAD: &str = "every=100 blk=rate:40,stride:128K,flush:2";
+/// Leaves a gap, so that migrations and failovers must preserve explicit slots.
+const CANARY_DISK_SLOT: u8 = 7;
+const PAGE_BYTES: u64 = 4096;
+const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
+/// A canary with several disks is copied and booted all the time, so it has little data. It too rewrites a block after 13 s.
+const SMALL_DISK_BYTES: u64 = 1 << 20;
+const SMALL_DISK_LOAD: &str = "blk=rate:10,size:512K,flush:2";
+const SMALL_MEMORY_LOAD: &str = "every=250 check=256K,verify:50";
+
+impl Workload {
+    pub(crate) fn create(
+        &mut self,
+        target: &mut impl Target,
+        vm: &str,
+        (disk, data_disks): (DiskKind, usize),
+        node: Option<&str>,
+        dirty_rate: u64,
+        has_hot_plug: bool,
+    ) -> Result<String, Failure> {
+        match target.api().show::<Guest>(vm).wait() {
+            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
+            found => {
+                return found
+                    .map_err(Failure::from)
+                    .and_then(|_| self.start(target, vm));
+            }
+        }
+        project::create_for(&target.api(), vm)?;
+        let mut guest = CreateGuest {
+            labels: [(CANARY_LABEL.into(), "0".into())].into(),
+            memory_bytes: CANARY_MEMORY_BYTES,
+            node: node.map(Into::into),
+            ..CreateGuest::new(vm)
+        };
+        // A local disk ties its VM to one node.
+        if disk != DiskKind::Local {
+            guest.failover = Failover::Restart { priority: 0 };
+        }
+        let memory_load = if data_disks > 0 {
+            SMALL_MEMORY_LOAD
+        } else {
+            MEMORY_LOAD
+        };
+        let mut cmdline = format!("{memory_load},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
+        if let Some(limits) = &self.confinement {
+            guest
+                .labels
+                .insert(CANARY_LABEL.into(), limits.expires.to_string());
+            guest.node_selector.clone_from(&limits.selector);
+            cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
+        }
+        if self.confinement.is_none() {
+            // The guest ignores its power button, so a reboot lasts for the whole grace period.
+            guest.labels.insert("stop-grace".into(), "1".into());
+        }
+        // The guest uses its data disks as it does plugged ones.
+        let has_hot_plug = has_hot_plug || data_disks > 0;
+        if has_hot_plug {
+            hot_plug::enable(&mut guest, &mut cmdline);
+        }
+        self.creations += 1;
+        // Both page sizes, independently of the disk slot, which alternates.
+        if self.creations % 3 == 2 {
+            guest.huge_pages = Some(HugePages::None);
+        }
+        if self.with_nics {
+            let (nic, words) = echo::nic(self.creations);
+            guest.networks.push(nic);
+            cmdline += &format!(" {words}");
+        }
+        if disk != DiskKind::None {
+            let name = format!("{vm}-disk{}", self.volumes.len() + 1);
+            let mut request = CreateVolume::new(&name, SHARED_POOL, CANARY_DISK_BYTES);
+            let mut load = DISK_LOAD;
+            if let DiskKind::Replicated(count) = disk {
+                request = CreateVolume::new(&name, "default", REPLICATED_DISK_BYTES);
+                (request.replicas, load) = (Some(count), REPLICATED_LOAD);
+            }
+            if data_disks > 0 {
+                (request.size_bytes, load) = (SMALL_DISK_BYTES, SMALL_DISK_LOAD);
+            }
+            if disk == DiskKind::Rbd {
+                request.pool = RBD_POOL.into();
+            } else if disk != DiskKind::Shared {
+                let node = match node {
+                    Some(node) => node.into(),
+                    None => schedule(target, &guest)?,
+                };
+                (request.pool, request.node) = ("default".into(), Some(node));
+            }
+            let level = target.api().cluster_status().wait()?.feature_level;
+            let has_slots = level >= Some(FeatureLevel::COMMITTED.0);
+            // Two of three canaries write through a second queue, which needs the same level as slots.
+            guest.queues = (has_slots && !self.creations.is_multiple_of(3)).then_some(2);
+            self.volumes.push(name.clone());
+            target.api().create(&request).wait()?;
+            guest.disks.push(NewDisk {
+                // A plugged disk would fill the gap, and be the guest's first disk after a restart.
+                slot: (has_slots && !has_hot_plug && self.creations % 2 == 1)
+                    .then_some(CANARY_DISK_SLOT),
+                ..NewDisk::new(&name)
+            });
+            cmdline += &format!(" {load}");
+            for id in (1..=data_disks).map(data_disks::id) {
+                request.name = format!("{name}-{id}");
+                self.volumes.push(request.name.clone());
+                target.api().create(&request).wait()?;
+                guest.disks.push(NewDisk {
+                    id: Some(id),
+                    ..NewDisk::new(&request.name)
+                });
+            }
+        }
+        guest.boot.cmdline = Some(cmdline);
+        let created = self.change(vm, &target.api().create(&guest));
+        if let Err(error) = &created
+            && error.outcome() == Outcome::Rejected
+        {
+            // If this fails too, the end of the run deletes it.
+            for disk in &guest.disks {
+                let _ = target.api().delete::<Volume>(&disk.volume).wait();
+            }
+        }
+        self.canaries.name(&created?.id, vm);
+        self.start(target, vm)
+    }
+}
+
+/// The number of blocks that a canary writes to on its first disk.
+pub(crate) fn canary_blocks(vm: &Guest) -> u64 {
+    match vm.boot.cmdline.as_deref().unwrap_or_default() {
+        line if line.contains(REPLICATED_LOAD) => 512,
+        line if line.contains(SMALL_DISK_LOAD) => 128,
+        _ => 64,
+    }
+}
+
+/// The node that the scheduler would choose for a new VM. A local volume has to be there first.
+fn schedule(target: &impl Target, guest: &CreateGuest) -> Result<String, Failure> {
+    let chosen = target.api().explain_new_guest(guest).wait()?.chosen;
+    let missing = || Failure::Step("no target node is available for the VM".into());
+    Ok(chosen.ok_or_else(missing)?.name)
+}
