@@ -211,8 +211,9 @@ async function viewer(page, issuer) {
   const denied = items.filter(({ actor, outcome, code }) => /bob|vera/.test(actor) && outcome === 'denied' && code === 82);
   check('the page has sent no request that was denied', items.some(({ actor }) => actor === 'identity bob') && !denied.length, denied.map(({ path }) => path).join());
 
-  cli('identity', 'set', 'blue/vera', '--role', 'operator');
+  // First, because the new role reloads the page, which would undo a navigation.
   await go(page, '#/guests');
+  cli('identity', 'set', 'blue/vera', '--role', 'operator');
   await shows(page, 'main .button', 'New VM');
   check('a new role applies without a new login', true);
   cli('identity', 'revoke', 'blue/vera');
