@@ -25,6 +25,7 @@ mod desired;
 mod drains;
 mod failover;
 mod in_flight;
+mod jobs;
 mod migrations;
 mod patience;
 mod rebalance;
@@ -51,6 +52,7 @@ use patience::Patience;
 pub use desired::{desired, machine};
 pub use drains::needs_space;
 pub use failover::LeaseReading;
+pub use jobs::JobWatch;
 
 /// The maximum number of commands that one [`Controller::tick`] returns.
 pub const MAX_COMMANDS: usize = 256;
