@@ -19,6 +19,7 @@
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
+//! | `operations` | a second, coarser simulation: every kind of operation on replicated VMs |
 //!
 //! The log models the guarantees of Raft, not openraft itself: that runs simulated in
 //! `godwit-raft`.
@@ -41,6 +42,7 @@ mod hot_plug;
 mod jobs;
 mod log;
 mod offline;
+mod operations;
 mod pool;
 mod process;
 mod projects;

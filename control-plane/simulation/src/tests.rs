@@ -260,7 +260,7 @@ fn seeds_with(first: u64, count: u64, setup: impl Fn(u64) -> Setup) -> BTreeMap<
     seen
 }
 
-fn variable(name: &str) -> Option<u64> {
+pub(super) fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 

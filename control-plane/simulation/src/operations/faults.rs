@@ -1,0 +1,98 @@
+//! The faults, and the budget within which no data may be lost:
+//!
+//! - At most two nodes are down at a time, and one dies for good.
+//! - A node dies, or its pools go back in time, only if each of its volumes has a lasting in-sync replica on another node that is up.
+//! - No node fails while an outdated file counts as in sync: only a connection to another replica can expose it (REP-15).
+//! - One block rots in a run. Copies may inherit the damage until a scrub has found it.
+
+use godwit_proto::cluster::{
+    Command, ObjectRef, ReplicaChange, Volume, VolumeReplica, WriterReport,
+};
+use godwit_proto::id::NodeId;
+
+use super::files::{Files, replica_command, replication};
+use super::setup::NODES;
+use super::world::World;
+
+const MAX_DOWN: usize = 2;
+
+impl World {
+    pub(super) fn cut_power(&mut self, node: NodeId, seconds: u64) -> Option<()> {
+        let down = NODES.into_iter().filter(|node| !self.is_up(*node)).count();
+        (self.is_up(node) && down < MAX_DOWN && self.outdated_replica().is_none()).then_some(())?;
+        self.note(|| format!("{node} loses power for {seconds} s"));
+        let now = self.now;
+        let host = self.host(node);
+        (host.outage, host.boots) = (Some((now, now.saturating_add(seconds))), host.boots + 1);
+        host.processes.clear();
+        host.attempts.clear();
+        self.leader.take_if(|_| self.state.leader() == Some(node));
+        Some(())
+    }
+
+    pub(super) fn destroy(&mut self, node: NodeId) -> Option<()> {
+        (self.is_dispensable(node) && !NODES.into_iter().any(|node| self.is_dead(node)))
+            .then_some(())?;
+        self.cut_power(node, u64::MAX)?;
+        self.host(node).files.clear();
+        Some(())
+    }
+
+    pub(super) fn restore_pools(&mut self, node: NodeId, past: &Files) -> Option<()> {
+        self.is_dispensable(node).then_some(())?;
+        let seconds = 1 + self.random.below(6);
+        self.cut_power(node, seconds)?;
+        self.note(|| format!("the pools of {node} go back in time"));
+        self.host(node).files.clone_from(past);
+        Some(())
+    }
+
+    pub(super) fn rot(&mut self) -> Option<()> {
+        let is_complete = |volume: &&Volume| {
+            volume.attached.is_some()
+                && volume
+                    .mirrored()
+                    .is_some_and(|found| found.replicas.iter().all(VolumeReplica::is_in_sync))
+        };
+        let volume = self.pick(Vec::from_iter(
+            self.state.volumes().filter(is_complete).cloned(),
+        ))?;
+        let replica = self.pick(&replication(&volume).replicas)?;
+        self.open(&volume, replica)?;
+        self.note(|| format!("replica {} of {} rots", replica.id, volume.id));
+        self.file_mut(&volume, replica).is_rotten = true;
+        if self.random.one_in(2) {
+            self.ask(replica_command(volume.id, ReplicaChange::Scrub));
+        }
+        Some(())
+    }
+
+    fn is_dispensable(&self, node: NodeId) -> bool {
+        let mut volumes = self
+            .state
+            .volumes_on(node)
+            .filter(|volume| !volume.erasing && !matches!(volume.holder, Some(ObjectRef::Job(_))));
+        // A job may be about to succeed with the copies that it has.
+        let is_finishing = self
+            .proposals
+            .iter()
+            .any(|one| matches!(one.command, Command::Backup(_)));
+        !is_finishing
+            && volumes.all(|volume| {
+                replication(volume)
+                    .in_sync()
+                    .any(|other| other.node != node && self.lasts(volume, other))
+            })
+    }
+
+    fn lasts(&self, volume: &Volume, replica: &VolumeReplica) -> bool {
+        let is_dropped = self.proposals.iter().any(|one| {
+            matches!(&one.command, Command::Replica(command) if command.volume == volume.id
+                && matches!(command.change, ReplicaChange::Report(_, WriterReport::Drop { replica: id, .. }) if id == replica.id))
+        });
+        self.open(volume, replica).is_some()
+            && !is_dropped
+            && !replica.is_discarded
+            && !replica.is_retiring
+    }
+}

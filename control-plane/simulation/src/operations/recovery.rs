@@ -1,0 +1,168 @@
+//! The time after the faults, in which the cluster must reach what its users asked for. A dead node is never removed.
+
+use godwit_proto::cluster::{
+    ObjectRef, ObservedState, OperationType as Type, Owner, ReplicaChange, RunIntent, Scheduling,
+};
+
+use super::checks::{Violation, disks, redundancy, unfinished};
+use super::files::{replica_command, replication};
+use super::setup::{NODES, VMS};
+use super::world::World;
+
+/// Covers the replacement of an absent replica, and the longest pauses between retries.
+const LIMIT_S: u64 = 2 * 3600;
+/// Ends a run in which the nodes never come to rest.
+const MAX_ROUNDS: u32 = 1500;
+/// How long the operator watches an idle cluster before ending its maintenance.
+const PATIENCE_S: u64 = 64;
+
+impl World {
+    pub(super) fn recover(&mut self) {
+        self.recover_except(None);
+    }
+
+    /// Runs until nothing is left to do but the `ignored` goal.
+    pub(super) fn recover_except(&mut self, ignored: Option<Violation>) {
+        self.slowness = 1;
+        let (deadline, mut pause) = (self.now + LIMIT_S, 0);
+        for _ in 0..MAX_ROUNDS {
+            self.round();
+            if self.is_busy {
+                pause = 0;
+                continue;
+            }
+            if self.now > deadline
+                || self
+                    .unmet_goals()
+                    .iter()
+                    .all(|(goal, _)| Some(*goal) == ignored)
+            {
+                break;
+            }
+            if pause >= PATIENCE_S && self.end_maintenance() {
+                pause = 0;
+            }
+            // Only timers are left.
+            self.now += pause;
+            pause = (2 * pause).clamp(1, 4 * PATIENCE_S);
+        }
+        let state = self.state.clone();
+        for (goal, object) in self.unmet_goals() {
+            self.note(|| format!("{:?}", Vec::from_iter(state.volumes())));
+            self.require(Some(goal) == ignored, goal, || match object {
+                ObjectRef::Volume(id) => format!("{:?}", state.volume(id)),
+                ObjectRef::Guest(id) => format!(
+                    "{:?}",
+                    state
+                        .guest(id)
+                        .map(|vm| (id, vm.intent, vm.ownership, &vm.observed))
+                ),
+                _ => format!(
+                    "{object:?}: {:?}",
+                    state
+                        .open_records()
+                        .find(|one| one.subject == object)
+                        .map(|one| state.progress(one))
+                ),
+            });
+        }
+        self.check_state();
+    }
+
+    /// A blocked drain and a stopped roll wait for the operator by design, but must say why. Returns whether there was anything to do.
+    fn end_maintenance(&mut self) -> bool {
+        let before = self.state.revision();
+        let has_stopped = self
+            .state
+            .active_roll()
+            .is_some_and(|roll| roll.error.is_some());
+        let is_blocked = |record: &&_| {
+            self.state
+                .progress(record)
+                .is_some_and(|progress| !progress.waits_for.is_empty())
+        };
+        for record in Vec::from_iter(
+            self.state
+                .open_records()
+                .filter(|one| one.kind == Type::Drain || one.kind == Type::Roll && has_stopped)
+                .filter(is_blocked)
+                .cloned(),
+        ) {
+            self.cancel(&record);
+        }
+        for node in NODES {
+            if self.state.node(node).unwrap().scheduling != Scheduling::Enabled
+                && (self.state.drain_of(node).is_none() || !self.state.has_level_4())
+            {
+                self.uncordon(node);
+            }
+        }
+        // Godwit leaves the file of an earlier replica, which a restored pool may have, to the operator.
+        for volume in Vec::from_iter(self.state.volumes().cloned()) {
+            for replica in &replication(&volume).replicas {
+                let header = self.file(&volume, replica).and_then(|file| file.header);
+                if replica.problem.is_some()
+                    && header.is_some_and(|header| header.replica < replica.id)
+                {
+                    self.ask(replica_command(
+                        volume.id,
+                        ReplicaChange::Discard(replica.id),
+                    ));
+                }
+            }
+        }
+        self.state.revision() > before
+    }
+
+    fn unmet_goals(&self) -> Vec<(Violation, ObjectRef)> {
+        let state = &*self.state;
+        let subjects = unfinished(state)
+            .into_iter()
+            .map(|(subject, _)| subject)
+            .chain(state.open_records().map(|record| record.subject));
+        let mut unmet =
+            Vec::from_iter(subjects.map(|subject| (Violation::OperationNeverEnds, subject)));
+        for vm in VMS.into_iter().filter_map(|id| state.guest(id)) {
+            let runs = vm.intent == RunIntent::Running
+                && vm.observed.state == ObservedState::Running
+                && vm.ownership.hosts().all(|node| self.is_up(node));
+            let homes = || {
+                state
+                    .replicated_volumes(vm)
+                    .map(|(_, found)| Vec::from_iter(state.working_nodes(found)))
+            };
+            let goal = if vm.intent == RunIntent::Stopped && vm.ownership.owner != Owner::Nobody {
+                Violation::VmNeverStops
+            } else if runs == self.checks.should_run.contains(&vm.id) {
+                continue;
+            } else if runs {
+                Violation::VmNeverStops
+            } else if homes().all(|nodes| !nodes.is_empty())
+                && !NODES
+                    .iter()
+                    .any(|node| homes().all(|nodes| nodes.contains(node)))
+            {
+                Violation::DisksNeverGathered
+            } else {
+                Violation::VmNeverRuns
+            };
+            unmet.push((goal, ObjectRef::Guest(vm.id)));
+        }
+        unmet.extend(
+            self.outdated_replica()
+                .map(|volume| (Violation::WriteLost, ObjectRef::Volume(volume.id))),
+        );
+        for (.., volume) in disks(state) {
+            let found = replication(volume);
+            if redundancy(state, volume) < found.wanted.into()
+                || found.in_sync().any(|one| !self.is_up(one.node))
+            {
+                unmet.push((
+                    Violation::ReplicasNeverRestored,
+                    ObjectRef::Volume(volume.id),
+                ));
+            }
+        }
+        unmet
+    }
+}

@@ -1,0 +1,302 @@
+//! What users ask for. A request returns `None` if it is rejected or does not apply.
+
+use godwit_control_plane::state::Cancellation;
+use godwit_control_plane::workload::change_of;
+use godwit_proto::cluster::{
+    AbortCause, BackupCommand, BootTest, Command, FailoverPolicy, Guest, GuestCommand,
+    GuestControl, Labels, MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NewGuest,
+    NodeCommand, OperationRecord, OperationType as Type, PlannedVolume, RebalanceCommand,
+    RebalanceMove, ReplicaChange, ResourceCommand, Task,
+};
+use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId, OperationId, RebalanceId};
+use godwit_proto::migrate::Terms;
+
+use super::files::{replica_command, replication};
+use super::setup::{DISK_BYTES, NODES, POOLS, TARGET, VMS};
+use super::vms::{abort, control};
+use super::world::{Proposer, World};
+
+const MAX_DISKS: usize = 3;
+/// Long enough for a lease to expire.
+const FAILOVER_OUTAGE_S: u64 = 8;
+
+pub(super) const fn start(guest: GuestId, node: NodeId) -> Command {
+    Command::Guest(GuestCommand::Start {
+        guest,
+        node,
+        expected: None,
+        use_reserve: false,
+    })
+}
+
+pub(super) const fn stop(guest: GuestId) -> Command {
+    Command::Guest(GuestCommand::Stop {
+        guest,
+        expected: None,
+    })
+}
+
+impl World {
+    pub(super) fn ask(&mut self, command: Command) -> Option<()> {
+        self.commit(Proposer::User, command).ok()
+    }
+
+    pub(super) fn pick<T>(&mut self, values: impl IntoIterator<Item = T>) -> Option<T> {
+        let values = Vec::from_iter(values);
+        let index = self.random.below(values.len() as u64);
+        values.into_iter().nth(index as usize)
+    }
+
+    /// The node of a VM's first primary.
+    pub(super) fn home(&self, guest: GuestId) -> NodeId {
+        let mut volumes = self
+            .state
+            .replicated_volumes(self.state.guest(guest).unwrap());
+        volumes.next().unwrap().0.node.unwrap()
+    }
+
+    /// Begins an operation on a VM, on one of its disks, or on its node.
+    pub(super) fn request(&mut self, kind: Type, guest: GuestId, disk: usize) -> Option<()> {
+        let (vm, node) = (self.state.guest(guest)?.clone(), self.home(guest));
+        let disk = &vm.template.volumes[disk % vm.template.volumes.len()];
+        let volume = self.state.volume(disk.volume)?.clone();
+        let (id, name, option) = (self.new_id(), self.new_name(), self.random.one_in(3));
+        let other = self.pick(NODES.into_iter().filter(|other| *other != node))?;
+        let snapshot = self.pick(Vec::from_iter(
+            self.state.snapshots_of(guest).map(|one| one.id),
+        ));
+        let (migration, target) = (MigrationId::from_bytes(id), TARGET);
+        let job = |task| {
+            Command::Backup(BackupCommand::CreateJob(
+                JobId::from_bytes(id),
+                Box::new(task),
+            ))
+        };
+        let new = NewGuest {
+            id: GuestId::from_bytes(id),
+            name: name.clone(),
+            labels: Labels::none(),
+            template: vm.template.clone(),
+            failover: FailoverPolicy::Never,
+            options: Default::default(),
+            tuning: Default::default(),
+        };
+        let disks = vec![
+            PlannedVolume {
+                pool: POOLS[0],
+                size_bytes: DISK_BYTES,
+                data_bytes: 0,
+                replicas: 1
+            };
+            vm.template.volumes.len()
+        ];
+        let command = match kind {
+            Type::Migration => {
+                let terms = Terms {
+                    verify: option,
+                    ..Terms::default()
+                };
+                let prepare = MigrationCommand::Prepare {
+                    migration,
+                    guest,
+                    target: other,
+                    reason: MigrationReason::Asked,
+                    terms,
+                    expected: None,
+                };
+                Command::Migration(self.state.with_own_volumes(guest, prepare))
+            }
+            Type::VmUpgrade => {
+                Command::Migration(MigrationCommand::PrepareInPlace { migration, guest })
+            }
+            Type::Failover => return self.cut_power(node, FAILOVER_OUTAGE_S),
+            Type::Reboot => control(guest, GuestControl::Reboot),
+            Type::HardwareChange if vm.template.volumes.len() < MAX_DISKS => {
+                return self.add_disk(&vm, node);
+            }
+            Type::HardwareChange => control(guest, change_of(&vm, |wanted| wanted.vcpus += 1)),
+            Type::Snapshot => job(Task::Snapshot {
+                guest,
+                name,
+                memory: option,
+            }),
+            Type::Rollback => job(Task::Rollback {
+                guest,
+                snapshot: snapshot?,
+                start: self.checks.should_run.contains(&guest),
+            }),
+            Type::Clone => job(Task::Clone {
+                guest,
+                snapshot: snapshot.filter(|_| option),
+                new: Box::new(new),
+            }),
+            Type::Template => job(Task::Template {
+                guest,
+                disk: disk.id.clone(),
+                image: name,
+            }),
+            Type::Backup => job(Task::Backup {
+                guest,
+                target,
+                schedule: None,
+                full: option,
+            }),
+            Type::Restore => job(Task::Restore {
+                target,
+                backup: name,
+                new: Box::new(new),
+                disks,
+                node,
+            }),
+            Type::Verify => job(Task::Verify {
+                target,
+                vm: None,
+                backup: None,
+            }),
+            Type::BootTest => job(Task::BootTest(Box::new(BootTest {
+                target,
+                backup: name,
+                vm: vm.meta.name,
+                new,
+                disks,
+                node,
+                expect: "login:".into(),
+                timeout_seconds: 60,
+            }))),
+            Type::Prune => job(Task::Prune { target }),
+            Type::VolumeMove => {
+                let pool = POOLS
+                    .into_iter()
+                    .find(|pool| *pool != replication(&volume).pool)?;
+                replica_command(volume.id, ReplicaChange::MovePool(pool))
+            }
+            Type::Scrub => replica_command(volume.id, ReplicaChange::Scrub),
+            Type::Drain => Command::Node(NodeCommand::Drain {
+                node,
+                operation: OperationId::from_bytes(id),
+                plan: None,
+                use_reserve: false,
+                stopped_vms: true,
+                move_replicas: option,
+            }),
+            Type::Rebalance => {
+                let moves = vec![RebalanceMove {
+                    guest,
+                    source: node,
+                    target: other,
+                    reason: MoveReason::CpuWait,
+                    detail: name,
+                    expected_gain: 1,
+                    wait_before: None,
+                    actual_gain: None,
+                    outcome: MoveOutcome::Pending,
+                }];
+                Command::Rebalance(RebalanceCommand::Start {
+                    id: RebalanceId::from_bytes(id),
+                    automatic: false,
+                    moves,
+                })
+            }
+            Type::Resize => Command::Resource(ResourceCommand::BeginGrowth {
+                id: volume.id,
+                size_bytes: volume.size_bytes + DISK_BYTES,
+            }),
+            Type::Roll | Type::Upgrade => {
+                return self.start_roll(
+                    &[node, other][..=usize::from(option)],
+                    kind == Type::Upgrade,
+                );
+            }
+        };
+        self.ask(command)
+    }
+
+    fn add_disk(&mut self, vm: &Guest, node: NodeId) -> Option<()> {
+        let disk = self.create_disk(&[node])?;
+        let id = disk.volume;
+        let added = self.ask(control(
+            vm.id,
+            change_of(vm, |wanted| wanted.volumes.push(disk)),
+        ));
+        if added.is_none() {
+            self.ask(Command::Resource(ResourceCommand::EraseVolume { id }));
+        }
+        added
+    }
+
+    pub(super) fn start(&mut self, guest: GuestId) -> Option<()> {
+        [self.home(guest)]
+            .into_iter()
+            .chain(NODES)
+            .find_map(|node| self.ask(start(guest, node)))
+    }
+
+    pub(super) fn cancel(&mut self, record: &OperationRecord) -> Option<()> {
+        self.note(|| format!("canceling {}", record.meta.name));
+        match self.state.cancellation(record).ok()? {
+            Cancellation::Command(command) => self.ask(*command),
+            Cancellation::Migration(id) => {
+                self.host(self.state.migration(id)?.source).kept.insert(id);
+                self.ask(abort(id, AbortCause::NotOpened))
+            }
+        }
+    }
+
+    pub(super) fn uncordon(&mut self, node: NodeId) -> Option<()> {
+        self.ask(Command::Node(NodeCommand::Uncordon { node, plan: None }))
+    }
+
+    pub(super) fn random_request(&mut self) -> Option<()> {
+        let guest = self.random.one_of(&VMS);
+        let disks = self.state.guest(guest)?.template.volumes.clone();
+        let disk = self.random.below(disks.len() as u64) as usize;
+        let volume = disks[disk].volume;
+        let open = self.pick(Vec::from_iter(self.state.open_records().cloned()));
+        match self.random.below(28) {
+            0 => self.ask(stop(guest)),
+            1..=3 => self.start(guest),
+            4 => {
+                let wanted = self.random.one_of(&[1, 2, 2, 3]);
+                self.ask(replica_command(volume, ReplicaChange::SetWanted(wanted)))
+            }
+            5 | 6 => {
+                let replica =
+                    self.pick(replication(self.state.volume(volume)?).replicas.clone())?;
+                self.ask(replica_command(volume, ReplicaChange::Discard(replica.id)))
+            }
+            7 => self.cancel(&open?),
+            8 => self.request(open?.kind, guest, disk),
+            9 => {
+                let node = self.random.one_of(&NODES);
+                self.uncordon(node)
+            }
+            10 => {
+                let snapshot = self.state.snapshots_of(guest).nth(1)?.id;
+                self.ask(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)))
+            }
+            11 => self.resume_roll(),
+            // Other work rejects most rollbacks.
+            12 => self.request(Type::Rollback, guest, disk),
+            _ => {
+                let kind = self.random.one_of(Type::ALL);
+                self.request(kind, guest, disk)
+            }
+        }
+    }
+
+    /// Deletes the clones and restored VMs once they are checked, which keeps the cluster small.
+    pub(super) fn delete_copies(&mut self) {
+        for guest in std::mem::take(&mut self.checks.copies) {
+            let disks = self.state.guest(guest).unwrap().template.volumes.clone();
+            self.ask(Command::Guest(GuestCommand::Delete {
+                guest,
+                expected: None,
+            }));
+            for disk in disks {
+                self.ask(Command::Resource(ResourceCommand::EraseVolume {
+                    id: disk.volume,
+                }));
+            }
+        }
+    }
+}

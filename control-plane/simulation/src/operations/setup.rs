@@ -1,0 +1,185 @@
+//! The initial cluster: four equal nodes with two local pools.
+
+use std::rc::Rc;
+
+use godwit_control_plane::workload::{Random, Size, Workload};
+use godwit_proto::cluster::{
+    BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FeatureLevel, GuestCommand,
+    GuestTemplate, Labels, NewGuest, NodeCommand, NodeReport, PoolKind, RaiseLevel, ReplicaChange,
+    ResourceCommand, TargetAccess, VolumeAttachment, VolumeContent,
+};
+use godwit_proto::hardware::HardwareOptions;
+use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
+
+use super::files::{Content, File, replica_command};
+use super::world::World;
+
+pub(super) const NODES: [NodeId; 4] = [node(0), node(1), node(2), node(3)];
+pub(super) const POOLS: [PoolId; 2] = [
+    PoolId::from_bytes([0x70; 16]),
+    PoolId::from_bytes([0x71; 16]),
+];
+pub(super) const VMS: [GuestId; 2] = [
+    GuestId::from_bytes([0xa0; 16]),
+    GuestId::from_bytes([0xa1; 16]),
+];
+pub(super) const TARGET: TargetId = TargetId::from_bytes([1; 16]);
+pub(super) const DISK_BYTES: u64 = 1 << 30;
+const EMPTY: Size = Size {
+    nodes: 0,
+    guests: 0,
+    services: 0,
+};
+
+const fn node(index: u8) -> NodeId {
+    NodeId::from_bytes([index + 1; 16])
+}
+
+pub(super) const fn index(node: NodeId) -> usize {
+    node.as_bytes()[0] as usize - 1
+}
+
+pub(super) fn raise(level: FeatureLevel) -> Command {
+    Command::RaiseLevel(RaiseLevel {
+        level,
+        supporters: NODES.into(),
+    })
+}
+
+impl World {
+    pub(super) fn new(level: FeatureLevel, seed: u64) -> Self {
+        let mut workload = Workload::new(EMPTY, 1);
+        let settings = Desired {
+            lease: crate::LEASE,
+            ..workload.state.settings().unchanged()
+        };
+        let access = Box::new(TargetAccess {
+            location: "/backups".into(),
+            endpoint: None,
+            region: None,
+            repository: "1".into(),
+            secret_digest: [0; 32],
+        });
+        let mut commands = vec![
+            raise(level),
+            Command::Cluster(ClusterCommand::Configure {
+                settings,
+                expected: None,
+            }),
+            Command::Backup(BackupCommand::PutTarget {
+                id: TARGET,
+                name: "offsite".into(),
+                access,
+            }),
+        ];
+        for (id, name) in POOLS.into_iter().zip(["first", "second"]) {
+            commands.push(Command::Resource(ResourceCommand::CreatePool {
+                id,
+                name: name.into(),
+                kind: PoolKind::Local,
+                path: format!("/{name}"),
+            }));
+        }
+        let model = workload.node(0);
+        for node in NODES {
+            let report = Box::new(NodeReport {
+                id: node,
+                name: format!("n{}", index(node) + 1),
+                pools: POOLS.into(),
+                ..model.clone()
+            });
+            commands.extend(
+                [
+                    NodeCommand::Join {
+                        report,
+                        lower_baseline: true,
+                    },
+                    NodeCommand::GrantLease { node },
+                ]
+                .map(Command::Node),
+            );
+        }
+        for command in commands {
+            workload.apply(command).unwrap();
+        }
+        Self {
+            state: Rc::new(workload.state),
+            now: 0,
+            random: Random::new(seed),
+            hosts: Default::default(),
+            leader: None,
+            proposals: Vec::new(),
+            admissions: Default::default(),
+            slowness: 1,
+            is_busy: false,
+            checks: Default::default(),
+            is_traced: crate::tests::variable("GODWIT_SIM_TRACE").is_some(),
+        }
+    }
+
+    pub(super) fn new_id(&mut self) -> [u8; 16] {
+        (u128::from(self.random.number()) << 64).to_be_bytes()
+    }
+
+    pub(super) fn new_name(&self) -> String {
+        format!("x{}", self.state.revision().get())
+    }
+
+    /// Uploads a volume to the first of `nodes`, with replicas on the others.
+    pub(super) fn create_disk(&mut self, nodes: &[NodeId]) -> Option<VolumeAttachment> {
+        let (id, name) = (VolumeId::from_bytes(self.new_id()), self.new_name());
+        self.is_up(nodes[0]).then_some(())?;
+        self.ask(Command::Resource(ResourceCommand::CreateVolume {
+            id,
+            name: name.clone(),
+            pool: POOLS[0],
+            node: Some(nodes[0]),
+            size_bytes: DISK_BYTES,
+            content: Some(VolumeContent { is_blank: false }),
+            replicas: nodes.len() as u8,
+        }))?;
+        self.host(nodes[0]).files.insert(
+            (id, POOLS[0]),
+            File::new(Some(Content::default()), DISK_BYTES),
+        );
+        for node in &nodes[1..] {
+            self.ask(replica_command(id, ReplicaChange::Add(*node)))?;
+        }
+        Some(VolumeAttachment {
+            id: name,
+            volume: id,
+            read_only: false,
+        })
+    }
+
+    /// Starts an HA VM that has a disk on each set of nodes.
+    pub(super) fn create_vm(&mut self, id: GuestId, disks: &[&[NodeId]]) {
+        let volumes = disks
+            .iter()
+            .map(|nodes| self.create_disk(nodes).unwrap())
+            .collect();
+        self.recover();
+        let model = Workload::new(EMPTY, 1).guest();
+        let template = GuestTemplate {
+            vcpus: 1,
+            hardware: HardwareOptions {
+                hot_plug: true,
+                ..Default::default()
+            },
+            cpu: CpuChoice::Cluster,
+            volumes,
+            networks: Vec::new(),
+            node_selector: Labels::none(),
+            ..model.template
+        };
+        let new = NewGuest {
+            id,
+            name: self.new_name(),
+            template,
+            ..model
+        };
+        self.ask(Command::Guest(GuestCommand::Create(Box::new(new))))
+            .unwrap();
+        self.start(id).unwrap();
+    }
+}
