@@ -41,7 +41,36 @@ impl State {
         {
             return Ok(());
         }
-        self.check_restart(snapshot, with_volumes(&snapshot.template, job), node)
+        self.restart_node(snapshot, job, node).map(drop)
+    }
+
+    /// The job's `own` node. If that can no longer start the VM, as during a drain, another that has the new disks and the memory.
+    fn restart_node(
+        &self,
+        snapshot: &VmSnapshot,
+        job: &Job,
+        own: NodeId,
+    ) -> Result<NodeId, Refusal> {
+        let check = |node| {
+            self.check_restart(snapshot, with_volumes(&snapshot.template, job), node)
+                .map(|()| node)
+        };
+        check(own).or_else(|refusal| {
+            let needed = job.volumes.iter().chain(&snapshot.memory);
+            let volumes: Vec<_> = needed.filter_map(|id| self.volume(*id)).collect();
+            let mut others = self
+                .trusted_readers(&volumes)
+                .filter(|_| self.has_level_4());
+            others.find_map(|node| check(node).ok()).ok_or(refusal)
+        })
+    }
+
+    /// Only the log's word counts for a worker: that it has a shared pool is its own claim.
+    fn trusted_readers<'a>(&'a self, volumes: &'a [&Volume]) -> impl Iterator<Item = NodeId> {
+        let is_local = volumes.iter().any(|volume| volume.node.is_some());
+        self.readers_of(volumes)
+            .map(|node| node.id)
+            .filter(move |node| is_local || !node.is_worker())
     }
 
     pub(super) fn stop_for_rollback(
@@ -125,12 +154,7 @@ impl State {
             .volumes()
             .filter_map(|id| self.volume(id))
             .collect();
-        // Only the log's word counts for a worker: that it has a shared pool is its own claim.
-        let is_local = volumes.iter().any(|volume| volume.node.is_some());
-        let mut others = self
-            .readers_of(&volumes)
-            .map(|node| node.id)
-            .filter(|node| is_local || !node.is_worker());
+        let mut others = self.trusted_readers(&volumes);
         match others.find(|node| check(*node).is_ok()) {
             Some(node) => JobPlace::On(node),
             None => JobPlace::Nowhere(format!(
@@ -200,6 +224,10 @@ impl State {
         let start = start && job.stopped_by != Some(StoppedBy::User);
         self.check_replaceable(&job.task)?;
         let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
+        let node = job
+            .node
+            .filter(|_| start)
+            .map(|own| self.restart_node(&snapshot, job, own).unwrap_or(own));
         let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
         let (mut names, mut counts) = (Vec::new(), Vec::new());
@@ -260,7 +288,7 @@ impl State {
         self.attach(context, &guest);
         self.put_guest(context, guest);
         self.end_drains(context, volume_node.as_slice());
-        if let Some(node) = job.node.filter(|_| start) {
+        if let Some(node) = node {
             match self.start_with(context, id, node, None, headroom) {
                 Ok(_) => {
                     result.resumes = self

@@ -135,6 +135,10 @@ impl Edit<'_> {
             replica.source.take_if(|_| are_equal);
         }
         if conflict_bytes > 0 {
+            // The other side may have been removed while the report was on its way.
+            for replica in &mut self.replication.removed {
+                replica.is_disputed = true;
+            }
             let text = format!(
                 "a scrub found {conflict_bytes} bytes that differ between the replicas, without a majority; each keeps its version"
             );

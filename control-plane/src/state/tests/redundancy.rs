@@ -290,6 +290,12 @@ fn a_rollback_runs_only_where_its_vm_can_start() {
     cluster.settle();
     cluster.state().check_rollback(cluster.job(job)).unwrap();
     cluster.cordon(1);
+    let mut drained = cluster.clone();
+    drained.state().check_rollback(drained.job(job)).unwrap();
+    drained.observe(ObservedState::Stopped).unwrap();
+    drained.finish(job).unwrap();
+    assert!(drained.runs_elsewhere());
+    cluster.cordon(2);
     cluster
         .state()
         .check_rollback(cluster.job(job))
@@ -297,6 +303,7 @@ fn a_rollback_runs_only_where_its_vm_can_start() {
     // If that happens after the check, the VM starts elsewhere.
     cluster.observe(ObservedState::Stopped).unwrap();
     cluster.finish(job).unwrap();
+    cluster.uncordon(2).unwrap();
     cluster.lead();
     assert!(cluster.runs_elsewhere());
 }
@@ -333,6 +340,15 @@ fn a_conflict_fails_a_verified_migration_and_protects_both_versions() {
         .iter()
         .map(|one| (one.id, one.is_disputed));
     assert_eq!(Vec::from_iter(removed), [(3, false), (2, true)]);
+}
+
+#[test]
+fn a_late_conflict_protects_a_replica_that_was_just_removed() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, ReplicaChange::Discard(2)).unwrap();
+    cluster.confirm();
+    cluster.scrub_with_conflict();
+    assert!(cluster.of(1).removed[0].is_disputed);
 }
 
 #[test]
