@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, Migration, MigrationCommand, MigrationPhase, NodeState, RunIntent,
+    AbortCause, Command, FailoverPolicy, Migration, MigrationCommand, MigrationPhase, NodeState,
+    RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -17,6 +18,8 @@ use crate::state::State;
 const READY_IN: Duration = Duration::from_secs(120);
 /// How long a migration without a timeout may take to copy its disks.
 const COPY_TIMEOUT: Duration = Duration::from_hours(24);
+/// How long a lost source may take to return, and to report the end of a post-copy migration.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Controller {
     /// Aborts migrations that can never finish, as long as their window is closed. Once the window
@@ -27,6 +30,7 @@ impl Controller {
         state: &State,
         commands: &mut Vec<Command>,
     ) {
+        self.end_post_copies(now, state, commands);
         let prepared = state.migrations();
         let prepared: Vec<&Migration> = prepared
             .filter(|migration| migration.phase == MigrationPhase::Prepared)
@@ -61,6 +65,35 @@ impl Controller {
             });
             let subject = Subject::Migration(migration.id);
             self.propose(subject, abort, now, state, commands);
+        }
+    }
+
+    /// Reports in place of a lost source that it serves no memory (CLU-34). The VM's jobs would otherwise wait forever.
+    fn end_post_copies(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+        let before = std::mem::take(&mut self.source_deadlines);
+        let lost = state.nodes().filter(|node| node.state == NodeState::Lost);
+        for found in lost.flat_map(|node| state.served_by(node.id)) {
+            // Only a VM without failover waits for the pages of a lost node.
+            let may_wait = state.guest(found.guest).is_some_and(|guest| {
+                guest.failover == FailoverPolicy::Never
+                    && guest
+                        .ownership
+                        .runners()
+                        .any(|(_, epoch)| epoch == found.successor)
+            });
+            if may_wait {
+                continue;
+            }
+            let migration = found.id;
+            let deadline = before
+                .get(&migration)
+                .copied()
+                .unwrap_or(now + SOURCE_TIMEOUT);
+            self.source_deadlines.insert(migration, deadline);
+            if now >= deadline {
+                let end = Command::Migration(MigrationCommand::MemoryArrived { migration });
+                self.propose(Subject::Migration(migration), end, now, state, commands);
+            }
         }
     }
 
@@ -106,6 +139,7 @@ impl Controller {
         let until = self.unready.values().map(|since| *since + READY_IN);
         until
             .chain(self.copy_deadlines.values().copied())
+            .chain(self.source_deadlines.values().copied())
             .filter(|until| *until > now)
             .min()
     }

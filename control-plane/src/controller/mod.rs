@@ -85,6 +85,8 @@ pub struct Controller {
     unready: BTreeMap<MigrationId, Duration>,
     /// When each migration that is copying disks times out.
     copy_deadlines: BTreeMap<MigrationId, Duration>,
+    /// When each post-copy migration stops waiting for its lost source.
+    source_deadlines: BTreeMap<MigrationId, Duration>,
     repairs: replicas::Repairs,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
@@ -126,6 +128,7 @@ impl Controller {
             moves: Patience::new(drains::FIRST, drains::LONGEST),
             unready: BTreeMap::new(),
             copy_deadlines: BTreeMap::new(),
+            source_deadlines: BTreeMap::new(),
             repairs: replicas::Repairs::default(),
             blockers_told: BTreeMap::new(),
             tell_at: None,

@@ -12,7 +12,7 @@ use godwit_proto::migrate::Terms;
 
 use super::{Draft, Plan, Step};
 use crate::scheduler::{Purpose, Rejection, Space};
-use crate::state::{State, VmAction};
+use crate::state::{State, VmAction, truncate_error};
 
 /// The migrations away from `node` that can start now within the limits on migrations, the largest
 /// guests first. Guests that cannot be moved are listed as blocked, with the reason. No guest is
@@ -105,6 +105,14 @@ pub fn drain_round(
             },
         };
         match target {
+            // The state would reject the migration for as long as that lasts.
+            Some(target) if let Err(refusal) = state.check_replicas_can_migrate(guest, target) => {
+                let error = truncate_error(refusal.to_coded_error());
+                draft.plan.blocked.push(Blocker {
+                    guest: guest.id,
+                    error,
+                });
+            }
             Some(target) => draft.migrate(guest, target),
             None => draft.block(guest, guest, Purpose::Move),
         }

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
-use godwit_proto::cluster::{ReplicaChange, WriterReport};
+use godwit_proto::cluster::{
+    Command, FailoverPolicy, MigrationCommand, ObservedState, ReplicaChange, WriterReport,
+};
 use godwit_proto::migrate::TimeoutAction;
 
 use crate::controller::{Controller, desired};
 use crate::lease::ClockBound;
 use crate::plan::MAX_COPIES_PER_NODE;
 use crate::scheduler::Space;
-use crate::state::tests::replicated::{Cluster, node, pool, volume};
+use crate::state::tests::replicated::{Cluster, VM, node, pool, volume};
 
 const DAY: u64 = 86_400;
 
@@ -403,5 +405,52 @@ fn a_pool_change_is_canceled_if_its_primary_is_unusable_but_not_if_it_was_delete
             (cluster.layout(1), cluster.of(1).is_moving()),
             (layout.into(), is_lost)
         );
+    }
+}
+
+#[test]
+fn a_drain_names_the_replica_that_prevents_a_migration() {
+    let mut cluster = Cluster::running(2);
+    cluster.damage(1, 2, false).unwrap();
+    cluster.drain(1, false).unwrap();
+    Leader::of(&cluster).run(&mut cluster, 0);
+    let blockers = &cluster.state().drain_of(node(1)).unwrap().blockers;
+    assert!(blockers[0].error.message.contains("bad disk"));
+}
+
+#[test]
+fn a_post_copy_migration_ends_without_its_lost_source_unless_its_vm_may_wait() {
+    for failover in [
+        FailoverPolicy::Never,
+        FailoverPolicy::Restart { priority: 1 },
+    ] {
+        let mut cluster = Cluster {
+            failover,
+            ..Cluster::new(2)
+        };
+        cluster.create_volume(1, &[1, 2]);
+        cluster.create_vm(&[1]);
+        cluster.start(1).unwrap();
+        cluster.migrate(2).unwrap();
+        cluster.open_window().unwrap();
+        let found = cluster.state().migration_of(cluster.vm()).unwrap();
+        let complete = MigrationCommand::Complete {
+            migration: found.id,
+            epoch: found.successor,
+            receipt: None,
+        };
+        cluster.apply(Command::Migration(complete)).unwrap();
+        cluster.lapse(1).unwrap();
+        let mut leader = Leader::of(&cluster);
+        let mut follows = |cluster: &mut Cluster| {
+            [0, 300].map(|seconds| {
+                leader.run(cluster, seconds);
+                cluster.state().follows(VM).is_some()
+            })
+        };
+        let may_wait = failover == FailoverPolicy::Never;
+        assert_eq!(follows(&mut cluster), [true, may_wait]);
+        cluster.observe(ObservedState::Stopped).unwrap();
+        assert_eq!(follows(&mut cluster), [may_wait, false]);
     }
 }
