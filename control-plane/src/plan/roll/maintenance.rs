@@ -233,6 +233,7 @@ impl Round<'_> {
 
     fn grant(&mut self, node: &RollNode, batch: &[NodeId]) -> Outcome {
         let mut reasons = self.safety.against_stopping(batch, node.id);
+        reasons.extend(batch.iter().filter_map(|id| self.job_on(*id)));
         // A node without a lease keeps its last known boot ID: the command may be what brings it back.
         if self.roll.options.reboots(node.commands_done)
             && self.state.holds_lease(node.id)

@@ -18,7 +18,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, OperationId, Revision};
 
 use crate::scheduler::Space;
-use crate::state::State;
+use crate::state::{JobPlace, State};
 
 pub use maintenance::{CORDON_REASON, DOWN_AFTER, RETAIN_MS};
 pub use safety::{Group, NodeStatus, ReplicaHealth, Safety, VolumeStatus};
@@ -165,6 +165,18 @@ impl<'a> Round<'a> {
             .hosts
             .get(&node)
             .filter(|_| self.state.holds_lease(node))
+    }
+
+    /// Names a job that a restart of the node would fail. Backups and restores start again instead.
+    fn job_on(&self, node: NodeId) -> Option<String> {
+        let job = self.state.unfinished_jobs().find(|job| {
+            job.task.target().is_none()
+                && job
+                    .node
+                    .map_or_else(|| self.state.place_of(job), JobPlace::On)
+                    == JobPlace::On(node)
+        })?;
+        Some(format!("job {} is in progress", job.meta.name))
     }
 
     fn vm_name(&self, id: GuestId) -> &'a str {

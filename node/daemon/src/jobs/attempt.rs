@@ -80,7 +80,9 @@ impl Jobs {
                         result,
                     },
                 };
-                self.commit(finish).await.map_err(JobError::from)
+                self.commit_replicated(&job, finish)
+                    .await
+                    .map_err(JobError::from)
             }
             Err(error) => {
                 // The worker may notice a migration or a stop before this node's state shows it.
@@ -176,10 +178,13 @@ impl Jobs {
             Task::Rollback { guest, .. } => {
                 self.log.linearize().await?;
                 if self.log.with_state(State::has_level_4) {
-                    self.commit(BackupCommand::StopForRollback {
-                        job: job.id,
-                        attempt: job.attempt,
-                    })
+                    self.commit_replicated(
+                        job,
+                        BackupCommand::StopForRollback {
+                            job: job.id,
+                            attempt: job.attempt,
+                        },
+                    )
                     .await?;
                     self.vm_requests.end(*guest).await?;
                     self.await_off(*guest).await;

@@ -26,6 +26,28 @@ impl Jobs {
         self.await_replicas(job).await
     }
 
+    /// Commits a step that needs the job's replicas. A replica of the VM's disks that has just returned raises their number,
+    /// so a rejected step is tried once more.
+    pub(super) async fn commit_replicated(
+        &self,
+        job: &Job,
+        step: BackupCommand,
+    ) -> Result<(), CodedError> {
+        let Err(error) = self.commit(step.clone()).await else {
+            return Ok(());
+        };
+        let is_waiting = |state: &State| {
+            state
+                .unfinished_jobs()
+                .any(|now| now.id == job.id && now.is_written)
+        };
+        if self.log.linearize().await.is_err() || !self.log.with_state(is_waiting) {
+            return Err(error);
+        }
+        self.await_replicas(job).await?;
+        self.commit(step).await
+    }
+
     pub(super) async fn await_replicas(&self, job: &Job) -> Result<(), CodedError> {
         // The time without a copy since the furthest progress. A copy that keeps failing and restarting does not reset it.
         let (mut blocked, mut furthest) = (Duration::ZERO, None);
