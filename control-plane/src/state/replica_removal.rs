@@ -100,6 +100,25 @@ impl State {
     }
 }
 
+/// Whether only the primary's node would keep the volume, and the writer has yet to reach a replica that leaves. That node
+/// cannot tell from its own files whether they have gone back in time; the connection does (REP-15).
+pub(super) fn awaits_comparison(replication: &Replication) -> bool {
+    let home = replication.primary().map(|primary| primary.node);
+    let others = || replication.in_sync().filter(|one| Some(one.node) != home);
+    others().all(|one| one.is_discarded || one.is_retiring)
+        && others().any(|one| one.term < replication.writer.term)
+}
+
+/// Has the writer report its connections again, because the primary's node may have restarted with other files.
+pub(super) fn repeat_comparison(replication: &mut Replication) {
+    let writer = replication.writer;
+    for replica in &mut replication.replicas {
+        if replica.id != writer.replica && replica.is_in_sync() {
+            replica.term = replica.term.min(writer.term - 1);
+        }
+    }
+}
+
 /// With `retains`, the removed entry records that the replica was stale (RET-02).
 pub(super) fn remove(replication: &mut Replication, id: ReplicaId, retains: bool) {
     for replica in replication

@@ -11,7 +11,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp};
 
-use super::replica_removal::remove;
+use super::replica_removal::{awaits_comparison, remove, repeat_comparison};
 use super::replication::{add, next_writer};
 use super::{Context, Refusal, State, VmAction, check, may_be_created_blank};
 
@@ -242,6 +242,7 @@ impl Edit<'_> {
             }
             ReplicaChange::Confirm(id, version) => {
                 self.require_current(*version == self.replication.version)?;
+                self.require_current(!awaits_comparison(&self.replication))?;
                 self.replication.unconfirmed.retain(|other| other != id);
             }
             ReplicaChange::Promote(id) => {
@@ -258,6 +259,13 @@ impl Edit<'_> {
                         "address",
                         "must be an IP address and a port",
                     ));
+                }
+                if self.state.has_level_4()
+                    && self.replication.primary().is_some_and(|primary| {
+                        primary.id == *id && primary.is_created && primary.server != *server
+                    })
+                {
+                    repeat_comparison(&mut self.replication);
                 }
                 let replica = self.replica(*id)?;
                 (replica.is_created, replica.problem, replica.server) =

@@ -46,7 +46,12 @@ impl Edit<'_> {
                     .and_then(|primary| primary.problem.as_ref());
                 self.require_current(problem.is_none_or(|problem| problem.is_lost))?;
                 self.require_current(is_allowed && *version == self.replication.version)?;
+                let origin = self.replication.primary().map(VolumeReplica::origin);
                 let replica = self.replica(*id)?;
+                // The primary may have changed since the replica was added.
+                if replica.sync == SyncState::New {
+                    replica.source = replica.source.and(origin);
+                }
                 (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);
                 (replica.error, replica.resync_percent, replica.resync_bytes) =
                     (None, None, *bytes);

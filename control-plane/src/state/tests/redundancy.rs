@@ -4,7 +4,7 @@
 
 use godwit_proto::cluster::{
     BackupCommand, Command, FeatureLevel, GuestCommand, ObservedState, Owner, ReplicaChange,
-    ReplicaCommand, Task, VolumeAttachment, WriterReport,
+    ReplicaCommand, ReplicaServer, Task, VolumeAttachment, WriterReport,
 };
 use godwit_proto::id::{JobId, SnapshotId};
 
@@ -340,6 +340,37 @@ fn a_conflict_fails_a_verified_migration_and_protects_both_versions() {
         .iter()
         .map(|one| (one.id, one.is_disputed));
     assert_eq!(Vec::from_iter(removed), [(3, false), (2, true)]);
+}
+
+#[test]
+fn a_restarted_primary_is_compared_before_it_becomes_the_only_replica() {
+    let mut cluster = Cluster::new(2);
+    cluster.create_volume(1, &[1, 2]);
+    for boot in [1, 2] {
+        let server = ReplicaServer {
+            address: "127.0.0.1:1".into(),
+            certificate: [boot; 32],
+        };
+        cluster
+            .change(1, ReplicaChange::Available(1, Some(server)))
+            .unwrap();
+    }
+    cluster.change(1, ReplicaChange::Discard(2)).unwrap();
+    let confirm = ReplicaChange::Confirm(1, cluster.of(1).version);
+    cluster.change(1, confirm.clone()).unwrap_err();
+    cluster.report(1, WriterReport::Opened(2)).unwrap();
+    cluster.change(1, confirm).unwrap();
+    assert_eq!(cluster.layout(1), "1*");
+}
+
+#[test]
+fn a_new_replica_shares_the_vote_of_the_primary_that_has_filled_it() {
+    let mut cluster = Cluster::new(3);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.change(1, ReplicaChange::Add(node(3))).unwrap();
+    cluster.change(1, ReplicaChange::Promote(2)).unwrap();
+    cluster.sync();
+    assert_eq!(cluster.of(1).on(node(3)).unwrap().origin(), 2);
 }
 
 #[test]

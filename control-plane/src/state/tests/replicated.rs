@@ -430,6 +430,18 @@ impl Cluster {
             let Some(found) = volume.mirrored() else {
                 continue;
             };
+            for other in found
+                .in_sync()
+                .filter(|one| one.term < found.writer.term && !found.unconfirmed.is_empty())
+            {
+                let change =
+                    ReplicaChange::Report(found.writer.term, WriterReport::Opened(other.id));
+                self.apply(Command::Replica(ReplicaCommand {
+                    volume: volume.id,
+                    change,
+                }))
+                .unwrap();
+            }
             for id in &found.unconfirmed {
                 if self.state().is_replica_working(found.replica(*id).unwrap()) {
                     let change = ReplicaChange::Confirm(*id, found.version);
