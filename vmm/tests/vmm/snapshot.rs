@@ -35,6 +35,7 @@ fn assert_healthy(guest: &mut Running, rounds: usize) {
 fn a_restored_guest_goes_on_where_it_was() {
     for vcpus in [1, 2] {
         for lazy in [false, true] {
+            let begin = Instant::now();
             let mut original = Running::start(&godwit_proto::guest::GuestSpec {
                 vcpus,
                 ..spec(SELF_CHECK)
@@ -53,18 +54,26 @@ fn a_restored_guest_goes_on_where_it_was() {
                 .find(|line| line.starts_with("heartbeat "))
                 .expect("it has beaten")
                 .clone();
+            let partial = original.replace_partial_line(Vec::new());
             drop(original);
 
             let mut restored = Running::restore(&dir, lazy);
+            restored.replace_partial_line(partial);
             restored.guest.resume().unwrap();
-            let beat = restored.line("heartbeat ");
-            assert_eq!(
-                field(&beat, "seq"),
-                field(&last, "seq") + 1,
-                "{last} then {beat}"
-            );
-            let step = field(&beat, "time_ns") - field(&last, "time_ns");
-            assert!(step < 5_000_000_000, "{last} then {beat}");
+            // The first heartbeat may have read the clock before the pause.
+            for count in [1, 2] {
+                let beat = restored.line("heartbeat ");
+                assert_eq!(
+                    field(&beat, "seq"),
+                    field(&last, "seq") + count,
+                    "{last} then {beat}"
+                );
+                let step = field(&beat, "time_ns") - field(&last, "time_ns");
+                assert!(
+                    Duration::from_nanos(step) <= begin.elapsed(),
+                    "{last} then {beat}"
+                );
+            }
             assert_healthy(&mut restored, 3);
         }
     }

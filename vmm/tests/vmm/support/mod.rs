@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
@@ -49,31 +50,38 @@ const GREETING: &[u8] = b"godwit-payload ";
 
 /// Splits output into lines.
 struct Lines {
-    partial: Vec<u8>,
+    partial: Arc<Mutex<Vec<u8>>>,
     lines: Sender<String>,
 }
 
+/// The reading end of [`Lines`].
+struct Output {
+    partial: Arc<Mutex<Vec<u8>>>,
+    complete: Receiver<String>,
+}
+
 impl Lines {
-    /// Sends the first `length` bytes of the current line as a line.
-    fn send(&mut self, length: usize) {
-        let line: Vec<u8> = self.partial.drain(..length).collect();
-        let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+    fn send(&self, line: &[u8]) {
+        let line = String::from_utf8_lossy(line).trim_end().to_owned();
         let _ = self.lines.send(line);
     }
 }
 
 impl Sink for Lines {
     fn write(&mut self, bytes: &[u8]) {
+        let mut partial = self.partial.lock().expect("no thread has panicked");
         for &byte in bytes {
             if byte == b'\n' {
-                self.send(self.partial.len());
+                self.send(&partial);
+                partial.clear();
                 continue;
             }
-            self.partial.push(byte);
+            partial.push(byte);
             // A reset can cut a line short.
-            let before = self.partial.len().saturating_sub(GREETING.len());
-            if before > 0 && self.partial.ends_with(GREETING) {
-                self.send(before);
+            let before = partial.len().saturating_sub(GREETING.len());
+            if before > 0 && partial.ends_with(GREETING) {
+                self.send(&partial[..before]);
+                partial.drain(..before);
             }
         }
     }
@@ -82,7 +90,7 @@ impl Sink for Lines {
 /// A guest and its output.
 pub struct Running {
     pub guest: Guest,
-    lines: Receiver<String>,
+    lines: Output,
     /// All lines so far.
     pub log: Vec<String>,
 }
@@ -153,7 +161,7 @@ impl Running {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.lines.recv_timeout(left) {
+            match self.lines.complete.recv_timeout(left) {
                 Ok(line) => {
                     self.log.push(line.clone());
                     assert!(!line.starts_with("fault "), "{:#?}", self.log);
@@ -183,9 +191,15 @@ impl Running {
 
     /// All lines that have arrived but have not been read.
     pub fn drain(&mut self) -> Vec<String> {
-        let lines: Vec<_> = self.lines.try_iter().collect();
+        let lines: Vec<_> = self.lines.complete.try_iter().collect();
         self.log.extend(lines.iter().cloned());
         lines
+    }
+
+    /// Replaces the line that a paused guest has begun to print, and returns the previous one.
+    pub fn replace_partial_line(&self, line: Vec<u8>) -> Vec<u8> {
+        let mut partial = self.lines.partial.lock().expect("no thread has panicked");
+        std::mem::replace(&mut *partial, line)
     }
 
     pub fn event(&self) -> GuestEvent {
@@ -195,10 +209,14 @@ impl Running {
     }
 }
 
-fn attachments(dirty_tracking: DirtyTracking) -> (Attachments, Receiver<String>) {
-    let (sender, lines) = channel();
+fn attachments(dirty_tracking: DirtyTracking) -> (Attachments, Output) {
+    let (sender, complete) = channel();
+    let lines = Output {
+        partial: Arc::default(),
+        complete,
+    };
     let serial = Box::new(Lines {
-        partial: Vec::new(),
+        partial: Arc::clone(&lines.partial),
         lines: sender,
     });
     (
