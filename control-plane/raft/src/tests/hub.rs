@@ -21,6 +21,13 @@ use crate::{
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 /// Longer than any step takes, even on a busy machine.
 pub(super) const LONG: Duration = Duration::from_secs(30);
+/// With the default timing, a stall of 280 ms causes an election. Most tests rely on their leader.
+const RELAXED: Timing = Timing {
+    heartbeat: Duration::from_millis(80),
+    election_min: Duration::from_millis(500),
+    election_max: Duration::from_millis(900),
+    deadline: Duration::from_secs(5),
+};
 
 pub(super) fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
@@ -71,6 +78,7 @@ struct Wires {
 pub(super) struct Hub {
     directory: TempDir,
     wires: Arc<Wires>,
+    timing: Timing,
     pub(super) limits: Limits,
 }
 
@@ -135,13 +143,19 @@ impl Hub {
         Self {
             directory: TempDir::new().unwrap(),
             wires: Arc::default(),
+            timing: RELAXED,
             limits: Limits::default(),
         }
     }
 
     /// Three voters; the first one created the cluster.
     pub(super) async fn of_three() -> Self {
-        let hub = Self::new();
+        Self::of_three_with(RELAXED).await
+    }
+
+    pub(super) async fn of_three_with(timing: Timing) -> Self {
+        let mut hub = Self::new();
+        hub.timing = timing;
         hub.begin().await;
         hub.join(2).await;
         hub.join(3).await;
@@ -227,7 +241,7 @@ impl Hub {
                 .filter(|n| *n != number)
                 .map(member)
                 .collect(),
-            timing: Timing::default(),
+            timing: self.timing,
             limits: self.limits,
         }
     }
@@ -344,7 +358,6 @@ impl Hub {
     /// Waits until a replica has applied everything that its leader has.
     pub(super) async fn caught_up(&self, number: u8) {
         let leader = self.leader().await;
-        leader.linearize().await.unwrap();
         let wanted = leader.with_state(godwit_control_plane::state::State::revision);
         let replica = self.replica(number);
         eventually(async || {

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::hub::{Hub, LONG, entry, eventually, is_applied, networks, node, role_where};
-use crate::{ProposeError, ReadError, Replica};
+use crate::{ProposeError, ReadError, Replica, Timing};
 
 fn number_of(replica: &Replica) -> u8 {
     let leader = replica.role().borrow().leader.clone();
@@ -91,7 +91,7 @@ async fn a_leader_that_nobody_hears_is_replaced_although_it_hears() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_was_cut_off_does_not_depose_the_leader() {
-    let hub = Hub::of_three().await;
+    let hub = Hub::of_three_with(Timing::default()).await;
     // A machine that stalls for a moment has a good reason to change its leader, so the test tries
     // again.
     for number in 0..5 {
@@ -114,7 +114,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_acknowledged_over_a_bad_network_is_done_once_everywhere() {
-    let hub = std::sync::Arc::new(Hub::of_three().await);
+    let hub = std::sync::Arc::new(Hub::of_three_with(Timing::default()).await);
     hub.lose(50);
     hub.delay(3);
     let mut proposals = JoinSet::new();
