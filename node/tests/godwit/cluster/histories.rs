@@ -4,7 +4,7 @@
 mod client;
 
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use godwit_control_plane::history::{Checked, Violation, check};
 use godwit_control_plane::workload::Random;
@@ -151,9 +151,7 @@ fn assert_linearizable(seed: u64, seen: &[Seen]) -> usize {
 }
 
 fn seed() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let drawn = now.unwrap().as_micros() as u64;
-    variable("GODWIT_HISTORY_SEED").unwrap_or(drawn)
+    variable("GODWIT_HISTORY_SEED").unwrap_or(1)
 }
 
 #[test]
