@@ -114,19 +114,19 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
         json!({"nodes": [], "guests": [], "unreachable": []})
     );
     cluster.await_all_running(&program);
-    cluster.until("the VMs go on", |cluster| {
-        cluster.last_line(2, "check ")?;
-        cluster
-            .durable_writes(0)
-            .filter(|writes| *writes > flushed && cluster.sockets(0).len() == 1)
+    // Until then, `last_line` may read the log of an old process.
+    cluster.until("the old processes' directories are removed", |cluster| {
+        (cluster.sockets(0).len() == 1 && cluster.sockets(2).len() == 1).then_some(())
     });
-    assert_eq!(
-        field(&cluster.last_line(0, "blk ").unwrap(), "run"),
-        1,
-        "the VM has booted once"
-    );
-    assert_eq!(field(&cluster.last_line(0, "blk ").unwrap(), "lost"), 0);
-    assert_eq!(field(&cluster.last_line(2, "check ").unwrap(), "wrong"), 0);
+    let (disk, memory) = cluster.until("the VMs go on", |cluster| {
+        let disk = cluster.last_line(0, "blk ")?;
+        let memory = cluster.last_line(2, "check ")?;
+        (field(&disk, "durable") > flushed && !memory.contains(" filled="))
+            .then_some((disk, memory))
+    });
+    assert_eq!(field(&disk, "run"), 1, "the VM has booted once");
+    assert_eq!(field(&disk, "lost"), 0);
+    assert_eq!(field(&memory, "wrong"), 0);
     cluster.await_in_sync(0, 2);
     // An upgraded VM is like any other.
     cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);

@@ -199,7 +199,9 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
         kill_process(process, Signal::KILL).unwrap();
     }
     let checks = |cluster: &Cluster| {
-        let line = cluster.last_line(to, "check ")?;
+        let line = cluster
+            .last_line(to, "check ")
+            .filter(|line| !line.contains(" filled="))?;
         assert_eq!(crate::support::field(&line, "wrong"), 0, "{line}");
         Some(line)
     };

@@ -14,8 +14,9 @@ use crate::support::field;
 
 pub(super) const WRITES: &str = "heartbeat=20 every=200 blk=rate:100,size:1M,flush:1";
 const IDLE: &str = "heartbeat=20";
-/// A migration whose first round takes some seconds, and which then switches.
-const SLOWLY: &str = "vm migrate g --to b --detach --mode pre-copy --bandwidth 2M --compression off --downtime-limit 60000";
+/// A migration that switches after its first round.
+const MIGRATE: &str =
+    "vm migrate g --to b --detach --mode pre-copy --compression off --downtime-limit 60000";
 
 impl Cluster {
     pub(super) fn with_default_pool(count: usize) -> Self {
@@ -65,8 +66,9 @@ impl Cluster {
         Some(client.standing().ok()?.departure?.stage)
     }
 
-    fn begin_slow_migration(&self) {
-        self.done(0, &SLOWLY.split(' ').collect::<Vec<_>>());
+    /// The test must act while the volume's 4 MiB are copied at `bandwidth`.
+    fn begin_slow_migration(&self, bandwidth: &str) {
+        self.run(0, &format!("{MIGRATE} --bandwidth {bandwidth}"));
         self.until("the source copies", |cluster| {
             matches!(cluster.source_stage()?, Leaving::Copying).then_some(())
         });
@@ -85,7 +87,7 @@ impl Cluster {
     /// the last write that the VM is known to have flushed there.
     fn hand_over_unreported(&mut self) -> u64 {
         self.until("the VM writes", |cluster| cluster.last_line(0, "blk "));
-        self.begin_slow_migration();
+        self.begin_slow_migration("1M");
         self.kill(1);
         self.await_phase("g-2", "window-open");
         // The source's daemon would do this once the target's has seen the open window.
@@ -158,11 +160,11 @@ fn the_partial_copy_of_a_cancelled_migration_never_becomes_the_volume() {
     let cluster = Cluster::before_upgrade(2);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(IDLE);
-    cluster.begin_slow_migration();
+    cluster.begin_slow_migration("512K");
     let partial = cluster.default_pool(1).join(&cluster.copies(1, &volume)[0]);
     cluster.done(0, &["migration", "cancel", "g-2"]);
     cluster.await_phase("g-2", "aborted");
-    cluster.begin_slow_migration();
+    cluster.begin_slow_migration("1M");
     // As if the target had not got around to deleting it.
     fs::write(partial, vec![0; content.len()]).unwrap();
     cluster.await_phase("g-3", "completed");
@@ -222,7 +224,7 @@ fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume("heartbeat=20 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
     let process = cluster.process_ids(0);
-    cluster.begin_slow_migration();
+    cluster.begin_slow_migration("1M");
     let copy = File::open(cluster.default_pool(1).join(&volume)).unwrap();
     fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
     cluster.await_phase("g-2", "aborted");
