@@ -1,4 +1,4 @@
-//! Upgrades that begin below feature level 4, in which this process takes every step.
+//! Upgrades that begin below feature level 4 or without an administrator, in which this process takes every step.
 //!
 //! It keeps no progress: nodes and VMs report whether they are outdated, so running it again continues.
 

@@ -202,8 +202,8 @@ impl Run<'_> {
             None => {
                 let batches = outdated
                     .nodes
-                    .into_iter()
-                    .map(|node| vec![node.id])
+                    .iter()
+                    .map(|node| vec![node.id.clone()])
                     .collect();
                 let request = StartRoll {
                     upgrade: true,
@@ -211,7 +211,15 @@ impl Run<'_> {
                     timeout_seconds,
                     ..StartRoll::default()
                 };
-                follow::start(client, &request)?
+                match follow::start(client, &request) {
+                    // An operator may upgrade VMs, but only an administrator may start a roll.
+                    Err(error)
+                        if error.code() == ErrorCode::Denied && outdated.nodes.is_empty() =>
+                    {
+                        return self.upgrade_by_client(outdated);
+                    }
+                    started => started?,
+                }
             }
         };
         self.session.output.say(&format!("the upgrade continues if this command is interrupted; `godwit operation cancel {id}` ends it"));
