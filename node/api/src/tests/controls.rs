@@ -30,7 +30,7 @@ async fn only_a_vm_that_runs_undisturbed_can_be_reset() {
         world.changed("POST reboot", Value::Null).await["rebooting"],
         true
     );
-    is_rejected("is shutting down").await;
+    is_rejected("is rebooting").await;
     world.fake.report("web", ObservedState::Stopped);
     is_rejected("not been reported as running").await;
     world.fake.report("web", ObservedState::Running);
