@@ -5,7 +5,8 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use godwit_proto::api::{IDEMPOTENCY_KEY, Page};
+use godwit_proto::api::{FEATURE_LEVEL, IDEMPOTENCY_KEY, Page};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::random;
 use http_body_util::Full;
@@ -192,7 +193,10 @@ impl Spec {
             let separator = if index == 0 { '?' } else { '&' };
             uri += &format!("{separator}{name}={}", escape(value));
         }
-        let mut request = Request::builder().method(&self.method).uri(uri);
+        let mut request = Request::builder()
+            .method(&self.method)
+            .uri(uri)
+            .header(FEATURE_LEVEL, FeatureLevel::OPERATIONS.0.to_string());
         if self.body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }

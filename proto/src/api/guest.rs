@@ -296,14 +296,9 @@ pub struct SetPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestStop {
-    /// How long the VM may take to shut down before it is forced off. Set it with the label `stop-grace`.
-    pub grace_seconds: u64,
     /// The grace period of the stop request in progress, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_grace_seconds: Option<u64>,
-    /// Whether a stop request forced the VM off, and it has not started since.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub forced_off: bool,
     /// The grace period after which the VM was forced off. Absent if it was stopped with `force`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forced_after_seconds: Option<u64>,
@@ -407,15 +402,10 @@ pub struct Guest {
     /// Whether the VM is being shut down in order to start again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rebooting: bool,
-    /// How the VM is stopped. Absent below feature level 4.
+    /// Present while the VM is being stopped, and after its grace period has expired, from feature level 4.
+    /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop: Option<GuestStop>,
-    /// Whether backup schedules skip the VM. Set it with the label `no-backup`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_backup: bool,
-    /// The user to log in as. Set it with the label `ssh-user`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ssh_user: Option<String>,
     /// The backup status. Absent until the first backup has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<super::BackupStatus>,

@@ -123,6 +123,9 @@ pub use usage::{
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The header that confines a request to one project, in which names without a project are then looked up.
 pub const PROJECT: &str = "godwit-project";
+/// The header with the feature level whose fields the client knows. Without it, VMs and volumes have only the top-level
+/// fields of level 3, because that version of `godwit apply` rejects an exported document with any other.
+pub const FEATURE_LEVEL: &str = "godwit-feature-level";
 /// The response header with the revision at which the data was read.
 pub const REVISION: &str = "godwit-revision";
 /// The header of a response whose data may be older than the request.

@@ -136,7 +136,7 @@ impl CreateVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Volume {
-    /// The ID. It is also the name of the volume's file, unless `file_id` is present.
+    /// The ID. It is also the name of the volume's file, until a rollback; see `file_id`.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
     /// The name.
@@ -168,9 +168,11 @@ pub struct Volume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<super::ObjectName>,
     /// The name of the volume's file, if a rollback has replaced the original one.
+    /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_id: Option<String>,
     /// The retained copies of the volume that can be restored.
+    /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retained: Vec<Named>,
 }

@@ -139,19 +139,10 @@ pub fn is_by_worker(actor: &str, node: &Node) -> bool {
     node.id.is_worker() && actor.strip_prefix("node ") == Some(node.meta.name.as_str())
 }
 
-/// The preferences of a VM in the response of any version. Released ones send only the labels.
+/// The preferences of a VM, which the API shows as labels.
 #[must_use]
 pub fn preferences(guest: &api::Guest) -> GuestPreferences {
-    match &guest.stop {
-        None => GuestPreferences::split(api::labels(&guest.labels)).1,
-        Some(stop) => GuestPreferences {
-            stop_grace: Some(
-                Duration::from_secs(stop.grace_seconds).min(GuestPreferences::MAX_GRACE),
-            ),
-            no_backup: guest.no_backup,
-            ssh_user: guest.ssh_user.clone(),
-        },
-    }
+    GuestPreferences::split(api::labels(&guest.labels)).1
 }
 
 fn seconds(text: &str) -> Option<Duration> {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use axum::extract::{MatchedPath, Request, State as Of};
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use godwit_proto::api::{AuditOutcome, AuditRecord, PROJECT};
-use godwit_proto::cluster::{AccessRole, Project, project_name};
+use godwit_proto::api::{AuditOutcome, AuditRecord, FEATURE_LEVEL, PROJECT};
+use godwit_proto::cluster::{AccessRole, FeatureLevel, Project, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::dashboard::LoginRoute;
@@ -96,6 +96,7 @@ pub(crate) async fn admit(
 
     let mut access = Access::none(gate.cluster.clone());
     (access.basis, access.grants, access.role) = (login.basis, login.grants, need.role());
+    access.knows_level_4 = client_level(request.headers()) >= Some(FeatureLevel::OPERATIONS);
     let named = request
         .headers()
         .get(PROJECT)
@@ -156,6 +157,11 @@ pub(crate) async fn admit(
         }
     }
     response
+}
+
+fn client_level(headers: &HeaderMap) -> Option<FeatureLevel> {
+    let text = headers.get(FEATURE_LEVEL)?.to_str().ok()?;
+    text.parse().ok().map(FeatureLevel)
 }
 
 /// Confines a request to the project that it has `named`, or to the only one of its caller.

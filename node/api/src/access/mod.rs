@@ -56,6 +56,8 @@ pub(super) struct Access {
     pub(super) grants: Vec<Grant>,
     /// The project to which the request is confined.
     pub(super) project: Option<String>,
+    /// See [`godwit_proto::api::FEATURE_LEVEL`].
+    pub(super) knows_level_4: bool,
     /// The role that the route needs in the project of each object that it names.
     role: AccessRole,
     saw_quorum: Mutex<Instant>,
@@ -71,6 +73,7 @@ impl Access {
             basis: Basis::Socket,
             grants: Vec::new(),
             project: None,
+            knows_level_4: false,
             role: AccessRole::Admin,
             saw_quorum: Mutex::new(Instant::now()),
             record: Mutex::default(),

@@ -36,8 +36,15 @@ const SET_REPLICAS: u8 = 2;
 
 impl Collection for Guest {
     fn view(&self, state: &Scoped<'_>) -> api::Guest {
-        state.access.redacted(view::guest(state, self))
+        for_caller(state, view::guest(state, self))
     }
+}
+
+fn for_caller(state: &Scoped<'_>, mut guest: api::Guest) -> api::Guest {
+    if !state.access.knows_level_4 {
+        guest.stop = None;
+    }
+    state.access.redacted(guest)
 }
 
 impl Deletable for Guest {
@@ -57,7 +64,7 @@ pub(in super::super) async fn list(
         let node = query.node.as_deref();
         let node = node.map(|name| find::node(state, name)).transpose()?;
         let show = view::guests(state);
-        let show = |guest: &Guest| state.access.redacted(show(guest));
+        let show = |guest: &Guest| for_caller(state, show(guest));
         Ok(match node {
             None => part.take(state.visible::<Guest>(), show),
             Some(node) => part.take(

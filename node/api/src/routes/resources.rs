@@ -49,7 +49,12 @@ impl Deletable for Pool {
 
 impl Collection for Volume {
     fn view(&self, state: &Scoped<'_>) -> api::Volume {
-        state.access.redacted(view::volume(state, self))
+        let mut volume = view::volume(state, self);
+        if !state.access.knows_level_4 {
+            volume.file_id = None;
+            volume.retained.clear();
+        }
+        state.access.redacted(volume)
     }
 
     fn all<'a>(state: &'a Scoped<'_>) -> impl Iterator<Item = &'a Self> {

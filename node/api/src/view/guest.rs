@@ -2,13 +2,14 @@
 
 use std::cell::RefCell;
 
-use godwit_control_plane::grace;
 use godwit_control_plane::plan::Protection;
 use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
-use godwit_proto::cluster::{Forced, Guest, ObservedState, Owner, VolumeAttachment, Window};
+use godwit_proto::cluster::{
+    Forced, Guest, ObservedState, Owner, RunIntent, VolumeAttachment, Window,
+};
 
 use super::hardware::{hardware, pending};
 use super::placed::Placements;
@@ -137,9 +138,7 @@ fn view(
         delete_protection: guest.controls.is_protected,
         pause_requested: guest.controls.is_paused,
         rebooting: guest.controls.is_rebooting,
-        stop: state.has_level_4().then(|| stop(guest)),
-        no_backup: guest.preferences.no_backup,
-        ssh_user: guest.preferences.ssh_user.clone(),
+        stop: stop(guest).filter(|_| state.has_level_4()),
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
             last_success: backups.last_success.map(Into::into),
             last_error: backups.last_error.clone(),
@@ -149,14 +148,13 @@ fn view(
     }
 }
 
-fn stop(guest: &Guest) -> api::GuestStop {
-    let forced = guest.observed.forced;
-    api::GuestStop {
-        grace_seconds: grace::of_vm(&guest.preferences).as_secs(),
+fn stop(guest: &Guest) -> Option<api::GuestStop> {
+    let is_stopping = guest.intent == RunIntent::Stopped && guest.ownership.owner != Owner::Nobody;
+    let expired = guest.observed.forced.and_then(Forced::after);
+    (is_stopping || expired.is_some()).then(|| api::GuestStop {
         requested_grace_seconds: guest.controls.stop_grace.map(|grace| grace.as_secs()),
-        forced_off: forced.is_some(),
-        forced_after_seconds: forced.and_then(Forced::after).map(|grace| grace.as_secs()),
-    }
+        forced_after_seconds: expired.map(|grace| grace.as_secs()),
+    })
 }
 
 /// Whether a disk can be ejected.

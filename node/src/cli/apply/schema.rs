@@ -132,7 +132,15 @@ pub(super) const VOLUME: Record = Record {
         ("seed", Nested(&SEED)),
         ("replicas", Number(1, 3)),
     ],
-    ignored: &["attached", "deleting", "in_doubt", "replication", "holder"],
+    ignored: &[
+        "attached",
+        "deleting",
+        "in_doubt",
+        "replication",
+        "holder",
+        "file_id",
+        "retained",
+    ],
 };
 
 const SEED: Record = record(
@@ -192,8 +200,6 @@ pub(super) const VM: Record = Record {
         "pause_requested",
         "rebooting",
         "stop",
-        "no_backup",
-        "ssh_user",
         "backup",
         "security_groups",
     ],
