@@ -6,17 +6,17 @@ use godwit_control_plane::plan::{self, Evacuation, Return};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Blocker, DrainPlan, DrainStep, DrainVolume, GuestUsage, Named, Restore, ReturnState, Returning,
+    Blocker, DrainPlan, DrainStep, DrainVolume, GuestUsage, Restore, ReturnState, Returning,
     Survival, VolumeBlocker,
 };
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, VolumeId};
+use godwit_proto::id::NodeId;
 
 use super::super::cluster::ClusterStatus;
 use super::super::drain_warnings::{moves_vote, volume_warnings, warnings};
 use super::super::forecast::{PastMoves, together};
-use super::{named_guest, named_node};
+use super::{named_guest, named_node, named_volume};
 
 /// The most guests without a place that are named.
 const MAX_NAMED: usize = 64;
@@ -108,16 +108,6 @@ pub(super) fn volume_blockers(
         failure: (&blocker.error).into(),
     });
     blockers.collect()
-}
-
-fn named_volume(state: &State, id: VolumeId) -> Named {
-    Named {
-        id: id.to_string(),
-        name: state
-            .volume(id)
-            .map(|volume| volume.meta.name.clone())
-            .unwrap_or_default(),
-    }
 }
 
 pub(in super::super) fn survival(state: &State, survival: &plan::Survival) -> Survival {
