@@ -4,9 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     Credential, Guest, Identity, Job, Migration, ObjectRef, OperationRecord, OperationType,
-    Settings,
+    RetainedCopy, Settings,
 };
-use godwit_proto::id::{GuestId, IdentityId, JobId, MigrationId, NodeId, OperationId, Revision};
+use godwit_proto::id::{
+    GuestId, IdentityId, JobId, MigrationId, NodeId, OperationId, RetainedCopyId, Revision,
+    VolumeId,
+};
 
 use super::State;
 use crate::scheduler::Inventory;
@@ -35,6 +38,8 @@ pub(super) struct Index {
     pub(super) open_records: BTreeMap<(ObjectRef, OperationType), OperationId>,
     /// The other records, the oldest first.
     pub(super) ended_records: BTreeSet<(Revision, OperationId)>,
+    /// The retained copies, by the public ID of their volume.
+    pub(super) retained: BTreeSet<(VolumeId, RetainedCopyId)>,
     pub(super) identities: BTreeMap<Credential, IdentityId>,
 }
 
@@ -71,6 +76,9 @@ impl Index {
         for record in state.objects() {
             index.add_record(record);
         }
+        for copy in state.objects::<RetainedCopy>() {
+            index.retained.insert((copy.volume, copy.id));
+        }
         index
     }
 
@@ -87,6 +95,7 @@ impl Index {
             jobs: BTreeSet::new(),
             open_records: BTreeMap::new(),
             ended_records: BTreeSet::new(),
+            retained: BTreeSet::new(),
             identities: BTreeMap::new(),
         }
     }
@@ -101,6 +110,7 @@ impl Index {
         lines.push(format!("{:?}", self.finished_migrations));
         lines.push(format!("{:?}", self.finished_operations));
         lines.push(format!("{:?}", self.identities));
+        lines.push(format!("{:?}", self.retained));
         lines.push(format!(
             "{:?}",
             (&self.jobs, &self.open_records, &self.ended_records)

@@ -23,6 +23,16 @@ impl State {
         self.objects()
     }
 
+    /// The retained copies of the volume with this public ID.
+    pub fn retained_of(&self, volume: VolumeId) -> impl Iterator<Item = &RetainedCopy> {
+        let all = (volume, RetainedCopyId::from_bytes([0; 16]))
+            ..=(volume, RetainedCopyId::from_bytes([0xff; 16]));
+        self.index
+            .retained
+            .range(all)
+            .filter_map(|(_, id)| self.object::<RetainedCopy>(*id))
+    }
+
     /// The node that restores and deletes the file of a copy.
     #[must_use]
     pub fn node_of_retained(&self, copy: &RetainedCopy) -> Option<NodeId> {
@@ -182,6 +192,7 @@ impl State {
         if copy.node.is_some_and(|node| self.node(node).is_none()) {
             return;
         }
+        let key = (copy.volume, copy.id);
         if let Err(refusal) = self.create_object(context, copy) {
             let message = format!(
                 "an old file {} of volume {} stays in its pool: {refusal}",
@@ -193,11 +204,13 @@ impl State {
                 EventKind::Failed,
                 message,
             );
+        } else {
+            self.index.retained.insert(key);
         }
         let is_alike =
             |copy: &RetainedCopy| copy.volume == volume.public_id() && Some(copy.reason) == reason;
         let alike = self
-            .retained_copies()
+            .retained_of(volume.public_id())
             .filter(|copy| is_alike(copy) && is_expendable(self, copy));
         let versions: BTreeSet<_> = alike.map(|copy| copy.meta.revision).collect();
         if let Some(surplus) = versions.into_iter().nth_back(MAX_VERSIONS) {
@@ -276,6 +289,7 @@ impl State {
             self.changed(context, ObjectRef::Volume(id));
         }
         self.table_mut::<RetainedCopy>().remove(copy.id);
+        self.index.retained.remove(&(copy.volume, copy.id));
         self.deleted(context, ObjectRef::RetainedCopy(copy.id));
         // Members of a project see no events of deleted objects.
         let message = format!("retained copy {} {text}", copy.meta.name);

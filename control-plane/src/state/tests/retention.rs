@@ -86,6 +86,10 @@ fn rollbacks_keep_the_id_and_retain_the_last_three_disks_outside_the_quota() {
     assert!(cluster.kept().iter().all(|copy| copy.file != volume(1)));
     cluster.remove(2, true).unwrap();
     assert_eq!(cluster.kept().len(), 3);
+    for state in [cluster.state(), &restored(cluster.state())] {
+        assert!(state.retained_of(volume(1)).eq(state.retained_copies()));
+        assert_eq!(state.retained_of(volume(2)).count(), 0);
+    }
 }
 
 #[test]

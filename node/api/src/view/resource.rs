@@ -24,8 +24,8 @@ pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
         id: volume.public_id().to_string(),
         file_id: volume.inherited_id.map(|_| volume.id.to_string()),
         retained: state
-            .retained_copies()
-            .filter(|copy| copy.volume == volume.public_id() && copy.phase == RetentionPhase::Kept)
+            .retained_of(volume.public_id())
+            .filter(|copy| copy.phase == RetentionPhase::Kept)
             .map(|copy| api::Named {
                 id: copy.id.to_string(),
                 name: copy.meta.name.clone(),

@@ -92,9 +92,7 @@ fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>
             .mirrored()
             .into_iter()
             .flat_map(|found| &found.removed);
-        let mut retained = state
-            .retained_copies()
-            .filter(|copy| copy.volume == volume.public_id());
+        let mut retained = state.retained_of(volume.public_id());
         removed.any(|replica| can_erase(replica.node, replica.pool))
             || retained.any(|copy| {
                 state
