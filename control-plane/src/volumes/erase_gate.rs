@@ -108,16 +108,25 @@ pub fn is_expendable(state: &State, copy: &RetainedCopy) -> bool {
     match (copy.phase, copy.reason) {
         (RetentionPhase::Kept, RetentionReason::Rollback) => true,
         // While its volume is unavailable, it may be all that is left.
-        (RetentionPhase::Kept, RetentionReason::Stale) => state
-            .object_known_as(copy.volume)
-            .and_then(Volume::mirrored)
-            .is_none_or(|found| state.working_nodes(found).next().is_some()),
+        (RetentionPhase::Kept, RetentionReason::Stale) => !is_unavailable(state, copy),
         _ => false,
     }
 }
 
-/// Whether a copy is due for deletion.
+/// Whether a copy is due for deletion. None is while its volume is unavailable, because it may be all that is left.
 #[must_use]
 pub fn has_expired(state: &State, copy: &RetainedCopy, now: Timestamp) -> bool {
-    copy.expires().is_some_and(|at| at <= now) && is_expendable(state, copy)
+    copy.expires().is_some_and(|at| at <= now)
+        && is_expendable(state, copy)
+        && !is_unavailable(state, copy)
+}
+
+/// Whether the volume of a copy still exists, and has no working replica.
+fn is_unavailable(state: &State, copy: &RetainedCopy) -> bool {
+    state
+        .object_known_as::<Volume>(copy.volume)
+        .is_some_and(|volume| match volume.mirrored() {
+            Some(found) => state.working_nodes(found).next().is_none(),
+            None => volume.node.is_some_and(|node| !state.holds_lease(node)),
+        })
 }

@@ -93,6 +93,18 @@ fn rollbacks_keep_the_id_and_retain_the_last_three_disks_outside_the_quota() {
 }
 
 #[test]
+fn the_old_disk_of_an_unavailable_volume_does_not_expire() {
+    let mut cluster = Cluster::running(3);
+    cluster.complete_rollback();
+    let (copy, later) = (cluster.kept().remove(0), Timestamp::from_millis(u64::MAX));
+    assert!(has_expired(cluster.state(), &copy, later));
+    for number in 1..=3 {
+        cluster.lapse(number).unwrap();
+    }
+    assert!(!has_expired(cluster.state(), &copy, later));
+}
+
+#[test]
 fn a_restored_volume_is_held_until_it_has_its_file() {
     let mut cluster = Cluster::running(3);
     cluster.complete_rollback();

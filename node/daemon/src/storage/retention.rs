@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::has_expired;
 use godwit_proto::cluster::{
-    Command, Pool, ResourceCommand, RetainedCopy, RetentionChange, RetentionPhase,
+    Command, Pool, PoolKind, ResourceCommand, RetainedCopy, RetentionChange, RetentionPhase,
 };
 use godwit_proto::id::{NodeId, PoolId};
 use godwit_storage::Storage;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -89,9 +90,16 @@ pub(crate) async fn reclaim(
     needed_bytes: u64,
 ) -> Option<u64> {
     let (log, storage) = (log.clone(), storage.clone());
-    let spare = spawn_blocking(move || storage.reclaim_space(&*log, &pool, needed_bytes))
-        .await
-        .ok()?;
+    let spare = spawn_blocking(move || {
+        let refresh = || {
+            Handle::current()
+                .block_on(log.linearize())
+                .map_err(io::Error::other)
+        };
+        storage.reclaim_space(&*log, &pool, needed_bytes, &refresh)
+    })
+    .await
+    .ok()?;
     spare
         .inspect_err(|error| tracing::warn!(%error, "cannot free the space of retained copies"))
         .ok()?
@@ -158,6 +166,12 @@ impl Retention {
     }
 
     async fn settle(&self, pool: Pool, copies: Vec<RetainedCopy>) -> io::Result<()> {
+        // A cluster that was recovered without this node may be using the files again.
+        if pool.kind != PoolKind::Local
+            && copies.iter().any(|copy| copy.phase != RetentionPhase::Kept)
+        {
+            self.log.linearize().await.map_err(io::Error::other)?;
+        }
         let (storage, listed) = (self.storage.clone(), copies.clone());
         let reports = spawn_blocking(move || storage.settle_retained(&pool, &listed)).await??;
         let mut outcome = Ok(());

@@ -4,8 +4,10 @@
 
 use std::io;
 
-use godwit_control_plane::volumes::{Evidence, FileOp, Permit, Verdict, judge, retained_name};
-use godwit_proto::cluster::{Pool, RetainedCopy, RetentionChange, RetentionPhase};
+use godwit_control_plane::volumes::{
+    Evidence, FileOp, Permit, Verdict, is_expendable, judge, retained_name,
+};
+use godwit_proto::cluster::{Pool, PoolKind, RetainedCopy, RetentionChange, RetentionPhase};
 use godwit_proto::id::VolumeId;
 
 use super::pool_files;
@@ -38,16 +40,18 @@ impl Storage {
             .collect())
     }
 
-    /// Deletes retained copies, the oldest first, until `pool` can take `needed_bytes` without running short. It needs no
-    /// quorum, which a full disk may prevent. Returns how many bytes are to spare, if that is known.
+    /// Deletes retained copies, the oldest first, until `pool` can take `needed_bytes` without running short. A local pool
+    /// needs no quorum, which a full disk may prevent. For any other, `refresh` first brings `cluster` up to date. Returns how
+    /// many bytes are to spare, if that is known.
     ///
     /// # Errors
-    /// The pool is unavailable, or a file cannot be deleted.
+    /// The pool is unavailable, `refresh` has failed, or a file cannot be deleted.
     pub fn reclaim_space(
         &self,
         cluster: &impl StateReader,
         pool: &Pool,
         needed_bytes: u64,
+        refresh: &dyn Fn() -> io::Result<()>,
     ) -> io::Result<Option<u64>> {
         let Some((free, minimum)) = self.free_and_minimum(pool) else {
             return Ok(None);
@@ -56,14 +60,29 @@ impl Storage {
         if free >= wanted {
             return Ok(Some(free - wanted));
         }
+        // A cluster that was recovered without this node may be using the files again.
+        if pool.kind != PoolKind::Local {
+            refresh()?;
+        }
         let mut copies: Vec<RetainedCopy> = cluster.read_state(|state| {
             let here = state.retained_copies().filter(|copy| {
-                copy.pool == pool.id && copy.node.is_none_or(|node| node == self.node)
+                copy.node.is_none_or(|node| node == self.node) && is_expendable(state, copy)
             });
             here.cloned().collect()
         });
         copies.sort_by_key(|copy| copy.meta.revision);
         let (place, mut missing) = (self.open_place(pool)?, wanted - free);
+        // A job that cannot fit anyway must not cost the copies. Those of other pools may be on the same file system.
+        let sizes = copies.iter().map(|copy| match &place {
+            Place::Directory(directory) if copy.pool == pool.id => {
+                self.retained_bytes(directory, copy).unwrap_or(0)
+            }
+            _ => copy.size_bytes,
+        });
+        if needed_bytes > free && needed_bytes > sizes.fold(free, u64::saturating_add) {
+            return Ok(None);
+        }
+        copies.retain(|copy| copy.pool == pool.id);
         for copy in copies {
             // A restore may have begun while the previous copy was deleted.
             let verdict = cluster.read_state(|state| {
@@ -224,12 +243,38 @@ impl Storage {
 mod tests {
     use std::fs;
 
+    use godwit_control_plane::state::State;
     use godwit_proto::api::RetentionReason;
-    use godwit_proto::cluster::{Meta, PoolKind};
+    use godwit_proto::cluster::Meta;
     use godwit_proto::id::RetainedCopyId;
 
     use super::*;
     use crate::test_node;
+
+    struct Empty;
+
+    impl StateReader for Empty {
+        fn read_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
+            read(&State::new("test"))
+        }
+    }
+
+    #[test]
+    fn only_a_local_pool_is_reclaimed_without_a_quorum() {
+        for kind in [PoolKind::Local, PoolKind::Shared] {
+            let (_dir, path, layout) = test_node::layout();
+            let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
+            fs::create_dir(&directory).unwrap();
+            let pool = test_node::pool(&directory, kind);
+            storage
+                .mark_pool(&pool.path, Some(pool.id), |_| true)
+                .unwrap();
+            let outcome = storage.reclaim_space(&Empty, &pool, u64::MAX, &|| {
+                Err(io::Error::other("no quorum"))
+            });
+            assert_eq!(outcome.is_ok(), pool.kind == PoolKind::Local);
+        }
+    }
 
     #[test]
     fn a_restore_can_be_repeated_and_no_step_touches_a_later_replica() {
