@@ -459,11 +459,7 @@ impl Workload {
             ..self.terms()
         };
         self.migrations.remove(vm);
-        let request = MigrateGuest {
-            target: to,
-            terms,
-            size: None,
-        };
+        let request = MigrateGuest { target: to, terms };
         let begun = target.api().migrate_guest(vm, &request).wait()?;
         let timeout = self.timeout + how.timeout.unwrap_or_default();
         self.follow(target, vm, begun, how.until, timeout)

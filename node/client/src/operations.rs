@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
-    DrainPlan, Event, Explanation, Guest, History, MigrateGuest, Migration, MoveVolume, Node,
-    Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan, RecoverVolume, ReplaceLabels,
-    ReportRoll, ResizeVolume, Resource, Restore, Roll, SetNic, SetPolicy, SetReplicas, SetSize,
-    Settings, StartDrain, StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage, Volume,
-    WatchLine, Written,
+    DrainPlan, Event, Explanation, Guest, History, MigrateAndResize, MigrateGuest, Migration,
+    MoveVolume, Node, Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan,
+    RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource, Restore, Roll, SetNic,
+    SetPolicy, SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore, StartRoll,
+    Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -205,6 +205,16 @@ impl Client {
 impl Client {
     /// Starts a live migration. Its `phase` shows when it has finished.
     pub fn migrate_guest(&self, guest: &str, request: &MigrateGuest) -> Call<Written<Migration>> {
+        self.action::<Guest, _>(Method::POST, guest, "migrate")
+            .json(request)
+    }
+
+    /// Starts a live migration, after which the cluster resizes the VM.
+    pub fn migrate_and_resize(
+        &self,
+        guest: &str,
+        request: &MigrateAndResize,
+    ) -> Call<Written<Migration>> {
         self.action::<Guest, _>(Method::POST, guest, "migrate")
             .json(request)
     }

@@ -249,6 +249,24 @@ pub struct MigrateGuest {
     /// The migration options. Omitted options use their defaults.
     #[serde(default, skip_serializing_if = "Terms::is_default")]
     pub terms: Terms,
+}
+
+/// `POST /v1/guests/{guest}/migrate`: starts a migration, which a resize may follow.
+// A field in `MigrateGuest` would break the programs that construct that without defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "MigrateGuest")
+)]
+#[serde(deny_unknown_fields)]
+pub struct MigrateAndResize {
+    /// The target node, by name or ID. If omitted, the scheduler chooses one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The migration options. Omitted options use their defaults.
+    #[serde(default, skip_serializing_if = "Terms::is_default")]
+    pub terms: Terms,
     /// Resize the running VM once it has migrated. The migration's operation record has the result. Requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<SetSize>,

@@ -85,7 +85,7 @@ pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{
     Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestStop, HugePages, Intent,
-    MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
+    MigrateAndResize, MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use hardware::*;
 pub use image::{Image, Seed, Startup};

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::VmAction;
 use godwit_migration::options::Options;
-use godwit_proto::api::{self, MigrateGuest};
+use godwit_proto::api::{self, MigrateAndResize};
 use godwit_proto::cluster::{
     Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationReason, NewSize, Owner,
 };
@@ -63,7 +63,7 @@ pub(in super::super) async fn begin(
     Name(name): Name,
     requester: Requester,
     Query(ForceQuery { force }): Query<ForceQuery>,
-    Json(request): Json<MigrateGuest>,
+    Json(request): Json<MigrateAndResize>,
 ) -> Result<Response, ApiError> {
     check_terms(&request.terms)?;
     let asked = requester.request(&request);

@@ -58,11 +58,7 @@ impl Migrate {
         let mut terms = self.terms.told();
         terms.urgent = session.urgency(terms.urgent)?;
         terms.transport = session.transport(terms.transport)?;
-        let request = MigrateGuest {
-            target,
-            terms,
-            size: None,
-        };
+        let request = MigrateGuest { target, terms };
         let migrate = session.client.migrate_guest(guest, &request);
         let begun: Written<Value> = migrate.parse_as().wait()?;
         if self.detach.is_detached() {

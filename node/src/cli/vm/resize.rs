@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use godwit_proto::api::{Guest, MigrateGuest, Migration, MigrationPhase, SetSize};
+use godwit_proto::api::{
+    Guest, MigrateAndResize, MigrateGuest, Migration, MigrationPhase, SetSize,
+};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -87,14 +89,14 @@ impl ResizeArgs {
         size: &SetSize,
         wait: Wait,
     ) -> Result<Value, CodedError> {
-        let request = MigrateGuest {
+        let request = MigrateAndResize {
             target: Some(target.into()),
             size: Some(*size),
-            ..MigrateGuest::default()
+            ..MigrateAndResize::default()
         };
         let begun = session
             .client
-            .migrate_guest(&guest.id, &request)
+            .migrate_and_resize(&guest.id, &request)
             .force(self.force)
             .wait()?;
         let record = operation::follow(session, &begun.id, wait.limit(Duration::MAX))?;
