@@ -26,7 +26,7 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
 /// The same if no node can take the VMs.
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node that is back with its old boot ID, as a container is, must stay up before no reboot is expected anymore.
-const SAME_BOOT_TIME: Duration = Duration::from_secs(120);
+pub(super) const SAME_BOOT_TIME: Duration = Duration::from_secs(120);
 
 impl Round<'_> {
     pub(super) fn maintain(&mut self) -> Outcome {

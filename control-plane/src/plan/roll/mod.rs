@@ -221,6 +221,9 @@ impl<'a> Round<'a> {
             RollStep::Returning => self.roll.options.settle_s,
             // The driver kills a command at the limit, and has the better error.
             RollStep::CommandGranted => 60,
+            RollStep::Down if self.host(node.id).is_some() => {
+                return self.timeout() + maintenance::SAME_BOOT_TIME;
+            }
             _ => 0,
         };
         self.timeout() + Duration::from_secs(extra.into())

@@ -370,7 +370,8 @@ fn an_outage_with_the_same_boot_id_holds_a_roll_up_but_not_forever() {
         "node n1 did not reboot after 200 s"
     );
     let host = world.facts.hosts.remove(&node(1)).unwrap();
-    world.pass(5);
+    // Together with the wait that follows, this exceeds the time limit.
+    world.pass(150);
     world.facts.hosts.insert(node(1), host);
     world.pass(100);
     assert!(world.waits_for().contains("same boot ID"));
