@@ -38,7 +38,7 @@ pub async fn roll_when_leading(cluster: Arc<dyn Cluster>) {
                     (running(state) == seen).then(|| roll::next(state, &facts, &mut memory))
                 };
                 let actions = look(&cluster, next).unwrap_or_default();
-                execute(&cluster, actions, &mut memory).await;
+                execute(&cluster, term, actions, &mut memory).await;
             }
         }
         let changed =
@@ -91,8 +91,12 @@ fn host(usage: &HostUsage) -> Host {
     }
 }
 
-async fn execute(cluster: &Arc<dyn Cluster>, actions: Vec<Action>, memory: &mut Memory) {
+async fn execute(cluster: &Arc<dyn Cluster>, term: u64, actions: Vec<Action>, memory: &mut Memory) {
     for action in actions {
+        // A successor rejects these decisions, but this node may have been elected again.
+        if cluster.status().term != term {
+            return;
+        }
         match action {
             Action::Propose(command) => {
                 if let Err(error) = cluster.propose(*command, ACTOR.into(), None, None).await {
@@ -105,8 +109,8 @@ async fn execute(cluster: &Arc<dyn Cluster>, actions: Vec<Action>, memory: &mut 
                 let restart = async {
                     cluster.linearize().await?;
                     match look(cluster, running) {
-                        Some(_) => cluster.restart(node).await,
-                        None => Ok(()),
+                        Some(_) if cluster.status().term == term => cluster.restart(node).await,
+                        _ => Ok(()),
                     }
                 };
                 if let Err(error) = restart.await {

@@ -102,6 +102,7 @@ impl Round<'_> {
 
     fn against_draining(&self, batch: &[NodeId]) -> Vec<String> {
         let mut reasons = self.safety.against_draining(batch);
+        reasons.extend(self.pending_outage(batch));
         if !self.roll.options.force && !survival(self.state).survives() {
             reasons.push("the cluster lacks failover capacity (N+1); --force ignores this".into());
         }
@@ -233,6 +234,7 @@ impl Round<'_> {
 
     fn grant(&mut self, node: &RollNode, batch: &[NodeId]) -> Outcome {
         let mut reasons = self.safety.against_stopping(batch, node.id);
+        reasons.extend(self.pending_outage(batch));
         reasons.extend(batch.iter().filter_map(|id| self.job_on(*id)));
         // A node without a lease keeps its last known boot ID: the command may be what brings it back.
         if self.roll.options.reboots(node.commands_done)

@@ -179,6 +179,30 @@ impl<'a> Round<'a> {
         Some(format!("job {} is in progress", job.meta.name))
     }
 
+    /// Names a node outside `batch` that is up, but that a command of an aborted roll may still take down.
+    fn pending_outage(&self, batch: &[NodeId]) -> Option<String> {
+        let now = self.state.now().as_millis();
+        let may_go_down = |node: &RollNode| {
+            (RollStep::CommandGranted..=RollStep::Down).contains(&node.step)
+                && !batch.contains(&node.id)
+                && self.host(node.id).is_some_and(|host| host.boot == node.boot)
+                // A roll does not cordon a witness.
+                && self.safety.nodes.get(&node.id).is_some_and(|found| found.is_witness || !found.is_open)
+        };
+        self.state.objects::<Roll>().find_map(|roll| {
+            let limit = roll.options.timeout_s;
+            if now.saturating_sub(roll.ended?.as_millis()) >= u64::from(limit) * 1000 {
+                return None;
+            }
+            let node = roll.nodes.iter().find(|node| may_go_down(node))?;
+            Some(format!(
+                "a command of the aborted {} may still stop node {}; restore that node when it is ready, or wait up to {limit} s",
+                roll.meta.name,
+                self.safety.name(node.id)
+            ))
+        })
+    }
+
     fn vm_name(&self, id: GuestId) -> &'a str {
         self.state
             .guest(id)

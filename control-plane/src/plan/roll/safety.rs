@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use godwit_proto::cluster::{NodeState, Scheduling, SyncState, VolumeReplica};
 use godwit_proto::id::{NodeId, VolumeId};
 
-use super::Facts;
+use super::{Facts, Host};
 use crate::state::State;
 
 const VOTERS_CHANGING: &str = "the set of voters is changing";
@@ -167,18 +167,30 @@ impl Safety {
     /// Before a command for `node`, which may stop the batch's nodes.
     #[must_use]
     pub fn against_stopping(&self, batch: &[NodeId], node: NodeId) -> Vec<String> {
-        let mut reasons = Vec::new();
-        if let Some(node) = self.nodes.get(&node) {
-            if node.vms > 0 {
-                reasons.push(format!("node {} has VMs", node.name));
-            } else if node.is_open && !node.is_witness {
-                reasons.push(format!("node {} was uncordoned", node.name));
-            }
-        }
+        let mut reasons = Vec::from_iter(self.in_use(node));
         reasons.extend(self.group.is_changing.then(|| VOTERS_CHANGING.into()));
         reasons.extend(self.quorum(batch, 0));
         reasons.extend(self.last_replicas(batch));
         reasons
+    }
+
+    /// The part of [`Self::against_stopping`] that the state can check by itself. It does not know the voters.
+    pub(crate) fn against_grant(state: &State, batch: &[NodeId], node: NodeId) -> Option<String> {
+        let facts = Facts {
+            hosts: state.nodes().map(|one| (one.id, Host::default())).collect(),
+            ..Facts::default()
+        };
+        let safety = Self::new(state, &facts);
+        let lost = safety.last_replicas(batch).next();
+        safety.in_use(node).or(lost)
+    }
+
+    fn in_use(&self, id: NodeId) -> Option<String> {
+        let node = self.nodes.get(&id)?;
+        if node.vms > 0 {
+            return Some(format!("node {} has VMs", node.name));
+        }
+        (node.is_open && !node.is_witness).then(|| format!("node {} was uncordoned", node.name))
     }
 
     /// Before a daemon restarts. With fewer than three voters, a short loss of the quorum cannot be avoided.

@@ -491,3 +491,47 @@ fn an_upgrade_ends_at_a_missing_voter_a_rejected_binary_or_a_harmed_vm() {
         world.finish().unwrap().contains("did not keep running") && world.record().ended.is_some()
     );
 }
+
+#[test]
+fn a_grant_is_rejected_if_the_other_replica_was_lost_after_the_decision() {
+    let mut world = World::rolling();
+    world.reach(RollStep::CommandRequested);
+    let Some(Action::Propose(grant)) =
+        next(world.cluster.state(), &world.facts, &mut world.memory).pop()
+    else {
+        panic!("the command is not granted");
+    };
+    world.cluster.lapse(2).unwrap();
+    let refusal = world.cluster.apply(*grant).unwrap_err();
+    assert!(refusal.to_string().contains("no in-sync replica"));
+}
+
+#[test]
+fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
+    let waits = |world: &mut World| {
+        world.pass(5);
+        let roll = world.cluster.state().active_roll().unwrap();
+        roll.waits_for.join("; ").contains("may still stop node n1")
+    };
+    for step in [RollStep::CommandGranted, RollStep::Rebooting] {
+        let mut world = World {
+            hosts_reboot: false,
+            ..World::rolling()
+        };
+        world.reach(step);
+        world.change(RollChange::Abort).unwrap();
+        world.has_driver = false;
+        let start = RollCommand {
+            roll: OperationId::from_bytes([0xab; 16]),
+            change: RollChange::Start(options(2, true), vec![vec![node(3)]]),
+        };
+        world.cluster.apply(Command::Roll(start)).unwrap();
+        assert!(waits(&mut world));
+
+        let mut restored = world.clone();
+        restored.cluster.uncordon(1).unwrap();
+        assert!(!waits(&mut restored));
+        world.facts.hosts.get_mut(&node(1)).unwrap().boot = Some(u64::MAX);
+        assert!(!waits(&mut world));
+    }
+}

@@ -146,6 +146,7 @@ impl Round<'_> {
         let obstacle = self
             .safety
             .against_restarting(node.id)
+            .or_else(|| self.pending_outage(&[node.id]))
             .or_else(|| self.job_on(node.id))
             .or_else(|| migration.map(|one| format!("migration {} is in progress", one.meta.name)));
         let is_sent = self

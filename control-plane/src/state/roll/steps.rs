@@ -100,6 +100,13 @@ impl State {
                 boot,
                 plan,
             } => {
+                // Other entries may have been committed since the leader decided.
+                if *to == RollStep::CommandGranted {
+                    let batch: Vec<NodeId> = roll.batch().map(|one| one.id).collect();
+                    if let Some(reason) = Safety::against_grant(self, &batch, *node) {
+                        return Err(conflict(&reason));
+                    }
+                }
                 let node = member(&mut roll.nodes, *node)?;
                 if node.step != *from {
                     return Err(conflict("the node has taken another step"));

@@ -157,8 +157,10 @@ fn refuse(text: String) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use godwit_proto::cluster::{FeatureLevel, GuestReport, ObservedState, RaiseLevel};
-    use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, Revision};
+    use godwit_proto::cluster::{
+        FeatureLevel, GuestReport, ObservedState, RaiseLevel, RollCommand, RollDecision,
+    };
+    use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, OperationId, Revision};
 
     fn node(number: u8) -> NodeId {
         NodeId::from_bytes([number; 16])
@@ -197,6 +199,10 @@ mod tests {
                 node: node(1),
             }),
             Command::Cluster(ClusterCommand::Lead { node: node(1) }),
+            Command::Roll(RollCommand {
+                roll: OperationId::from_bytes([9; 16]),
+                change: RollChange::Leader(Generation::new(1), RollDecision::Complete),
+            }),
             Command::RaiseLevel(RaiseLevel {
                 level: FeatureLevel::SUPPORTED,
                 supporters: vec![node(1)],
