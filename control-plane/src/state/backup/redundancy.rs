@@ -1,12 +1,25 @@
 //! A snapshot or a rollback succeeds only when its volumes survive what the VM's disks survive (BAK-20).
 
-use godwit_proto::cluster::{Job, JobPhase, ObjectRef, Replication, Task, VmSnapshot, Volume};
+use std::time::Duration;
+
+use godwit_proto::cluster::{
+    Job, JobPhase, ObjectRef, Replication, StoppedBy, Task, VmSnapshot, Volume,
+};
 use godwit_proto::id::{JobId, NodeId};
 
 use super::jobs::check_size;
 use crate::state::{Context, Refusal, State};
 
+/// Long enough for a replica to reconnect, but not for a full copy.
+const STOPPED_VM_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl State {
+    /// How long a job may wait for replicas that are being copied. There is a limit only while the job keeps its VM off.
+    #[must_use]
+    pub fn replica_wait_limit(&self, job: JobId) -> Option<Duration> {
+        (self.object::<Job>(job)?.stopped_by == Some(StoppedBy::Job)).then_some(STOPPED_VM_TIMEOUT)
+    }
+
     /// A volume of the job that has fewer working replicas than the VM's disk.
     #[must_use]
     pub fn under_replicated<'a>(&'a self, job: &'a Job) -> Option<&'a Volume> {

@@ -204,6 +204,17 @@ fn the_file_of_a_deleted_volume_is_erased_when_its_node_returns() {
 }
 
 #[test]
+fn a_rollback_waits_only_briefly_for_replicas_while_it_keeps_its_vm_off() {
+    let mut cluster = Cluster::running(3);
+    let job = cluster.copy_for_rollback();
+    assert_eq!(cluster.state().replica_wait_limit(job), None);
+    cluster.stop_by_job(job);
+    assert!(cluster.state().replica_wait_limit(job).is_some());
+    cluster.stop_by_user().unwrap();
+    assert_eq!(cluster.state().replica_wait_limit(job), None);
+}
+
+#[test]
 fn a_stop_during_a_rollback_lasts() {
     for is_late in [false, true] {
         assert_fixed(&[&[1, 2]], |cluster| {

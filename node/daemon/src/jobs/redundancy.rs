@@ -51,6 +51,7 @@ impl Jobs {
     pub(super) async fn await_replicas(&self, job: &Job) -> Result<(), CodedError> {
         // The time without a copy since the furthest progress. A copy that keeps failing and restarting does not reset it.
         let (mut blocked, mut furthest) = (Duration::ZERO, None);
+        let waiting_since = Instant::now();
         loop {
             let began = Instant::now();
             self.log
@@ -65,6 +66,15 @@ impl Jobs {
             let Some((volume, percent)) = found else {
                 return Ok(());
             };
+            let limit = self
+                .log
+                .with_state(|state| state.replica_wait_limit(job.id));
+            if limit.is_some_and(|limit| waiting_since.elapsed() >= limit) {
+                let text =
+                    "the new disks lack a replica, so the VM starts again with its old disks";
+                return Err(CodedError::new(ErrorCode::Disk, text)
+                    .with_fix("check the nodes that have the VM's replicas, then try again"));
+            }
             let position = percent
                 .map(|percent| (job.volumes.iter().position(|id| *id == volume.id), percent));
             if position > furthest {
