@@ -141,7 +141,11 @@ impl State {
 
     /// Checks that nothing else depends on the VM's hardware now. Returns its node.
     pub(super) fn check_can_change(&self, guest: &Guest) -> Result<NodeId, Refusal> {
-        self.check_conflicts(guest, VmAction::ChangeHardware)?;
+        let action = match self.is_resize_due(guest.id) {
+            true => VmAction::ResizeMigrated,
+            false => VmAction::ChangeHardware,
+        };
+        self.check_conflicts(guest, action)?;
         let (node, _) = want_running(guest)?;
         self.want_ready(node)?;
         check_not_lingering(guest)?;

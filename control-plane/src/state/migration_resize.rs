@@ -47,6 +47,14 @@ impl State {
         })
     }
 
+    /// True only within the entry that ends the VM's migration, until the resize has begun.
+    pub(super) fn is_resize_due(&self, guest: GuestId) -> bool {
+        self.resizing_migrations().any(|(_, found)| {
+            found.guest == guest
+                && matches!(found.resize.as_deref(), Some(MigrationResize::Planned(_)))
+        })
+    }
+
     /// Runs after each command, because several can end a migration or a hardware change.
     pub(super) fn resize_migrated_vms(&mut self, context: &Context<'_>) {
         let due: Vec<_> = self

@@ -25,6 +25,8 @@ pub enum VmAction {
     SetFailover,
     /// Change its hardware while it runs.
     ChangeHardware,
+    /// Give it the size for which it has migrated. Jobs that were queued meanwhile wait for that.
+    ResizeMigrated,
     /// Grow one of its disks. Both ends of a migration must see the same size.
     ResizeDisk,
     /// Move, scrub or recover one of its disks, or remove a replica.
@@ -108,6 +110,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         VmAction::Rename         => [NO,  OK,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
         VmAction::SetFailover    => [NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
         VmAction::ChangeHardware => [NO,  NO,  OK,  NO,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
+        VmAction::ResizeMigrated => [NO,  NO,  OK,  NO,  OK,  OK,  OK,  NO,  NO,  OK,  NO,  OK,  OK],
         VmAction::ResizeDisk     => [NO,  NO,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
         VmAction::EditReplicas   => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
         VmAction::Migrate        => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  NO4, OK,  NO4],

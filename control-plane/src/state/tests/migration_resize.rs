@@ -1,13 +1,14 @@
 //! A resize that follows a migration.
 
 use godwit_proto::cluster::{
-    AbortCause, Command, EventKind, GuestControl, MigrationCommand, NewSize, ObjectRef,
-    OperationRecord, OperationType,
+    AbortCause, BackupCommand, Command, EventKind, GuestControl, MigrationCommand, NewSize,
+    ObjectRef, OperationRecord, OperationType, Task,
 };
-use godwit_proto::id::{MigrationId, OperationId};
+use godwit_proto::id::{JobId, MigrationId, OperationId};
 
 use super::changing::GIB;
 use super::replicated::{Cluster, VM, node};
+use crate::state::JobPlace;
 
 const MIGRATION: MigrationId = MigrationId::from_bytes([9; 16]);
 const OPERATION: OperationId = OperationId::from_bytes([9; 16]);
@@ -81,4 +82,25 @@ fn a_resize_that_has_become_impossible_fails_the_operation() {
     assert!(error.contains("not resized") && error.contains("rebooting"));
     let event = cluster.state().events().next_back().unwrap();
     assert_eq!((event.kind, cluster.size()), (EventKind::Failed, (1, GIB)));
+}
+
+#[test]
+fn a_backup_that_is_queued_during_the_migration_waits_for_the_resize() {
+    let mut cluster = in_post_copy();
+    let job = JobId::from_bytes(cluster.new_id());
+    let task = Task::Backup {
+        guest: VM,
+        target: cluster.create_target(),
+        schedule: None,
+        full: false,
+    };
+    let create = BackupCommand::CreateJob(job, Box::new(task));
+    cluster.apply(Command::Backup(create)).unwrap();
+    cluster.apply(ARRIVED).unwrap();
+    let place = |cluster: &Cluster| cluster.state().place_of(cluster.job(job));
+    assert_eq!(place(&cluster), JobPlace::Later);
+    cluster.reach_target();
+    assert_eq!((cluster.status(), cluster.size()), (None, (1, 2 * GIB)));
+    assert!(record(&cluster).ended.is_some() && record(&cluster).error.is_none());
+    assert_eq!(place(&cluster), JobPlace::On(node(2)));
 }
