@@ -65,9 +65,10 @@ pub fn drain_round(
             draft.plan.blocked.push(blocker);
             continue;
         }
+        // Below level 4 this waits for no job, because a released node that shuts down does not mark its drain as urgent.
         let is_busy = state
-            .conflict(guest, VmAction::of_drain(guest, terms))
-            .is_some()
+            .check_conflicts(guest, VmAction::of_drain(guest, terms))
+            .is_err()
             || !draft.may_migrate_from(node)
             || draft.inventory.migrations_of(node) >= parallel;
         let yields = is_offline && *running_vms_wait.get_or_insert(draft.plan.waiting > 0);

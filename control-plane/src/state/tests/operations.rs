@@ -221,6 +221,22 @@ fn a_drain_shows_the_snapshot_that_it_waits_for_and_then_continues() {
     assert_eq!(steps(&cluster), 1);
 }
 
+#[test]
+fn a_drain_waits_for_a_snapshot_only_from_level_4() {
+    assert_fixed(&[&[1, 2]], |cluster| {
+        cluster.begin_snapshot();
+        cluster.drain(1, false).unwrap();
+        let round = plan::drain_round(
+            cluster.state(),
+            &Space::default(),
+            node(1),
+            None,
+            &[].into(),
+        );
+        round.plan.steps.is_empty()
+    });
+}
+
 /// The rollback would erase whichever volume is attached when it completes.
 #[test]
 fn the_disks_of_a_stopped_vm_cannot_be_exchanged_during_its_rollback() {
