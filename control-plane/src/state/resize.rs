@@ -7,6 +7,7 @@ use godwit_proto::cluster::{
     EventKind, Growth, GrowthPhase, GrowthReport, Guest, ObjectRef, OperationType, Owner, PoolKind,
     Replication, Volume,
 };
+use godwit_proto::codes::CodedError;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::{NodeId, Revision, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
@@ -89,6 +90,25 @@ impl State {
             .filter(move |volume| self.growth_node(volume) == Some(node))
     }
 
+    /// The report of a `node` that cannot access or sync a volume's file. `None` if the log already has this error.
+    #[must_use]
+    pub fn stalled_growth(
+        &self,
+        node: NodeId,
+        id: VolumeId,
+        error: &CodedError,
+    ) -> Option<GrowthReport> {
+        let growth = self.volume(id)?.growing()?;
+        let error = Some(truncate_error(error.clone()));
+        (growth.error != error).then_some(GrowthReport {
+            volume: id,
+            began: growth.began,
+            node,
+            error,
+            may_have_grown: true,
+        })
+    }
+
     pub(super) fn begin_growth(
         &mut self,
         context: &Context<'_>,
@@ -141,6 +161,11 @@ impl State {
         }
         let object = ObjectRef::Volume(volume.id);
         if let Some(error) = report.error.clone() {
+            // Without the reservation, a VM might not start from a file that has grown.
+            if report.may_have_grown && !grows_after_commit(&volume) {
+                self.note_growth_error(context, volume, truncate_error(error));
+                return Ok(object);
+            }
             let message = format!("volume {} was not resized", volume.meta.name);
             self.put_growth(
                 context,
@@ -153,6 +178,22 @@ impl State {
             self.set_volume_size(context, volume, size_bytes);
         }
         Ok(object)
+    }
+
+    fn note_growth_error(&mut self, context: &Context<'_>, mut volume: Volume, error: CodedError) {
+        let object = ObjectRef::Volume(volume.id);
+        let message = format!(
+            "the resize of volume {} is stalled: {}",
+            volume.meta.name, error.message
+        );
+        if let Some(growth) = &mut volume.growth
+            && growth.error.replace(error).is_none()
+        {
+            self.happened(context, object, EventKind::Failed, message);
+        }
+        volume.meta.revision = context.revision;
+        self.volumes.put(volume);
+        self.changed(context, object);
     }
 
     pub(super) fn grow_volume(
@@ -216,11 +257,16 @@ impl State {
         let began = volume
             .growing()
             .map_or(context.revision, |growth| growth.began);
+        let error = volume
+            .growing()
+            .filter(|_| phase == GrowthPhase::Canceling)
+            .and_then(|growth| growth.error.clone());
         volume.growth = self.has_level_4().then(|| {
             Box::new(Growth {
                 size_bytes,
                 began,
                 phase,
+                error,
             })
         });
         volume.meta.revision = context.revision;
@@ -237,6 +283,13 @@ impl State {
         self.volumes.put(volume);
         self.changed(context, object);
     }
+}
+
+/// No replica is created during a resize. A second in-sync one thus shows that the files had their metadata before it began (REP-14).
+fn grows_after_commit(volume: &Volume) -> bool {
+    volume
+        .mirrored()
+        .is_some_and(|found| found.in_sync().count() > 1)
 }
 
 /// Why a disk of `guest` has a fixed size, and the fix.

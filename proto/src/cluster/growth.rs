@@ -15,6 +15,8 @@ pub struct Growth {
     pub began: Revision,
     /// How far it is.
     pub phase: GrowthPhase,
+    /// Why its node cannot access or sync the file, while it is in progress.
+    pub error: Option<CodedError>,
 }
 
 /// How far a resize is.
@@ -41,6 +43,8 @@ pub struct GrowthReport {
     pub node: NodeId,
     /// Why the file has not grown; `None` if it is ready for the new size.
     pub error: Option<CodedError>,
+    /// Whether the file may have grown despite the error.
+    pub may_have_grown: bool,
 }
 
 impl Volume {

@@ -183,6 +183,7 @@ impl World {
             began: growth.began,
             node: primary.node,
             error,
+            may_have_grown: false,
         };
         self.propose(
             Proposer::Node,

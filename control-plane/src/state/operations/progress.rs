@@ -210,13 +210,18 @@ impl State {
 
     fn resize_progress(&self, volume: &Volume) -> Option<Progress> {
         let pool = self.called(ObjectRef::Pool(volume.pool));
+        let growth = volume.growing()?;
         Some(Progress {
-            phase: match volume.growing()?.phase {
+            phase: match growth.phase {
                 GrowthPhase::Canceling => "canceling",
                 _ => "extending",
             },
             percent: None,
             waits_for: match self.growth_node(volume) {
+                Some(node) if let Some(error) = &growth.error => vec![format!(
+                    "{} keeps retrying: {error}",
+                    self.called(ObjectRef::Node(node))
+                )],
                 Some(node) => vec![format!(
                     "{} must access the file in {pool}",
                     self.called(ObjectRef::Node(node))

@@ -26,6 +26,7 @@ fn end(volume: &Volume, by: u8, error: Option<CodedError>) -> Command {
         began: volume.growing().unwrap().began,
         node: node(by),
         error,
+        may_have_grown: false,
     })))
 }
 
@@ -165,4 +166,39 @@ fn a_resize_in_one_entry_has_a_record_from_level_4() {
         assert_eq!(records(cluster.state()).len(), count);
         assert_eq!(cluster.state().open_records().count(), 0);
     }
+}
+
+#[test]
+fn an_inaccessible_file_fails_its_resize_unless_it_may_have_grown() {
+    let error = CodedError::new(ErrorCode::Disk, "the pool is not mounted");
+    let report = |cluster: &Cluster| cluster.state().stalled_growth(node(1), volume(1), &error);
+    let stall = |cluster: &mut Cluster| {
+        let start = begin(first(cluster), 2 * GIB);
+        cluster.apply(start).unwrap();
+        let stalled = ResourceCommand::EndGrowth(Box::new(report(cluster).unwrap()));
+        cluster.apply(Command::Resource(stalled)).unwrap();
+        assert_eq!(report(cluster), None);
+    };
+    let mut replicated = Cluster::running(3);
+    stall(&mut replicated);
+    assert_eq!(
+        records(replicated.state())[0].error.as_deref(),
+        Some(&error)
+    );
+    replicated.migrate(2).unwrap();
+
+    let mut plain = Cluster::new(1);
+    plain.create_plain(1, 1, 1).unwrap();
+    stall(&mut plain);
+    let state = plain.state();
+    let progress = state.progress(records(state)[0]).unwrap();
+    assert!(progress.waits_for[0].contains("not mounted"));
+    assert!(
+        state
+            .events()
+            .any(|event| event.message.contains("not mounted"))
+    );
+    assert_eq!(first(&plain).reserved_bytes(), 2 * GIB);
+    plain.apply(end(first(&plain), 1, None)).unwrap();
+    assert_eq!(first(&plain).size_bytes, 2 * GIB);
 }

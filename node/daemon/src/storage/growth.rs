@@ -39,7 +39,7 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>)
             }
         });
         for (pool, volumes) in pools {
-            tasks.start(pool, grow_all(log.clone(), storage.clone(), volumes));
+            tasks.start(pool, grow_all(me, log.clone(), storage.clone(), volumes));
         }
         sleep(BUSY_INTERVAL).await;
     }
@@ -81,10 +81,10 @@ pub(crate) fn trim_oversized(
     storage.trim_oversized(log, volume, &|| runtime.block_on(log.linearize()))
 }
 
-async fn grow_all(log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<VolumeId>) {
+async fn grow_all(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<VolumeId>) {
     let mut has_failed = false;
     for volume in volumes {
-        if let Err(error) = grow(&log, &storage, volume).await {
+        if let Err(error) = grow(me, &log, &storage, volume).await {
             tracing::warn!(%error, %volume, "cannot complete the resize of a volume; retrying");
             has_failed = true;
         }
@@ -95,6 +95,7 @@ async fn grow_all(log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<Volu
 }
 
 async fn grow(
+    me: NodeId,
     log: &Arc<ClusterLog>,
     storage: &Arc<Storage>,
     volume: VolumeId,
@@ -102,12 +103,16 @@ async fn grow(
     // An outdated state may show a resize whose reservation has been released.
     log.linearize().await?;
     let (reader, storage) = (log.clone(), storage.clone());
-    let report = spawn_blocking(move || storage.continue_growth(&*reader, volume))
+    let outcome = spawn_blocking(move || storage.continue_growth(&*reader, volume))
         .await
-        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+    let report = match &outcome {
+        Ok(report) => report.clone(),
+        Err(error) => log.with_state(|state| state.stalled_growth(me, volume, error)),
+    };
     if let Some(report) = report {
         let end = ResourceCommand::EndGrowth(Box::new(report));
         log.propose_as_node(Command::Resource(end)).await?;
     }
-    Ok(())
+    outcome.map(drop)
 }

@@ -106,7 +106,7 @@ impl Storage {
     /// Does this node's part of a committed resize. Returns the report to propose, unless the resize no longer waits for this node.
     ///
     /// # Errors
-    /// The durable length of the file is unknown, so the reservation must stay, and the caller tries again.
+    /// The durable length of the file is unknown. The caller reports that, and tries again unless the resize ends.
     pub fn continue_growth(
         &self,
         cluster: &impl StateReader,
@@ -158,6 +158,7 @@ impl Storage {
             began,
             node: self.node,
             error,
+            may_have_grown: false,
         }))
     }
 }

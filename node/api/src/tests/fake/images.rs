@@ -87,6 +87,7 @@ impl Fake {
                     began: volume.growing()?.began,
                     node: state.growth_node(volume)?,
                     error: None,
+                    may_have_grown: false,
                 })
             })
             .collect();

@@ -12,6 +12,7 @@ pub(super) fn records() -> Vec<Sample> {
             size_bytes,
             began,
             phase,
+            error: Some(coded_error()),
         })),
         ..super::added::volume()
     };
@@ -20,6 +21,7 @@ pub(super) fn records() -> Vec<Sample> {
         began,
         node: NODE,
         error: Some(coded_error()),
+        may_have_grown: true,
     };
     vec![
         record("volume-growth-extending", volume(GrowthPhase::Extending)),
