@@ -2,12 +2,10 @@
 
 use godwit_proto::cluster::{GrowthPhase, Replication, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::NodeId;
 use godwit_proto::replica_file::ReplicaHeader;
 
 use super::replica_files::recorded_size;
-use super::{FileFacts, VolumeError, check_length};
-use crate::state::State;
+use super::{FileFacts, VolumeError};
 
 /// What the [node with the file](State::growth_node) does for a resize in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,21 +47,6 @@ pub fn growth_step(
 #[must_use]
 pub fn growth_canceled() -> CodedError {
     CodedError::new(ErrorCode::Cancelled, "the resize was canceled")
-}
-
-/// The length to which `me` may shorten a file that [`check_length`] rejects, if the rest is all zeros and no VM has it open.
-#[must_use]
-pub fn trimmed_length(
-    state: &State,
-    me: NodeId,
-    volume: &Volume,
-    found_bytes: u64,
-    committed_bytes: u64,
-) -> Option<u64> {
-    // Below level 4, the file may belong to a resize that is about to be committed.
-    let is_allowed = state.has_level_4() && state.growth_node(volume) == Some(me);
-    (is_allowed && check_length(volume, found_bytes, committed_bytes).is_err())
-        .then(|| volume.size_bytes.max(committed_bytes))
 }
 
 /// Whether the `data` file of a volume, or of its primary, must be extended to `size_bytes` before that size is committed.

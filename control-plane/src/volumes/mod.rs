@@ -29,7 +29,7 @@ pub use erase_gate::{
     Evidence, Permit, Verdict, has_expired, is_expendable, judge, retained_name, retention_of,
 };
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
-pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step, trimmed_length};
+pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step};
 pub use handover::{
     Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
 };

@@ -43,9 +43,10 @@ impl VolumeError {
             Self::Larger(length) => (
                 format!("the file of volume {name} already has {length} bytes, more than the requested size: {path}"),
                 format!(
-                    "it was enlarged by hand or by an interrupted resize; run `godwit volume resize {name} --size {}`, \
-                     which must fit in the project's quota",
-                    length.next_multiple_of(512)
+                    "it was enlarged by hand, or by a resize that the cluster has no record of; run `godwit volume resize {name} --size {}`; \
+                     if that exceeds the project's quota, first raise it with `godwit project set {} --disk SIZE`",
+                    length.next_multiple_of(512),
+                    project_name::project(name)
                 ),
             ),
             Self::UnexpectedMetadata => (

@@ -10,7 +10,7 @@ use super::replicated::{Cluster, node, volume};
 use super::teams::{GIB, Teams};
 use crate::state::{Cancellation, State};
 use crate::volumes::{
-    FileFacts, GrowthStep, VolumeError, check_length, growth_canceled, growth_step, trimmed_length,
+    FileFacts, GrowthStep, VolumeError, check_length, growth_canceled, growth_step,
 };
 
 const fn begin(volume: &Volume, size_bytes: u64) -> Command {
@@ -78,11 +78,6 @@ fn a_resize_reserves_its_quota_until_it_ends() {
     for (name, is_reserved) in [("red/a", true), ("red/b", false)] {
         let volume = teams.named(name);
         assert_eq!(check_length(volume, 2 * GIB, 0).is_ok(), is_reserved);
-        let trimmed = |by| trimmed_length(teams.state(), node(by), volume, 2 * GIB, 0);
-        assert_eq!(
-            (trimmed(1), trimmed(2)),
-            ((!is_reserved).then_some(GIB), None)
-        );
     }
 
     let full = CodedError::new(ErrorCode::Disk, "the pool is full");
@@ -95,6 +90,33 @@ fn a_resize_reserves_its_quota_until_it_ends() {
     teams.apply(end(teams.named("red/b"), 1, None)).unwrap();
     assert_eq!(teams.named::<Volume>("red/b").size_bytes, 2 * GIB);
     assert_eq!(teams.state().used_by("red").disk_bytes, 3 * GIB);
+}
+
+#[test]
+fn the_fix_for_an_oversized_file_works() {
+    let mut teams = Teams::new();
+    let quota = |bytes| Quota {
+        disk_bytes: Some(bytes),
+        ..Quota::default()
+    };
+    teams.set_quota("red", quota(GIB)).unwrap();
+    teams.create_volume("red/a", GIB).unwrap();
+    let volume = teams.named::<Volume>("red/a");
+    let error = check_length(volume, 2 * GIB, 0).unwrap_err();
+    let fix = error.coded(volume, "/pool").fix.unwrap();
+    assert!(
+        fix.contains("volume resize red/a --size 2147483648"),
+        "{fix}"
+    );
+    assert!(fix.contains("project set red --disk"), "{fix}");
+
+    let resize = begin(volume, 2 * GIB);
+    teams.apply(resize.clone()).unwrap_err();
+    teams.set_quota("red", quota(2 * GIB)).unwrap();
+    teams.apply(resize).unwrap();
+    assert_eq!(step(teams.named("red/a"), 2 * GIB), GrowthStep::Extend);
+    teams.apply(end(teams.named("red/a"), 1, None)).unwrap();
+    check_length(teams.named("red/a"), 2 * GIB, 0).unwrap();
 }
 
 #[test]

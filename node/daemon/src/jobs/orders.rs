@@ -13,13 +13,11 @@ use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
 use godwit_rbd::Attachment;
 use godwit_storage::{JobAccess, PartialImage, VolumeFile};
 use godwit_system::size::bytes;
-use tokio::runtime::Handle;
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::attempt::{interrupted, tracking_of};
 use super::protocol::{BackupOrder, Disks, Identity, JobError, Order, Output, Retain};
 use super::{Jobs, other_error};
-use crate::storage::growth::trim_oversized;
 
 /// The directory of a job or an export, and the RBD images that are attached in it.
 pub(super) struct Workspace {
@@ -234,13 +232,9 @@ impl Jobs {
                 .log
                 .with_state(|state| state.volume(disk.volume).cloned());
             let (volume, file) = (volume.ok_or_else(vanished)?, file.clone());
-            let (log, storage) = (self.log.clone(), self.storage.clone());
-            spawn_blocking(move || {
-                trim_oversized(&Handle::current(), &log, &storage, volume.id)?;
-                file.check_length(&volume)
-            })
-            .await
-            .map_err(other_error)??;
+            spawn_blocking(move || file.check_length(&volume))
+                .await
+                .map_err(other_error)??;
         }
         Ok(())
     }

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, Owner, ResourceCommand};
+use godwit_proto::cluster::{Command, ResourceCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, PoolId, VolumeId};
 use godwit_storage::Storage;
-use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -54,31 +53,10 @@ pub(crate) async fn prepare_growth(
 ) -> Result<(), CodedError> {
     // The request may be newer than this node's state.
     log.linearize().await?;
-    let is_unused = log.with_state(|state| {
-        let guest = state
-            .volume(volume)
-            .and_then(|found| state.guest(found.attached?));
-        guest.is_none_or(|guest| guest.ownership.owner == Owner::Nobody)
-    });
     let (log, storage) = (log.clone(), storage.clone());
-    spawn_blocking(move || {
-        if is_unused {
-            trim_oversized(&Handle::current(), &log, &storage, volume)?;
-        }
-        storage.prepare_growth(&*log, volume, size_bytes)
-    })
-    .await
-    .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-}
-
-/// [`Storage::trim_oversized`], for a thread that may block.
-pub(crate) fn trim_oversized(
-    runtime: &Handle,
-    log: &ClusterLog,
-    storage: &Storage,
-    volume: VolumeId,
-) -> Result<(), CodedError> {
-    storage.trim_oversized(log, volume, &|| runtime.block_on(log.linearize()))
+    spawn_blocking(move || storage.prepare_growth(&*log, volume, size_bytes))
+        .await
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
 }
 
 async fn grow_all(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<VolumeId>) {

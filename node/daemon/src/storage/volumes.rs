@@ -21,7 +21,6 @@ use tokio::task::spawn_blocking;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
 use crate::jobs::changes::ChangeRecords;
-use crate::storage::growth::trim_oversized;
 use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
@@ -117,10 +116,7 @@ impl Volumes {
                         .is_some_and(|found| found.mirrored().is_some())
                 });
                 match migration {
-                    None => {
-                        trim_oversized(&runtime, log, storage, volume)?;
-                        storage.prepare_boot(log, volume, launch.epoch)?;
-                    }
+                    None => storage.prepare_boot(log, volume, launch.epoch)?,
                     // Both ends of an in-place migration use the same file.
                     Some(_) if has_replicas || is_in_place => {}
                     Some(migration) => storage.prepare_arrival(log, volume, migration)?,
@@ -290,7 +286,6 @@ impl Volumes {
                 .volume(volume)
                 .is_some_and(|found| found.mirrored().is_some())
         });
-        trim_oversized(&Handle::current(), &self.log, &self.storage, volume)?;
         self.storage
             .prepare_boot(&*self.log, volume, epoch)
             .map(|()| has_replicas)

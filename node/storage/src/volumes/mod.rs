@@ -4,7 +4,6 @@ mod create;
 mod disk_path;
 mod growth;
 mod job_files;
-mod oversized;
 mod pool_files;
 mod reconcile;
 mod replicas;

@@ -80,12 +80,12 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
         assert_eq!(copies.len(), 2, "a replica was replaced: {copies:?}");
     }
 
-    // A project must not get to use a larger file, and the data in it must not be truncated.
+    // A resize that loses a race for the quota leaves a larger file, which a project must not get to use.
     cluster.run(0, "project create red --disk 2M");
     let blank = cluster.run(0, "volume create red/data --size 1M --node a");
     cluster.run(0, "volume resize red/data --size 2M");
     let file = cluster.default_pool(0).join(blank["id"].as_str().unwrap());
-    open(&file).write_all_at(&[1], (3 << 20) - 1).unwrap();
+    open(&file).set_len(3 << 20).unwrap();
     cluster.run(
         0,
         "vm create red/web --memory 64M --disk red/data --no-start",
@@ -107,11 +107,6 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
         "vm clone red/web red/copy",
         "godwit volume resize red/data",
     );
-    // Below level 4, a resize that loses a race for the quota leaves zeros.
-    open(&file).write_all_at(&[0], (3 << 20) - 1).unwrap();
-    cluster.run(0, "vm stop red/web --force");
-    cluster.run(0, "vm start red/web");
-    assert_eq!(fs::metadata(&file).unwrap().len(), 2 << 20);
 }
 
 #[test]
