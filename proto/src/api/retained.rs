@@ -58,9 +58,9 @@ pub struct RetainedCopy {
 pub enum RetentionReason {
     /// The VM was rolled back to a snapshot.
     Rollback,
-    /// The replica was out of sync, or another one was recovered in its place.
+    /// The replica was out of sync.
     Stale,
-    /// The replica may have the only good version of some data.
+    /// The replica may have the only good version of some data, or another one was recovered in its place.
     Disputed,
 }
 

@@ -414,7 +414,8 @@ impl Edit<'_> {
                 };
             } else if replica.is_in_sync() {
                 (replica.sync, replica.since) = (SyncState::Stale, self.now);
-                // It has the newer writes, so it is retained instead of resynced.
+                // It has the newer writes, so it is retained instead of resynced, and must not yield to its replacement.
+                replica.is_disputed |= self.state.has_level_4();
                 replica.is_discarded |= self.state.has_level_4();
             }
         }

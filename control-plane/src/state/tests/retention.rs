@@ -186,6 +186,26 @@ fn a_replica_that_a_recovery_displaces_is_not_overwritten() {
 }
 
 #[test]
+fn a_replica_that_a_recovery_displaces_does_not_yield_its_space() {
+    let mut cluster = Cluster::running(3);
+    cluster.drop_replica(1, 2).unwrap();
+    cluster.lapse(1).unwrap();
+    cluster.change(1, ReplicaChange::Recover(2)).unwrap();
+    cluster
+        .change(1, ReplicaChange::Available(2, None))
+        .unwrap();
+    cluster.report(1, WriterReport::Opened(2)).unwrap();
+    cluster.confirm();
+    cluster.change(1, ReplicaChange::Erased(1)).unwrap();
+    let copy = cluster.kept().remove(0);
+    assert_eq!(copy.reason, RetentionReason::Disputed);
+    assert_eq!(
+        judge(Evidence::Shortage(cluster.state(), &copy, 1)),
+        Verdict::Keep
+    );
+}
+
+#[test]
 fn the_file_of_a_deleted_volume_is_erased_when_its_node_returns() {
     assert_fixed(&[&[1, 2]], |cluster| {
         cluster.create_volume(2, &[1, 3]);
