@@ -64,6 +64,8 @@ pub(super) struct Peer {
     pub(super) suspect: Option<Range<u64>>,
     /// The bytes in which its scrub has found no majority.
     pub(super) conflict_bytes: u64,
+    /// The most of those that a pass has found since the log's last scrub result.
+    pub(super) unreported_bytes: u64,
     /// Whether a read is waiting for its response.
     pub(super) is_reading: bool,
     /// Whether its server has format version 3.
@@ -103,6 +105,7 @@ impl Peer {
             is_scrubbed: false,
             suspect: None,
             conflict_bytes: 0,
+            unreported_bytes: 0,
             is_reading: false,
             is_legacy: false,
             has_diverged: false,
@@ -154,5 +157,10 @@ impl Peer {
         (self.stage, self.queued, self.applied, self.pass) =
             (Stage::Down, Weight::default(), 0, None);
         (self.is_scrubbed, self.suspect, self.is_reading) = (false, None, false);
+    }
+
+    pub(super) fn note_conflict(&mut self, bytes: u64) {
+        self.conflict_bytes += bytes;
+        self.unreported_bytes = self.unreported_bytes.max(self.conflict_bytes);
     }
 }

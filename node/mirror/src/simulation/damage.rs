@@ -2,7 +2,7 @@
 
 use std::cell::RefMut;
 
-use godwit_proto::cluster::{ReplicaChange, ReplicaId};
+use godwit_proto::cluster::{ReplicaChange, ReplicaId, WriterReport};
 
 use super::cluster::committed;
 use super::disk::{Disk, INITIAL_SIZE};
@@ -40,6 +40,16 @@ impl World {
         disk.durable = disk.cached;
     }
 
+    /// Whether a writer would report the result of a scrub if it were polled.
+    fn has_scrub_result(&mut self) -> bool {
+        let now = self.now;
+        self.processes
+            .iter_mut()
+            .filter_map(|one| one.writer.as_mut())
+            .flat_map(|writer| writer.reports(now))
+            .any(|report| matches!(report, WriterReport::Scrubbed { .. }))
+    }
+
     /// Lets the replicas recover, and checks that they have what the guest has flushed.
     fn assert_repaired(&mut self) {
         self.recover();
@@ -74,6 +84,26 @@ fn a_canceled_scrub_does_not_count_for_the_next_one() {
             (0..world.random.below(200)).for_each(|_| world.step());
         }
         world.assert_repaired();
+    }
+}
+
+#[test]
+fn a_canceled_scrub_reports_the_conflicts_that_it_has_found() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        world.rot(1 + seed % 2);
+        // The writer learns that the previous scrub is over.
+        (0..3000).for_each(|_| world.step());
+        world.change(ReplicaChange::Scrub);
+        for _ in 0..100_000 {
+            if world.has_scrub_result() {
+                break;
+            }
+            world.step();
+        }
+        world.change(ReplicaChange::CancelScrub);
+        (0..5000).for_each(|_| world.step());
+        assert!(committed(&world.log).has_dispute(), "seed {seed}");
     }
 }
 

@@ -248,7 +248,7 @@ impl<M: Medium> Writer<M> {
                 peer.suspect = Some(range);
             }
             Some(_) if peer.stage == Stage::Synced => {
-                peer.conflict_bytes += differing * u64::from(!was_written);
+                peer.note_conflict(differing * u64::from(!was_written));
             }
             Some(_)
                 if !peer.logged.may_be_overwritten()

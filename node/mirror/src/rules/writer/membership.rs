@@ -59,6 +59,9 @@ impl<M: Medium> Writer<M> {
         }
         if view.scrub.count != self.view.scrub.count {
             self.background.repaired_bytes = 0;
+            for peer in &mut self.peers {
+                peer.unreported_bytes = 0;
+            }
         }
         (self.view, self.resync_rate) = (view.clone(), resync_rate);
         self.tick(now);
@@ -234,10 +237,24 @@ impl<M: Medium> Writer<M> {
                     .unwrap_or(0),
             });
         }
+        reports.extend(self.report_canceled_scrub());
         // Another report may change the version.
         if reports.is_empty() {
             reports.extend(self.report_generation(now));
         }
         reports
+    }
+
+    /// The log must learn of the conflicts that a canceled scrub has found, or a removal could erase the good side.
+    fn report_canceled_scrub(&self) -> Option<WriterReport> {
+        let scrub = self.view.scrub;
+        let members = self.peers.iter().filter(|peer| peer.logged.is_in_sync());
+        let conflict_bytes = members.map(|peer| peer.unreported_bytes).max()?;
+        let is_due = scrub.canceled.is_some() && !scrub.is_requested && conflict_bytes > 0;
+        is_due.then_some(WriterReport::Scrubbed {
+            count: scrub.count,
+            repaired_bytes: self.background.repaired_bytes,
+            conflict_bytes,
+        })
     }
 }

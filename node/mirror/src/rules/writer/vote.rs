@@ -152,7 +152,7 @@ impl<M: Medium> Writer<M> {
             self.primary.medium().sync()?;
         }
         repairs.iter().for_each(|repair| self.mirror(repair));
-        self.peers[caller].conflict_bytes += conflict_bytes;
+        self.peers[caller].note_conflict(conflict_bytes);
         self.peers[caller].suspect = None;
         self.advance_pass(caller);
         Ok(())
