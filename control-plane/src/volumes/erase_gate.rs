@@ -102,6 +102,17 @@ pub fn retained_name(volume: VolumeId, replica: ReplicaId) -> String {
     format!("{volume}.retained.{replica}")
 }
 
+/// The name of a retained copy's file once it is set aside. That of a rollback has its time, so that it cannot be mistaken for
+/// the file of a rollback that a recovered cluster has forgotten.
+#[must_use]
+pub fn retained_file(copy: &RetainedCopy) -> String {
+    let number = match copy.replica {
+        Some(replica) if copy.reason != RetentionReason::Rollback => replica,
+        _ => copy.meta.created.as_millis(),
+    };
+    retained_name(copy.file, number)
+}
+
 /// Whether a copy may be deleted without a user's request.
 #[must_use]
 pub fn is_expendable(state: &State, copy: &RetainedCopy) -> bool {

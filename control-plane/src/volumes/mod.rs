@@ -26,7 +26,8 @@ mod tests;
 mod tracking;
 
 pub use erase_gate::{
-    Evidence, Permit, Verdict, has_expired, is_expendable, judge, retained_name, retention_of,
+    Evidence, Permit, Verdict, has_expired, is_expendable, judge, retained_file, retained_name,
+    retention_of,
 };
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
 pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step};

@@ -175,8 +175,14 @@ impl Directory {
     /// # Errors
     /// There is no such file, or the name is taken.
     pub(crate) fn rename_no_replace(&self, name: &str, to: &str) -> io::Result<()> {
-        let flags = RenameFlags::NOREPLACE;
-        Ok(renameat_with(&self.file, name, &self.file, to, flags)?)
+        let rename = |flags| renameat_with(&self.file, name, &self.file, to, flags);
+        match rename(RenameFlags::NOREPLACE) {
+            // NFS does not support the flag.
+            Err(rustix::io::Errno::INVAL) if self.stat(to)?.is_none() => {
+                Ok(rename(RenameFlags::empty())?)
+            }
+            renamed => Ok(renamed?),
+        }
     }
 
     /// Returns when the directory's entries are on disk.

@@ -51,6 +51,7 @@ pub struct Storage {
     /// Held from listing a volume's files in a local pool until they are changed.
     local_volumes: Mutex<()>,
     extensions: volumes::Extensions,
+    reclaims: volumes::Reclaims,
 }
 
 /// The locations in a node's data directory. All paths are absolute, and `data_dir` contains no symlinks.
@@ -94,6 +95,7 @@ impl Storage {
             allowed,
             local_volumes: Mutex::default(),
             extensions: volumes::Extensions::default(),
+            reclaims: volumes::Reclaims::default(),
         })
     }
 

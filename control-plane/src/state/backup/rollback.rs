@@ -322,7 +322,7 @@ impl State {
         Ok(message)
     }
 
-    /// Retains the files of a detached volume, and passes its public ID on to `new`. No file changes (RET-06).
+    /// Retains the files of a detached volume, and passes its public ID on to `new`, whose file keeps its name (RET-06).
     fn replace_volume(&mut self, context: &Context<'_>, old: &Volume, new: VolumeId) {
         self.retain_volume(context, old);
         if let Some(mut new) = self.volume(new).cloned() {

@@ -1,4 +1,4 @@
-//! Restores, expires and deletes this node's retained copies, and watches the free space of their pools.
+//! Sets aside, restores, expires and deletes this node's retained copies, and watches the free space of their pools.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -146,10 +146,13 @@ impl Retention {
 
     async fn follow_log(&self) {
         let mut rescan_at = Instant::now();
+        let mut known: Vec<RetainedCopy> = Vec::new();
         while let Some((pool, copies)) = self.look() {
             if Instant::now() >= rescan_at
+                || copies != known
                 || copies.iter().any(|copy| copy.phase != RetentionPhase::Kept)
             {
+                known.clone_from(&copies);
                 rescan_at = Instant::now()
                     + if pool.rbd.is_some() {
                         RBD_INTERVAL
@@ -157,7 +160,7 @@ impl Retention {
                         RESCAN_INTERVAL
                     };
                 if let Err(error) = self.settle(pool, copies).await {
-                    tracing::warn!(%error, pool = %self.pool, "cannot restore or delete retained copies; retrying");
+                    tracing::warn!(%error, pool = %self.pool, "cannot rename, restore or delete retained copies; retrying");
                     sleep(RESCAN_INTERVAL).await;
                 }
             }
@@ -167,9 +170,7 @@ impl Retention {
 
     async fn settle(&self, pool: Pool, copies: Vec<RetainedCopy>) -> io::Result<()> {
         // A cluster that was recovered without this node may be using the files again.
-        if pool.kind != PoolKind::Local
-            && copies.iter().any(|copy| copy.phase != RetentionPhase::Kept)
-        {
+        if pool.kind != PoolKind::Local {
             self.log.linearize().await.map_err(io::Error::other)?;
         }
         let (storage, listed) = (self.storage.clone(), copies.clone());

@@ -2,6 +2,7 @@
 
 mod keys;
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -181,23 +182,25 @@ impl Storage {
     }
 
     pub(crate) fn has_rbd_image(&self, pool: &Pool, volume: VolumeId) -> Result<bool, CodedError> {
-        Ok(!self.rbd_client(pool)?.list(image_name(volume))?.is_empty())
+        // The name of a retained image begins with that of its volume.
+        let name = image_name(volume);
+        Ok(self.rbd_client(pool)?.list(name.clone())?.contains(&name))
     }
 
-    /// The volumes that have an image.
-    pub(crate) fn rbd_volumes(&self, pool: &Pool) -> Result<Vec<VolumeId>, CodedError> {
+    /// The names of the images without their prefix, which are those that files in a directory would have.
+    pub(crate) fn rbd_volumes(&self, pool: &Pool) -> Result<Vec<String>, CodedError> {
         let names = self.rbd_client(pool)?.list(IMAGE_PREFIX.into())?;
         Ok(names
             .iter()
-            .filter_map(|name| name.strip_prefix(IMAGE_PREFIX)?.parse().ok())
+            .filter_map(|name| name.strip_prefix(IMAGE_PREFIX).map(String::from))
             .collect())
     }
 
     pub(crate) fn rename_rbd_volume(
         &self,
         pool: &Pool,
-        volume: VolumeId,
-        to: VolumeId,
+        volume: &str,
+        to: &str,
     ) -> Result<(), CodedError> {
         self.rbd_client(pool)?
             .rename(image_name(volume), image_name(to))
@@ -206,7 +209,7 @@ impl Storage {
     pub(crate) fn remove_rbd_volume(
         &self,
         pool: &Pool,
-        volume: VolumeId,
+        volume: impl Display,
         _: godwit_control_plane::volumes::Permit,
     ) -> Result<(), CodedError> {
         self.rbd_client(pool)?.remove(image_name(volume))
@@ -260,7 +263,7 @@ pub(crate) fn find_volume(cluster: &impl StateReader, id: VolumeId) -> Option<(V
     })
 }
 
-fn image_name(volume: VolumeId) -> String {
+fn image_name(volume: impl Display) -> String {
     format!("{IMAGE_PREFIX}{volume}")
 }
 

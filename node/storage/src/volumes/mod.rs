@@ -5,6 +5,7 @@ mod disk_path;
 mod growth;
 mod job_files;
 mod pool_files;
+mod reclaims;
 mod reconcile;
 mod replicas;
 mod retained;
@@ -25,6 +26,7 @@ pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;
 pub(crate) use self::growth::Extensions;
 pub use self::job_files::{JobAccess, VolumeFile};
+pub(crate) use self::reclaims::Reclaims;
 
 use crate::directory::Directory;
 use crate::{StateReader, Storage};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_control_plane::volumes::{Unexplained, reconcile, retained_name};
+use godwit_control_plane::volumes::{Unexplained, reconcile, retained_file};
 use godwit_proto::cluster::{Pool, PoolKind};
 
 use super::pool_files;
@@ -55,12 +55,8 @@ impl Storage {
     ) -> io::Result<Vec<Unexplained>> {
         let listing = pool_files::list(directory, self.node)?;
         let others = listing.others.into_iter();
-        let retained: Vec<String> = cluster.read_state(|state| {
-            state
-                .retained_copies()
-                .filter_map(|copy| Some(retained_name(copy.file, copy.replica?)))
-                .collect()
-        });
+        let retained: Vec<String> =
+            cluster.read_state(|state| state.retained_copies().map(retained_file).collect());
         let others =
             others.filter(|name| !retained.contains(name) && !is_expected(directory, name));
         let mut unexplained: Vec<_> = others

@@ -1,15 +1,17 @@
-//! Finds, restores and deletes the files of retained copies (`docs/spec/retention.md`).
+//! Sets aside, restores and deletes the files of retained copies (`docs/spec/retention.md`).
 //!
-//! No volume uses their names, and each step is one rename or removal, so they need no lock.
+//! Each step is one rename or removal, and can be repeated after a power cut.
 
 use std::io;
+use std::time::Instant;
 
 use godwit_control_plane::volumes::{
-    Evidence, FileOp, Permit, Verdict, is_expendable, judge, retained_name,
+    Evidence, FileOp, Permit, Verdict, is_expendable, judge, retained_file,
 };
 use godwit_proto::cluster::{Pool, PoolKind, RetainedCopy, RetentionChange, RetentionPhase};
 use godwit_proto::id::VolumeId;
 
+use super::growth::locked;
 use super::pool_files;
 use super::replicas::{is_copy, metadata_name, read_header};
 use crate::directory::Directory;
@@ -19,12 +21,13 @@ use crate::{StateReader, Storage};
 /// An open pool.
 enum Place<'a> {
     Directory(Directory),
-    /// With the volumes that have an image.
-    Rbd(&'a Pool, Vec<VolumeId>),
+    /// With the names of its images.
+    Rbd(&'a Pool, Vec<String>),
 }
 
 impl Storage {
     /// Does what the log asks for with the `copies` in `pool`. Returns the report for each, if there is one.
+    /// Unless the pool is local, the caller has just reached a quorum.
     ///
     /// # Errors
     /// The pool is unavailable.
@@ -33,6 +36,8 @@ impl Storage {
         pool: &Pool,
         copies: &[RetainedCopy],
     ) -> io::Result<Vec<io::Result<Option<RetentionChange>>>> {
+        let lock = self.reclaims.lock_of(pool.id);
+        let _changing = locked(&lock);
         let place = self.open_place(pool)?;
         Ok(copies
             .iter()
@@ -53,12 +58,15 @@ impl Storage {
         needed_bytes: u64,
         refresh: &dyn Fn() -> io::Result<()>,
     ) -> io::Result<Option<u64>> {
-        let Some((free, minimum)) = self.free_and_minimum(pool) else {
+        let lock = self.reclaims.lock_of(pool.id);
+        let mut reclaim = locked(&lock);
+        let Some((measured, minimum)) = self.free_and_minimum(pool) else {
             return Ok(None);
         };
         let wanted = minimum.saturating_add(needed_bytes);
+        let free = reclaim.observe(measured, Instant::now());
         if free >= wanted {
-            return Ok(Some(free - wanted));
+            return Ok(Some(measured.saturating_sub(wanted)));
         }
         // A cluster that was recovered without this node may be using the files again.
         if pool.kind != PoolKind::Local {
@@ -99,9 +107,13 @@ impl Storage {
                     copy = copy.meta.name,
                     "deleted a retained copy to free space"
                 );
-                // Some file systems report freed space only later.
+                reclaim.note_deletion(freed, wanted, Instant::now());
                 missing = missing.saturating_sub(freed);
             }
+        }
+        // Space that has appeared at once may be used up again before the next call.
+        if let Some((measured, _)) = self.free_and_minimum(pool) {
+            reclaim.observe(measured, Instant::now());
         }
         Ok((missing == 0).then_some(0))
     }
@@ -131,14 +143,42 @@ impl Storage {
                 false => RetentionChange::Gone,
             }));
         }
-        let exists = match (judge(Evidence::Released(copy)), place) {
-            (Verdict::Erase(permit), _) => {
-                self.erase_retained(place, copy, permit).map(|_| false)?
-            }
-            (_, Place::Rbd(_, images)) => images.contains(&copy.file),
-            (_, Place::Directory(pool)) => self.find_retained(pool, copy)?.is_some(),
+        if let Verdict::Erase(permit) = judge(Evidence::Released(copy)) {
+            self.erase_retained(place, copy, permit)?;
+            return Ok(Some(RetentionChange::Gone));
+        }
+        let Some(found) = self.find_in(place, copy)? else {
+            return Ok(Some(RetentionChange::Gone));
         };
-        Ok((!exists).then_some(RetentionChange::Gone))
+        // Under its old name, a script or a recovered cluster would take it for the volume. A failure must not prevent its expiry.
+        let name = retained_file(copy);
+        if found != name
+            && let Err(error) = self.rename_in(place, &found, &name)
+        {
+            self.allowed.warn_once(format!(
+                "cannot rename the old disk {found} to {name}: {error}; retrying"
+            ));
+        }
+        Ok(None)
+    }
+
+    fn rename_in(&self, place: &Place<'_>, name: &str, to: &str) -> io::Result<()> {
+        match place {
+            Place::Rbd(pool, _) => self
+                .rename_rbd_volume(pool, name, to)
+                .map_err(io::Error::other),
+            Place::Directory(pool) => pool.rename_no_replace(name, to).and_then(|()| pool.sync()),
+        }
+    }
+
+    fn find_in(&self, place: &Place<'_>, copy: &RetainedCopy) -> io::Result<Option<String>> {
+        match place {
+            Place::Rbd(_, images) => {
+                let names = [retained_file(copy), copy.file.to_string()];
+                Ok(names.into_iter().find(|name| images.contains(name)))
+            }
+            Place::Directory(pool) => self.find_retained(pool, copy),
+        }
     }
 
     /// Returns whether `volume` has its file, which an interrupted attempt may have renamed.
@@ -148,24 +188,20 @@ impl Storage {
         copy: &RetainedCopy,
         volume: VolumeId,
     ) -> io::Result<bool> {
-        let pool = match place {
-            Place::Rbd(_, images) if images.contains(&volume) => return Ok(true),
-            Place::Rbd(_, images) if !images.contains(&copy.file) => return Ok(false),
-            Place::Rbd(pool, _) => {
-                return self
-                    .rename_rbd_volume(pool, copy.file, volume)
-                    .map(|()| true)
-                    .map_err(io::Error::other);
-            }
-            Place::Directory(pool) => pool,
-        };
         let name = volume.to_string();
-        if pool.stat(&name)?.is_none() {
-            let Some(found) = self.find_retained(pool, copy)? else {
+        let is_renamed = match place {
+            Place::Rbd(_, images) => images.contains(&name),
+            Place::Directory(pool) => pool.stat(&name)?.is_some(),
+        };
+        if !is_renamed {
+            let Some(found) = self.find_in(place, copy)? else {
                 return Ok(false);
             };
-            pool.rename_no_replace(&found, &name)?;
+            self.rename_in(place, &found, &name)?;
         }
+        let Place::Directory(pool) = place else {
+            return Ok(true);
+        };
         // A stale replica may have missed a growth. This also syncs the file and its new name.
         pool_files::apply(
             pool,
@@ -185,11 +221,14 @@ impl Storage {
         permit: Permit,
     ) -> io::Result<Option<u64>> {
         match place {
-            Place::Rbd(_, images) if !images.contains(&copy.file) => Ok(None),
-            Place::Rbd(pool, _) => self
-                .remove_rbd_volume(pool, copy.file, permit)
-                .map(|()| Some(copy.size_bytes))
-                .map_err(io::Error::other),
+            Place::Rbd(pool, _) => {
+                let Some(name) = self.find_in(place, copy)? else {
+                    return Ok(None);
+                };
+                self.remove_rbd_volume(pool, name, permit)
+                    .map(|()| Some(copy.size_bytes))
+                    .map_err(io::Error::other)
+            }
             Place::Directory(pool) => {
                 let freed = self.retained_bytes(pool, copy);
                 let op = self
@@ -201,17 +240,15 @@ impl Storage {
         }
     }
 
-    /// The name of a copy's file. It was set aside only if its replica left the volume before the volume ended.
+    /// The name of a copy's file, which may not be set aside yet.
     fn find_retained(&self, pool: &Directory, copy: &RetainedCopy) -> io::Result<Option<String>> {
-        if let Some(name) = copy
-            .replica
-            .map(|replica| retained_name(copy.file, replica))
-            && pool.stat(&name)?.is_some()
-        {
-            return Ok(Some(name));
+        let (name, retained) = (copy.file.to_string(), retained_file(copy));
+        // In this order, a concurrent rename cannot hide the file.
+        let data = pool_files::facts(pool, &name)?;
+        if pool.stat(&retained)?.is_some() {
+            return Ok(Some(retained));
         }
-        let name = copy.file.to_string();
-        let Some(data) = pool_files::facts(pool, &name)? else {
+        let Some(data) = data else {
             return Ok(None);
         };
         let is_it = match copy.replica {
@@ -244,6 +281,7 @@ mod tests {
     use std::fs;
 
     use godwit_control_plane::state::State;
+    use godwit_control_plane::volumes::retained_name;
     use godwit_proto::api::RetentionReason;
     use godwit_proto::cluster::Meta;
     use godwit_proto::id::RetainedCopyId;
@@ -274,6 +312,46 @@ mod tests {
             });
             assert_eq!(outcome.is_ok(), pool.kind == PoolKind::Local);
         }
+    }
+
+    #[test]
+    fn the_old_disk_of_a_rollback_gives_up_its_file_name() {
+        let (_dir, path, layout) = test_node::layout();
+        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
+        fs::create_dir(&directory).unwrap();
+        let pool = test_node::pool(&directory, PoolKind::Local);
+        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let [file, new] = [1, 2].map(|byte| VolumeId::from_bytes([byte; 16]));
+        let mut copy = RetainedCopy {
+            id: RetainedCopyId::from_bytes([4; 16]),
+            meta: Meta::default(),
+            volume: file,
+            file,
+            replica: None,
+            pool: pool.id,
+            node: Some(storage.node),
+            size_bytes: 3,
+            reason: RetentionReason::Rollback,
+            phase: RetentionPhase::Kept,
+        };
+        let settle = |copy: RetainedCopy| {
+            let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
+            reports.remove(0).unwrap()
+        };
+        let [old, retained] =
+            [file.to_string(), retained_file(&copy)].map(|name| directory.join(name));
+        fs::write(&old, "old").unwrap();
+        // A power cut may undo the rename.
+        for is_undone in [true, false, false] {
+            assert_eq!(settle(copy.clone()), None);
+            assert!(retained.exists() && !old.exists());
+            if is_undone {
+                fs::rename(&retained, &old).unwrap();
+            }
+        }
+        copy.phase = RetentionPhase::Restoring(new);
+        assert_eq!(settle(copy), Some(RetentionChange::Restored));
+        assert_eq!(fs::read(directory.join(new.to_string())).unwrap(), b"old");
     }
 
     #[test]
