@@ -147,7 +147,15 @@ pub(super) fn remove(replication: &mut Replication, id: ReplicaId, retains: bool
             ..VolumeReplica::new(id, replica.node, replica.pool, replica.since)
         });
     }
-    // The last side of a dispute is the volume's content.
+    // The last side of a dispute is the volume's content, unless a copy of another side remains.
+    let origin = replication.primary().map(VolumeReplica::origin);
+    if replication
+        .replicas
+        .iter()
+        .any(|one| one.source.is_some() && one.source != origin)
+    {
+        return;
+    }
     let mut disputed = replication
         .replicas
         .iter_mut()

@@ -78,6 +78,9 @@ pub fn check_replica(
     } else {
         replication.writer.term
     };
+    // Otherwise it would be resynced while the leader discards it.
+    let must_be_current =
+        replica.is_in_sync() || replica.problem.as_ref().is_some_and(|known| known.is_lost);
     let fault = match (data, header.filter(|header| header.replica == replica.id)) {
         (None, _) => "is missing",
         _ if !has_size => "has the wrong size",
@@ -87,7 +90,7 @@ pub fn check_replica(
         }
         (_, Some(header))
             if header.term < least_term
-                || replica.is_in_sync() && header.generation.is_below(replication.generation) =>
+                || must_be_current && header.generation.is_below(replication.generation) =>
         {
             "was rolled back to an older state"
         }

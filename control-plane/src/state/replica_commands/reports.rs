@@ -6,6 +6,9 @@ use godwit_proto::cluster::{
 
 use super::{CANNOT_SCRUB, CHECK_NODE, Edit, RENEW_PROCESS, RESOLVE_DISPUTE, Refusal, check};
 
+/// How long a writer's report may take to reach the log.
+const REPORT_DELAY_MS: u64 = 60_000;
+
 impl Edit<'_> {
     pub(super) fn report(&mut self, term: u64, report: &WriterReport) -> Result<(), Refusal> {
         let now = self.now;
@@ -140,8 +143,12 @@ impl Edit<'_> {
             replica.source.take_if(|_| are_equal);
         }
         if conflict_bytes > 0 {
-            // The other side may have been removed while the report was on its way.
-            for replica in &mut self.replication.removed {
+            // The other side may have been dropped or removed while the report was on its way.
+            let dropped = self.replication.replicas.iter_mut().filter(|one| {
+                one.sync == SyncState::Stale
+                    && self.now.as_millis().saturating_sub(one.since.as_millis()) < REPORT_DELAY_MS
+            });
+            for replica in dropped.chain(&mut self.replication.removed) {
                 replica.is_disputed = true;
             }
             let text = format!(
