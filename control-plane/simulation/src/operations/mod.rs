@@ -19,6 +19,7 @@
 //! | `rolls` | what the planner of rolls and upgrades sees, and the operator's commands |
 //! | `files`, `writer` | a node's replicas, and the writer of a volume |
 //! | `checks`, `recovery` | what must always hold, and what must hold after the faults |
+//! | `regressions` | sequences that random runs reach too rarely |
 //! | `tests` | random runs, all pairs of operations, and each operation disturbed at each step |
 
 mod checks;
@@ -26,6 +27,7 @@ mod faults;
 mod files;
 mod jobs;
 mod recovery;
+mod regressions;
 mod requests;
 mod rolls;
 mod setup;

@@ -191,17 +191,6 @@ fn random_runs_find_each_defect_of_level_3() {
     }
 }
 
-/// These runs once erased the intact side of a dispute, or discarded a replica that had just been resynced.
-#[test]
-fn rare_sequences_stay_harmless() {
-    let failures = [3136, 3643, 4565].map(|seed| {
-        run(seed, FeatureLevel::SUPPORTED)
-            .0
-            .failure(&format!("seed {seed}"))
-    });
-    assert_eq!(failures, [None, None, None]);
-}
-
 /// The cluster after each round of an undisturbed operation, until that has succeeded.
 fn steps(base: &World, kind: Type) -> Vec<World> {
     let (mut world, mut steps) = (base.clone(), Vec::new());

@@ -1,0 +1,86 @@
+//! Sequences that random runs reach only once in thousands of seeds.
+
+use godwit_proto::cluster::{FeatureLevel, ReplicaChange, Volume, WriterReport};
+
+use super::files::{replica_command, replication};
+use super::setup::NODES;
+use super::world::World;
+
+const TIE: WriterReport = WriterReport::Scrubbed {
+    count: 0,
+    repaired_bytes: 0,
+    conflict_bytes: 4096,
+};
+
+/// A cluster whose only volume has the replicas 1 and 2.
+fn with_volume() -> World {
+    let mut world = World::new(FeatureLevel::SUPPORTED, 0);
+    world.create_disk(&NODES[..2]).unwrap();
+    world.recover();
+    world
+}
+
+fn volume(world: &World) -> Volume {
+    world.state.volumes().next().unwrap().clone()
+}
+
+fn change(world: &mut World, change: ReplicaChange) {
+    world
+        .ask(replica_command(volume(world).id, change))
+        .unwrap();
+}
+
+#[test]
+fn a_dispute_lasts_while_a_copy_of_the_other_side_remains() {
+    let mut world = with_volume();
+    for step in [
+        ReplicaChange::Report(1, TIE),
+        ReplicaChange::SetWanted(3),
+        ReplicaChange::Promote(2),
+        ReplicaChange::Discard(1),
+    ] {
+        change(&mut world, step);
+        world.recover();
+    }
+    assert!(replication(&volume(&world)).replica(2).unwrap().is_disputed);
+}
+
+#[test]
+fn a_late_tie_protects_a_replica_that_was_just_dropped() {
+    let mut world = with_volume();
+    let version = replication(&volume(&world)).version;
+    for report in [
+        WriterReport::Drop {
+            replica: 2,
+            version,
+            reason: "timed out".into(),
+        },
+        TIE,
+    ] {
+        change(&mut world, ReplicaChange::Report(1, report));
+    }
+    assert!(replication(&volume(&world)).has_dispute());
+}
+
+#[test]
+fn a_replica_that_was_rolled_back_stays_lost() {
+    let mut world = with_volume();
+    let before = volume(&world);
+    let found = replication(&before);
+    let mut generation = world
+        .file(&before, &found.replicas[1])
+        .unwrap()
+        .generation();
+    generation.in_sync += 2;
+    change(
+        &mut world,
+        ReplicaChange::Report(1, WriterReport::Generation(found.version, generation)),
+    );
+    for _ in 0..2 {
+        let now = volume(&world);
+        let problem = world
+            .inspect(&now, &replication(&now).replicas[1])
+            .unwrap_err();
+        change(&mut world, ReplicaChange::Unavailable(2, problem));
+    }
+}
