@@ -9,7 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 25] = [
+const WITHOUT: [&str; 27] = [
     "/identities/{}/revoke",
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
@@ -28,6 +28,8 @@ const WITHOUT: [&str; 25] = [
     "/operations/{}/pause",
     "/operations/{}/resume",
     "/operations/{}/abort",
+    "/operation-records/{}/cancel",
+    "/rolls/{}/abort",
     "/nodes/{}/uncordon",
     "/volumes/{}/scrub",
     "/cluster/leave",
@@ -112,7 +114,8 @@ fn every_route_that_takes_a_document_is_among_the_requests_that_are_tried() {
         }
     }
     let tried = requests().into_iter().map(|(_, path, _)| {
-        // Names of objects have one letter there, words of the API have more.
+        // Names of objects have one letter there, words of the API have more. A retained copy also has a number.
+        let path = path.replace("/v.1/", "/v/");
         let parts = path
             .split('/')
             .map(|part| if part.len() == 1 { "{}" } else { part });
