@@ -85,6 +85,16 @@ pub(super) fn run(
     wait: Wait,
     line: impl FnOnce(&JobResult) -> String,
 ) -> Result<(), CodedError> {
+    run_then(session, call, wait, |result| Ok(line(result)))
+}
+
+/// As [`run`], for a command that has more to wait for after its job. `finish` does that, and describes the success.
+pub(super) fn run_then(
+    session: &Session,
+    call: Call<Written<Job>>,
+    wait: Wait,
+    finish: impl FnOnce(&JobResult) -> Result<String, CodedError>,
+) -> Result<(), CodedError> {
     let queued: Written<Value> = parse(session.change(call)?)?;
     if wait.is_detached() {
         return session.done(
@@ -96,7 +106,7 @@ pub(super) fn run(
         );
     }
     let job = follow(session, &queued.id, Some(wait))?;
-    session.done(&job, &line(&job.result.clone().unwrap_or_default()))
+    session.done(&job, &finish(&job.result.clone().unwrap_or_default())?)
 }
 
 /// Queues a job, and waits until it has succeeded.

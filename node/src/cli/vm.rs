@@ -590,7 +590,7 @@ fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
 
 /// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
 fn wait_for(
-    session: &mut Session,
+    session: &Session,
     id: &str,
     patience: Duration,
     hint: Option<&str>,

@@ -1,7 +1,11 @@
 //! `godwit vm snapshot`, `snapshots`, `rollback` and `clone`.
 
+use std::time::{Duration, Instant};
+
 use clap::Subcommand;
-use godwit_proto::api::{CloneGuest, CreateSnapshot, Guest, Page, Rollback, Snapshot};
+use godwit_proto::api::{
+    CloneGuest, CreateSnapshot, Guest, GuestState, Intent, Page, Rollback, Snapshot,
+};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
@@ -15,7 +19,7 @@ use super::super::session::Session;
 use super::super::table::Table;
 use super::super::text::{age, names};
 use super::super::waiting::Wait;
-use super::Name;
+use super::{LONGEST, Name, failed_to_start, wait_for};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
@@ -134,12 +138,19 @@ impl SnapshotCommand {
                     discard_changes: true,
                     start: (*start || *no_start).then_some(*start),
                 };
-                job::run(
-                    session,
-                    client.roll_back(&found.id, &request),
-                    *wait,
-                    |_| format!("rolled VM {vm} back to snapshot {snapshot}"),
-                )
+                let call = client.roll_back(&found.id, &request);
+                let began = Instant::now();
+                job::run_then(session, call, *wait, |_| {
+                    let line = format!("rolled VM {vm} back to snapshot {snapshot}");
+                    // `--timeout` includes the job, and the default does not.
+                    let spent = began.elapsed();
+                    let limit = wait.limit(LONGEST + spent).saturating_sub(spent);
+                    if let Err(mut error) = await_restart(session, &found.guest.id, limit) {
+                        error.message = format!("{line}, but {}", error.message);
+                        return Err(error);
+                    }
+                    Ok(line)
+                })
             }
             Self::Clone {
                 guest,
@@ -163,6 +174,25 @@ impl SnapshotCommand {
                 })
             }
         }
+    }
+}
+
+/// Waits until a VM runs after its rollback, unless it is meant to be off.
+fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), CodedError> {
+    let mut failed = None;
+    let is_settled = |guest: &Guest| match guest.state {
+        _ if guest.intent == Intent::Stopped => true,
+        GuestState::Running | GuestState::Paused => true,
+        // The cluster retries at once, so a failure counts only if the next check still finds it.
+        GuestState::Failed => failed.replace(guest.observed) == Some(guest.observed),
+        GuestState::Stopped | GuestState::Starting | GuestState::Unknown => false,
+    };
+    let guest = wait_for(session, id, limit, None, is_settled)?;
+    match &guest.failure {
+        Some(failure) if guest.intent != Intent::Stopped => {
+            Err(failed_to_start(&guest, failure.clone().into()))
+        }
+        _ => Ok(()),
     }
 }
 
