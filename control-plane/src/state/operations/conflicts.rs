@@ -120,7 +120,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         VmAction::Upgrade        => [NO,  NO,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK,  NO4],
         VmAction::QueueRead      => [OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK],
         VmAction::Read           => [NO,  NO,  NO,  NO,  NO,  OK,  OK,  OK,  OK,  OK,  NO4, OK,  NO4],
-        VmAction::QueueRollback  => [OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, NO4, NO,  NO,  OK,  OK],
+        VmAction::QueueRollback  => [OK,  OK,  OK,  OK,  OK,  NO4, NO4, NO4, NO4, NO,  NO,  OK,  OK],
         VmAction::BeginRollback  => [NO4, OK,  NO4, OK,  NO4, OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
         VmAction::ReplaceDisks   => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
     };

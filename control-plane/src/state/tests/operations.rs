@@ -256,3 +256,13 @@ fn the_disks_of_a_stopped_vm_cannot_be_exchanged_during_its_rollback() {
             .is_err()
     });
 }
+
+#[test]
+fn a_rollback_is_rejected_while_a_disk_moves() {
+    assert_fixed(&[&[1, 2]], |cluster| {
+        let snapshot = cluster.snapshot();
+        cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
+        let begun = cluster.begin(rollback(snapshot));
+        begun.is_err_and(|refusal| refusal.to_string().contains("moving to another pool"))
+    });
+}
