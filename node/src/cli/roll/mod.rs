@@ -45,7 +45,7 @@ pub(super) struct Roll {
     #[arg(long, value_name = "COMMAND")]
     run: Vec<String>,
     /// Maintain only this node; repeatable [default: all nodes]
-    #[arg(long = "node", value_name = "NODE", conflicts_with = "resume")]
+    #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<String>,
     /// Which nodes to maintain concurrently
     #[arg(long, value_enum, value_name = "UNIT", default_value_t = Unit::Node)]
@@ -244,17 +244,24 @@ impl Roll {
     /// The nodes that this roll has yet to complete.
     fn select(&self, session: &Session, unfinished: Vec<Node>) -> Result<Vec<Node>, CodedError> {
         match (self.resume, unfinished.first()) {
-            (true, Some(_)) => return Ok(unfinished),
             (true, None) => return Err(no_roll()),
             (false, Some(node)) => return Err(in_use(node)),
-            (false, None) => {}
+            (true, Some(_)) | (false, None) => {}
         }
-        let all = session.client.list::<Node>().wait()?.items;
         let find = |name: &String| session.find::<Node>(name, Purpose::End);
         let wanted: Vec<_> = self.nodes.iter().map(find).collect::<Result<_, _>>()?;
         let is_wanted = |node: &Node| {
             wanted.is_empty() || wanted.contains(&node.name) || wanted.contains(&node.id)
         };
+        if self.resume {
+            if let Some(node) = unfinished.iter().find(|node| !is_wanted(node)) {
+                return Err(
+                    in_use(node).with_fix("resume it with the same nodes, or without --node")
+                );
+            }
+            return Ok(unfinished);
+        }
+        let all = session.client.list::<Node>().wait()?.items;
         Ok(all.into_iter().filter(is_wanted).collect())
     }
 }
