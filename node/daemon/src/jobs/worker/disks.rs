@@ -4,12 +4,14 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use godwit_backup::{Chunk, Source};
 use godwit_guest::guest_process::capture::{CaptureReader, Captured};
 use godwit_guest::guest_process::changes::Changes;
-use godwit_guest::guest_process::client::Client;
+use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_proto::api::Consistency;
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -21,6 +23,9 @@ use crate::jobs::now;
 use crate::jobs::protocol::{Disks, JobError};
 
 const SECTOR_BYTES: u64 = 512;
+/// How long a capture is retried while the state of the VM's process does not allow it.
+const CAPTURE_TIMEOUT: Duration = Duration::from_secs(5);
+const CAPTURE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reads a file as a disk that may be longer.
 pub(super) fn read_file(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<Chunk> {
@@ -97,8 +102,7 @@ impl Moment {
                     )?;
                     scratch.push(file);
                 }
-                let (reader, captured) =
-                    CaptureReader::begin(Client::connect(socket)?, &scratch, memory)?;
+                let (reader, captured) = begin_capture(daemon, socket, &scratch, memory)?;
                 if !captured
                     .disks
                     .iter()
@@ -216,6 +220,29 @@ impl Moment {
 
     pub(super) const fn disk(&mut self, index: usize) -> Disk<'_> {
         Disk(self, index)
+    }
+}
+
+/// A job may begin as soon as the log has ended a migration, which the VM's process learns later.
+fn begin_capture(
+    daemon: &Daemon,
+    socket: &Path,
+    scratch: &[File],
+    memory: Option<&File>,
+) -> Result<(CaptureReader, Captured), JobError> {
+    let deadline = Instant::now() + CAPTURE_TIMEOUT;
+    loop {
+        match CaptureReader::begin(Client::connect(socket)?, scratch, memory) {
+            Err(ClientError::Refused(error))
+                if error.code() == ErrorCode::WrongState && Instant::now() < deadline => {}
+            result => return result.map_err(JobError::from),
+        }
+        std::thread::sleep(CAPTURE_INTERVAL);
+        daemon.check()?;
+        // The process expects empty files, and may have written to them before it failed.
+        for file in scratch.iter().chain(memory) {
+            file.set_len(0)?;
+        }
     }
 }
 
