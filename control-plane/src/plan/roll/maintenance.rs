@@ -195,7 +195,7 @@ impl Round<'_> {
                 ErrorCode::Cancelled,
                 format!("node {name} is no longer being drained"),
             );
-            return Err(error.with_fix("see `godwit event list` for the user who ended the drain"));
+            return Err(error.with_fix("see `godwit audit` for the user who ended the drain"));
         };
         let blockers = drain.blockers.iter();
         let causes: Vec<String> = blockers

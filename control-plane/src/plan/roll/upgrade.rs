@@ -54,7 +54,7 @@ pub fn vm_harmed(name: &str, cause: Option<&CodedError>) -> CodedError {
     let cause = cause.map_or_else(String::new, |error| format!(" ({error})"));
     let text = format!("stopped the upgrade: VM {name} did not keep running as it was{cause}");
     CodedError::new(ErrorCode::WrongState, text).with_fix(format!(
-        "check `godwit vm show {name}` and `godwit event list`"
+        "check `godwit vm show {name}` and `godwit vm logs {name}`"
     ))
 }
 

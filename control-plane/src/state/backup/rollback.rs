@@ -266,7 +266,7 @@ impl State {
             .retained_copies()
             .any(|copy| copy.meta.revision == context.revision)
         {
-            result.notes.push("the old disks stay recoverable for a day, or until their space is needed; see `godwit volume retained list`".into());
+            result.notes.push("the old disks are deleted after a day, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
         }
         self.release_volumes(context, job, sizes, names, None);
         for (volume, wanted) in job.volumes.iter().zip(counts) {
