@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use godwit_client::{Document, parse};
-use godwit_proto::api::{Guest, Named, Node, OperationRecord, OperationStatus, Resource, Written};
+use godwit_proto::api::{
+    Guest, Job, Named, Node, OperationRecord, OperationStatus, Resource, Written,
+};
 use godwit_proto::cluster::{FeatureLevel, OperationType};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -94,6 +96,7 @@ impl OperationArgs {
                 let limit = timeout.map_or(Duration::MAX, Duration::from_secs);
                 let record = follow(session, &find(&name.operation, Purpose::Use)?, limit)?;
                 check_success(&record)?;
+                show_notes(session, &record)?;
                 session.done(&record, &format!("operation {} has succeeded", record.name))
             }
             Command::Cancel { operation } => cancel(session, &find(operation, Purpose::End)?),
@@ -177,6 +180,7 @@ pub(super) fn check_success(record: &OperationRecord) -> Result<(), CodedError> 
 
 fn show(session: &Session, name: &str) -> Result<(), CodedError> {
     let record = session.fetch(session.client.show::<OperationRecord>(name).document())?;
+    show_notes(session, &record)?;
     let (_, mut children) = fetch_all(session)?;
     children.retain(|child| {
         child
@@ -191,6 +195,20 @@ fn show(session: &Session, name: &str) -> Result<(), CodedError> {
         text = format!("{}\n\n{}", text.trim_end(), table(&children));
     }
     session.done(&document, &text)
+}
+
+/// A job can succeed with a warning, such as a missing replica. It has the ID of its operation.
+fn show_notes(session: &Session, record: &OperationRecord) -> Result<(), CodedError> {
+    match session.fetch(session.client.show::<Job>(&record.id)) {
+        Ok(job) => {
+            for note in job.result.iter().flat_map(|result| &result.notes) {
+                session.output.say(note);
+            }
+            Ok(())
+        }
+        Err(error) if error.code() == ErrorCode::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 fn cancel(session: &Session, name: &str) -> Result<(), CodedError> {
