@@ -14,7 +14,7 @@ const LIMIT_S: u64 = 2 * 3600;
 /// Ends a run in which the nodes never come to rest.
 const MAX_ROUNDS: u32 = 1500;
 /// How long the operator watches an idle cluster before ending its maintenance.
-const PATIENCE_S: u64 = 64;
+const OPERATOR_TIMEOUT_S: u64 = 64;
 
 impl World {
     pub(super) fn recover(&mut self) {
@@ -39,12 +39,12 @@ impl World {
             {
                 break;
             }
-            if pause >= PATIENCE_S && self.end_maintenance() {
+            if pause >= OPERATOR_TIMEOUT_S && self.end_maintenance() {
                 pause = 0;
             }
             // Only timers are left.
             self.now += pause;
-            pause = (2 * pause).clamp(1, 4 * PATIENCE_S);
+            pause = (2 * pause).clamp(1, 4 * OPERATOR_TIMEOUT_S);
         }
         let state = self.state.clone();
         for (goal, object) in self.unmet_goals() {

@@ -36,7 +36,7 @@ impl Driver<'_> {
         let join = |thread: ScopedJoinHandle<'s, Result<(), CodedError>>| {
             thread.join().expect("running a command does not panic")
         };
-        // The monotonic clock stands still during a suspend.
+        // The monotonic clock is stalled during a suspend.
         let mut polled = SystemTime::now();
         loop {
             // Before the poll, which then shows what these threads have reported.
