@@ -200,8 +200,8 @@ impl World {
         if !self.is_member(volume, peer) {
             (file.content == own.content || self.copy_ends()).then_some(())?;
             let copy = self.file_mut(volume, peer);
-            // Only a new replica has the cold block marked.
-            if copy.content.is_none() {
+            // Only a new replica is compared completely.
+            if copy.content.is_none() || peer.sync == SyncState::New {
                 copy.is_rotten = own.is_rotten;
             }
             (copy.content, copy.header.as_mut()?.generation) = (own.content, own.generation());

@@ -16,7 +16,9 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use godwit_proto::cluster::{CertificateDigest, ReplicaServer, Replication, VolumeWriter};
+use godwit_proto::cluster::{
+    CertificateDigest, ReplicaServer, Replication, SyncState, VolumeWriter,
+};
 
 pub use self::background::{Finished, Job};
 use super::compare::Pass;
@@ -315,7 +317,10 @@ impl<M: Medium> Writer<M> {
                 generation,
             } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
-                let mut regions = if seal != 0 && seal == self.seal {
+                // A copy that another primary has made may have that one's damage, but would get this one's vote (REP-16).
+                let mut regions = if peer.logged.sync == SyncState::New {
+                    Regions::full(self.primary.regions())
+                } else if seal != 0 && seal == self.seal {
                     Regions::default()
                 } else if generation
                     .is_some_and(|found| !found.shares_marks_with(self.generations.current))
