@@ -119,6 +119,19 @@ pub(super) fn repeat_comparison(replication: &mut Replication) {
     }
 }
 
+/// A disputed replica that has dropped out may never return, which leaves its version only in its copies.
+pub(super) fn inherit_disputes(replication: &mut Replication) {
+    let absent: Vec<ReplicaId> = replication
+        .replicas
+        .iter()
+        .filter(|one| one.is_disputed && !one.is_discarded && !one.is_in_sync())
+        .map(VolumeReplica::origin)
+        .collect();
+    for copy in &mut replication.replicas {
+        copy.is_disputed |= copy.is_in_sync() && absent.contains(&copy.origin());
+    }
+}
+
 /// With `retains`, the removed entry records that the replica was stale (RET-02).
 pub(super) fn remove(replication: &mut Replication, id: ReplicaId, retains: bool) {
     for replica in replication

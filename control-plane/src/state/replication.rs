@@ -190,6 +190,7 @@ impl State {
             follow_owner(&mut replication, owner);
             drop_lost(&mut replication, context.now);
             retire_after_migration(&mut replication, target);
+            super::replica_removal::inherit_disputes(&mut replication);
             self.remove_unneeded(&volume, &mut replication, target);
         }
         replication.scrub.is_requested &= replication.replicas.len() > 1;

@@ -46,6 +46,31 @@ fn a_dispute_lasts_while_a_copy_of_the_other_side_remains() {
 }
 
 #[test]
+fn a_copy_inherits_the_dispute_of_a_source_that_drops_out() {
+    let mut world = with_volume();
+    for step in [
+        ReplicaChange::Report(1, TIE),
+        ReplicaChange::SetWanted(3),
+        ReplicaChange::Promote(2),
+    ] {
+        change(&mut world, step);
+        world.recover();
+    }
+    let before = replication(&volume(&world)).clone();
+    assert!(!before.replica(3).unwrap().is_disputed);
+    let dropped = WriterReport::Drop {
+        replica: 1,
+        version: before.version,
+        reason: "timed out".into(),
+    };
+    change(
+        &mut world,
+        ReplicaChange::Report(before.writer.term, dropped),
+    );
+    assert!(replication(&volume(&world)).replica(3).unwrap().is_disputed);
+}
+
+#[test]
 fn a_late_tie_protects_a_replica_that_was_just_dropped() {
     let mut world = with_volume();
     let version = replication(&volume(&world)).version;
