@@ -7,7 +7,7 @@ use godwit_proto::replica_file::ReplicaHeader;
 use super::replica_files::recorded_size;
 use super::{FileFacts, VolumeError};
 
-/// What the [node with the file](State::growth_node) does for a resize in progress.
+/// What the [node with the file](crate::state::State::growth_node) does for a resize in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrowthStep {
     /// Create or extend the file if it is shorter, sync it, and report success.
