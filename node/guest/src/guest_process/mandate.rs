@@ -74,6 +74,8 @@ struct Held {
     ran: bool,
     /// Whether the guest was given up, or another process has a later epoch.
     over: bool,
+    /// Why the process is ending before its incoming VM has run.
+    never_ran: Option<CodedError>,
     disk: Disk,
 }
 
@@ -183,6 +185,7 @@ impl Holder {
             mandate,
             ran: false,
             over: false,
+            never_ran: None,
             disk: disk.map_or(Disk::None, |lease| Disk::Awaited(Box::new(lease))),
         };
         if origin != ownership::Origin::Moved {
@@ -277,13 +280,14 @@ impl Holder {
         }
         held.relinquish();
         self.changed.notify_all();
-        ExitReason::NeverRan(match reason {
+        let error = match reason {
             ExitReason::Failed(error) | ExitReason::NeverRan(error) => error,
             _ => CodedError::new(
                 ErrorCode::Cancelled,
                 "the VM process exited before the handover",
             ),
-        })
+        };
+        ExitReason::NeverRan(held.never_ran.get_or_insert(error).clone())
     }
 
     /// The mandate, its state, and whether the guest ever ran under it.
@@ -291,6 +295,10 @@ impl Holder {
         let inner = self.inner();
         let held = inner.held.as_ref()?;
         let state = match () {
+            // The slot learns the reason a moment later. Until then, the daemon would take `Over` for a missing lease.
+            () if let Some(error) = &held.never_ran => {
+                MandateState::Ended(ExitReason::NeverRan(error.clone()))
+            }
             () if held.over => MandateState::Over,
             () if held.runner.is_running() => MandateState::Running,
             () if held.ran => MandateState::Suspended,
@@ -448,4 +456,31 @@ fn superseded() -> CodedError {
         ErrorCode::StaleEpoch,
         "the VM is now owned by another process with a later epoch",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::id::{GuestId, MigrationId};
+
+    use super::*;
+    use crate::guest_process::guest_slot::GuestSlot;
+
+    #[test]
+    fn a_target_that_is_ending_already_reports_its_reason() {
+        let holder = Holder::new(Weak::<GuestSlot>::new(), OpenedFiles::default());
+        let mandate = Mandate {
+            guest: GuestId::from_bytes([1; 16]),
+            epoch: Epoch::new(2),
+            leased: false,
+            origin: Origin::Moved(MigrationId::from_bytes([2; 16])),
+            disk: None,
+        };
+        holder.take(mandate).unwrap();
+        let error = CodedError::new(ErrorCode::Other, "no firmware");
+        holder.at_end(ExitReason::Failed(error.clone()));
+        assert_eq!(
+            holder.standing().unwrap().1,
+            MandateState::Ended(ExitReason::NeverRan(error))
+        );
+    }
 }
