@@ -57,6 +57,17 @@ async function logIn(page, token) {
   await press(page, 'Log in');
 }
 
+/**
+ * The end of a session closes its connections, and the browser logs the requests that were in flight.
+ * @type {(page: Page, action: () => unknown) => Promise<void>}
+ */
+async function endSession(page, action) {
+  const before = messages.length;
+  await action();
+  await heading(page, 'Log in');
+  messages.push(...messages.splice(before).filter((text) => !/^Failed to load resource: (.*status of 503|net::)/.test(text)));
+}
+
 /** @type {(page: Page, user: string) => Promise<void>} */
 async function signOn(page, user) {
   await page.getByRole('link', { name: 'Log in with single sign-on' }).click();
@@ -216,8 +227,7 @@ async function viewer(page, issuer) {
   cli('identity', 'set', 'blue/vera', '--role', 'operator');
   await shows(page, 'main .button', 'New VM');
   check('a new role applies without a new login', true);
-  cli('identity', 'revoke', 'blue/vera');
-  await heading(page, 'Log in');
+  await endSession(page, () => cli('identity', 'revoke', 'blue/vera'));
   await shows(page, '.note', 'revoked');
   check('a revocation returns to the login page', true);
 }
@@ -244,8 +254,7 @@ async function severalProjects(page) {
     const volumes = (await guest('red/imaged')).disks.map(({ volume }) => volume.name).join();
     check('a member of several projects selects one, and creates a VM from its image', volumes === 'red/imaged,red/imaged-seed', volumes);
   } else console.log('SKIPPED check-teams: a VM from an image, which needs SeaBIOS');
-  await press(page, 'Log out');
-  await heading(page, 'Log in');
+  await endSession(page, () => press(page, 'Log out'));
   check('a logout returns to the login page', !await page.locator('.note').count());
 }
 
