@@ -136,6 +136,8 @@ impl DeviceStats {
     pub const SPACE_WAITS: &str = "space_waits";
     /// Counter of a disk: how many of those waits have ended.
     pub const SPACE_WAITS_ENDED: &str = "space_waits_ended";
+    /// Value of the UEFI variables disk: the number of the I/O error that stops the vCPUs, or 0.
+    pub const BLOCKING_ERRNO: &str = "blocking_errno";
     /// Counter during post-copy: all pages of guest memory.
     pub const PAGES: &str = "memory_pages";
     /// Counter during post-copy: the pages that the source does not have to send any more.

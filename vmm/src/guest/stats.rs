@@ -1,5 +1,6 @@
 //! The counters of a guest's devices, and of its memory during post-copy.
 
+use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::PAGE_BYTES;
 use godwit_proto::process::{DeviceStats, NamedCounter};
 
@@ -99,6 +100,13 @@ impl Hardware {
                 ],
             )
         });
-        disks.chain(nets).chain(balloon).chain(watchdog).collect()
+        let variables = self.flash.as_ref().and_then(|flash| flash.counters());
+        let variables = variables.map(|values| device(DiskSpec::UEFI_VARIABLES, &values));
+        disks
+            .chain(variables)
+            .chain(nets)
+            .chain(balloon)
+            .chain(watchdog)
+            .collect()
     }
 }

@@ -131,7 +131,7 @@ impl VmHandlers {
         self.replica.with_state(|state| {
             let named = statuses.filter_map(|status| {
                 let name = state.guest(status.guest)?.meta.name.clone();
-                Some((name, status.stalled.map(|stalled| stalled.reason())))
+                Some((name, status.stalled.and_then(|stalled| stalled.reason())))
             });
             named.collect()
         })

@@ -41,12 +41,17 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
                 guests.fail(status, &error);
             }
         }
+        raised.retain(|guest, _| statuses.iter().any(|status| status.guest == *guest));
         if statuses.is_empty() || settled.as_ref() == Some(&seen) {
             continue;
         }
         let due = log.with_state(|state| unrecorded(state, me, statuses));
         raised.retain(|guest, (_, at)| {
-            at.elapsed() < REPEAT_AFTER && due.iter().any(|(report, _)| report.guest == *guest)
+            let is_final = statuses
+                .iter()
+                .any(|status| status.guest == *guest && is_event_only(status));
+            (is_final || at.elapsed() < REPEAT_AFTER)
+                && due.iter().any(|(report, _)| report.guest == *guest)
         });
         settled = due.is_empty().then_some(seen);
         for (report, note) in due {
@@ -66,17 +71,26 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
     }
 }
 
+/// Whether the VM has a stall that the state never shows, so that its event is raised once.
+fn is_event_only(status: &Status) -> bool {
+    status
+        .stalled
+        .as_ref()
+        .is_some_and(|stalled| stalled.reason().is_none())
+}
+
 /// The notes that the state lacks. Each goes with a report that repeats the agent's last one.
 fn unrecorded(state: &State, me: NodeId, statuses: &[Status]) -> Vec<(GuestReport, GuestNote)> {
     let recorded = state.stalls();
     let due = statuses.iter().filter_map(|status| {
         let guest = state.guest(status.guest)?;
-        let reason = status.stalled.as_ref().map(Stalled::reason);
-        let observed = match reason {
+        let reason = status.stalled.as_ref().and_then(Stalled::reason);
+        let observed = match status.stalled {
             Some(_) => ObservedState::Paused,
             None => ObservedState::Running,
         };
-        let is_recorded = reason == recorded(guest).map(|stall| stall.reason);
+        let is_recorded =
+            !is_event_only(status) && reason == recorded(guest).map(|stall| stall.reason);
         let owns = guest.ownership.runners().next() == Some((me, status.epoch));
         if is_recorded || !owns || guest.observed.state != observed {
             return None;
@@ -84,12 +98,16 @@ fn unrecorded(state: &State, me: NodeId, statuses: &[Status]) -> Vec<(GuestRepor
         let name = &guest.meta.name;
         let note = match &status.stalled {
             None => stall::ended(state, name),
-            Some(stalled) => stall::began(
-                state,
-                name,
-                stalled.reason(),
-                &details(state, me, guest, stalled)?,
-            ),
+            Some(stalled) => {
+                let details = details(state, me, guest, stalled)?;
+                match reason {
+                    Some(reason) => stall::began(state, name, reason, &details),
+                    None => GuestNote {
+                        message: format!("VM {name} is paused: {details}"),
+                        fact: None,
+                    },
+                }
+            }
         };
         let report = GuestReport {
             guest: guest.id,
@@ -118,6 +136,11 @@ fn details(state: &State, me: NodeId, guest: &Guest, stalled: &Stalled) -> Optio
                 volume.meta.name
             )
         }
+        Stalled::Variables(errno) => format!(
+            "node {} cannot write its UEFI variables volume: {}; repair the storage and the VM will resume automatically",
+            state.node(me)?.meta.name,
+            std::io::Error::from_raw_os_error(*errno)
+        ),
         Stalled::Pages(migration) => {
             let source = state.node(state.migration(*migration)?.source)?;
             let restart = match guest.failover {

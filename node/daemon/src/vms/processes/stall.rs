@@ -20,13 +20,17 @@ pub(crate) enum Stalled {
     Space(String),
     /// Pages from the source of this migration.
     Pages(MigrationId),
+    /// The end of this I/O error on its UEFI variables disk.
+    Variables(i32),
 }
 
 impl Stalled {
-    pub(crate) const fn reason(&self) -> StallReason {
+    /// `None` if only an event names the cause: released clients cannot list VMs if one has an unknown reason.
+    pub(crate) const fn reason(&self) -> Option<StallReason> {
         match self {
-            Self::Space(_) => StallReason::NoSpace,
-            Self::Pages(_) => StallReason::PostCopy,
+            Self::Space(_) => Some(StallReason::NoSpace),
+            Self::Pages(_) => Some(StallReason::PostCopy),
+            Self::Variables(_) => None,
         }
     }
 }
@@ -78,9 +82,13 @@ impl StallWatch {
             device.counter(DeviceStats::SPACE_WAITS)
                 > device.counter(DeviceStats::SPACE_WAITS_ENDED)
         });
+        let failing = devices.iter().find_map(|device| {
+            let errno = i32::try_from(device.counter(DeviceStats::BLOCKING_ERRNO)).ok()?;
+            (errno != 0).then_some(Stalled::Variables(errno))
+        });
         self.stalled = match mandate.map(|mandate| mandate.origin) {
             Some(Origin::Moved(migration)) if is_silent => Some(Stalled::Pages(migration)),
-            _ => full.map(|disk| Stalled::Space(disk.id.clone())),
+            _ => full.map(|disk| Stalled::Space(disk.id.clone())).or(failing),
         };
         // A source also ends when it has delivered everything, which only a later reading can show.
         if let Some((_, error)) = self.source_ended.take_if(|(at, _)| *at < now)

@@ -9,7 +9,8 @@
 //! older than the content, as after a restore, is written anew when the guest is resumed.
 //!
 //! A vCPU cannot always wait for the file in its access, because it must answer the pause that ends a migration or follows an
-//! expired lease. It is then kept out of the guest instead, while a thread retries.
+//! expired lease. It is then kept out of the guest instead, while a thread retries. The same goes for an I/O error: OVMF
+//! does not read the status register after a write, so it would take a failed write for a durable one.
 
 mod chip;
 mod store;
@@ -21,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use godwit_proto::process::DeviceStats;
 use godwit_proto::state::firmware::VariableFlashState;
 
 use crate::bus::BusDevice;
@@ -76,6 +78,40 @@ pub(crate) struct VariableFlash {
     file: Option<VariablesFile>,
     /// Brings the file up to date while the guest runs.
     saver: Mutex<Option<Saver>>,
+    /// Separate from the chip, which stays locked during I/O.
+    health: Mutex<Health>,
+}
+
+/// How the attempts to write the file have ended.
+#[derive(Default)]
+struct Health {
+    /// The error of the last attempt, and its number.
+    error: Option<(io::ErrorKind, i32)>,
+    /// The number of the I/O error that stops the vCPUs, or 0.
+    blocking_errno: u64,
+    io_errors: u64,
+    space_waits: u64,
+    is_waiting_for_space: bool,
+}
+
+impl Health {
+    fn note(&mut self, error: Option<&io::Error>, is_stalled: bool) {
+        use io::ErrorKind::{Interrupted, QuotaExceeded, StorageFull};
+        let cause = error.map(|error| (error.kind(), error.raw_os_error().unwrap_or(libc::EIO)));
+        if let Some(error) = error.filter(|_| cause != self.error) {
+            tracing::warn!(%error, "cannot save UEFI variables to their file; retrying, and the VM waits if it has changed one");
+        }
+        let (is_full, errno) = match cause {
+            None | Some((Interrupted, _)) => (false, 0),
+            Some((QuotaExceeded | StorageFull, _)) => (true, 0),
+            Some((_, errno)) => (false, u64::from(errno.unsigned_abs())),
+        };
+        self.error = cause;
+        self.io_errors += u64::from(errno != 0);
+        self.blocking_errno = if is_stalled { errno } else { 0 };
+        self.space_waits += u64::from(is_full && is_stalled && !self.is_waiting_for_space);
+        self.is_waiting_for_space = is_full && is_stalled;
+    }
 }
 
 struct Saver {
@@ -91,6 +127,7 @@ impl VariableFlash {
             chip: Mutex::new(Chip::new(vec![0; VARIABLES_BYTES as usize])),
             file,
             saver: Mutex::default(),
+            health: Mutex::default(),
         }
     }
 
@@ -171,25 +208,36 @@ impl VariableFlash {
         }
     }
 
-    /// Writes the pages to the file that differ from it. Returns whether that must be retried, because a replica, the lease or
-    /// free space is missing. A disk would wait for those too. After any other error, the pages are written with the next change.
+    /// Writes the pages to the file that differ from it. Returns whether that must be retried.
     fn write_out(&self, chip: &mut Chip) -> bool {
-        use io::ErrorKind::{Interrupted, QuotaExceeded, StorageFull};
         let written = match self.file.as_ref().filter(|_| !chip.unsaved.is_empty()) {
             None => Ok(()),
             Some(file) if file.fence.is_closed() => return true,
             Some(file) => write_pages(file, chip),
         };
-        match written {
-            Ok(()) => chip.unsaved.clear(),
-            Err(error) if matches!(error.kind(), Interrupted | QuotaExceeded | StorageFull) => {
-                tracing::warn!(%error, "cannot save UEFI variables yet; retrying");
-                return true;
-            }
-            Err(error) => tracing::warn!(%error, "cannot save UEFI variables to their file"),
+        self.health()
+            .note(written.as_ref().err(), chip.stall.is_some());
+        if written.is_ok() {
+            chip.unsaved.clear();
+            chip.stall = None;
         }
-        chip.stall = None;
-        false
+        written.is_err()
+    }
+
+    /// The statistics of the file, from which the daemon learns why the VM waits. `None` until a write has failed.
+    pub(crate) fn counters(&self) -> Option<[(&'static str, u64); 4]> {
+        let health = self.health();
+        let ended = health.space_waits - u64::from(health.is_waiting_for_space);
+        (health.io_errors > 0 || health.space_waits > 0).then_some([
+            ("io_errors", health.io_errors),
+            (DeviceStats::BLOCKING_ERRNO, health.blocking_errno),
+            (DeviceStats::SPACE_WAITS, health.space_waits),
+            (DeviceStats::SPACE_WAITS_ENDED, ended),
+        ])
+    }
+
+    fn health(&self) -> MutexGuard<'_, Health> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn stall(&self) -> Option<Stall> {

@@ -111,7 +111,7 @@ fn a_file_that_could_not_be_written_gets_everything_later() {
 }
 
 #[test]
-fn a_guest_goes_on_although_its_file_cannot_be_written() {
+fn an_io_error_stops_the_guest_until_its_change_is_saved() {
     let dir = tempfile::tempdir().unwrap();
     let path = empty(&dir);
     let flash = flash_on(&BlockConfig {
@@ -124,7 +124,21 @@ fn a_guest_goes_on_although_its_file_cannot_be_written() {
     assert_eq!(seen(&flash, 0x5000), 7);
     assert_eq!(stored(&path, 0x5000), 0);
     assert!(flash.chip().unsaved.contains(&5));
-    assert!(!is_stalled(&flash));
+    assert!(is_stalled(&flash));
+    let shows = |errno: i32| {
+        let counter = (DeviceStats::BLOCKING_ERRNO, u64::from(errno.unsigned_abs()));
+        flash.counters().unwrap().contains(&counter)
+    };
+    assert!(shows(libc::EBADF));
+
+    let other = tempfile::tempdir().unwrap();
+    let path = empty(&other);
+    let working = File::options().read(true).write(true).open(&path).unwrap();
+    let content = &flash.file.as_ref().unwrap().content;
+    content.replace_file(&working).unwrap();
+    flash.pause();
+    assert_eq!(stored(&path, 0x5000), 7);
+    assert!(!is_stalled(&flash) && shows(0));
 }
 
 #[test]
