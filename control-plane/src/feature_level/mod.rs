@@ -52,7 +52,8 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 _,
                 WriterReport::Generation(..)
                 | WriterReport::Diverged(_)
-                | WriterReport::CannotScrub,
+                | WriterReport::CannotScrub
+                | WriterReport::Conflict { .. },
             ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),

@@ -194,6 +194,15 @@ impl State {
             self.remove_unneeded(&volume, &mut replication, target);
         }
         replication.scrub.is_requested &= replication.replicas.len() > 1;
+        if replication.scrub.found_bytes.is_some() {
+            // A replica that is removed before the scrub ends may have the good version.
+            for replica in &mut replication.removed {
+                replica.is_disputed = true;
+            }
+            if !replication.scrub.is_requested {
+                replication.scrub.found_bytes = None;
+            }
+        }
         // No scrub could clear this any more.
         if (replication.wanted, replication.replicas.len()) == (1, 1) {
             replication.scrub.conflict_bytes = 0;

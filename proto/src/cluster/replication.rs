@@ -160,10 +160,14 @@ pub struct Scrub {
     #[rkyv(with = Required<{ field::name("scrub.barred") }, 4>)]
     #[serde(default)]
     pub barred_term: u64,
-    /// When a scrub was canceled, if none has finished since.
+    /// When a scrub was canceled, if no other has finished since.
     #[rkyv(with = Required<{ field::name("scrub.canceled") }, 4>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canceled: Option<Timestamp>,
+    /// The bytes without a majority that the scrub in progress has found so far.
+    #[rkyv(with = Required<{ field::name("scrub.found") }, 4>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub found_bytes: Option<u64>,
 }
 
 /// Changes the replicas of a volume. Requires feature level 3.
@@ -262,6 +266,13 @@ pub enum WriterReport {
     Diverged(ReplicaId),
     /// From the writer's daemon: the process has format version 3, and its scrub would let the primary win. Requires feature level 4.
     CannotScrub,
+    /// An unfinished scrub has found a difference without a majority. Requires feature level 4.
+    Conflict {
+        /// The number of scrubs before it.
+        count: u64,
+        /// See [`Scrub::found_bytes`].
+        bytes: u64,
+    },
 }
 
 /// A volume of which a node has a replica, in the node's desired state.

@@ -250,6 +250,30 @@ fn a_canceled_scrub_starts_again_only_after_the_interval() {
 }
 
 #[test]
+fn a_conflict_survives_a_cancellation_without_another_report() {
+    for is_late in [false, true] {
+        let mut cluster = Cluster::running(3);
+        let conflict = || WriterReport::Conflict {
+            count: 0,
+            bytes: 4096,
+        };
+        cluster.change(1, ReplicaChange::Scrub).unwrap();
+        if !is_late {
+            cluster.report(1, conflict()).unwrap();
+            assert!(!cluster.of(1).has_dispute(), "repairs continue");
+        }
+        cluster.change(1, ReplicaChange::CancelScrub).unwrap();
+        if is_late {
+            cluster.report(1, conflict()).unwrap();
+        }
+        let scrub = cluster.of(1).scrub;
+        assert!(cluster.of(1).has_dispute() && scrub.canceled.is_some());
+        assert_eq!((scrub.conflict_bytes, scrub.found_bytes), (4096, None));
+        assert!(cluster.report(1, conflict()).is_err());
+    }
+}
+
+#[test]
 fn the_scrub_of_a_verified_migration_cannot_be_canceled() {
     let mut cluster = Cluster::running(3);
     cluster.terms.verify = true;

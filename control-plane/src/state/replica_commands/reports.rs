@@ -83,6 +83,7 @@ impl Edit<'_> {
             } => {
                 self.finish_scrub(count, repaired_bytes, conflict_bytes)?;
             }
+            &WriterReport::Conflict { count, bytes } => self.note_conflict(count, bytes)?,
             WriterReport::Generation(version, generation) => {
                 self.require_current(
                     *version == self.replication.version
@@ -126,14 +127,35 @@ impl Edit<'_> {
                 .on(found.target)
                 .is_some_and(VolumeReplica::is_in_sync)
         }))?;
+        self.record_scrub(repaired_bytes, conflict_bytes);
+        Ok(())
+    }
+
+    /// The dispute begins only when the scrub ends, because it would prevent the remaining repairs.
+    fn note_conflict(&mut self, count: u64, bytes: u64) -> Result<(), Refusal> {
+        self.require_current(count == self.replication.scrub.count && bytes > 0)?;
+        let scrub = &mut self.replication.scrub;
+        if scrub.is_requested {
+            scrub.found_bytes = scrub.found_bytes.max(Some(bytes));
+        } else {
+            let canceled = scrub.canceled;
+            self.record_scrub(0, bytes);
+            // The writer may not have seen the cancellation yet.
+            self.replication.scrub.canceled = canceled;
+        }
+        Ok(())
+    }
+
+    fn record_scrub(&mut self, repaired_bytes: u64, conflict_bytes: u64) {
         self.replication.scrub = Scrub {
             is_requested: false,
-            count: count + 1,
+            count: self.replication.scrub.count + 1,
             finished: Some(self.now),
             repaired_bytes,
             conflict_bytes,
             barred_term: 0,
             canceled: None,
+            found_bytes: None,
         };
         let replicas = &mut self.replication.replicas;
         let are_equal = conflict_bytes == 0 && replicas.iter().all(VolumeReplica::is_in_sync);
@@ -160,7 +182,6 @@ impl Edit<'_> {
                 "a scrub repaired {repaired_bytes} bytes; check the disks"
             ));
         }
-        Ok(())
     }
 
     pub(super) fn cancel_scrub(&mut self) -> Result<(), Refusal> {
@@ -179,6 +200,9 @@ impl Edit<'_> {
         let scrub = &mut self.replication.scrub;
         (scrub.is_requested, scrub.canceled) = (false, Some(self.now));
         self.event = Some("the scrub was canceled".into());
+        if let Some(bytes) = self.replication.scrub.found_bytes {
+            self.note_conflict(self.replication.scrub.count, bytes)?;
+        }
         Ok(())
     }
 

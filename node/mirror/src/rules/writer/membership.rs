@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{Replication, WriterReport};
+use godwit_proto::cluster::{Replication, Scrub, WriterReport};
 
 use super::{Medium, Pass, Peer, Stage, Writer};
 
@@ -54,7 +54,12 @@ impl<M: Medium> Writer<M> {
             if let (Some(scrub), Stage::Synced) = (&mut peer.pass, peer.stage) {
                 scrub.is_canceled |= view.scrub.canceled > self.view.scrub.canceled;
             }
-            peer.is_scrubbed &= view.scrub == self.view.scrub;
+            // A reported conflict does not begin another scrub.
+            peer.is_scrubbed &= view.scrub
+                == Scrub {
+                    found_bytes: view.scrub.found_bytes,
+                    ..self.view.scrub
+                };
             peer.logged = logged.clone();
         }
         if view.scrub.count != self.view.scrub.count {
@@ -216,6 +221,7 @@ impl<M: Medium> Writer<M> {
                 });
             }
         }
+        reports.extend(self.report_conflict());
         let mut members = self
             .peers
             .iter()
@@ -237,7 +243,6 @@ impl<M: Medium> Writer<M> {
                     .unwrap_or(0),
             });
         }
-        reports.extend(self.report_canceled_scrub());
         // Another report may change the version.
         if reports.is_empty() {
             reports.extend(self.report_generation(now));
@@ -245,16 +250,17 @@ impl<M: Medium> Writer<M> {
         reports
     }
 
-    /// The log must learn of the conflicts that a canceled scrub has found, or a removal could erase the good side.
-    fn report_canceled_scrub(&self) -> Option<WriterReport> {
+    /// The log learns of a conflict immediately, so that it outlasts this process even if the scrub is canceled.
+    fn report_conflict(&self) -> Option<WriterReport> {
         let scrub = self.view.scrub;
         let members = self.peers.iter().filter(|peer| peer.logged.is_in_sync());
-        let conflict_bytes = members.map(|peer| peer.unreported_bytes).max()?;
-        let is_due = scrub.canceled.is_some() && !scrub.is_requested && conflict_bytes > 0;
-        is_due.then_some(WriterReport::Scrubbed {
+        let bytes = members.map(|peer| peer.unreported_bytes).max()?;
+        // Reporting only when the amount has doubled limits the log entries for a badly damaged replica.
+        let is_news = bytes > 0 && bytes / 2 >= scrub.found_bytes.unwrap_or(0);
+        let is_due = is_news && (scrub.is_requested || scrub.canceled.is_some());
+        is_due.then_some(WriterReport::Conflict {
             count: scrub.count,
-            repaired_bytes: self.background.repaired_bytes,
-            conflict_bytes,
+            bytes,
         })
     }
 }

@@ -126,6 +126,10 @@ pub(super) fn records() -> Vec<Sample> {
             "generation",
             report(WriterReport::Generation(version, generation)),
         ),
+        (
+            "early-conflict",
+            report(WriterReport::Conflict { count: 8, bytes }),
+        ),
         ("cannot-scrub", report(WriterReport::CannotScrub)),
         ("diverged", report(WriterReport::Diverged(replica))),
         (
@@ -146,7 +150,10 @@ pub(super) fn records() -> Vec<Sample> {
             },
         )
     });
+    let mut scrubbing = volume.clone();
+    scrubbing.replication.as_mut().unwrap().scrub.found_bytes = Some(bytes);
     let objects = [
+        record("volume-with-early-conflict", scrubbing),
         record("volume-with-canceled-scrub", canceled),
         record("volume-with-replicas", volume),
         record("heartbeat-answer-with-replicas", answer),
