@@ -156,8 +156,8 @@ pub use resource::*;
 pub use response::{Applied, Response};
 pub use retained::{RetainedCopy, RetentionChange, RetentionPhase};
 pub use roll::{
-    DriverReport, HostCommand, Roll, RollChange, RollCommand, RollDecision, RollNode, RollOptions,
-    RollStep, VmUpgradeStep,
+    DriverReport, HostCommand, PendingOutage, Roll, RollChange, RollCommand, RollDecision,
+    RollNode, RollOptions, RollStep, VmUpgradeStep,
 };
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
 pub use security_group::{

@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{DrainPlan, FeatureLevel, Meta, Object, ObjectRef, OperationType};
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{Generation, GuestId, NodeId, OperationId, Timestamp, VolumeId};
 use crate::record::Kind;
 use crate::{api, record};
@@ -86,6 +87,18 @@ pub struct RollNode {
     pub boot: Option<u64>,
     /// The volumes whose replicas on it were out of sync before its daemon restarted. An upgrade does not wait for them.
     pub behind: Vec<VolumeId>,
+    /// Outlasts the step, because resuming or aborting a roll stops neither a command nor its reboot.
+    #[rkyv(with = Required<{ field::name("roll.outage") }, 4>)]
+    pub outage: Option<PendingOutage>,
+}
+
+/// A command may still take a node down, unless the node has rebooted since.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PendingOutage {
+    /// When that is no longer expected, in the log's time.
+    pub until: Timestamp,
+    /// Whether the command is known to reboot the node.
+    pub is_reboot: bool,
 }
 
 /// The step of a node in a roll.

@@ -310,6 +310,11 @@ impl Round<'_> {
         let (name, settle) = (self.safety.name(node.id), self.roll.options.settle_s);
         let (failure, reasons) = if self.host(node.id).is_none() {
             ("is not back", vec![format!("node {name} is down")])
+        } else if self.outage(node).is_some_and(|outage| outage.is_reboot) {
+            let reason = format!(
+                "an earlier command may still reboot node {name}; if it will not, run `godwit node restore {name}`"
+            );
+            ("did not reboot", vec![reason])
         } else if self.elapsed(Timer::Up(node.id)) < Duration::from_secs(settle.into()) {
             (
                 "is not back",

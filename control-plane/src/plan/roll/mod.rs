@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, DrainPlan, Roll, RollChange, RollCommand, RollDecision, RollNode, RollStep,
+    Command, DrainPlan, PendingOutage, Roll, RollChange, RollCommand, RollDecision, RollNode,
+    RollStep,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, OperationId, Revision};
@@ -179,21 +180,24 @@ impl<'a> Round<'a> {
         Some(format!("job {} is in progress", job.meta.name))
     }
 
+    /// The outage that is still to come for a node that is up.
+    fn outage(&self, node: &RollNode) -> Option<PendingOutage> {
+        let host = self.host(node.id)?;
+        self.state
+            .outage_of(node)
+            .filter(|_| host.boot == node.boot)
+    }
+
     /// Names a node outside `batch` that is up, but that a command of an aborted roll may still take down.
     fn pending_outage(&self, batch: &[NodeId]) -> Option<String> {
-        let now = self.state.now().as_millis();
-        let may_go_down = |node: &RollNode| {
-            (RollStep::CommandGranted..=RollStep::Down).contains(&node.step)
-                && !batch.contains(&node.id)
-                && self.host(node.id).is_some_and(|host| host.boot == node.boot)
-                // A roll does not cordon a witness.
-                && self.safety.nodes.get(&node.id).is_some_and(|found| found.is_witness || !found.is_open)
-        };
-        self.state.objects::<Roll>().find_map(|roll| {
+        let may_go_down =
+            |node: &RollNode| !batch.contains(&node.id) && self.outage(node).is_some();
+        let mut ended = self
+            .state
+            .objects::<Roll>()
+            .filter(|roll| roll.ended.is_some() && roll.error.is_some());
+        ended.find_map(|roll| {
             let limit = roll.options.timeout_s;
-            if now.saturating_sub(roll.ended?.as_millis()) >= u64::from(limit) * 1000 {
-                return None;
-            }
             let node = roll.nodes.iter().find(|node| may_go_down(node))?;
             Some(format!(
                 "a command of the aborted {} may still stop node {}; restore that node when it is ready, or wait up to {limit} s",

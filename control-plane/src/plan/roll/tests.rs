@@ -16,6 +16,7 @@ const ROLL: OperationId = OperationId::from_bytes([9; 16]);
 
 #[derive(Clone)]
 struct World {
+    id: OperationId,
     cluster: Cluster,
     facts: Facts,
     memory: Memory,
@@ -34,6 +35,17 @@ fn options(driver: u32, reboots: bool) -> RollOptions {
         timeout_s: 200,
         settle_s: 2,
         ..RollOptions::default()
+    }
+}
+
+/// A different command, which does not reboot.
+fn other_command() -> RollOptions {
+    RollOptions {
+        commands: vec![HostCommand {
+            digest: 7,
+            reboots: false,
+        }],
+        ..options(2, false)
     }
 }
 
@@ -57,6 +69,7 @@ impl World {
             );
         }
         Self {
+            id: ROLL,
             cluster,
             facts,
             memory: Memory::default(),
@@ -91,17 +104,20 @@ impl World {
     fn change(&mut self, change: RollChange) -> Result<(), ErrorCode> {
         self.cluster
             .workload
-            .apply(Command::Roll(RollCommand { roll: ROLL, change }))
+            .apply(Command::Roll(RollCommand {
+                roll: self.id,
+                change,
+            }))
             .map(drop)
             .map_err(|refusal| refusal.to_coded_error().code())
     }
 
     fn roll(&self) -> &Roll {
-        self.cluster.state().object(ROLL).unwrap()
+        self.cluster.state().object(self.id).unwrap()
     }
 
     fn record(&self) -> &OperationRecord {
-        self.cluster.state().object(ROLL).unwrap()
+        self.cluster.state().object(self.id).unwrap()
     }
 
     fn step(&self) -> RollStep {
@@ -513,12 +529,21 @@ fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
         let roll = world.cluster.state().active_roll().unwrap();
         roll.waits_for.join("; ").contains("may still stop node n1")
     };
-    for step in [RollStep::CommandGranted, RollStep::Rebooting] {
+    let steps = [RollStep::CommandGranted, RollStep::Rebooting];
+    for (step, resumes) in steps
+        .into_iter()
+        .flat_map(|step| [(step, false), (step, true)])
+    {
         let mut world = World {
             hosts_reboot: false,
             ..World::rolling()
         };
         world.reach(step);
+        if resumes {
+            world
+                .change(RollChange::Resume(other_command(), batches()))
+                .unwrap();
+        }
         world.change(RollChange::Abort).unwrap();
         world.has_driver = false;
         let start = RollCommand {
@@ -533,5 +558,39 @@ fn a_new_roll_waits_for_the_command_of_an_aborted_one() {
         assert!(!waits(&mut restored));
         world.facts.hosts.get_mut(&node(1)).unwrap().boot = Some(u64::MAX);
         assert!(!waits(&mut world));
+    }
+}
+
+#[test]
+fn a_node_is_not_restored_before_the_reboot_of_a_resumed_or_aborted_roll() {
+    for step in [RollStep::CommandGranted, RollStep::Rebooting] {
+        for aborts in [false, true] {
+            let mut world = World {
+                hosts_reboot: false,
+                ..World::rolling()
+            };
+            world.until(|world| world.roll().nodes[0].commands_done == 1);
+            world.reach(step);
+            world
+                .change(RollChange::Resume(other_command(), batches()))
+                .unwrap();
+            if aborts {
+                world.change(RollChange::Abort).unwrap();
+                world.id = OperationId::from_bytes([0xab; 16]);
+                world
+                    .change(RollChange::Start(other_command(), batches()))
+                    .unwrap();
+            }
+            world.reach(RollStep::Returning);
+            world.pass(20);
+            assert!(world.waits_for().contains("may still reboot node n1"));
+            assert!(!world.are_all_open());
+
+            let mut restored = world.clone();
+            restored.cluster.uncordon(1).unwrap();
+            restored.reach(RollStep::Done);
+            world.facts.hosts.get_mut(&node(1)).unwrap().boot = Some(u64::MAX);
+            world.reach(RollStep::Done);
+        }
     }
 }

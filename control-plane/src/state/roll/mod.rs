@@ -1,6 +1,7 @@
 //! Commands about rolls and upgrades (`docs/spec/rolls.md`). [`crate::plan::roll`] decides on their steps.
 
 mod label;
+mod outage;
 mod steps;
 
 use std::collections::BTreeSet;
@@ -52,7 +53,9 @@ impl State {
                 self.resume_roll(context, unfinished(found?)?, options, batches)?
             }
             RollChange::Abort => aborted(context, unfinished(found?)?, "was aborted"),
-            RollChange::Driver(driver, report) => steps::after_report(found?, *driver, report)?,
+            RollChange::Driver(driver, report) => {
+                steps::after_report(context, found?, *driver, report)?
+            }
             RollChange::Leader(generation, decision) => {
                 self.after_decision(context, unfinished(found?)?, *generation, decision)?
             }
@@ -96,6 +99,22 @@ impl State {
         if batches.is_empty() && !options.is_upgrade {
             return Err(Refusal::invalid("batches", "must not be empty"));
         }
+        let nodes = (1..)
+            .zip(batches)
+            .flat_map(|(batch, nodes)| nodes.iter().map(move |&id| (id, batch)))
+            .map(|(id, batch)| {
+                let earlier = self.left_with_outage(id);
+                RollNode {
+                    id,
+                    batch,
+                    step: RollStep::Pending,
+                    commands_done: 0,
+                    boot: earlier.and_then(|node| node.boot),
+                    behind: Vec::new(),
+                    outage: earlier.and_then(|node| node.outage),
+                }
+            })
+            .collect();
         let oldest = self
             .objects::<Roll>()
             .min_by_key(|roll| roll.meta.revision)
@@ -104,16 +123,6 @@ impl State {
             self.table_mut::<Roll>().remove(oldest);
             self.deleted(context, ObjectRef::Roll(oldest));
         }
-        let nodes = (1..).zip(batches).flat_map(|(batch, nodes)| {
-            nodes.iter().map(move |&id| RollNode {
-                id,
-                batch,
-                step: RollStep::Pending,
-                commands_done: 0,
-                boot: None,
-                behind: Vec::new(),
-            })
-        });
         let kind = if options.is_upgrade {
             "upgrade"
         } else {
@@ -130,7 +139,7 @@ impl State {
             id,
             meta: new_meta(context, &name),
             options: options.clone(),
-            nodes: nodes.collect(),
+            nodes,
             vms: Vec::new(),
             waits_for: Vec::new(),
             error: None,
@@ -156,6 +165,7 @@ impl State {
         for node in &mut roll.nodes {
             if node.step > RollStep::DrainRequested {
                 node.batch = 0;
+                outage::note(node, &roll.options, context.now);
                 self.resume_node(node, &roll.options, options);
                 continue;
             }
@@ -187,6 +197,11 @@ impl State {
     /// Withdraws the grant of the previous driver, whose commands may differ from the new ones.
     fn resume_node(&self, node: &mut RollNode, old: &RollOptions, new: &RollOptions) {
         let are_same = |count| old.digest(count) == new.digest(count);
+        // With `--reboots none`, the operator states that this command does not reboot the node after all.
+        let current = node.commands_done;
+        if are_same(current + 1) && old.reboots(current) && !new.reboots(current) {
+            node.outage = None;
+        }
         match node.step {
             RollStep::Returning | RollStep::Restoring | RollStep::Done => return,
             RollStep::Rebooting | RollStep::Down if are_same(node.commands_done + 1) => {
@@ -293,7 +308,10 @@ impl State {
     }
 }
 
-fn aborted(context: &Context<'_>, roll: Roll, how: &str) -> Roll {
+fn aborted(context: &Context<'_>, mut roll: Roll, how: &str) -> Roll {
+    for node in &mut roll.nodes {
+        outage::note(node, &roll.options, context.now);
+    }
     let error = CodedError::new(
         ErrorCode::Cancelled,
         format!("the {} {how}", roll.kind().name()),

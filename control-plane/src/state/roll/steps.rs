@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId};
 
-use super::upgrade_migration_id;
+use super::{outage, upgrade_migration_id};
 use crate::plan::roll::{CORDON_REASON, Facts, Safety};
 use crate::state::{Context, Refusal, State, truncate_error};
 
@@ -15,6 +15,7 @@ use crate::state::{Context, Refusal, State, truncate_error};
 const MAX_REASONS: usize = 256;
 
 pub(super) fn after_report(
+    context: &Context<'_>,
     mut roll: Roll,
     driver: u32,
     report: &DriverReport,
@@ -70,6 +71,9 @@ pub(super) fn after_report(
                 true if went_down => node.step = RollStep::Down,
                 true => node.step = RollStep::Rebooting,
                 false => (node.commands_done, node.step) = (index + 1, RollStep::Drained),
+            }
+            if reached == reported {
+                outage::note(node, &roll.options, context.now);
             }
         }
         DriverReport::Acknowledge => return Err(Refusal::invalid("roll", "is not complete")),
@@ -183,6 +187,7 @@ impl State {
         match (node.step, step) {
             (RollStep::Rebooting | RollStep::Down, RollStep::Drained) => {
                 node.commands_done += 1;
+                node.outage = None;
                 if boot == node.boot {
                     let message = format!(
                         "node {} was down, but its kernel did not reboot; the roll continues",
@@ -201,8 +206,15 @@ impl State {
                     .behind(node.id)
                     .collect();
             }
+            (_, RollStep::Restoring) => node.outage = None,
             (_, RollStep::Done) => node.behind.clear(),
             _ => {}
+        }
+        if boot
+            .zip(node.boot)
+            .is_some_and(|(now, before)| now != before)
+        {
+            node.outage = None;
         }
         (node.step, node.boot) = (step, boot.or(node.boot));
     }

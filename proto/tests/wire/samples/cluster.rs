@@ -66,6 +66,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(migration_resize::records());
     samples.extend(replicas::records());
     samples.extend(rolls::records());
+    samples.push(rolls::with_outage());
     samples.extend(operation_records::records());
     samples.extend(retained::records());
     samples.extend(security_groups::records());

@@ -1,8 +1,8 @@
 //! Samples of rolls and upgrades.
 
 use godwit_proto::cluster::{
-    DriverReport, HostCommand, Roll, RollChange, RollCommand, RollDecision, RollNode, RollOptions,
-    RollStep, VmUpgradeStep,
+    DriverReport, HostCommand, PendingOutage, Roll, RollChange, RollCommand, RollDecision,
+    RollNode, RollOptions, RollStep, VmUpgradeStep,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, OperationId, Timestamp, VolumeId};
@@ -100,6 +100,7 @@ fn roll() -> Roll {
         commands_done: 1,
         boot: Some(9),
         behind: vec![VolumeId::from_bytes([3; 16])],
+        outage: None,
     };
     Roll {
         id: ROLL,
@@ -133,4 +134,13 @@ fn options() -> RollOptions {
 
 fn error() -> CodedError {
     CodedError::new(ErrorCode::TimedOut, "node a did not reboot")
+}
+
+pub(super) fn with_outage() -> Sample {
+    let mut roll = roll();
+    roll.nodes[0].outage = Some(PendingOutage {
+        until: Timestamp::from_millis(6),
+        is_reboot: true,
+    });
+    record("roll-with-outage", roll)
 }
