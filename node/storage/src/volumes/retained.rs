@@ -140,7 +140,7 @@ impl Storage {
         if let RetentionPhase::Restoring(volume) = copy.phase {
             return Ok(Some(match self.restore_retained(place, copy, volume)? {
                 true => RetentionChange::Restored,
-                false => RetentionChange::Gone,
+                false => self.finish_deletion(place, copy)?,
             }));
         }
         if let Verdict::Erase(permit) = judge(Evidence::Released(copy)) {
@@ -148,7 +148,7 @@ impl Storage {
             return Ok(Some(RetentionChange::Gone));
         }
         let Some(found) = self.find_in(place, copy)? else {
-            return Ok(Some(RetentionChange::Gone));
+            return self.finish_deletion(place, copy).map(Some);
         };
         // Under its old name, a script or a recovered cluster would take it for the volume. A failure must not prevent its expiry.
         let name = retained_file(copy);
@@ -160,6 +160,20 @@ impl Storage {
             ));
         }
         Ok(None)
+    }
+
+    /// A deletion to free space is not in the log, and may have been interrupted between the data and the metadata.
+    fn finish_deletion(
+        &self,
+        place: &Place<'_>,
+        copy: &RetainedCopy,
+    ) -> io::Result<RetentionChange> {
+        if let Place::Directory(pool) = place
+            && pool.stat(&copy.file.to_string())?.is_none()
+        {
+            self.remove_metadata(pool, copy)?;
+        }
+        Ok(RetentionChange::Gone)
     }
 
     fn rename_in(&self, place: &Place<'_>, name: &str, to: &str) -> io::Result<()> {
@@ -270,21 +284,23 @@ impl Storage {
         });
         if is_own {
             pool.remove(&metadata_name(copy.file))?;
-            pool.sync()?;
         }
-        Ok(())
+        // An interrupted attempt may not have synced its removals, and the log is about to forget the copy.
+        pool.sync()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::MetadataExt;
 
     use godwit_control_plane::state::State;
     use godwit_control_plane::volumes::retained_name;
     use godwit_proto::api::RetentionReason;
     use godwit_proto::cluster::Meta;
     use godwit_proto::id::RetainedCopyId;
+    use godwit_proto::replica_file::{DataGeneration, ReplicaHeader};
 
     use super::*;
     use crate::test_node;
@@ -294,6 +310,118 @@ mod tests {
     impl StateReader for Empty {
         fn read_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
             read(&State::new("test"))
+        }
+    }
+
+    const NEW: VolumeId = VolumeId::from_bytes([2; 16]);
+
+    /// A durable change to the files of a copy.
+    enum Step {
+        SetAside,
+        Rename,
+        Extend,
+        RemoveData,
+        RemoveMetadata,
+    }
+
+    /// Settles a copy whose node lost power after the steps in `done`. Only the file of a restored volume may remain.
+    fn assert_recovers(phase: RetentionPhase, done: &[Step], report: &RetentionChange) {
+        for replica in [None, Some(2)] {
+            let (_dir, path, layout) = test_node::layout();
+            let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
+            fs::create_dir(&directory).unwrap();
+            let pool = test_node::pool(&directory, PoolKind::Local);
+            storage.probe_pool(&pool, &[], |_| true).unwrap();
+            let file = VolumeId::from_bytes([1; 16]);
+            let copies = [RetainedCopy {
+                id: RetainedCopyId::from_bytes([4; 16]),
+                meta: Meta::default(),
+                volume: file,
+                file,
+                replica,
+                pool: pool.id,
+                node: Some(storage.node),
+                size_bytes: 8192,
+                reason: RetentionReason::Rollback,
+                phase,
+            }];
+            let [old, retained, metadata, new] = [
+                file.to_string(),
+                retained_file(&copies[0]),
+                metadata_name(file),
+                NEW.to_string(),
+            ]
+            .map(|name| directory.join(name));
+            let extended = [[7_u8; 4096], [0; 4096]].concat();
+            fs::write(&old, &extended[..4096]).unwrap();
+            let header = ReplicaHeader {
+                node: storage.node,
+                replica: 2,
+                size_bytes: 4096,
+                inode: fs::metadata(&old).unwrap().ino(),
+                term: 1,
+                seal: 0,
+                generation: DataGeneration::default(),
+                file_id: 0,
+            };
+            fs::write(
+                &metadata,
+                header.encode_file(&vec![0; header.marks_bytes()]),
+            )
+            .unwrap();
+            for step in done {
+                match step {
+                    Step::SetAside => fs::rename(&old, &retained),
+                    Step::Rename => fs::rename(&retained, &new),
+                    Step::Extend => fs::write(&new, &extended),
+                    Step::RemoveData => fs::remove_file(&retained),
+                    Step::RemoveMetadata => fs::remove_file(&metadata),
+                }
+                .unwrap();
+            }
+            let case = format!("{phase:?} of {replica:?} after {} steps", done.len());
+            let mut reports = storage.settle_retained(&pool, &copies).unwrap();
+            assert_eq!(reports.remove(0).unwrap().as_ref(), Some(report), "{case}");
+            assert_eq!(
+                [old, retained, metadata].map(|path| path.exists()),
+                [false; 3],
+                "{case}"
+            );
+            let expected = (*report == RetentionChange::Restored).then_some(extended);
+            assert_eq!(fs::read(new).ok(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_restore_completes_after_a_power_cut_at_each_step() {
+        let steps = [
+            Step::SetAside,
+            Step::Rename,
+            Step::Extend,
+            Step::RemoveMetadata,
+        ];
+        for count in 0..=steps.len() {
+            assert_recovers(
+                RetentionPhase::Restoring(NEW),
+                &steps[..count],
+                &RetentionChange::Restored,
+            );
+        }
+    }
+
+    #[test]
+    fn a_deletion_leaves_no_file_after_a_power_cut_at_each_step() {
+        let steps = [Step::SetAside, Step::RemoveData, Step::RemoveMetadata];
+        for count in 0..=steps.len() {
+            assert_recovers(
+                RetentionPhase::Deleting,
+                &steps[..count],
+                &RetentionChange::Gone,
+            );
+        }
+        // Unlike an expiry, a deletion to free space is not in the log.
+        for phase in [RetentionPhase::Kept, RetentionPhase::Restoring(NEW)] {
+            assert_recovers(phase, &steps[..2], &RetentionChange::Gone);
         }
     }
 
