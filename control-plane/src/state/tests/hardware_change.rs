@@ -12,6 +12,7 @@ use super::replicated::{Cluster, VM, node, volume};
 use super::restored;
 use crate::agent::hardware::Change;
 use crate::state::{JobPlace, Refusal, Restore};
+use crate::volumes::{FileFacts, VolumeError, VolumeFiles, before_boot};
 
 fn slot(cluster: &Cluster, id: &str) -> u8 {
     let devices = cluster.vm().template.devices().unwrap();
@@ -396,4 +397,26 @@ fn an_added_volume_is_not_blank_after_a_crash_before_the_report() {
     let is_blank = |number| state.is_blank(state.volume(volume(number)).unwrap());
     assert!(!is_blank(4));
     assert!(is_blank(5), "its file may not exist yet");
+
+    let boot = |number, length: Option<u64>| {
+        let files = VolumeFiles {
+            main: length.map(|size_bytes| FileFacts {
+                size_bytes,
+                inode: 1,
+            }),
+            ..VolumeFiles::none(volume(number))
+        };
+        before_boot(
+            state.volume(volume(number)).unwrap(),
+            owner,
+            epoch.next(),
+            &files,
+        )
+        .map(|ops| ops.len())
+    };
+    for length in [None, Some(GIB / 2)] {
+        assert_eq!(boot(4, length), Err(VolumeError::Missing));
+    }
+    assert_eq!(boot(5, Some(GIB)), Ok(0), "an existing file is kept");
+    assert_eq!(boot(5, None), Ok(1), "the guest never had this disk");
 }
