@@ -29,8 +29,10 @@ pub enum VmAction {
     ResizeMigrated,
     /// Grow one of its disks. Both ends of a migration must see the same size.
     ResizeDisk,
-    /// Move, scrub or recover one of its disks, or remove a replica.
+    /// Scrub or recover one of its disks, cancel its move, or remove a replica.
     EditReplicas,
+    /// Move one of its disks to another pool. A rollback would replace it with a disk that does not move.
+    MoveDisk,
     /// Migrate it at a user's request.
     Migrate,
     /// Migrate it live for an urgent drain, such as that of a host that is shutting down. It waits for no job.
@@ -113,6 +115,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         VmAction::ResizeMigrated => [NO,  NO,  OK,  NO,  OK,  OK,  OK,  NO,  NO,  OK,  NO,  OK,  OK],
         VmAction::ResizeDisk     => [NO,  NO,  NO,  OK,  OK,  OK,  NO,  NO,  NO,  NO,  NO,  NO,  OK],
         VmAction::EditReplicas   => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK,  OK],
+        VmAction::MoveDisk       => [NO,  OK,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK],
         VmAction::Migrate        => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  NO4, OK,  NO4],
         VmAction::Evacuate       => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  INT, INT, OK,  INT, OK,  NO4],
         VmAction::Drain          => [NO,  OK,  NO,  NO,  NO,  NO,  OK,  NO4, INT, OK,  NO4, OK,  NO4],

@@ -314,6 +314,9 @@ impl Edit<'_> {
         )?;
         self.check_conflicts()?;
         if id != self.volume.pool {
+            if let Some(guest) = self.guest {
+                self.state.check_conflicts(guest, VmAction::MoveDisk)?;
+            }
             check_undisputed(self.volume)?;
         }
         self.replication.pool = id;

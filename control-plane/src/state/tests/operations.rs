@@ -266,3 +266,13 @@ fn a_rollback_is_rejected_while_a_disk_moves() {
         begun.is_err_and(|refusal| refusal.to_string().contains("moving to another pool"))
     });
 }
+
+#[test]
+fn a_disk_cannot_move_during_a_rollback() {
+    assert_fixed(&[&[1, 2]], |cluster| {
+        let snapshot = cluster.snapshot();
+        cluster.begin(rollback(snapshot)).unwrap();
+        let moved = cluster.change(1, ReplicaChange::MovePool(pool(2)));
+        moved.is_err_and(|refusal| refusal.to_string().contains("unfinished rollback"))
+    });
+}
