@@ -5,33 +5,46 @@
 
 use godwit_proto::cluster::{
     EventKind, Growth, GrowthPhase, GrowthReport, Guest, ObjectRef, OperationType, Owner, PoolKind,
-    Replication, Volume,
+    Replication, ResourceCommand, Volume,
 };
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
-use godwit_proto::id::{NodeId, Revision, VolumeId};
+use godwit_proto::id::{NodeId, Revision, Timestamp, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
 use super::hardware_change::begin_change;
 use super::{Context, Refusal, State, VmAction, backup, may_be_created_blank, rbd, truncate_error};
 use crate::volumes::growth_canceled;
 
+/// How long a resize may delay other operations. Its sync includes whatever a running VM has not flushed.
+const GROWTH_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+
 impl State {
     /// Checks whether a volume could grow now, before its file is extended.
     ///
     /// # Errors
-    /// The refusal of [`GrowVolume`](godwit_proto::cluster::ResourceCommand::GrowVolume).
+    /// The refusal of [`ResourceCommand::GrowVolume`].
     pub fn check_growth(&self, volume: &Volume, size_bytes: u64) -> Result<(), Refusal> {
         let is_rbd = self.pools.want(volume.pool)?.kind == PoolKind::Rbd;
         check_size(volume, is_rbd, size_bytes)?;
         if volume
-            .growing()
+            .unsettled_growth()
             .is_some_and(|growth| growth.size_bytes != size_bytes)
         {
+            let (found, fix) = match volume.growing() {
+                Some(_) => (
+                    "is already growing to another size",
+                    "wait for that resize or cancel it; `godwit operation list` shows it",
+                ),
+                None => (
+                    "may have grown in an earlier resize",
+                    "make its pool accessible, so that its node can check the file, then try again",
+                ),
+            };
             return Err(Refusal::VolumeState {
                 name: volume.meta.name.clone(),
-                found: "is already growing to another size",
-                fix: "wait for that resize or cancel it; `godwit operation list` shows it",
+                found,
+                fix,
             });
         }
         let more = size_bytes.saturating_sub(volume.reserved_bytes());
@@ -76,18 +89,60 @@ impl State {
         if volume.node.is_some() {
             return volume.node.filter(is_up);
         }
+        // If another node released the reservation, a blocked call on this one could still extend the file.
+        if let Some(growth) = volume.unsettled_growth()
+            && let GrowthPhase::Abandoned(Some(node)) = growth.phase
+            && is_up(&node)
+        {
+            return Some(node);
+        }
         // The host of a running VM may have cached the length of a shared file.
         let guest = volume.attached.and_then(|guest| self.guest(guest));
         let host = guest.and_then(|guest| guest.ownership.hosts().find(is_up));
         host.or_else(|| self.node_with_pool(volume.pool))
     }
 
-    /// The volumes whose resize waits for `node`.
+    /// The volumes whose resize, in progress or abandoned, waits for `node`. This looks at every volume.
     pub fn growing_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        self.volumes().filter(move |volume| {
+            volume.unsettled_growth().is_some() && self.growth_node(volume) == Some(node)
+        })
+    }
+
+    /// Whether a resize in progress waits for `node`.
+    #[must_use]
+    pub fn has_resize_on(&self, node: NodeId) -> bool {
+        self.open_resizes()
+            .any(|(volume, _)| self.growth_node(volume) == Some(node))
+    }
+
+    /// The commands with which the leader ends the resizes that have timed out.
+    #[must_use]
+    pub fn overdue_resizes(&self, now: Timestamp) -> Vec<ResourceCommand> {
+        self.open_resizes()
+            .filter(|(_, deadline)| now >= *deadline)
+            .filter_map(|(volume, _)| {
+                Some(ResourceCommand::CancelGrowth {
+                    id: volume.id,
+                    began: volume.growing()?.began,
+                })
+            })
+            .collect()
+    }
+
+    /// The volumes with a resize in progress, and its deadline.
+    fn open_resizes(&self) -> impl Iterator<Item = (&Volume, Timestamp)> {
         self.open_records()
             .filter(|record| record.kind == OperationType::Resize)
-            .filter_map(|record| self.volume(record.subject.id_of::<Volume>()?))
-            .filter(move |volume| self.growth_node(volume) == Some(node))
+            .filter_map(|record| {
+                let volume = self.volume(record.subject.id_of::<Volume>()?)?;
+                let deadline = record
+                    .meta
+                    .created
+                    .as_millis()
+                    .saturating_add(GROWTH_TIMEOUT_MS);
+                Some((volume, Timestamp::from_millis(deadline)))
+            })
     }
 
     /// The report of a `node` that cannot access or sync a volume's file. `None` if the log already has this error.
@@ -137,16 +192,59 @@ impl State {
         began: Revision,
     ) -> Result<ObjectRef, Refusal> {
         let (volume, size_bytes) = self.want_growing(id, began)?;
-        // A node that was removed will never report.
-        let phase = match volume.node.is_some_and(|node| self.node(node).is_none()) {
-            true => GrowthPhase::Failed(growth_canceled()),
-            false => GrowthPhase::Canceling,
-        };
-        self.put_growth(context, volume, size_bytes, phase);
+        let growth = volume.growing().ok_or(Refusal::OperationEnded)?;
+        let is_overdue = self
+            .open_resizes()
+            .any(|(other, deadline)| other.id == id && context.now >= deadline);
+        let is_stalled = growth.error.is_some() || self.growth_node(&volume).is_none();
+        if is_overdue && growth.phase == GrowthPhase::Extending {
+            let cause = growth.error.clone().unwrap_or_else(|| {
+                CodedError::new(
+                    ErrorCode::TimedOut,
+                    "the volume's node or pool does not respond",
+                )
+            });
+            let summary = format!(
+                "the resize timed out after {} minutes",
+                GROWTH_TIMEOUT_MS / 60_000
+            );
+            let error = cause
+                .causing(summary)
+                .with_fix("check the volume's node and pool, then try again");
+            self.abandon_growth(context, volume, error);
+        } else if is_stalled || growth.phase == GrowthPhase::Canceling {
+            self.abandon_growth(context, volume, growth_canceled());
+        } else {
+            self.put_growth(context, volume, size_bytes, GrowthPhase::Canceling);
+        }
         Ok(ObjectRef::Volume(id))
     }
 
-    /// Neither the quota nor a conflict can reject this, because the file may have grown.
+    /// Ends the operation without knowing the length of the file.
+    fn abandon_growth(&mut self, context: &Context<'_>, mut volume: Volume, error: CodedError) {
+        let (object, size_bytes) = (ObjectRef::Volume(volume.id), volume.reserved_bytes());
+        let mut message = format!(
+            "volume {} was not resized: {}",
+            volume.meta.name, error.message
+        );
+        // A node that was removed will never report.
+        let is_removed = volume.node.is_some_and(|node| self.node(node).is_none());
+        let phase = if is_removed || grows_after_commit(&volume) {
+            GrowthPhase::Failed(truncate_error(error))
+        } else {
+            message.push_str(
+                "; its quota stays reserved until its node can check whether the file has grown",
+            );
+            if let Some(growth) = &mut volume.growth {
+                growth.error = Some(truncate_error(error));
+            }
+            GrowthPhase::Abandoned(self.growth_node(&volume))
+        };
+        self.put_growth(context, volume, size_bytes, phase);
+        self.happened(context, object, EventKind::Updated, message);
+    }
+
+    /// The quota cannot reject this, because the file may have grown. A conflict only delays the commit of an abandoned resize.
     pub(super) fn end_growth(
         &mut self,
         context: &Context<'_>,
@@ -163,7 +261,12 @@ impl State {
         if let Some(error) = report.error.clone() {
             // Without the reservation, a VM might not start from a file that has grown.
             if report.may_have_grown && !grows_after_commit(&volume) {
-                self.note_growth_error(context, volume, truncate_error(error));
+                let growth = volume.growing().ok_or(Refusal::OperationEnded)?;
+                if growth.phase == GrowthPhase::Canceling {
+                    self.abandon_growth(context, volume, growth_canceled());
+                } else {
+                    self.note_growth_error(context, volume, truncate_error(error));
+                }
                 return Ok(object);
             }
             let message = format!("volume {} was not resized", volume.meta.name);
@@ -175,6 +278,11 @@ impl State {
             );
             self.happened(context, object, EventKind::Updated, message);
         } else {
+            if volume.growing().is_none()
+                && let Some(guest) = volume.attached.and_then(|guest| self.guest(guest))
+            {
+                self.check_conflicts(guest, VmAction::ResizeDisk)?;
+            }
             self.set_volume_size(context, volume, size_bytes);
         }
         Ok(object)
@@ -217,7 +325,9 @@ impl State {
     /// A volume, and the size to which it is growing.
     fn want_growing(&self, id: VolumeId, began: Revision) -> Result<(Volume, u64), Refusal> {
         let volume = self.volumes.want(id)?;
-        let growth = volume.growing().filter(|growth| growth.began == began);
+        let growth = volume
+            .unsettled_growth()
+            .filter(|growth| growth.began == began);
         Ok((
             volume.clone(),
             growth.ok_or(Refusal::OperationEnded)?.size_bytes,
@@ -255,11 +365,12 @@ impl State {
         phase: GrowthPhase,
     ) {
         let began = volume
-            .growing()
+            .unsettled_growth()
+            .filter(|_| phase != GrowthPhase::Extending)
             .map_or(context.revision, |growth| growth.began);
         let error = volume
             .growing()
-            .filter(|_| phase == GrowthPhase::Canceling)
+            .filter(|_| matches!(phase, GrowthPhase::Abandoned(_)))
             .and_then(|growth| growth.error.clone());
         volume.growth = self.has_level_4().then(|| {
             Box::new(Growth {

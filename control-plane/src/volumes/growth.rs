@@ -20,7 +20,7 @@ pub enum GrowthStep {
     Fail(VolumeError),
 }
 
-/// Decides the next step of a resize from the volume's files. It may be repeated after a crash. `None` if none is in progress.
+/// Decides the next step of a resize from the volume's files. It may be repeated after a crash. `None` if none is unsettled.
 #[must_use]
 pub fn growth_step(
     volume: &Volume,
@@ -28,14 +28,14 @@ pub fn growth_step(
     data: Option<FileFacts>,
     header: Option<ReplicaHeader>,
 ) -> Option<GrowthStep> {
-    let growth = volume.growing()?;
+    let growth = volume.unsettled_growth()?;
     Some(
         match before_growth(volume, is_blank, growth.size_bytes, data, header) {
             // A VM may have started since the extension, and written to the new part.
             _ if data.is_some_and(|data| data.size_bytes == growth.size_bytes) => {
                 GrowthStep::Extend
             }
-            _ if growth.phase == GrowthPhase::Canceling => GrowthStep::Cancel,
+            _ if growth.phase != GrowthPhase::Extending => GrowthStep::Cancel,
             Ok(true) => GrowthStep::Extend,
             Ok(false) => GrowthStep::Complete,
             Err(error) => GrowthStep::Fail(error),

@@ -101,7 +101,7 @@ pub fn check_replica(
             .primary()
             .is_some_and(|primary| primary.is_created);
         // During a resize, the primary may have data past the size that would be copied.
-        return Ok(if is_ready && volume.growing().is_none() {
+        return Ok(if is_ready && volume.unsettled_growth().is_none() {
             ReplicaAction::Create
         } else {
             ReplicaAction::Wait

@@ -40,6 +40,9 @@ pub struct ImageWriter {
     size: u64,
     at: u64,
     digest: Context,
+    reclaim: Option<Box<dyn Fn(u64, u64) + Send>>,
+    /// After a reclaim that has not helped, the next waits until fewer bytes than this are free, because it may be slow.
+    reclaim_below_bytes: u64,
 }
 
 /// Why an image is not stored.
@@ -130,6 +133,8 @@ impl Storage {
             size,
             at: 0,
             digest: Context::new(&SHA256),
+            reclaim: None,
+            reclaim_below_bytes: u64::MAX,
         })
     }
 
@@ -245,6 +250,35 @@ impl PartialImage {
 }
 
 impl ImageWriter {
+    /// Calls `reclaim` with the file system's device number and the needed bytes before a write that would leave it short of
+    /// space (RET-04). The image's size does not show that in advance, because zeros take none.
+    #[must_use]
+    pub fn with_reclaim(mut self, reclaim: impl Fn(u64, u64) + Send + 'static) -> Self {
+        self.reclaim = Some(Box::new(reclaim));
+        self
+    }
+
+    fn reclaim_for(&mut self, needed_bytes: u64) {
+        let free_if_short = || {
+            let (free, total) = self.free_and_total()?;
+            let left = free.saturating_sub(needed_bytes);
+            (left < 2 * reserve_bytes(total)).then_some(left)
+        };
+        if let Some(reclaim) = &self.reclaim
+            && free_if_short().is_some_and(|left| left < self.reclaim_below_bytes)
+            && let Ok(found) = self.image.file.as_file().metadata()
+        {
+            reclaim(found.dev(), needed_bytes);
+            self.reclaim_below_bytes = free_if_short().map_or(u64::MAX, |left| left / 2);
+        }
+    }
+
+    fn free_and_total(&self) -> Option<(u64, u64)> {
+        let found = rustix::fs::fstatvfs(self.image.file.as_file()).ok()?;
+        let size = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+        Some((size(found.f_bavail), size(found.f_blocks)))
+    }
+
     /// Appends bytes. Blocks of zeros become holes.
     ///
     /// # Errors
@@ -253,6 +287,7 @@ impl ImageWriter {
         let at = self.at;
         self.advance(bytes.len() as u64)?;
         self.digest.update(bytes);
+        self.reclaim_for(bytes.len() as u64);
         Ok(write_sparse(self.image.file.as_file(), bytes, at)?)
     }
 
@@ -261,11 +296,9 @@ impl ImageWriter {
     /// # Errors
     /// Less than the reserve is free.
     pub fn check_reserve(&self) -> Result<(), CodedError> {
-        let Ok(found) = rustix::fs::fstatvfs(self.image.file.as_file()) else {
+        let Some((free, total)) = self.free_and_total() else {
             return Ok(());
         };
-        let [free, total] =
-            [found.f_bavail, found.f_blocks].map(|blocks| blocks.saturating_mul(found.f_frsize));
         match free >= reserve_bytes(total) {
             true => Ok(()),
             false => Err(CodedError::new(
@@ -365,6 +398,19 @@ mod tests {
 
     fn files(path: &Path) -> usize {
         fs::read_dir(path).unwrap().count()
+    }
+
+    #[test]
+    fn a_write_that_does_not_fit_reclaims_space_but_not_repeatedly() {
+        let (_dir, _, layout) = test_node::layout();
+        let storage = test_node::open(&layout, b"ca");
+        let (sender, calls) = std::sync::mpsc::channel();
+        let new = storage.create_image(IMAGE, 512).unwrap();
+        let mut new = new.with_reclaim(move |device, _| sender.send(device).unwrap());
+        new.reclaim_for(u64::MAX);
+        new.reclaim_for(u64::MAX);
+        let device = fs::metadata(&layout.images).unwrap().dev();
+        assert_eq!(calls.try_iter().collect::<Vec<_>>(), [device]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub struct Growth {
     pub began: Revision,
     /// How far it is.
     pub phase: GrowthPhase,
-    /// Why its node cannot access or sync the file, while it is in progress.
+    /// Why its node cannot access or sync the file, while it is in progress, or why it was abandoned.
     pub error: Option<CodedError>,
 }
 
@@ -30,6 +30,8 @@ pub enum GrowthPhase {
     Done(Revision),
     /// The file and the volume have kept their size.
     Failed(CodedError),
+    /// The operation has ended, but the file has either size, so the quota stays reserved. The node may still be extending it.
+    Abandoned(Option<NodeId>),
 }
 
 /// What the node with a volume's file has done for a resize.
@@ -51,19 +53,22 @@ impl Volume {
     /// The resize that is in progress.
     #[must_use]
     pub fn growing(&self) -> Option<&Growth> {
+        self.unsettled_growth()
+            .filter(|growth| !matches!(growth.phase, GrowthPhase::Abandoned(_)))
+    }
+
+    /// The resize, in progress or abandoned, because of which the file may have either size.
+    #[must_use]
+    pub fn unsettled_growth(&self) -> Option<&Growth> {
         self.growth.as_deref().filter(|growth| {
-            !self.erasing
-                && matches!(
-                    growth.phase,
-                    GrowthPhase::Extending | GrowthPhase::Canceling
-                )
+            !self.erasing && !matches!(growth.phase, GrowthPhase::Done(_) | GrowthPhase::Failed(_))
         })
     }
 
-    /// The size that counts against the quota, which includes a resize in progress.
+    /// The size that counts against the quota, which includes an unsettled resize.
     #[must_use]
     pub fn reserved_bytes(&self) -> u64 {
-        self.growing()
+        self.unsettled_growth()
             .map_or(self.size_bytes, |growth| growth.size_bytes)
     }
 }

@@ -162,7 +162,9 @@ impl World {
     }
 
     pub(super) fn grow(&mut self, volume: &Volume) -> Option<()> {
-        let (growth, primary) = volume.growing().zip(replication(volume).primary())?;
+        let (growth, primary) = volume
+            .unsettled_growth()
+            .zip(replication(volume).primary())?;
         let file = self.file(volume, primary);
         let error = match growth_step(
             volume,

@@ -220,7 +220,7 @@ impl State {
                     .find(|found| found.id == *disk);
                 Resources::disk(
                     disk.and_then(|disk| self.volume(disk.volume))
-                        .map_or(0, |volume| volume.size_bytes),
+                        .map_or(0, Volume::reserved_bytes),
                 )
             }
             (Task::Rollback { snapshot, .. }, Some(guest)) => {

@@ -274,7 +274,8 @@ impl State {
     pub fn planned_volumes(&self, task: &Task) -> Vec<PlannedVolume> {
         let copy = |volume: &Volume| PlannedVolume {
             pool: volume.pool,
-            size_bytes: volume.size_bytes,
+            // A copy gets the length of the file, which an abandoned resize may have extended.
+            size_bytes: volume.reserved_bytes(),
             data_bytes: 0,
             replicas: volume.replication.as_ref().map_or(1, |found| found.wanted),
         };

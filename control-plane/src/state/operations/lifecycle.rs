@@ -302,6 +302,7 @@ fn job_outcome(job: &Job) -> Outcome {
 fn resize_outcome(volume: &Volume) -> Outcome {
     match volume.growth.as_ref().map(|growth| &growth.phase) {
         _ if volume.growing().is_some() => None,
+        Some(GrowthPhase::Abandoned(_)) => volume.growth.as_ref()?.error.clone().map(Err),
         Some(GrowthPhase::Done(_)) => Some(Ok(())),
         Some(GrowthPhase::Failed(error)) => Some(Err(error.clone())),
         _ => Some(canceled("the volume was deleted")),

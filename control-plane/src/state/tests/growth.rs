@@ -5,6 +5,7 @@ use godwit_proto::cluster::{
     Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::Timestamp;
 
 use super::replicated::{Cluster, node, volume};
 use super::teams::{GIB, Teams};
@@ -23,7 +24,7 @@ const fn begin(volume: &Volume, size_bytes: u64) -> Command {
 fn end(volume: &Volume, by: u8, error: Option<CodedError>) -> Command {
     Command::Resource(ResourceCommand::EndGrowth(Box::new(GrowthReport {
         volume: volume.id,
-        began: volume.growing().unwrap().began,
+        began: volume.unsettled_growth().unwrap().began,
         node: node(by),
         error,
         may_have_grown: false,
@@ -223,4 +224,57 @@ fn an_inaccessible_file_fails_its_resize_unless_it_may_have_grown() {
     assert_eq!(first(&plain).reserved_bytes(), 2 * GIB);
     plain.apply(end(first(&plain), 1, None)).unwrap();
     assert_eq!(first(&plain).size_bytes, 2 * GIB);
+}
+
+fn cancel(state: &State) -> Command {
+    Command::Resource(
+        state
+            .overdue_resizes(Timestamp::from_millis(u64::MAX))
+            .remove(0),
+    )
+}
+
+#[test]
+fn an_abandoned_resize_allows_either_size_until_its_file_is_checked() {
+    for length in [GIB, 2 * GIB] {
+        let mut teams = Teams::new();
+        teams.create_volume("red/a", GIB).unwrap();
+        teams.apply(begin(teams.named("red/a"), 2 * GIB)).unwrap();
+        teams.apply(cancel(teams.state())).unwrap();
+        teams.apply(cancel(teams.state())).unwrap();
+        assert_eq!(teams.state().open_records().count(), 0);
+        assert_eq!(teams.state().used_by("red").disk_bytes, 2 * GIB);
+        check_length(teams.named("red/a"), length, 0).unwrap();
+        teams
+            .apply(begin(teams.named("red/a"), 3 * GIB))
+            .unwrap_err();
+
+        let volume = teams.state().growing_on(node(1)).next().unwrap();
+        let error = (step(volume, length) == GrowthStep::Cancel).then(growth_canceled);
+        let report = end(volume, 1, error);
+        teams.apply(report).unwrap();
+        assert_eq!(teams.named::<Volume>("red/a").size_bytes, length);
+        assert_eq!(teams.state().used_by("red").disk_bytes, length);
+        assert_eq!(records(teams.state()).len(), 1);
+    }
+}
+
+#[test]
+fn a_resize_times_out() {
+    let mut cluster = Cluster::new(1);
+    cluster.create_plain(1, 1, 1).unwrap();
+    cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
+    let state = cluster.state();
+    assert!(state.overdue_resizes(state.now()).is_empty());
+    let timeout = cancel(state);
+    cluster.workload.apply_after(600_000, timeout).unwrap();
+    let error = records(cluster.state())[0].error.as_ref().unwrap();
+    assert_eq!(error.code(), ErrorCode::TimedOut);
+    assert_eq!(first(&cluster).reserved_bytes(), 2 * GIB);
+
+    // A repetition is a new operation, which a late report does not end.
+    let late = end(first(&cluster), 1, Some(growth_canceled()));
+    cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
+    cluster.apply(late).unwrap_err();
+    assert_eq!(cluster.state().open_records().count(), 1);
 }

@@ -145,6 +145,7 @@ fn outcome(state: &State, begun: Applied, size_bytes: u64) -> Option<Result<Appl
         }),
         _ if volume.size_bytes >= size_bytes => Ok(begun),
         Some(GrowthPhase::Failed(error)) => Err(error.clone()),
+        Some(GrowthPhase::Abandoned(_)) => Err(own?.error.clone()?),
         Some(_) if state.growth_node(volume).is_some() => return None,
         Some(_) => Err(CodedError::new(
             NodeNotReady,

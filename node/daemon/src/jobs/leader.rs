@@ -1,4 +1,4 @@
-//! The leader's part: triggers schedules, ends the jobs that no node will finish, and cleans up after boot tests.
+//! The leader's part: triggers schedules, ends the jobs and resizes that no node will finish, and cleans up after boot tests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +27,11 @@ impl Jobs {
             for command in due.into_iter().flatten() {
                 if let Err(error) = self.log.propose_as_node(Command::Backup(command)).await {
                     tracing::debug!(%error, "cannot trigger a schedule or end a job yet");
+                }
+            }
+            for command in self.log.with_state(|state| state.overdue_resizes(now())) {
+                if let Err(error) = self.log.propose_as_node(Command::Resource(command)).await {
+                    tracing::debug!(%error, "cannot end an overdue resize yet");
                 }
             }
             self.remove_leftover_test_vms().await;

@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::storage::pool_tasks::PoolTasks;
 
-/// A change of the log ends this wait.
-const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+/// How often to look for abandoned resizes. A new resize ends this wait.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to check for a free pool while a resize is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a failed attempt.
@@ -28,7 +28,8 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>)
     let has_work = |state: &State| state.growing_on(me).next().is_some();
     loop {
         if !log.with_state(has_work) {
-            log.learn(IDLE_INTERVAL, has_work).await;
+            log.learn(IDLE_INTERVAL, |state| state.has_resize_on(me))
+                .await;
         }
         tasks.reap();
         let mut pools = BTreeMap::<PoolId, Vec<VolumeId>>::new();

@@ -136,6 +136,7 @@ impl Storage {
         pool: &Pool,
         volume: VolumeId,
         content: InitialContent,
+        reclaim: &dyn Fn(u64),
     ) -> Result<u64, CodedError> {
         let client = self.rbd_client(pool)?;
         match content {
@@ -145,6 +146,9 @@ impl Storage {
                 size_bytes,
             } => {
                 let base = format!("{}{id}", base_prefix(pool));
+                if !client.list(base.clone())?.contains(&base) {
+                    reclaim(image.allocated_bytes());
+                }
                 client.clone_base(base, image.0, image_name(volume), size_bytes)?;
                 Ok(size_bytes)
             }

@@ -34,7 +34,7 @@ impl Storage {
     /// Creates the file of a volume, and returns its size. An existing file is never replaced.
     ///
     /// `on_created` is called as soon as the file has its final name, even if this method then fails. Only from then on
-    /// may the caller [discard](Self::discard_volume) the file.
+    /// may the caller [discard](Self::discard_volume) the file. `reclaim` is called with the bytes that are about to be copied (RET-04).
     ///
     /// # Errors
     /// The pool is unavailable, the seed is invalid, or the file exists or cannot be written.
@@ -43,11 +43,12 @@ impl Storage {
         pool: &Pool,
         id: VolumeId,
         content: InitialContent,
+        reclaim: &dyn Fn(u64),
         on_created: impl FnOnce(),
     ) -> Result<u64, CodedError> {
         if pool.rbd.is_some() {
             return self
-                .create_rbd_volume(pool, id, content)
+                .create_rbd_volume(pool, id, content, reclaim)
                 .inspect(|_| on_created());
         }
         let failed = |error: io::Error| {
@@ -66,7 +67,11 @@ impl Storage {
             InitialContent::Image {
                 image, size_bytes, ..
             } => {
-                clone_file(&image.0, file).map_err(failed)?;
+                // Shared blocks take no space, so they must not cost a retained copy.
+                if rustix::fs::ioctl_ficlone(file, &image.0).is_err() {
+                    reclaim(image.allocated_bytes());
+                    clone_file(&image.0, file).map_err(failed)?;
+                }
                 grow(file, size_bytes).map_err(failed)?;
             }
             InitialContent::Seed(seed) => {
@@ -149,7 +154,7 @@ mod tests {
                 size_bytes: 1 << 20,
             };
             let mut is_created = false;
-            let size = storage.create_volume(&pool, id, content, || is_created = true);
+            let size = storage.create_volume(&pool, id, content, &|_| {}, || is_created = true);
             (size.ok(), is_created)
         };
         assert_eq!(create(), (None, false), "the pool may not be mounted");

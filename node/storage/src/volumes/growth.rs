@@ -122,7 +122,7 @@ impl Storage {
                 .find(|volume| (volume.id, volume.pool) == (id, before.pool))?;
             Some((
                 volume.clone(),
-                volume.growing()?.began,
+                volume.unsettled_growth()?.began,
                 state.is_blank(volume),
             ))
         }) else {

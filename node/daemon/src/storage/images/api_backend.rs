@@ -26,7 +26,7 @@ impl Images for ApiBackend {
         let images = self.0.images.clone();
         Box::pin(async move {
             let written = spawn_blocking(move || {
-                let mut new = images.storage.create_image(image, size_bytes)?;
+                let mut new = images.create_image(image, size_bytes)?;
                 while let Some(part) = content.blocking_recv() {
                     new.write(&part)?;
                 }

@@ -63,7 +63,7 @@ impl Images {
             Ok(stream) => stream,
             Err(error) => return Ok(Err(error)),
         };
-        let new = self.storage.create_image(image.id, image.size_bytes)?;
+        let new = self.create_image(image.id, image.size_bytes)?;
         match transfer::receive(stream, new, image.size_bytes, image.digest).await {
             Err(error) if error.code() == ErrorCode::Disk => Err(error),
             received => Ok(received),

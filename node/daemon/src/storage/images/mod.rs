@@ -27,10 +27,12 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId, VolumeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_raft::Replica;
-use godwit_storage::Storage;
+use godwit_storage::{ImageWriter, Storage};
+use tokio::runtime::Handle;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::peer::wrong_answer;
+use crate::storage::retention::{reclaim, reclaim_on};
 
 /// How long after its file is complete an image or a volume may still be created. A command is given up in seconds.
 const UNDECIDED: Duration = Duration::from_secs(600);
@@ -72,6 +74,26 @@ impl Images {
             made: Mutex::default(),
             storage,
         })
+    }
+
+    /// Starts to write an image, to which retained copies yield their space. It must be written in a blocking task.
+    fn create_image(&self, image: ImageId, size_bytes: u64) -> Result<ImageWriter, CodedError> {
+        let (log, storage) = (self.log.clone(), self.storage.clone());
+        let new = self.storage.create_image(image, size_bytes)?;
+        Ok(new.with_reclaim(move |file_system, needed_bytes| {
+            Handle::current().block_on(reclaim_on(&log, &storage, file_system, needed_bytes));
+        }))
+    }
+
+    /// Deletes retained copies until `pool` can take `needed_bytes`, in a blocking task.
+    fn reclaim_for_volume(&self, pool: &Pool, needed_bytes: u64) {
+        let (log, storage, runtime) = (&self.log, &self.storage, Handle::current());
+        let spare = runtime.block_on(reclaim(log, storage, pool.clone(), needed_bytes));
+        if spare.is_none()
+            && let Some(file_system) = storage.file_system_of(pool)
+        {
+            runtime.block_on(reclaim_on(log, storage, file_system, needed_bytes));
+        }
     }
 
     /// The lock of an image's fetch.

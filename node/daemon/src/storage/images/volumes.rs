@@ -105,11 +105,14 @@ impl Images {
         };
         let (images, id) = (self.clone(), volume.id);
         let created = tokio::task::spawn_blocking(move || {
-            images.storage.create_volume(&pool, id, content, || {
-                // From now on the file is deleted unless the volume is created. One that existed before is not.
-                let until = Instant::now() + UNDECIDED;
-                locked(&images.made).insert(id, (pool.clone(), until));
-            })
+            let reclaim = |needed_bytes| images.reclaim_for_volume(&pool, needed_bytes);
+            images
+                .storage
+                .create_volume(&pool, id, content, &reclaim, || {
+                    // From now on the file is deleted unless the volume is created. One that existed before is not.
+                    let until = Instant::now() + UNDECIDED;
+                    locked(&images.made).insert(id, (pool.clone(), until));
+                })
         });
         created
             .await

@@ -26,6 +26,10 @@ pub(super) fn records() -> Vec<Sample> {
     vec![
         record("volume-growth-extending", volume(GrowthPhase::Extending)),
         record("volume-growth-canceling", volume(GrowthPhase::Canceling)),
+        record(
+            "volume-growth-abandoned",
+            volume(GrowthPhase::Abandoned(Some(NODE))),
+        ),
         record("volume-growth-done", volume(GrowthPhase::Done(REVISION))),
         record(
             "volume-growth-failed",
