@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, file_id};
+use godwit_proto::replica_file::{
+    FlushPoint, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, file_id,
+};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
@@ -257,12 +259,21 @@ impl Medium for LockedFiles {
         let header = self.guard.files.header()?;
         let mut marks = vec![0; header.marks_bytes()];
         self.metadata().read_exact_at(&mut marks, MARKS_OFFSET)?;
+        let mut point = [0; FlushPoint::BYTES];
+        self.metadata()
+            .read_exact_at(&mut point, FlushPoint::OFFSET)?;
         Ok(Metadata {
+            flush_point: FlushPoint::decode(&point),
             term: header.term,
             seal: header.seal,
             marks: Regions(marks),
             generation: header.generation,
         })
+    }
+
+    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()> {
+        self.metadata()
+            .write_all_at(&point.encode(), FlushPoint::OFFSET)
     }
 
     fn sync_metadata(&self) -> io::Result<()> {
@@ -283,8 +294,10 @@ impl Medium for LockedFiles {
             file_id: file_id(&self.metadata().metadata()?),
             ..found
         };
-        self.metadata()
-            .write_all_at(&header.encode_file(&metadata.marks.0), 0)?;
+        let mut bytes = header.encode_file(&metadata.marks.0);
+        bytes[FlushPoint::OFFSET as usize..][..FlushPoint::BYTES]
+            .copy_from_slice(&metadata.flush_point.encode());
+        self.metadata().write_all_at(&bytes, 0)?;
         if is_durable {
             self.metadata().sync_data()
         } else {

@@ -13,7 +13,7 @@ use godwit_proto::replica_file::ReplicaHeader;
 
 use crate::control::{Order, ReplicaFiles};
 use crate::link::Network;
-use crate::rules::{Change, Request, Response};
+use crate::rules::{Change, LinkEvent, Medium, Replica, Request, Response, Writer};
 use crate::wire::{Frame, tuning};
 use crate::{Mirror, ReplicaProcess, Start};
 
@@ -183,6 +183,57 @@ fn await_admission(mirror: &Mirror, order: &Order) {
 }
 
 #[test]
+fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
+    for is_interrupted in [false, true] {
+        let (_server, _, mut order) = server();
+        order.replication.replicas[1].sync = godwit_proto::cluster::SyncState::InSync;
+        let network = Network::get().unwrap();
+        let [old, new] = [1, 2].map(|id| {
+            crate::files::Files::new(files(id).0)
+                .try_lock()
+                .unwrap()
+                .unwrap()
+        });
+        let mut ahead = Replica::open(new.clone(), 1).unwrap();
+        for request in [
+            Request::Change(Change::Write(8192, "last".into())),
+            Request::Flush(7),
+        ] {
+            ahead.handle(&request).unwrap();
+        }
+        let mut ahead = Replica::open(new, 1).unwrap();
+        let (primary, now) = (Replica::open(old.clone(), 1).unwrap(), Duration::ZERO);
+        let view = &mut order.replication;
+        let mut writer = Writer::new(primary, view, network.certificate(), 0, 0, now).unwrap();
+        writer.allow_catch_up();
+        let link = writer.links().next().unwrap().0;
+        let opened = Frame::from(ahead.opened()).try_into().unwrap();
+        writer.handle(link, LinkEvent::Received(opened), now);
+        assert!(!writer.is_caught_up());
+        if is_interrupted {
+            writer.begin_use(now);
+            (view.replicas[1].sync, view.version) =
+                (godwit_proto::cluster::SyncState::Stale, view.version + 1);
+            writer.set_view(view, None, now);
+            assert!(writer.reports(now).contains(&WriterReport::Diverged(2)));
+            continue;
+        }
+        for _ in 0..1000 {
+            writer.next_job(now);
+            let requests: Vec<_> = writer
+                .links()
+                .flat_map(|link| std::mem::take(link.2))
+                .collect();
+            for response in requests.iter().filter_map(|one| ahead.handle(one).unwrap()) {
+                writer.handle(link, LinkEvent::Received(response), now);
+            }
+        }
+        assert_eq!(old.read(8192..8196).unwrap(), "last");
+        assert_eq!(old.load().unwrap().flush_point.ticket, 7);
+    }
+}
+
+#[test]
 fn replicas_grow_in_the_stream_and_a_flush_waits_for_the_slowest() {
     const GROWN: u64 = (300 << 20) + 1024;
     let (_server, copy, mut order) = server();
@@ -250,7 +301,7 @@ fn an_extension_is_not_mistaken_for_a_write_by_another_program() {
     touch(1).unwrap();
     data.set_len(2 * SIZE).unwrap();
     touch(2).unwrap();
-    let mut replica = crate::rules::Replica::open(locked.clone(), 1).unwrap();
+    let mut replica = Replica::open(locked.clone(), 1).unwrap();
     replica.handle(&Request::Size(3 * SIZE)).unwrap_err();
     replica.handle(&Request::Size(2 * SIZE)).unwrap();
     touch(3).unwrap();
@@ -296,7 +347,6 @@ fn a_target_that_dies_in_the_handover_window_does_not_keep_a_vcpu_waiting() {
 
 #[test]
 fn a_replica_is_not_sealed_after_a_failed_sync() {
-    use crate::rules::{Medium, Replica};
     for (has_failed, seal) in [(false, 1), (true, 0)] {
         let files = crate::files::Files::new(files(1).0);
         let locked = files.try_lock().unwrap().unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use godwit_migration::transport::Tuning;
-use godwit_proto::replica_file::DataGeneration;
+use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::files::LockedFiles;
@@ -19,6 +19,8 @@ use crate::rules::{Change, Medium, Regions, Request, Response};
 const PROTOCOL: &[u8] = b"godwit-mirror/2";
 const HEADER_BYTES: usize = 21;
 const GENERATION_BYTES: usize = 24;
+/// The generation and the flush point.
+const AGE_BYTES: usize = GENERATION_BYTES + FlushPoint::BYTES;
 /// This also holds the marks of the largest volume. The generation before them comes on top.
 const MAX_PAYLOAD_BYTES: usize = LockedFiles::CHUNK_BYTES as usize;
 
@@ -129,7 +131,7 @@ impl Frame {
                 .get(HEADER_BYTES - 4..HEADER_BYTES)
                 .map_or(0, |mut bytes| bytes.get_u32_le() as usize);
             let has_generation = buffer.first() == Some(&OPENED);
-            if length > MAX_PAYLOAD_BYTES + usize::from(has_generation) * GENERATION_BYTES {
+            if length > MAX_PAYLOAD_BYTES + usize::from(has_generation) * AGE_BYTES {
                 return Err(invalid());
             }
             let missing = (HEADER_BYTES + length).saturating_sub(buffer.len());
@@ -245,8 +247,11 @@ impl From<Response> for Frame {
                 size,
                 marks,
                 generation: Some(generation),
+                flush_point,
             } => Self {
-                payload: [encode_generation(generation), marks.0].concat().into(),
+                payload: [encode_generation(generation), flush_point.encode(), marks.0]
+                    .concat()
+                    .into(),
                 ..Self::new(OPENED, seal, size)
             },
             Response::Opened {
@@ -254,6 +259,7 @@ impl From<Response> for Frame {
                 size,
                 marks,
                 generation: None,
+                ..
             } => Self {
                 payload: marks.0.into(),
                 ..Self::new(OPEN, seal, size)
@@ -290,12 +296,14 @@ impl TryFrom<Frame> for Response {
                 size: second,
                 marks: Regions(payload.into()),
                 generation: None,
+                flush_point: FlushPoint::default(),
             },
             OPENED => Self::Opened {
                 seal: first,
                 size: second,
                 generation: Some(decode_generation(&payload)?),
-                marks: Regions(payload[GENERATION_BYTES..].into()),
+                flush_point: FlushPoint::decode(&payload[GENERATION_BYTES..]),
+                marks: Regions(payload.get(AGE_BYTES..).ok_or_else(invalid)?.into()),
             },
             READ => Self::Data(payload),
             FLUSH => Self::Flushed(first),

@@ -83,6 +83,8 @@ struct Inner {
     /// A term that has ended, and has yet to be sealed.
     closing: Option<terms::Closing>,
     is_sealing: bool,
+    /// Whether a guest may have read the volume.
+    is_in_use: bool,
     /// No term up to this one starts again.
     closed_term: u64,
     tickets: u64,
@@ -114,6 +116,7 @@ impl Mirror {
                 links: BTreeMap::new(),
                 closing: None,
                 is_sealing: false,
+                is_in_use: matches!(start, Start::Plain | Start::Incoming),
                 closed_term: 0,
                 tickets: 0,
                 is_switching: false,

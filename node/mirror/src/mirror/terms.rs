@@ -16,6 +16,8 @@ use crate::rules::{Replica, Request, Writer};
 
 /// How long a VM waits for its primary before it boots. The previous writer's data may have to be synced first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long it then waits for the primary to catch up with the other replicas (REP-19).
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a VM waits for its primary to grow, which includes a sync.
 const GROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a handover waits for the successor, and the end of a term for its seals.
@@ -78,6 +80,23 @@ impl Mirror {
         });
         opened.unwrap_or_else(|| {
             Err("another process is still using it, or its disk does not respond".into())
+        })?;
+        self.wait(&after(CATCH_UP_TIMEOUT), |inner, _| {
+            inner
+                .writer
+                .as_ref()
+                .is_none_or(Writer::is_caught_up)
+                .then_some(())
+        });
+        self.with(|inner, now| {
+            inner.is_in_use = true;
+            if let Some(writer) = &mut inner.writer {
+                writer.begin_use(now);
+            }
+            let failure = inner.failure.clone();
+            failure
+                .filter(|_| inner.start != Start::Plain)
+                .map_or(Ok(()), Err)
         })
     }
 
@@ -318,6 +337,9 @@ impl Mirror {
                 inner.tickets,
                 now,
             )?;
+            if !inner.is_in_use {
+                writer.allow_catch_up();
+            }
             writer.set_size(order.size_bytes);
             writer.set_view(&order.replication, order.resync_rate, now);
             (inner.writer, inner.failure) = (Some(writer), None);

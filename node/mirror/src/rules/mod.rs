@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
-use godwit_proto::replica_file::DataGeneration;
+use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 
 pub use regions::Regions;
 pub use replica::Replica;
@@ -47,6 +47,8 @@ pub trait Medium: Clone {
     fn load(&self) -> io::Result<Metadata>;
     /// Writes the metadata. A power cut may leave any mix of old and new marks.
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
+    /// Writes only the flush point, without a sync.
+    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()>;
     /// Makes the metadata durable.
     fn sync_metadata(&self) -> io::Result<()>;
 }
@@ -62,6 +64,8 @@ pub struct Metadata {
     pub marks: Regions,
     /// The age of its content.
     pub generation: DataGeneration,
+    /// A flush that it has finished. After a power cut, this may not be the last one.
+    pub flush_point: FlushPoint,
 }
 
 /// A change of a volume's content.
@@ -155,6 +159,8 @@ pub enum Response {
         marks: Regions,
         /// Its generation. `None` if one end has format version 3, which knows neither generations nor reads.
         generation: Option<DataGeneration>,
+        /// Its flush point.
+        flush_point: FlushPoint,
     },
     /// See [`Request::Read`]. Empty if the range is unreadable.
     Data(Bytes),

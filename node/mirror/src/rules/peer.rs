@@ -72,6 +72,8 @@ pub(super) struct Peer {
     pub(super) is_legacy: bool,
     /// Whether its last resync was stopped, to keep data that only it has.
     pub(super) has_diverged: bool,
+    /// Whether it has finished a later flush than the primary, which had no time to catch up.
+    pub(super) is_ahead: bool,
     /// Whether its admission was proposed for the current version, and may be committed at any time.
     pub(super) is_proposed: bool,
     /// The reason for a drop that is proposed for the current version.
@@ -109,6 +111,7 @@ impl Peer {
             is_reading: false,
             is_legacy: false,
             has_diverged: false,
+            is_ahead: false,
             is_proposed: false,
             dropping: None,
         }

@@ -145,3 +145,25 @@ fn a_replica_from_the_past_never_overwrites_newer_data_in_either_role() {
         );
     }
 }
+
+/// A VM that has crashed, and whose replica `restored` lacks the last few flushes.
+fn restored_by_a_moment(seed: u64, restored: ReplicaId) -> World {
+    let mut world = World::with_replicas(seed, 2 + (seed / 2 % 2) as u8);
+    world.write_interval = 1;
+    let (old, flushes) = (world.disk(restored).clone(), world.events["flush"]);
+    while world.events["flush"] < flushes + 3 {
+        world.step();
+    }
+    (world.write_interval, world.is_damaged) = (u64::MAX, true);
+    world.processes.clear();
+    world.connections.clear();
+    *world.disk(restored) = old;
+    world
+}
+
+#[test]
+fn a_replica_that_lacks_only_the_last_flushes_gets_them_back_in_either_role() {
+    for seed in 0..SEEDS {
+        restored_by_a_moment(seed, 1 + seed % 2).assert_repaired();
+    }
+}

@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
-use godwit_proto::replica_file::DataGeneration;
+use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 
 use crate::rules::{Change, Medium, Metadata, Regions};
 
@@ -44,6 +44,7 @@ impl Disk {
             term: 0,
             seal: 0,
             generation: Default::default(),
+            flush_point: FlushPoint::default(),
             marks: Regions::full(size.div_ceil(Open::REGION_BYTES)),
         };
         Self {
@@ -80,7 +81,7 @@ impl Disk {
         }
         if self.random.one_in(2) {
             (durable.term, durable.seal) = (cached.term, cached.seal);
-            durable.generation = cached.generation;
+            (durable.generation, durable.flush_point) = (cached.generation, cached.flush_point);
         }
     }
 
@@ -248,6 +249,11 @@ impl Medium for Open {
 
     fn load(&self) -> io::Result<Metadata> {
         Ok(self.disk.borrow().metadata.clone())
+    }
+
+    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()> {
+        self.disk.borrow_mut().metadata.flush_point = point;
+        Ok(())
     }
 
     fn sync_metadata(&self) -> io::Result<()> {

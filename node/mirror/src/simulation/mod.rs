@@ -313,7 +313,7 @@ impl World {
         };
         self.processes
             .iter()
-            .any(|one| one.epoch == Some(epoch) && one.writer.is_some())
+            .any(|one| one.epoch == Some(epoch) && one.writer.is_some() && one.guest.is_some())
             && view.replicas.len() == usize::from(view.wanted)
             && view.removed.is_empty()
             && !view.is_moving()

@@ -115,6 +115,11 @@ impl World {
             if writer.failure().is_some() {
                 let primary = writer.identity().replica;
                 self.fail(process, primary);
+            } else if let (Some(epoch), None) = (process.epoch, &process.guest)
+                && writer.is_caught_up()
+            {
+                writer.begin_use(self.now);
+                process.guest = Some(self.boot(epoch, &process.files[&writer.identity().replica]));
             }
         } else if !process.is_incoming {
             self.open(process);
@@ -141,9 +146,9 @@ impl World {
         );
         if let Some(writer) = &mut process.writer {
             writer.set_size(process.size);
-        }
-        if process.guest.is_none() {
-            process.guest = Some(self.boot(process.epoch?, &files));
+            if process.guest.is_none() {
+                writer.allow_catch_up();
+            }
         }
         Some(())
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use godwit_proto::cluster::SyncState;
 use godwit_proto::replica_file::DataGeneration;
 
+use super::catch_up::CatchUp;
 use super::growth::Extension;
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
 use crate::rules::compare::{Difference, Span, overlap};
@@ -120,8 +121,9 @@ impl<M: Medium> Writer<M> {
         if let Some(job) = self.next_growth(now) {
             return Some(job);
         }
+        self.advance_catch_up(now);
         self.advance_vote(now);
-        if self.failure.is_some() || self.peers.is_empty() {
+        if self.failure.is_some() || self.catch_up.is_some() || self.peers.is_empty() {
             return None;
         }
         self.begin_scrubs();
@@ -141,8 +143,10 @@ impl<M: Medium> Writer<M> {
     /// When the next comparison or vote is due, unless it waits for a replica.
     #[must_use]
     pub fn next_job_at(&self) -> Option<Duration> {
-        let vote = self.is_vote_due().then_some(Duration::ZERO);
-        vote.or_else(|| self.comparable().map(|(peer, _)| peer.next_at))
+        let is_due = self.is_vote_due() || self.catch_up.as_ref().is_some_and(CatchUp::is_due);
+        is_due
+            .then_some(Duration::ZERO)
+            .or_else(|| self.comparable().map(|(peer, _)| peer.next_at))
     }
 
     /// Takes the result of a job.
@@ -166,6 +170,9 @@ impl<M: Medium> Writer<M> {
             }
             (Ok(Outcome::Extended(found)), Task::Grow { added }) => self.grow(added, found, now),
             (Ok(_), task) => {
+                if let (Task::Sync { ticket }, true) = (task, self.is_in_use) {
+                    self.primary.note_flush(*ticket);
+                }
                 if let (Some(clearing), Task::Sync { ticket }) =
                     (&mut self.background.clearing, task)
                 {

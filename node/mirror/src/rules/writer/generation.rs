@@ -39,6 +39,8 @@ pub(super) struct Generations {
 pub(super) enum Age {
     Older,
     Newer,
+    /// Newer by a few flushes, which the guest may not have seen complete (REP-19).
+    Ahead,
 }
 
 impl Generations {
@@ -66,6 +68,9 @@ impl Generations {
 
     /// Why a replica that has connected with the generation `found` must not be resynced now.
     pub(super) fn mismatch(&self, peer: &Peer, found: DataGeneration) -> Option<Age> {
+        if peer.is_ahead {
+            return Some(Age::Ahead);
+        }
         if self.current.is_older_than(found) && peer.logged.sync != SyncState::New {
             return Some(Age::Newer);
         }
@@ -87,6 +92,11 @@ impl<M: Medium> Writer<M> {
                 self.failure = Some(reason.into());
                 self.primary_failed(&io::Error::other(reason), now);
             }
+            Age::Ahead => self.keep_peer(
+                index,
+                "it has later writes than the primary, and there was no time to copy them",
+                now,
+            ),
             Age::Newer => self.keep_peer(
                 index,
                 "it has newer data than the primary, whose files were rolled back",

@@ -77,7 +77,10 @@ impl<M: Medium> Writer<M> {
         let is_announced = self.view.writers().any(|writer| writer == self.me);
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
-            if self.failure.is_some() || !is_announced && peer.stage == Stage::Down {
+            if self.failure.is_some()
+                || self.catch_up.is_some()
+                || !is_announced && peer.stage == Stage::Down
+            {
                 peer.since = now;
                 continue;
             }

@@ -5,6 +5,7 @@
 //! [`Writer::reports`] to the log until [`Writer::set_view`] shows their effect.
 
 mod background;
+mod catch_up;
 mod generation;
 mod growth;
 mod membership;
@@ -48,6 +49,9 @@ pub struct Writer<M> {
     growth: growth::Growth,
     generations: generation::Generations,
     vote: Option<vote::Vote>,
+    catch_up: Option<catch_up::CatchUp>,
+    /// Whether a guest may have read the primary.
+    is_in_use: bool,
     prediction: prediction::Prediction,
     /// Why the primary cannot be used any more.
     failure: Option<String>,
@@ -73,6 +77,8 @@ impl<M: Medium> Writer<M> {
             seal: primary.seal(),
             generations: generation::Generations::new(primary.generation()),
             vote: None,
+            catch_up: None,
+            is_in_use: true,
             primary,
             me: VolumeWriter {
                 certificate: Some(certificate),
@@ -168,7 +174,10 @@ impl<M: Medium> Writer<M> {
 
     /// Records that only the other replicas delay this flush.
     pub fn primary_synced(&mut self, ticket: u64) {
-        self.synced = self.synced.max(ticket);
+        if ticket > self.synced {
+            self.synced = ticket;
+            self.primary.note_flush(ticket);
+        }
     }
 
     /// The highest ticket that the other replicas have synced (REP-04).
@@ -307,6 +316,9 @@ impl<M: Medium> Writer<M> {
     }
 
     fn receive(&mut self, index: usize, response: Response, now: Duration) -> Option<()> {
+        if let Some(catch_up) = &mut self.catch_up {
+            return catch_up.receive::<M>(response);
+        }
         let peer = &mut self.peers[index];
         let is_valid = |ticket| peer.stage >= Stage::Draining && ticket <= self.tickets;
         match response {
@@ -315,6 +327,7 @@ impl<M: Medium> Writer<M> {
                 size,
                 mut marks,
                 generation,
+                flush_point,
             } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
                 // A copy that another primary has made may have that one's damage, but would get this one's vote (REP-16).
@@ -330,6 +343,11 @@ impl<M: Medium> Writer<M> {
                     marks
                 };
                 let own_size = self.primary.size();
+                if regions != Regions::default() && self.should_catch_up(index, flush_point) {
+                    self.begin_catch_up(index, flush_point, regions, size.min(own_size), now);
+                    return Some(());
+                }
+                let peer = &mut self.peers[index];
                 if size < own_size {
                     regions.insert(Replica::<M>::regions_of(&(size..own_size)));
                 }
