@@ -580,6 +580,9 @@ fn a_node_is_not_restored_before_the_reboot_of_a_resumed_or_aborted_roll() {
                 world
                     .change(RollChange::Start(other_command(), batches()))
                     .unwrap();
+                world.until(|world| world.waits_for().contains("node n1 is cordoned"));
+                assert!(!world.are_all_open());
+                continue;
             }
             world.reach(RollStep::Returning);
             world.pass(20);
