@@ -184,7 +184,7 @@ fn await_admission(mirror: &Mirror, order: &Order) {
 
 #[test]
 fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
-    for is_interrupted in [false, true] {
+    for (is_interrupted, is_broken) in [(false, false), (true, false), (true, true)] {
         let (_server, _, mut order) = server();
         order.replication.replicas[1].sync = godwit_proto::cluster::SyncState::InSync;
         let network = Network::get().unwrap();
@@ -211,9 +211,18 @@ fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
         writer.handle(link, LinkEvent::Received(opened), now);
         assert!(!writer.is_caught_up());
         if is_interrupted {
+            if is_broken {
+                writer.handle(link, LinkEvent::Broken("gone".into()), now);
+            }
             writer.begin_use(now);
+            let now = Duration::from_secs(60);
             (view.replicas[1].sync, view.version) =
                 (godwit_proto::cluster::SyncState::Stale, view.version + 1);
+            writer.set_view(view, None, now);
+            let link = writer.links().next().unwrap().0;
+            writer.handle(link, LinkEvent::Received(ahead.opened()), now);
+            view.version += 1;
+            view.replicas[1].error = Some("dropped".into());
             writer.set_view(view, None, now);
             assert!(writer.reports(now).contains(&WriterReport::Diverged(2)));
             continue;

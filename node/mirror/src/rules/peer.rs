@@ -72,7 +72,7 @@ pub(super) struct Peer {
     pub(super) is_legacy: bool,
     /// Whether its last resync was stopped, to keep data that only it has.
     pub(super) has_diverged: bool,
-    /// Whether it has finished a later flush than the primary, which had no time to catch up.
+    /// Whether it has finished a later flush than the primary, which has begun to copy from it and has not finished.
     pub(super) is_ahead: bool,
     /// Whether its admission was proposed for the current version, and may be committed at any time.
     pub(super) is_proposed: bool,

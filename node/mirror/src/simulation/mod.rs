@@ -262,7 +262,8 @@ impl World {
         }
         let view = committed(&self.log);
         assert!(
-            view.replicas.iter().all(|one| !one.is_disputed),
+            view.replicas.iter().all(|one| !one.is_disputed)
+                || self.events.contains_key("interrupted catch-up"),
             "a false alarm"
         );
         for replica in view.in_sync().filter(|replica| replica.is_created) {

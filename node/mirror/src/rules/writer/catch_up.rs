@@ -71,10 +71,15 @@ impl<M: Medium> Writer<M> {
     pub fn begin_use(&mut self, now: Duration) {
         self.is_in_use = true;
         if let Some(index) = self.catch_up_source() {
-            self.peers[index].is_ahead = true;
             self.reject_peer(index, super::generation::Age::Ahead, now);
         }
         self.catch_up = None;
+    }
+
+    /// Whether a copy has begun and has not finished.
+    #[cfg(test)]
+    pub(crate) fn has_unfinished_catch_up(&self) -> bool {
+        self.catch_up.is_none() && self.peers.iter().any(|peer| peer.is_ahead)
     }
 
     fn catch_up_source(&self) -> Option<usize> {
@@ -106,6 +111,7 @@ impl<M: Medium> Writer<M> {
             peer.disconnect(now, "it does not respond", false);
         }
         self.background.cancel_clearing();
+        self.peers[index].is_ahead = true;
         self.peers[index].send(Request::Size(size));
         self.catch_up = Some(CatchUp {
             source,
@@ -173,6 +179,7 @@ impl<M: Medium> Writer<M> {
         if is_complete {
             self.primary.medium().sync()?;
             self.primary.set_flush_point(catch_up.point);
+            peer.is_ahead = false;
         }
         Ok(is_complete)
     }

@@ -68,9 +68,6 @@ impl Generations {
 
     /// Why a replica that has connected with the generation `found` must not be resynced now.
     pub(super) fn mismatch(&self, peer: &Peer, found: DataGeneration) -> Option<Age> {
-        if peer.is_ahead {
-            return Some(Age::Ahead);
-        }
         if self.current.is_older_than(found) && peer.logged.sync != SyncState::New {
             return Some(Age::Newer);
         }
@@ -94,7 +91,7 @@ impl<M: Medium> Writer<M> {
             }
             Age::Ahead => self.keep_peer(
                 index,
-                "it has later writes than the primary, and there was no time to copy them",
+                "it has later writes than the primary, which could not copy them before the VM started",
                 now,
             ),
             Age::Newer => self.keep_peer(

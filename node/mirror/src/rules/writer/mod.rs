@@ -347,6 +347,10 @@ impl<M: Medium> Writer<M> {
                     self.begin_catch_up(index, flush_point, regions, size.min(own_size), now);
                     return Some(());
                 }
+                if self.peers[index].is_ahead {
+                    self.reject_peer(index, generation::Age::Ahead, now);
+                    return Some(());
+                }
                 let peer = &mut self.peers[index];
                 if size < own_size {
                     regions.insert(Replica::<M>::regions_of(&(size..own_size)));
