@@ -4,7 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -192,6 +192,11 @@ impl Medium for LockedFiles {
         Ok(self.data().metadata()?.len())
     }
 
+    fn allocated_bytes(&self) -> u64 {
+        let file = self.data().metadata();
+        file.map_or(u64::MAX, |file| file.blocks() * 512)
+    }
+
     fn grow(&self, size: u64) -> io::Result<()> {
         if size > MAX_VOLUME_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -280,6 +285,11 @@ impl Medium for LockedFiles {
         self.metadata().sync_data()
     }
 
+    fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()> {
+        self.metadata()
+            .write_all_at(marks, MARKS_OFFSET + offset as u64)
+    }
+
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
         let found = self.guard.files.header()?;
         // Always written: after a failed sync, the cached header may not be the one on the disk.
@@ -294,7 +304,7 @@ impl Medium for LockedFiles {
             file_id: file_id(&self.metadata().metadata()?),
             ..found
         };
-        let mut bytes = header.encode_file(&metadata.marks.0);
+        let mut bytes = header.encode_file(&[]);
         bytes[FlushPoint::OFFSET as usize..][..FlushPoint::BYTES]
             .copy_from_slice(&metadata.flush_point.encode());
         self.metadata().write_all_at(&bytes, 0)?;

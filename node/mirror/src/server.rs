@@ -238,7 +238,7 @@ async fn session(
             Request::Flush(_) if std::mem::take(&mut unsynced) > INLINE_SYNC_BYTES => {
                 (replica, response) = on_thread(replica, request.clone()).await?;
             }
-            Request::Generation(_) => {
+            Request::Generation(_) | Request::Mark(_) => {
                 (replica, response) = on_thread(replica, request.clone()).await?;
             }
             _ => response = replica.handle(&request)?,

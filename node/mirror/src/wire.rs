@@ -5,6 +5,7 @@
 //! server responds with one. Any other change needs a new [`PROTOCOL`].
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -41,6 +42,7 @@ const SIZE: u8 = 14;
 const OPENED: u8 = 15;
 const GENERATION: u8 = 16;
 const READ: u8 = 17;
+const MARK: u8 = 20;
 
 /// The QUIC settings of both ends.
 pub(crate) fn tuning() -> Tuning {
@@ -182,6 +184,17 @@ fn decode_generation(bytes: &[u8]) -> io::Result<DataGeneration> {
     })
 }
 
+fn encode_runs(runs: &[Range<u64>]) -> Vec<u8> {
+    let numbers = runs.iter().flat_map(|run| [run.start, run.end]);
+    numbers.flat_map(u64::to_le_bytes).collect()
+}
+
+fn decode_runs(bytes: &[u8]) -> io::Result<Vec<Range<u64>>> {
+    let decode = |mut run: &[u8]| Some(run.try_get_u64_le().ok()?..run.try_get_u64_le().ok()?);
+    let runs: Option<_> = bytes.chunks(16).map(decode).collect();
+    runs.ok_or_else(invalid)
+}
+
 impl From<Request> for Frame {
     fn from(request: Request) -> Self {
         match request {
@@ -193,6 +206,7 @@ impl From<Request> for Frame {
             Request::Ping(ticket) => Self::new(PING, ticket, 0),
             Request::Digest { offset, seed } => Self::new(DIGEST, offset, seed),
             Request::Size(size) => Self::new(SIZE, size, 0),
+            Request::Mark(runs) => Self::with(MARK, 0, encode_runs(&runs)),
             Request::Clear(keep) => Self::with(CLEAR, 0, keep.0),
             Request::Read(range) => Self::new(READ, range.start, range.end),
             Request::Generation(generation) => {
@@ -229,6 +243,7 @@ impl TryFrom<Frame> for Request {
                 seed: second,
             },
             SIZE => Self::Size(first),
+            MARK => Self::Mark(decode_runs(&payload)?),
             CLEAR => Self::Clear(Regions(payload.into())),
             READ => Self::Read(first..second),
             GENERATION => Self::Generation(decode_generation(&payload)?),

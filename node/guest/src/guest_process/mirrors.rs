@@ -285,6 +285,10 @@ impl DiskMirror for MirroredDisk {
         self.mirror.bypass()
     }
 
+    fn prepare_write(&self, range: Range<u64>) -> bool {
+        self.mirror.prepare_write(&range)
+    }
+
     fn max_write_bytes(&self) -> u64 {
         Mirror::MAX_WRITE_BYTES
     }

@@ -10,6 +10,7 @@
 //! The lock is held during writes to the primary. The network thread never waits for it: a slow primary would make the healthy
 //! replicas look dead. It leaves its events in the inbox, which whoever holds the lock empties.
 
+mod marks;
 mod terms;
 
 use std::collections::BTreeMap;
@@ -83,6 +84,8 @@ struct Inner {
     /// A term that has ended, and has yet to be sealed.
     closing: Option<terms::Closing>,
     is_sealing: bool,
+    /// Whether a thread is syncing new marks.
+    is_marking: bool,
     /// Whether a guest may have read the volume.
     is_in_use: bool,
     /// No term up to this one starts again.
@@ -116,6 +119,7 @@ impl Mirror {
                 links: BTreeMap::new(),
                 closing: None,
                 is_sealing: false,
+                is_marking: false,
                 is_in_use: matches!(start, Start::Plain | Start::Incoming),
                 closed_term: 0,
                 tickets: 0,
@@ -208,7 +212,7 @@ impl Mirror {
         self.flushed.load(Ordering::Acquire)
     }
 
-    /// Signals an edge whenever [`Mirror::flushed`] has increased.
+    /// Signals an edge whenever [`Mirror::flushed`] has increased, or a batch of marks has ended.
     #[must_use]
     pub fn completions(&self) -> BorrowedFd<'_> {
         self.completions.as_fd()

@@ -8,6 +8,7 @@ mod writer;
 
 use std::io;
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
@@ -15,7 +16,7 @@ use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 
 pub use regions::Regions;
 pub use replica::Replica;
-pub use writer::{Finished, Job, Writer};
+pub use writer::{Finished, Job, MarkBatch, Writer};
 
 /// A replica's storage. Clones refer to the same storage. Every method may fail with the disk's error.
 #[allow(clippy::missing_errors_doc)]
@@ -26,6 +27,10 @@ pub trait Medium: Clone {
     const CHUNK_BYTES: u64 = 1 << 20;
     /// The unit of marks; a multiple of a chunk.
     const REGION_BYTES: u64 = godwit_proto::replica_file::REGION_BYTES;
+    /// A burst must miss this many marks before their neighbors are marked too (REP-22).
+    const BURST_MISSES: u64 = 128;
+    /// How long a region that is written repeatedly may keep its mark without a write.
+    const WARM_TIME: Duration = Duration::from_secs(60);
     /// The size of each replica's queue for the guest's writes.
     const QUEUE_BYTES: u64 = 16 << 20;
 
@@ -33,6 +38,8 @@ pub trait Medium: Clone {
     fn size(&self) -> u64;
     /// The length of the data. The replica's node extends it when the volume grows, before the size follows (REP-14).
     fn length(&self) -> io::Result<u64>;
+    /// The size of the data without its holes, or more.
+    fn allocated_bytes(&self) -> u64;
     /// Durably raises the size. The length and the marks for it are durable already.
     fn grow(&self, size: u64) -> io::Result<()>;
     /// Reads a range.
@@ -45,7 +52,9 @@ pub trait Medium: Clone {
     fn sync(&self) -> io::Result<()>;
     /// Reads the metadata.
     fn load(&self) -> io::Result<Metadata>;
-    /// Writes the metadata. A power cut may leave any mix of old and new marks.
+    /// Writes the marks from this byte of the bitmap on, without a sync. A power cut may leave any mix of old and new marks.
+    fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()>;
+    /// Writes the metadata except for the marks.
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
     /// Writes only the flush point, without a sync.
     fn store_flush_point(&self, point: FlushPoint) -> io::Result<()>;
@@ -112,6 +121,8 @@ pub enum Request {
     Read(Range<u64>),
     /// Durably store this generation.
     Generation(DataGeneration),
+    /// Durably mark these ascending runs of regions, because changes are likely to follow.
+    Mark(Vec<Range<u64>>),
     /// Clear all marks except these.
     Clear(Regions),
     /// The writer has finished. This is the last request.

@@ -29,6 +29,35 @@ impl Regions {
         }
     }
 
+    pub(super) fn extend(&mut self, runs: &[Range<u64>]) {
+        for run in runs {
+            self.insert(run.clone());
+        }
+    }
+
+    pub(super) fn covers(&self, regions: &Range<u64>) -> bool {
+        regions.clone().all(|region| self.contains(region))
+    }
+
+    /// The runs of consecutive regions, in ascending order.
+    pub(super) fn runs(&self) -> impl Iterator<Item = Range<u64>> {
+        let mut end = 0;
+        std::iter::from_fn(move || {
+            let start = self.find(end, true)?;
+            end = self.find(start, false).unwrap_or(self.0.len() as u64 * 8);
+            Some(start..end)
+        })
+    }
+
+    /// The first region from `start` on whose bit has this value.
+    fn find(&self, start: u64, value: bool) -> Option<u64> {
+        let other = if value { 0 } else { 0xff };
+        (start / 8..self.0.len() as u64)
+            .filter(|index| self.0[*index as usize] != other)
+            .flat_map(|index| (index * 8).max(start)..index * 8 + 8)
+            .find(|region| self.contains(*region) == value)
+    }
+
     pub(super) fn union(&mut self, other: &Self) {
         self.0.resize(self.0.len().max(other.0.len()), 0);
         self.0

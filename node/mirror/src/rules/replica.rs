@@ -10,6 +10,8 @@ use super::{FlushPoint, Medium, Metadata, Regions, Request, Response};
 
 /// A sequential writer marks this many more regions at a time, because each new mark costs a sync.
 const MARK_AHEAD: u64 = 3;
+/// The unit in which marks are written.
+const PAGE_BYTES: usize = 4096;
 
 /// An open replica. The caller holds its lock (REP-03) until this is dropped.
 #[derive(Debug)]
@@ -17,6 +19,10 @@ pub struct Replica<M> {
     medium: M,
     /// Every mark in it is durable.
     metadata: Metadata,
+    /// The marks in the file: those above, the staged ones, and what failed attempts have left.
+    written_marks: Regions,
+    /// The runs of marks that are being synced.
+    staged: Vec<Range<u64>>,
     /// The seal that was found.
     seal: u64,
     /// The writer's size of the volume. It is below the medium's while the writer has yet to grow.
@@ -44,10 +50,14 @@ impl<M: Medium> Replica<M> {
         medium.sync()?;
         let seal = std::mem::take(&mut metadata.seal);
         metadata.term = term;
+        // After a failed sync, the cached marks may not be those on the disk.
+        medium.store_marks(0, &metadata.marks.0)?;
         medium.store(&metadata, true)?;
         Ok(Self {
             size: medium.size(),
             medium,
+            written_marks: metadata.marks.clone(),
+            staged: Vec::new(),
             metadata,
             seal,
             position: u64::MAX,
@@ -109,6 +119,10 @@ impl<M: Medium> Replica<M> {
                 }
                 self.resize(*size)?;
             }
+            Request::Mark(runs) => {
+                self.check_runs(runs)?;
+                self.mark_runs(runs)?;
+            }
             Request::Clear(keep) => {
                 let mut keep = keep.clone();
                 // The writer knows nothing about what is past its size.
@@ -116,7 +130,9 @@ impl<M: Medium> Replica<M> {
                     keep.insert(Self::regions_of(&(self.size..self.medium.size())));
                 }
                 self.metadata.marks.intersect(&keep);
-                self.medium.store(&self.metadata, false)?;
+                self.written_marks.clone_from(&self.metadata.marks);
+                self.written_marks.extend(&self.staged);
+                self.medium.store_marks(0, &self.written_marks.0)?;
             }
             Request::Seal => {
                 self.medium.sync()?;
@@ -133,18 +149,73 @@ impl<M: Medium> Replica<M> {
     pub(super) fn mark(&mut self, range: &Range<u64>) -> io::Result<Range<u64>> {
         self.check(range)?;
         let regions = Self::regions_of(range);
-        let is_sequential = std::mem::replace(&mut self.position, range.end) == range.start;
-        if !regions
-            .clone()
-            .all(|region| self.metadata.marks.contains(region))
-        {
-            let end = regions.end + if is_sequential { MARK_AHEAD } else { 0 };
-            let mut marked = self.metadata.clone();
-            marked.marks.insert(regions.start..end.min(self.regions()));
-            self.medium.store(&marked, true)?;
-            self.metadata = marked;
+        if !self.metadata.marks.covers(&regions) {
+            self.mark_runs(&[self.regions_to_mark(range)])?;
         }
+        self.position = range.end;
         Ok(regions)
+    }
+
+    /// The regions of `range`, and the next ones if it continues the last change.
+    pub(super) fn regions_to_mark(&self, range: &Range<u64>) -> Range<u64> {
+        let regions = Self::regions_of(range);
+        let ahead = MARK_AHEAD * u64::from(range.start == self.position);
+        regions.start..(regions.end + ahead).min(self.regions())
+    }
+
+    /// Writes ascending runs of marks. The caller syncs the metadata, and then calls [`Self::unstage_marks`].
+    pub(super) fn stage_marks(&mut self, runs: Vec<Range<u64>>) -> io::Result<()> {
+        self.write_marks(&runs)?;
+        self.staged = runs;
+        Ok(())
+    }
+
+    pub(super) fn staged_marks(&self) -> &[Range<u64>] {
+        &self.staged
+    }
+
+    /// Returns the staged marks, which count from now on if they are durable.
+    pub(super) fn unstage_marks(&mut self, are_durable: bool) -> Vec<Range<u64>> {
+        if are_durable {
+            self.metadata.marks.extend(&self.staged);
+        }
+        std::mem::take(&mut self.staged)
+    }
+
+    fn mark_runs(&mut self, runs: &[Range<u64>]) -> io::Result<()> {
+        if !runs.iter().all(|run| self.metadata.marks.covers(run)) {
+            self.write_marks(runs)?;
+            self.medium.sync_metadata()?;
+            self.metadata.marks.extend(runs);
+        }
+        Ok(())
+    }
+
+    /// Writes only the pages of these ascending runs, so that the cost does not depend on the size of the volume.
+    fn write_marks(&mut self, runs: &[Range<u64>]) -> io::Result<()> {
+        self.written_marks.extend(runs);
+        let (bytes, mut end) = (&self.written_marks.0, 0);
+        for run in runs {
+            let start = end.max(run.start as usize / 8 / PAGE_BYTES * PAGE_BYTES);
+            end = (run.end.div_ceil(8) as usize)
+                .next_multiple_of(PAGE_BYTES)
+                .min(bytes.len());
+            if start < end {
+                self.medium.store_marks(start, &bytes[start..end])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_runs(&self, runs: &[Range<u64>]) -> io::Result<()> {
+        let is_inside = |run: &Range<u64>| !run.is_empty() && run.end <= self.regions();
+        match runs.iter().all(is_inside) && runs.is_sorted_by(|one, next| one.end <= next.start) {
+            true => Ok(()),
+            false => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the regions to mark are out of order, or not in the volume",
+            )),
+        }
     }
 
     /// Takes the writer's size. The caller has made the medium durably that long.
@@ -152,10 +223,7 @@ impl<M: Medium> Replica<M> {
         let added = self.medium.size()..size;
         if !added.is_empty() {
             // The new part is not zero in a file that was enlarged by hand.
-            let mut marked = self.metadata.clone();
-            marked.marks.insert(Self::regions_of(&added));
-            self.medium.store(&marked, true)?;
-            self.metadata = marked;
+            self.mark_runs(&[Self::regions_of(&added)])?;
             self.medium.grow(size)?;
         }
         self.size = size;

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
@@ -177,6 +178,8 @@ impl Medium for Open {
     const BLOCK_BYTES: u64 = 2;
     const CHUNK_BYTES: u64 = 4;
     const REGION_BYTES: u64 = 8;
+    const BURST_MISSES: u64 = 2;
+    const WARM_TIME: Duration = Duration::from_secs(15);
     const QUEUE_BYTES: u64 = 1024;
 
     fn size(&self) -> u64 {
@@ -185,6 +188,11 @@ impl Medium for Open {
 
     fn length(&self) -> io::Result<u64> {
         Ok(self.disk.borrow().length)
+    }
+
+    fn allocated_bytes(&self) -> u64 {
+        let content = self.disk.borrow().cached;
+        content.iter().filter(|byte| **byte != 0).count() as u64
     }
 
     fn grow(&self, size: u64) -> io::Result<()> {
@@ -263,6 +271,14 @@ impl Medium for Open {
         Ok(())
     }
 
+    fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        let all = &mut disk.metadata.marks.0;
+        all.resize(all.len().max(offset + marks.len()), 0);
+        all[offset..][..marks.len()].copy_from_slice(marks);
+        disk.attempt(false)
+    }
+
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
         let seal = if self.has_lost_writes() {
             0
@@ -280,6 +296,7 @@ impl Medium for Open {
         );
         disk.metadata = Metadata {
             seal,
+            marks: disk.metadata.marks.clone(),
             ..metadata.clone()
         };
         disk.attempt(false)?;

@@ -104,6 +104,8 @@ impl World {
         let result = match writer.allow_bypass() {
             true => guest.file.apply(&change),
             false if change.range().end > writer.size() => return,
+            // The write is dropped instead of deferred. Some do not ask, like those of UEFI variables.
+            false if !self.random.one_in(4) && !writer.prepare_write(&change.range()) => return,
             false => writer.write(&change, self.now),
         };
         self.note(if result.is_ok() {

@@ -356,6 +356,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
     for event in [
         "flush",
         "failed write",
+        "batch of marks",
         "drop",
         "scrub",
         "deletion",

@@ -11,7 +11,7 @@ use godwit_proto::id::Epoch;
 use super::World;
 use super::disk::Open;
 use super::guest::Guest;
-use crate::rules::{Finished, Job, Replica, Request, Writer};
+use crate::rules::{Finished, Job, MarkBatch, Replica, Request, Writer};
 
 #[derive(Default)]
 pub(super) struct Process {
@@ -33,6 +33,8 @@ pub(super) struct Process {
     pub(super) unsealed: Option<Replica<Open>>,
     pub(super) job: Option<Job<Open>>,
     pub(super) finished: Option<Finished<Open>>,
+    /// The batch of marks in progress, and its result once it has run.
+    pub(super) marks: Option<(MarkBatch<Open>, Option<std::io::Result<()>>)>,
 }
 
 impl Process {
@@ -102,8 +104,28 @@ impl World {
         }
     }
 
+    /// One step of the thread that syncs marks.
+    fn sync_marks(&mut self, process: &mut Process) {
+        process.marks = match (process.marks.take(), &mut process.writer) {
+            (Some((batch, None)), _) => {
+                let result = batch.run();
+                Some((batch, Some(result)))
+            }
+            (Some((batch, Some(result))), Some(writer)) => {
+                self.note("batch of marks");
+                writer.finish_marks(&batch, result, self.now);
+                None
+            }
+            (None, Some(writer)) => writer.next_marks(self.now).map(|batch| (batch, None)),
+            (_, None) => None,
+        };
+    }
+
     /// One step of the background thread. The guest may write between the steps of a job.
     pub(super) fn work(&mut self, process: &mut Process) {
+        if self.random.one_in(2) {
+            self.sync_marks(process);
+        }
         if let Some(job) = process.job.take() {
             process.finished = Some(job.run());
         } else if let Some(finished) = process.finished.take() {

@@ -26,7 +26,7 @@ pub(super) struct Background {
     /// The guest's writes since the running job began.
     written: Option<Vec<Range<u64>>>,
     /// The regions that were written since the last attempt to clear marks began.
-    recent: Regions,
+    pub(super) recent: Regions,
     clearing: Option<Clearing>,
     clear_at: Duration,
     /// Whether another replica may have marks that the primary lacks.
@@ -335,7 +335,7 @@ impl<M: Medium> Writer<M> {
                 && (!has_generations || self.generations.have_passed(found.generation))
         }) {
             done.keep.union(&background.recent);
-            let clear = Request::Clear(done.keep);
+            let clear = self.clear_request(done.keep);
             match self.primary.handle(&clear) {
                 Ok(_) => self.broadcast(&clear),
                 Err(error) => self.write_failed(&error, now),
@@ -343,7 +343,8 @@ impl<M: Medium> Writer<M> {
             return None;
         } else if background.clearing.is_none() && now >= background.clear_at {
             background.clear_at = now + CLEAR_INTERVAL;
-            let keep = std::mem::take(&mut background.recent);
+            let recent = std::mem::take(&mut background.recent);
+            let keep = self.marking.retained::<M>(recent, now);
             if std::mem::take(&mut background.has_remote_marks)
                 || !self.primary.marks().is_subset(&keep)
             {

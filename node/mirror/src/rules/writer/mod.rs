@@ -8,6 +8,7 @@ mod background;
 mod catch_up;
 mod generation;
 mod growth;
+mod marks;
 mod membership;
 mod prediction;
 mod vote;
@@ -22,6 +23,7 @@ use godwit_proto::cluster::{
 };
 
 pub use self::background::{Finished, Job};
+pub use self::marks::MarkBatch;
 use super::compare::Pass;
 use super::peer::{Peer, Stage};
 use super::{Change, LinkEvent, LinkId, Medium, Regions, Replica, Request, Response};
@@ -47,6 +49,7 @@ pub struct Writer<M> {
     synced: u64,
     background: background::Background,
     growth: growth::Growth,
+    marking: marks::Marking,
     generations: generation::Generations,
     vote: Option<vote::Vote>,
     catch_up: Option<catch_up::CatchUp>,
@@ -93,6 +96,7 @@ impl<M: Medium> Writer<M> {
             synced: tickets,
             background: background::Background::default(),
             growth: growth::Growth::default(),
+            marking: marks::Marking::default(),
             prediction: prediction::Prediction::default(),
             failure: None,
         };
@@ -143,6 +147,7 @@ impl<M: Medium> Writer<M> {
             .primary
             .mark(&range)
             .inspect_err(|error| self.write_failed(error, now))?;
+        self.marking.has_failed = false;
         self.seal = 0;
         self.background.note_write(&range, regions);
         self.generations.note_write();
@@ -360,6 +365,7 @@ impl<M: Medium> Writer<M> {
                 peer.pass = Some(Pass::new(regions, own_size));
                 (peer.stage, peer.resync_bytes) = (Stage::Resyncing, 0);
                 (peer.since, peer.next_at, peer.progress_at) = (now, now, now);
+                self.share_marks(index);
             }
             Response::Flushed(ticket) if is_valid(ticket) => {
                 (peer.flushed, peer.applied) = (peer.flushed.max(ticket), peer.applied.max(ticket));

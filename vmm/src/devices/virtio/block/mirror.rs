@@ -13,6 +13,11 @@ pub trait DiskMirror: Debug + Send + Sync {
     fn bypass(&self) -> Option<Arc<()>>;
     /// The most bytes for one [`DiskMirror::write`].
     fn max_write_bytes(&self) -> u64;
+    /// Whether a change of `range` can start without delaying other requests. If not, the mirror prepares it in the background,
+    /// and then signals [`DiskMirror::completions`].
+    fn prepare_write(&self, _range: Range<u64>) -> bool {
+        true
+    }
     /// Writes to the file, and queues the same bytes for the other replicas.
     fn write(
         &self,

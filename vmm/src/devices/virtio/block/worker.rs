@@ -6,8 +6,10 @@
 //!                 \-> one interrupt per batch, if the driver wants one (EVENT_IDX)
 //! ```
 
+mod deferred;
 mod mirrored;
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
@@ -116,6 +118,8 @@ pub(super) struct BlockWorker {
     space_wait: Option<SpaceWait>,
     /// Requests that wait for the mirror. A pause puts them back into the ring.
     held: Vec<Pending>,
+    /// Requests that the mirror is not ready for. A pause or a wait for space puts them back too.
+    deferred: VecDeque<deferred::Deferred>,
 }
 
 impl BlockWorker {
@@ -151,6 +155,7 @@ impl BlockWorker {
             taken: 0,
             space_wait: None,
             held: Vec::new(),
+            deferred: VecDeque::new(),
         }
     }
 
@@ -202,6 +207,7 @@ impl BlockWorker {
     /// Takes requests and completes finished ones, until there are none left of either.
     fn serve(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
         self.answer_finished()?;
+        self.resume_deferred(poller)?;
         self.taken = 0;
         let mut budget = QUEUE_SIZE;
         let mut last_queue = None;
@@ -266,7 +272,7 @@ impl BlockWorker {
     fn begin(&mut self, origin: Origin, poller: &Poller) -> Result<(), ServeError> {
         let request = Request::parse(&mut self.chain, &self.memory, &self.limits)?;
         self.charge(&request);
-        let mut pending = Pending {
+        let pending = Pending {
             origin,
             status: request.status,
             kind: Kind::Identify,
@@ -275,7 +281,7 @@ impl BlockWorker {
             ticket: None,
             bypass: None,
         };
-        let mut action = match request.action {
+        let action = match request.action {
             Ok(action) => action,
             Err(refusal) => {
                 add(&self.shared.counters.rejected, 1);
@@ -284,6 +290,15 @@ impl BlockWorker {
                 return Ok(self.answer(&pending, refusal.status(), 0)?);
             }
         };
+        self.start_or_defer(action, pending, poller)
+    }
+
+    fn start(
+        &mut self,
+        mut action: Action,
+        mut pending: Pending,
+        poller: &Poller,
+    ) -> Result<(), ServeError> {
         self.record(&mut action);
         if let Some(mirror) = self.mirror_for(&action, &mut pending) {
             return Ok(
@@ -475,6 +490,9 @@ impl BlockWorker {
             SpaceWait::begin(&shared.fence, shared.counters.clone())
         });
         wait.postpone(pending.origin);
+        for other in self.deferred.drain(..) {
+            wait.postpone(other.pending.origin);
+        }
     }
 
     fn log_failure(&self, pending: &Pending, error: &io::Error, full: bool) {

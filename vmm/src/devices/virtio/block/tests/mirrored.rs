@@ -13,6 +13,8 @@ use super::*;
 #[derive(Debug)]
 struct Remote {
     changes: Mutex<Vec<(Range<u64>, Vec<u8>)>>,
+    /// Writes past this offset have to wait.
+    prepared: AtomicU64,
     tickets: AtomicU64,
     synced: AtomicU64,
     flushed: AtomicU64,
@@ -22,6 +24,9 @@ struct Remote {
 impl DiskMirror for Remote {
     fn bypass(&self) -> Option<Arc<()>> {
         None
+    }
+    fn prepare_write(&self, range: Range<u64>) -> bool {
+        range.end <= self.prepared.load(SeqCst)
     }
     fn max_write_bytes(&self) -> u64 {
         1024
@@ -61,6 +66,7 @@ fn mirrored(mode: Mode) -> (Rig, Arc<Remote>) {
     let event = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
     let remote = Arc::new(Remote {
         changes: Mutex::default(),
+        prepared: u64::MAX.into(),
         tickets: 0.into(),
         synced: 0.into(),
         flushed: 0.into(),
@@ -92,6 +98,29 @@ fn writes_reach_the_mirror_in_pieces_and_discards_as_zeros() {
             (4096..8192, Vec::new())
         ]
     );
+}
+
+#[test]
+fn a_write_that_waits_for_its_mark_delays_no_other_request_and_no_pause() {
+    let (mut rig, remote) = mirrored(MODE);
+    remote.prepared.store(4096, SeqCst);
+    rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 8);
+    let chain = [
+        readable(HEADER + 32, 16),
+        readable(DATA, 1024),
+        writable(STATUS + 1, 1),
+    ];
+    let head = rig.ring.post(&chain);
+    assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK);
+    let queues = rig.device.quiesce();
+    rig.activate(queues);
+    assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
+    assert_eq!(remote.changes.lock().unwrap().len(), 1);
+
+    remote.prepared.store(u64::MAX, SeqCst);
+    rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+    assert_eq!(rig.ring.wait_used().0, head);
+    assert_eq!(remote.changes.lock().unwrap()[1].0, 4096..5120);
 }
 
 #[test]

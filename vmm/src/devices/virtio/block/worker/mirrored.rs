@@ -14,7 +14,7 @@ const NEVER: Option<u64> = Some(u64::MAX);
 impl BlockWorker {
     /// Whether another request can be taken. A driver that reuses descriptors cannot make the held ones grow.
     pub(super) fn has_room(&self) -> bool {
-        self.engine.has_room() && self.held.len() < self.queues.capacity()
+        self.engine.has_room() && self.can_defer() && self.held.len() < self.queues.capacity()
     }
 
     /// The mirror, if the request has to go through it.
@@ -143,6 +143,8 @@ impl BlockWorker {
     }
 
     pub(super) fn requeue_held(&mut self) -> io::Result<()> {
+        self.held
+            .extend(self.deferred.drain(..).map(|one| one.pending));
         let mut held = self.held.drain(..).map(|pending| pending.origin).collect();
         self.queues.requeue(&mut held)
     }

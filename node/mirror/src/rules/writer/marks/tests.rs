@@ -1,0 +1,146 @@
+use std::os::unix::fs::FileExt;
+
+use godwit_proto::cluster::{Replication, VolumeReplica};
+use godwit_proto::id::{NodeId, PoolId, Timestamp};
+use godwit_proto::replica_file::{REGION_BYTES, ReplicaHeader};
+
+use super::*;
+use crate::control::ReplicaFiles;
+use crate::files::{Files, LockedFiles};
+use crate::rules::Change;
+use crate::wire::Frame;
+
+/// 1 TiB, whose marks take two pages.
+const REGIONS: u64 = 1 << 16;
+const NODE: NodeId = NodeId::from_bytes([1; 16]);
+const NOW: Duration = Duration::ZERO;
+
+/// An empty replica without marks.
+fn replica() -> Replica<LockedFiles> {
+    let [data, metadata] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+    let header = ReplicaHeader {
+        node: NODE,
+        replica: 1,
+        size_bytes: REGIONS * REGION_BYTES,
+        inode: 1,
+        term: 0,
+        seal: 0,
+        generation: Default::default(),
+        file_id: 0,
+    };
+    data.set_len(header.size_bytes).unwrap();
+    let content = header.encode_file(&vec![0; header.marks_bytes()]);
+    metadata.write_all_at(&content, 0).unwrap();
+    let files = Files::new(ReplicaFiles {
+        guest_data: data.try_clone().unwrap(),
+        data,
+        metadata,
+    });
+    Replica::open(files.try_lock().unwrap().unwrap(), 1).unwrap()
+}
+
+fn writer() -> Writer<LockedFiles> {
+    let (pool, at) = (PoolId::from_bytes([2; 16]), Timestamp::from_millis(0));
+    let mut view = Replication::new(NODE, pool, 2, at);
+    view.replicas.push(VolumeReplica::new(2, NODE, pool, at));
+    let mut writer = Writer::new(replica(), &view, [0; 32], 0, 0, NOW).unwrap();
+    writer.peers[0].stage = Stage::Synced;
+    writer
+}
+
+const fn block(region: u64) -> Range<u64> {
+    region * REGION_BYTES..region * REGION_BYTES + 4096
+}
+
+fn stored(replica: &Replica<LockedFiles>) -> Vec<u64> {
+    let marks = replica.medium().load().unwrap().marks;
+    marks.runs().flatten().collect()
+}
+
+/// Prepares writes to `count` scattered regions, 32 at a time. Returns the number of syncs.
+fn scatter(writer: &mut Writer<LockedFiles>, count: u64, pause: Duration) -> u32 {
+    let mut syncs = 0;
+    for first in (0..count).step_by(32) {
+        for index in first..first + 32 {
+            writer.prepare_write(&block(index * 40_503 % REGIONS));
+        }
+        if let Some(batch) = writer.next_marks(pause * syncs) {
+            writer.finish_marks(&batch, Ok(()), pause * syncs);
+            syncs += 1;
+        }
+    }
+    syncs
+}
+
+#[test]
+fn a_burst_marks_a_sparse_terabyte_in_a_few_syncs_on_every_replica() {
+    let (mut writer, mut other) = (writer(), replica());
+    assert!(scatter(&mut writer, REGIONS, Duration::from_millis(10)) < 20);
+    for request in writer.peers[0].outbox.drain(..) {
+        let request = Frame::from(request).try_into().unwrap();
+        other.handle(&request).unwrap();
+    }
+    for replica in [&writer.primary, &other] {
+        assert_eq!(stored(replica).len() as u64, REGIONS);
+    }
+}
+
+#[test]
+fn occasional_misses_mark_only_their_regions() {
+    let mut writer = writer();
+    writer.peers[0].is_legacy = true;
+    assert_eq!(scatter(&mut writer, 1024, Duration::from_secs(2)), 32);
+    assert_eq!(stored(&writer.primary).len(), 1024);
+    assert_eq!(writer.peers[0].outbox, []);
+}
+
+#[test]
+fn a_batch_counts_only_after_its_sync_and_survives_a_clearing() {
+    let mut writer = writer();
+    writer.write(&Change::Zero(block(1)), NOW).unwrap();
+    assert!(!writer.prepare_write(&block(40_000)));
+    let batch = writer.next_marks(NOW).unwrap();
+    assert!(writer.prepare_write(&block(1)) && !writer.prepare_write(&block(40_000)));
+    let clear = Request::Clear(Regions::default());
+    writer.primary.handle(&clear).unwrap();
+    writer.finish_marks(&batch, batch.run(), NOW);
+    assert!(writer.prepare_write(&block(40_000)) && writer.next_marks(NOW).is_none());
+    assert_eq!(stored(&writer.primary), [40_000]);
+}
+
+#[test]
+fn after_a_failed_batch_a_write_marks_its_own_region() {
+    let mut writer = writer();
+    writer.prepare_write(&block(7));
+    let batch = writer.next_marks(NOW).unwrap();
+    writer.finish_marks(&batch, Err(io::ErrorKind::StorageFull.into()), NOW);
+    assert!(writer.prepare_write(&block(7)) && !writer.primary.marks().contains(7));
+    writer.write(&Change::Zero(block(7)), NOW).unwrap();
+    assert!(writer.primary.marks().contains(7) && !writer.prepare_write(&block(9)));
+}
+
+#[test]
+fn a_region_that_is_written_again_stays_marked_until_it_cools_or_is_displaced() {
+    let mut marking = Marking::default();
+    let mut retained = |seconds, written| {
+        let mut recent = Regions::default();
+        recent.insert(written);
+        let kept = marking.retained::<LockedFiles>(recent, Duration::from_secs(seconds));
+        kept.count_below(REGIONS)
+    };
+    assert_eq!([retained(0, 0..2), retained(10, 0..0)], [2, 0]);
+    assert_eq!([retained(30, 0..1), retained(80, 0..0)], [1, 1]);
+    assert_eq!(retained(90, 0..0), 0);
+    assert_eq!([retained(100, 0..500), retained(110, 0..500)], [500, 500]);
+    assert_eq!(retained(120, 0..0), WARM_REGIONS as u64);
+    assert_eq!(retained(130, 600..700), 100);
+}
+
+#[test]
+fn marks_outside_the_volume_or_out_of_order_are_rejected() {
+    let mut replica = replica();
+    for runs in [[0..1, 5..REGIONS + 1], [0..9, 8..10], [0..1, 4..4]] {
+        replica.handle(&Request::Mark(runs.into())).unwrap_err();
+    }
+    assert!(stored(&replica).is_empty());
+}
