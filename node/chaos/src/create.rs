@@ -22,6 +22,9 @@ const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
 const SMALL_DISK_BYTES: u64 = 1 << 20;
 const SMALL_DISK_LOAD: &str = "blk=rate:10,size:512K,flush:2";
 const SMALL_MEMORY_LOAD: &str = "every=250 check=256K,verify:50";
+/// Up to 16 MiB are unflushed. With rarer flushes, the canary would rewrite blocks during their writeback, and a power cut
+/// could legitimately tear them.
+const UNTHROTTLED_LOAD: &str = "every=100 blk=stride:16K,flush:512";
 
 impl Workload {
     pub(crate) fn create(
@@ -30,7 +33,7 @@ impl Workload {
         vm: &str,
         (disk, data_disks): (DiskKind, usize),
         node: Option<&str>,
-        dirty_rate: u64,
+        (dirty_rate, is_unthrottled): (u64, bool),
         has_hot_plug: bool,
     ) -> Result<String, Failure> {
         match target.api().show::<Guest>(vm).wait() {
@@ -95,6 +98,9 @@ impl Workload {
             if data_disks > 0 {
                 (request.size_bytes, load) = (SMALL_DISK_BYTES, SMALL_DISK_LOAD);
             }
+            if is_unthrottled {
+                (request.size_bytes, load) = (REPLICATED_DISK_BYTES, UNTHROTTLED_LOAD);
+            }
             if disk == DiskKind::Rbd {
                 request.pool = RBD_POOL.into();
             } else if disk != DiskKind::Shared {
@@ -118,7 +124,7 @@ impl Workload {
             });
             cmdline += &format!(" {load}");
             for id in (1..=data_disks).map(data_disks::id) {
-                request.name = format!("{name}-{id}");
+                (request.name, request.size_bytes) = (format!("{name}-{id}"), SMALL_DISK_BYTES);
                 self.volumes.push(request.name.clone());
                 target.api().create(&request).wait()?;
                 guest.disks.push(NewDisk {
@@ -145,6 +151,7 @@ impl Workload {
 /// The number of blocks that a canary writes to on its first disk.
 pub(crate) fn canary_blocks(vm: &Guest) -> u64 {
     match vm.boot.cmdline.as_deref().unwrap_or_default() {
+        line if line.contains(UNTHROTTLED_LOAD) => 4096,
         line if line.contains(REPLICATED_LOAD) => 512,
         line if line.contains(SMALL_DISK_LOAD) => 128,
         _ => 64,

@@ -20,7 +20,8 @@ use crate::maintenance::{Binaries, Roll};
 use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{
-    Action, DiskKind, FaultKind, NODE_NAMES, Operation, ReplicaStepKind, Scenario, Step,
+    Action, DiskKind, FaultKind, FileSystem, NODE_NAMES, Operation, ReplicaStepKind, Scenario,
+    Step, unthrottle,
 };
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, orphans, preflight};
@@ -59,6 +60,10 @@ pub enum Plan {
         faults: Vec<FaultKind>,
         /// Whether every type of operation runs, overlapping, on VMs with several replicated disks.
         all_operations: bool,
+        /// How many of the VMs write as fast as they can.
+        unthrottled: usize,
+        /// What the nodes keep their files on.
+        file_system: FileSystem,
     },
 }
 
@@ -125,9 +130,9 @@ impl Plan {
 /// The run could not be set up. Later errors are in the report.
 pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedError> {
     let (nodes, vms) = plan.size();
-    let workers = match plan {
-        Plan::Scenario(scenario) => scenario.workers,
-        Plan::Random { .. } => 0,
+    let (workers, file_system) = match plan {
+        Plan::Scenario(scenario) => (scenario.workers, scenario.file_system),
+        Plan::Random { file_system, .. } => (0, *file_system),
     };
     if plan.needs_ceph() {
         Ceph::check_host()?;
@@ -143,6 +148,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         place: Place::Below(options.dir.clone()),
         workers,
         faults: true,
+        xfs_nodes: file_system.xfs_nodes(),
         interruptible: true,
         ..godwit_lab::Options::new(&options.program, "chaos", &NODE_NAMES[..nodes])
     })?;
@@ -161,6 +167,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         workload: Workload::new(&journal),
         target: FaultyLab::new(lab, journal.clone()),
         timeout: options.recovery_timeout + plan.restart_backoff(),
+        file_system,
         damage: Damage::default(),
         binaries: Binaries::new(&options.program),
         executed: Vec::new(),
@@ -216,9 +223,14 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         Scenario {
             nodes,
             workers,
+            file_system,
             steps,
         },
     ))
+}
+
+fn can_inject(lab: &Lab, file_system: FileSystem, fault: FaultKind) -> bool {
+    file_system.supports(fault) && (!fault.needs_disk() || lab.no_disks.is_none())
 }
 
 fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
@@ -236,6 +248,7 @@ struct Run {
     workload: Workload,
     target: FaultyLab,
     timeout: Duration,
+    file_system: FileSystem,
     damage: Damage,
     binaries: Binaries,
     executed: Vec<Step>,
@@ -270,6 +283,9 @@ impl Run {
         })?;
         self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
         self.left_out = left_out(lab, self.workload.with_nics);
+        if !self.file_system.supports(FaultKind::FailReplica) {
+            self.left_out.push("fail-replica (requires ext4)".into());
+        }
         for what in &self.left_out {
             self.workload.journal.note(&format!("not tested: {what}"));
         }
@@ -288,14 +304,18 @@ impl Run {
                 vms,
                 mut faults,
                 all_operations,
+                unthrottled,
+                ..
             } => {
-                faults.retain(|kind| !kind.needs_disk() || lab.no_disks.is_none());
+                faults.retain(|kind| can_inject(lab, self.file_system, *kind));
                 let deadline = Instant::now() + duration;
                 let steps: Box<dyn Iterator<Item = Step>> = match all_operations {
                     true => Box::new(AllOperations::new(seed, nodes, vms, faults)),
                     false => Box::new(Generator::new(seed, nodes, vms, faults)),
                 };
-                Box::new(steps.take_while(move |_| Instant::now() < deadline))
+                Box::new(
+                    unthrottle(steps, unthrottled).take_while(move |_| Instant::now() < deadline),
+                )
             }
         };
         let journal = self.workload.journal.clone();
@@ -368,7 +388,7 @@ impl Run {
                     self.damage.perform(w, t, replica, &step.text, self.timeout)
                 })
             }
-            Action::Fault(fault) if fault.kind.needs_disk() && target.lab.no_disks.is_some() => {
+            Action::Fault(fault) if !can_inject(&target.lab, self.file_system, fault.kind) => {
                 self.has_skipped_fault = true;
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())

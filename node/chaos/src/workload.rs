@@ -236,6 +236,7 @@ impl Workload {
                 dirty_rate,
                 has_hot_plug,
                 data_disks,
+                is_unthrottled,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
@@ -243,7 +244,7 @@ impl Workload {
                     vm,
                     (*disk, *data_disks),
                     node.as_deref(),
-                    *dirty_rate,
+                    (*dirty_rate, *is_unthrottled),
                     *has_hot_plug,
                 )?;
                 if matches!(disk, DiskKind::Replicated(_)) {

@@ -118,7 +118,11 @@ pub(crate) fn sweep(parent: &Path, prefix: &str) {
 pub(crate) fn stop(dir: &Path) -> io::Result<()> {
     for entry in entries(dir)?.iter().filter(|entry| *entry != WHOLE) {
         let path = dir.join(entry);
-        if !path.is_dir() {
+        // XFS fails even `stat` after it was shut down.
+        let has_failed = path
+            .symlink_metadata()
+            .is_err_and(|error| error.raw_os_error() == Some(libc::EIO));
+        if !path.is_dir() && !has_failed {
             continue;
         }
         // A process that waits for a frozen file system cannot be killed. The mount may be in another namespace.
@@ -131,7 +135,7 @@ pub(crate) fn stop(dir: &Path) -> io::Result<()> {
             let _ = LoopMount::open(&path).and_then(|mount| mount.set_frozen(false));
         }
         processes::kill_below(&path);
-        if LoopMount::open(&path).is_ok() {
+        if has_failed || LoopMount::open(&path).is_ok() {
             unmount(&path, UnmountFlags::DETACH)?;
         }
     }

@@ -1,4 +1,4 @@
-//! A node's disk: ext4 on a loop device, which can lose power, fill up, stall and fail.
+//! A node's disk: ext4 or XFS on a loop device, which can lose power, fill up, stall and fail.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,11 +19,18 @@ const BLOCK_BYTES: u64 = 4096;
 const FILLER: &str = "filler";
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Format {
+    Ext4,
+    Xfs,
+}
+
 /// The file system of a node's data directory.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
     dir: PathBuf,
+    format: Format,
     powered: bool,
     stalled: bool,
     full: bool,
@@ -33,15 +40,22 @@ pub struct Disk {
 
 impl Disk {
     /// Creates the file system and mounts it at `dir`. The caller is in a private mount namespace.
-    pub(crate) fn create(image: PathBuf, dir: &Path) -> io::Result<Self> {
+    pub(crate) fn create(image: PathBuf, dir: &Path, format: Format) -> io::Result<Self> {
         File::create_new(&image)?.set_len(SIZE_BYTES)?;
-        let layout = "-q -F -b 4096 -m 0 -N 8192 -J size=16 -O ^resize_inode,sparse_super2 \
-                      -E lazy_itable_init=1,lazy_journal_init=1,nodiscard";
-        run(tool("mkfs.ext4").args(layout.split(' ')).arg(&image))?;
+        let (mkfs, layout) = match format {
+            Format::Ext4 => (
+                "mkfs.ext4",
+                "-q -F -b 4096 -m 0 -N 8192 -J size=16 -O ^resize_inode,sparse_super2 \
+                 -E lazy_itable_init=1,lazy_journal_init=1,nodiscard",
+            ),
+            Format::Xfs => ("mkfs.xfs", "-q -K -m reflink=1"),
+        };
+        run(tool(mkfs).args(layout.split(' ')).arg(&image))?;
         fs::create_dir_all(dir)?;
         let disk = Self {
             image,
             dir: dir.into(),
+            format,
             powered: true,
             stalled: false,
             full: false,
@@ -79,7 +93,7 @@ impl Disk {
     }
 
     /// Fails writes to these files, even through open descriptors, and allows writes to all others. The paths are relative to
-    /// the file system's root. Does nothing without power.
+    /// the file system's root. Does nothing without power. XFS still allows writes through open descriptors.
     ///
     /// # Errors
     /// The kernel's error.
@@ -183,14 +197,13 @@ impl Disk {
     }
 
     fn mount(&self) -> io::Result<()> {
-        // What has reached the image survives a simulated power cut, so a sync need not wait for the host's disk too.
-        let options = [
-            "-n",
-            "-t",
-            "ext4",
-            "-o",
-            "loop,noatime,noinit_itable,nobarrier",
-        ];
+        let (kind, options) = match self.format {
+            // What has reached the image survives a simulated power cut, so a sync need not wait for the host's disk too.
+            Format::Ext4 => ("ext4", "loop,noatime,noinit_itable,nobarrier"),
+            // XFS has no such option.
+            Format::Xfs => ("xfs", "loop,noatime"),
+        };
+        let options = ["-n", "-t", kind, "-o", options];
         run(tool("mount").args(options).arg(&self.image).arg(&self.dir))
     }
 }

@@ -14,7 +14,7 @@ use std::process::Command;
 use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// linux/fs.h and linux/ext4.h.
+/// linux/fs.h and linux/ext4.h. `XFS_IOC_GOINGDOWN` and its flag have the same values as those of ext4.
 const FIFREEZE: u64 = 0xc004_5877;
 const FITHAW: u64 = 0xc004_5878;
 const EXT4_IOC_SHUTDOWN: u64 = 0x8004_587d;

@@ -16,6 +16,7 @@ use godwit_system::wait::{self, Watched};
 use rustix::process::{Pid, Signal};
 
 use crate::cleanup::{self, Claim, Owned};
+use crate::disk::Format;
 use crate::links::{Impaired, Links};
 use crate::network::{self, Site};
 use crate::processes::{self, NODE_VARIABLE, Process};
@@ -73,11 +74,11 @@ pub fn sleep(signals: Option<Signals>, time: Duration) -> Result<(), CodedError>
 }
 
 impl Lab {
-    /// Prepares directories, disks and the network, and starts no node yet. With faults and root, the calling thread
+    /// Prepares directories, disks and the network, and starts no node yet. With root, and faults or XFS, the calling thread
     /// enters a private mount namespace.
     ///
     /// # Errors
-    /// The directory cannot be used, or no port is free.
+    /// The directory cannot be used, no port is free, or XFS is unavailable.
     pub fn new(options: Options) -> Result<Self, CodedError> {
         let signals = options.interruptible.then(Signals::install).transpose();
         let signals = signals.map_err(|e| failed("cannot install signal handlers", &e))?;
@@ -86,8 +87,12 @@ impl Lab {
             false => Err(io::Error::other("requires root")),
         };
         // Before the watchdog starts, so that it sees the mounts.
-        let mounts =
-            (options.faults).then(|| root().and_then(|()| kernel::enter_mount_namespace()));
+        let has_xfs = !options.xfs_nodes.is_empty();
+        let mounts = (options.faults || has_xfs)
+            .then(|| root().and_then(|()| kernel::enter_mount_namespace()));
+        if has_xfs && let Some(Err(error)) = &mounts {
+            return Err(no_xfs(error));
+        }
         let (dir, claim) = claim(&options)?;
         let mut lab = Self {
             options,
@@ -122,10 +127,12 @@ impl Lab {
         for (name, site) in names.iter().zip(sites) {
             lab.add(name, site, vec![lab.options.program.clone().into()])?;
         }
-        if let Some(mounts) = mounts {
+        if let Some(mounts) = mounts.filter(|_| lab.options.faults) {
             let created = mounts.and_then(|()| {
-                lab.nodes.iter_mut().try_for_each(|node| {
-                    node.disk = Some(Disk::create(node.dir.with_extension("img"), &node.dir)?);
+                let mut others = lab.nodes.iter_mut().filter(|node| node.disk.is_none());
+                others.try_for_each(|node| {
+                    let image = node.dir.with_extension("img");
+                    node.disk = Some(Disk::create(image, &node.dir, Format::Ext4)?);
                     Ok(())
                 })
             });
@@ -137,7 +144,7 @@ impl Lab {
     /// Adds a node on `host`, and returns its index. Creates and starts nothing yet.
     ///
     /// # Errors
-    /// The lab's directory already has a file of that name.
+    /// The lab's directory already has a file of that name, or XFS is unavailable.
     pub fn add_node(&mut self, name: &str, host: Host) -> Result<usize, CodedError> {
         self.add(name, Site::at(host.listen), host.command)?;
         Ok(self.nodes.len() - 1)
@@ -147,11 +154,15 @@ impl Lab {
         for suffix in ["", ".log", ".img"] {
             self.claim_entry(&format!("{name}{suffix}"))?;
         }
+        let dir = self.dir.join(name);
+        let is_xfs = self.options.xfs_nodes.iter().any(|node| node == name);
+        let disk = is_xfs.then(|| Disk::create(dir.with_extension("img"), &dir, Format::Xfs));
+        let disk = disk.transpose().map_err(|error| no_xfs(&error))?;
         self.options.nodes.push(name.into());
         self.nodes.push(Node {
-            dir: self.dir.join(name),
+            dir,
             site,
-            disk: None,
+            disk,
             command,
             daemon: None,
             boots: 0,
@@ -484,6 +495,11 @@ fn claim(options: &Options) -> Result<(PathBuf, Claim), CodedError> {
         Ok((dir, claim))
     };
     claimed().map_err(|error| unusable(path, &error))
+}
+
+fn no_xfs(error: &io::Error) -> CodedError {
+    failed("cannot create an XFS file system for a node", error)
+        .with_fix("run as root, on a host with loop devices and the package xfsprogs")
 }
 
 fn unusable(dir: &Path, error: &io::Error) -> CodedError {

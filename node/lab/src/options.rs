@@ -32,6 +32,8 @@ pub struct Options {
     pub fast_leases: bool,
     /// Whether the network and the disks can be made to fail. Such a lab cannot outlive its creator.
     pub faults: bool,
+    /// The nodes whose files are on XFS, where copies share blocks. This requires root, and such a lab cannot outlive its creator.
+    pub xfs_nodes: Vec<String>,
     /// Whether Ctrl-C interrupts waits instead of killing the program.
     pub interruptible: bool,
 }
@@ -49,6 +51,7 @@ impl Options {
             place: Place::Below(std::env::temp_dir()),
             fast_leases: true,
             faults: false,
+            xfs_nodes: Vec::new(),
             interruptible: false,
         }
     }

@@ -10,7 +10,7 @@ use clap::{Args, Subcommand, value_parser};
 use godwit_chaos::generate::Seed;
 use godwit_chaos::local::{self, Plan};
 use godwit_chaos::report::Report;
-use godwit_chaos::scenario::{FaultKind, NODE_NAMES, Scenario, parse_duration};
+use godwit_chaos::scenario::{FaultKind, FileSystem, NODE_NAMES, Scenario, parse_duration};
 use godwit_chaos::{cluster, shrink};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
@@ -65,6 +65,17 @@ pub(super) struct Run {
     /// Number of canary VMs
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
     canaries: u16,
+    /// Number of canaries that write to their disks as fast as they can
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        conflicts_with = "cluster"
+    )]
+    unthrottled: u16,
+    /// File system of the nodes: ext4, xfs (snapshots and clones share blocks) or mixed; the last two require root
+    #[arg(long, value_name = "TYPE", default_value_t, conflicts_with = "cluster")]
+    file_system: FileSystem,
     #[command(flatten)]
     common: Common,
     /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node, the only faults are canceled and
@@ -165,6 +176,8 @@ impl Run {
             nodes: self.nodes.into(),
             vms: self.canaries.into(),
             all_operations: self.all_operations,
+            unthrottled: self.unthrottled.into(),
+            file_system: self.file_system,
             faults: match self.faults.is_empty() {
                 true if self.all_operations => vec![FaultKind::PowerCut],
                 true => FaultKind::NAMES.map(|(_, kind)| kind).into(),

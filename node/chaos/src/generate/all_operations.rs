@@ -221,6 +221,7 @@ mod tests {
         let text = Scenario {
             nodes: 3,
             workers: 0,
+            file_system: Default::default(),
             steps: draw().collect(),
         }
         .to_string();

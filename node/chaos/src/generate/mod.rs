@@ -529,6 +529,7 @@ mod tests {
         Scenario {
             nodes: 3,
             workers: 0,
+            file_system: Default::default(),
             steps,
         }
         .to_string()
@@ -614,6 +615,7 @@ mod tests {
             Scenario {
                 nodes: 3,
                 workers: 0,
+                file_system: Default::default(),
                 steps,
             }
             .to_string()

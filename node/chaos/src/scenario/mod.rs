@@ -1,9 +1,11 @@
 //! Scenarios: the steps of a run, one per line. `docs/guide/chaos.md` describes the format.
 
+mod file_system;
 mod parse;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use godwit_proto::api::{CaStage, ReplicationState};
 use godwit_proto::cluster::OperationType;
 use godwit_proto::migrate::{Mode, Transport};
 
+pub use file_system::FileSystem;
 pub use parse::{ParseError, parse_duration};
 
 /// The version of the file format.
@@ -26,6 +29,8 @@ pub struct Scenario {
     pub nodes: usize,
     /// How many of the last nodes are workers.
     pub workers: usize,
+    /// What the nodes keep their files on.
+    pub file_system: FileSystem,
     /// The steps, in order.
     pub steps: Vec<Step>,
 }
@@ -36,9 +41,29 @@ impl fmt::Display for Scenario {
         if self.workers > 0 {
             writeln!(f, "workers {}", self.workers)?;
         }
+        if self.file_system != FileSystem::default() {
+            writeln!(f, "file-system {}", self.file_system)?;
+        }
         writeln!(f)?;
         self.steps.iter().try_for_each(|step| writeln!(f, "{step}"))
     }
+}
+
+/// Makes the first `count` canaries of generated `steps` unthrottled. It draws nothing, so a seed keeps its steps.
+pub(crate) fn unthrottle(
+    steps: impl Iterator<Item = Step>,
+    count: usize,
+) -> impl Iterator<Item = Step> {
+    let mut chosen = BTreeSet::new();
+    steps.map(move |step| match &step.action {
+        Action::Operation(Operation::Create { vm, disk, .. })
+            if *disk != DiskKind::None && (chosen.len() < count || chosen.contains(vm)) =>
+        {
+            chosen.insert(vm.clone());
+            Step::generated(&format!("{step} unthrottled=yes"))
+        }
+        _ => step,
+    })
 }
 
 /// A line of a scenario.
@@ -87,6 +112,8 @@ pub(crate) enum Operation {
         has_hot_plug: bool,
         /// The number of permanent disks after the first.
         data_disks: usize,
+        /// Whether the canary writes to its first disk as fast as it can.
+        is_unthrottled: bool,
     },
     Start(String),
     Stop(String),

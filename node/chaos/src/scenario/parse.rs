@@ -13,8 +13,9 @@ use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
-    Action, CopyKind, DiskKind, Fault, FaultKind, HardwareChange, Migrate, NODE_NAMES, NodeRef,
-    Operation, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step, Transfer, VERSION,
+    Action, CopyKind, DiskKind, Fault, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
+    NodeRef, Operation, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step, Transfer,
+    VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
@@ -51,7 +52,7 @@ impl FromStr for Scenario {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let (mut nodes, mut steps, mut vms) = (3, Vec::new(), BTreeSet::new());
-        let mut workers = 0;
+        let (mut workers, mut file_system) = (0, FileSystem::default());
         // The open `repeat`: its line, its first step and its count.
         let mut repeat: Option<(usize, usize, usize)> = None;
         for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
@@ -81,6 +82,12 @@ impl FromStr for Scenario {
                     let count = count.filter(|n| *n < nodes && steps.is_empty());
                     let rule = "`workers` must be less than `nodes` and must precede the steps";
                     workers = count.ok_or(error(rule.into()))?;
+                }
+                ["file-system", ..] if steps.is_empty() => {
+                    file_system = words[1..].join(" ").parse().map_err(error)?;
+                }
+                ["file-system", ..] => {
+                    return Err(error("`file-system` must precede the steps".into()));
                 }
                 ["repeat", ..] => {
                     let count = words[1..].join(" ").parse().ok();
@@ -127,6 +134,7 @@ impl FromStr for Scenario {
         Ok(Self {
             nodes,
             workers,
+            file_system,
             steps,
         })
     }
@@ -355,8 +363,13 @@ impl Known<'_> {
                         "disks=N requires disk=replicated, and excludes hot-plug=yes".into(),
                     );
                 }
+                let is_unthrottled = args.flag("unthrottled")?;
+                if is_unthrottled && args.options.get("disk") == Some(&"none") {
+                    return Err("unthrottled=yes requires a disk".into());
+                }
                 Operation::Create {
                     vm,
+                    is_unthrottled,
                     data_disks,
                     disk: match args.option("disk", |name| choice("disk", name, &disks))? {
                         Some(DiskKind::Replicated(default)) => {

@@ -56,6 +56,8 @@ fn a_mistake_is_reported_with_its_line() {
         ("reboot-vm web disk=1", "does not accept"),
         ("cancel-operation index=x", "invalid value"),
         ("drain a until=copying", "use one of started, finished"),
+        ("file-system xfs", "must precede the steps"),
+        ("create db disk=none unthrottled=yes", "requires a disk"),
         ("repeat 0", "requires a count"),
         ("repeat 2", "without `end`"),
         ("end", "without `repeat`"),
@@ -67,6 +69,19 @@ fn a_mistake_is_reported_with_its_line() {
         assert!(error.message.contains(message), "{error}");
     }
     assert!("# nothing".parse::<Scenario>().is_err());
+}
+
+#[test]
+fn the_file_system_and_unthrottled_canaries_are_saved_with_a_scenario() {
+    let text = |option| {
+        format!(
+            "version 1\nnodes 3\nfile-system mixed\n\ncreate db{option}\ncreate web\ntry create db{option}\n"
+        )
+    };
+    let mut scenario: Scenario = text("").parse().unwrap();
+    scenario.steps = unthrottle(scenario.steps.into_iter(), 1).collect();
+    assert_eq!(scenario.to_string(), text(" unthrottled=yes"));
+    assert!("file-system zfs\ncheck".parse::<Scenario>().is_err());
 }
 
 #[test]
