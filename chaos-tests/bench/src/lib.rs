@@ -120,7 +120,7 @@ pub enum Subject {
     Images,
     /// Drains and their plans, the dashboard, watchers.
     Operate,
-    /// Replicated volumes: latency, throughput, resync, migration.
+    /// Replicated volumes: latency, throughput, resync, migration, snapshots, idle cost.
     Disks,
     /// Snapshots and backups, beside restic.
     Backup,
@@ -177,7 +177,7 @@ pub struct Bench {
     pub only: String,
     /// The program under measurement; this one where there are no guests.
     pub godwit: PathBuf,
-    /// An earlier version's `godwit`, for the parts `overhead` of `hot-plug` and `authorization` of `control`.
+    /// An earlier version's `godwit`, for the parts `overhead` of `hot-plug`, `authorization` of `control` and `idle` of `disks`.
     pub baseline: Option<PathBuf>,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,

@@ -10,7 +10,8 @@ usage: bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]
   --quick     run fewer repetitions; finishes in minutes
   --json      print the results as one JSON document
   --only      run only the parts whose name contains PART
-  --baseline  an earlier version's godwit, for `overhead` of `hot-plug` and `authorization` of `control`";
+  --baseline  an earlier version's godwit, for `overhead` of `hot-plug`, `authorization` of `control` and `idle` of `disks`
+GODWIT_BIN names a godwit binary to measure instead of a new release build.";
 
 /// How it is used, with the subjects and their parts.
 fn usage() -> String {

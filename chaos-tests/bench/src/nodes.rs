@@ -1,4 +1,4 @@
-//! A cluster of two nodes in network namespaces, which reach each other over a bridge of the host outside.
+//! A cluster of nodes in network namespaces, which reach each other over a bridge of the host outside.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ pub(super) const SHORT: Duration = Duration::from_secs(30);
 /// An import, a boot, or a move, also on a software processor.
 pub(super) const LONG: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(50);
-/// Two nodes and what is outside of them. Everything ends when this is dropped.
+/// The nodes and what is outside of them. Everything ends when this is dropped.
 pub(super) struct Cluster {
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
     pub(super) lab: Lab,
-    /// `a` and `b`.
-    pub(super) nodes: [Host; 2],
+    /// `a`, `b` and so on.
+    pub(super) nodes: Vec<Host>,
     /// Where the nodes' way out leads.
     pub(super) outside: Host,
 }
@@ -39,22 +39,37 @@ impl Cluster {
         Self::on(bench, processor)
     }
 
-    /// With this `--processor`.
+    /// Two nodes with this `--processor`.
     pub(super) fn on(bench: &Bench, processor: &str) -> Result<Self, BenchError> {
+        Self::with(Options {
+            daemon_options: vec!["--processor".into(), processor.into()],
+            ..Self::options(bench, godwit::program()?)
+        })
+    }
+
+    /// Nodes `a` and `b` in the benchmark's directory, with default leases.
+    pub(super) fn options(bench: &Bench, program: PathBuf) -> Options {
+        Options {
+            place: Place::At(bench.folder.path().into()),
+            fast_leases: false,
+            ..Options::new(program, "bench", &["a", "b"])
+        }
+    }
+
+    pub(super) fn with(mut options: Options) -> Result<Self, BenchError> {
         let outside = Host::new()?;
         outside.ip(&[
             "link add lan type bridge",
             "address add 203.0.113.2/24 dev lan",
             "link set lan up",
         ])?;
-        let (program, nodes) = (godwit::program()?, [Host::new()?, Host::new()?]);
-        let mut lab = Lab::new(Options {
-            daemon_options: vec!["--processor".into(), processor.into()],
-            place: Place::At(bench.folder.path().into()),
-            fast_leases: false,
-            ..Options::new(&program, "bench", &[])
-        })?;
-        for ((name, host), number) in ["a", "b"].into_iter().zip(&nodes).zip(10..) {
+        let (program, names) = (options.program.clone(), std::mem::take(&mut options.nodes));
+        let nodes = names
+            .iter()
+            .map(|_| Host::new())
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut lab = Lab::new(options)?;
+        for ((name, host), number) in names.iter().zip(&nodes).zip(10..) {
             let (port, address) = (format!("to-{name}"), Ipv4Addr::new(203, 0, 113, number));
             host.wire("wan", &outside, &port)?;
             outside.ip(&[&format!("link set {port} master lan up")])?;

@@ -1,4 +1,4 @@
-//! Godwit's side: volumes and VMs on a cluster of two nodes, operated through the CLI.
+//! Godwit's side: volumes and VMs on a cluster, operated through the CLI.
 
 use std::fs;
 use std::path::PathBuf;
@@ -6,24 +6,40 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use godwit_chaos_tests::nested::external;
+use godwit_lab::Options;
+use godwit_proto::api::{ReplicationState, Volume};
 use serde_json::Value;
 
+use super::super::hosts::failed;
 use super::super::nodes::{Cluster, LONG, SHORT};
 use super::super::{Bench, BenchError};
-use super::{IDLE, MEMORY_MIB, fill};
+use super::{IDLE, MEMORY_MIB, Shape, fill};
 
 /// Each poll starts a process, which competes with a resync.
-const POLL: Duration = Duration::from_millis(150);
+const POLL: Duration = Duration::from_millis(100);
+/// In a replica's metadata file (`docs/spec/replication.md`).
+const MARKS_OFFSET: usize = 4096;
+pub(super) const MIGRATION_TIMEOUT_S: u64 = 180;
 
 /// Nodes `a` and `b`, without a limit on resyncs.
 pub(super) struct Nodes(pub(super) Cluster);
 
 impl Nodes {
     pub(super) fn new(bench: &Bench) -> Result<Self, BenchError> {
-        let nodes = Self(Cluster::on(bench, "auto")?);
-        nodes.until("both nodes have the default pool", || {
+        Self::with(bench, |_| {})
+    }
+
+    pub(super) fn with(
+        bench: &Bench,
+        adjust: impl FnOnce(&mut Options),
+    ) -> Result<Self, BenchError> {
+        let mut options = Cluster::options(bench, bench.godwit.clone());
+        adjust(&mut options);
+        let nodes = Self(Cluster::with(options)?);
+        fs::write(nodes.kernel(), godwit_vmm::payload::ELF).map_err(failed("write the guest"))?;
+        nodes.until("all nodes have the default pool", || {
             let pools = nodes.run("pool list").ok()?;
-            (pools["items"][0]["nodes"].as_array()?.len() == 2).then_some(())
+            (pools["items"][0]["nodes"].as_array()?.len() == nodes.0.nodes.len()).then_some(())
         })?;
         nodes.run("cluster settings --resync-rate 0")?;
         Ok(nodes)
@@ -31,6 +47,21 @@ impl Nodes {
 
     pub(super) fn run(&self, line: &str) -> Result<Value, BenchError> {
         self.0.godwit(&line.split(' ').collect::<Vec<_>>(), LONG)
+    }
+
+    /// The guest that QEMU runs too. The measured binary may have another version built in.
+    fn kernel(&self) -> PathBuf {
+        self.0.directory.join("guest.elf")
+    }
+
+    /// The traffic of `b` so far, in both directions.
+    pub(super) fn wire_mb(&self) -> Result<f64, BenchError> {
+        let mut command = self.0.nodes[1].command("ip");
+        let line = external::run(command.args(["-s", "-j", "link", "show", "wan"]), SHORT)?;
+        let links: Value = serde_json::from_str(&line).unwrap_or_default();
+        let counts = ["rx", "tx"].map(|direction| links[0]["stats64"][direction]["bytes"].as_f64());
+        let (total, key) = (counts.into_iter().sum::<Option<f64>>(), "bytes".into());
+        Ok(total.ok_or(BenchError::Report { line, key })? / 1e6)
     }
 
     /// Limits each direction to 1 Gb/s, including Ethernet headers.
@@ -42,25 +73,46 @@ impl Nodes {
         Ok(())
     }
 
-    /// Creates a volume that is full of data, with its primary on `a`. Returns the primary's file.
+    /// Creates a volume with its primary on `a`. Returns the primary's file.
     pub(super) fn create_volume(
         &self,
         name: &str,
-        mib: u64,
+        shape: Shape,
         replicas: usize,
     ) -> Result<PathBuf, BenchError> {
+        let file = self.create_empty(name, shape.size_mib)?;
+        fill(&file, shape.data_mib)?;
+        self.replicate(name, replicas)?;
+        if replicas > 1 {
+            // A new replica is fully marked, which would spare a workload the cost of marking.
+            self.until("the marks are cleared", || {
+                let metadata = fs::read(file.with_extension("replica")).ok()?;
+                metadata
+                    .get(MARKS_OFFSET..)?
+                    .iter()
+                    .all(|byte| *byte == 0)
+                    .then_some(())
+            })?;
+        }
+        Ok(file)
+    }
+
+    /// Creates a volume on `a`, and returns its file.
+    pub(super) fn create_empty(&self, name: &str, mib: u64) -> Result<PathBuf, BenchError> {
         let created = self.run(&format!("volume create {name} --node a --size {mib}M"))?;
         // The first boot creates the file.
         let vm = self.start("filler", Some(name), IDLE)?;
         vm.last_line("godwit-payload")?;
         vm.delete()?;
         let pool = self.0.directory.join("a/guest-volumes");
-        let file = pool.join(text(&created, "/id")?);
-        fill(&file, mib)?;
+        Ok(pool.join(text(&created, "/id")?))
+    }
+
+    pub(super) fn replicate(&self, name: &str, replicas: usize) -> Result<(), BenchError> {
         if replicas > 1 {
             self.run(&format!("volume set {name} --replicas {replicas}"))?;
         }
-        self.until_in_sync(name, replicas).map(|_| file)
+        self.until_in_sync(name, replicas).map(drop)
     }
 
     /// Waits until a volume has exactly `replicas`, all in sync. Returns their description.
@@ -69,6 +121,22 @@ impl Nodes {
             let found = self.replication(volume).ok()?;
             (found["state"] == "in-sync" && found["replicas"].as_array()?.len() == replicas)
                 .then_some(found)
+        })
+    }
+
+    /// Waits until all volumes, including those of snapshots, are in sync and meet a condition.
+    pub(super) fn until_volumes(
+        &self,
+        what: &str,
+        condition: impl Fn(&Volume) -> bool,
+    ) -> Result<(), BenchError> {
+        let is_ready = |volume: &Volume| {
+            let state = volume.replication.as_ref().map(|found| found.state);
+            state == Some(ReplicationState::InSync) && condition(volume)
+        };
+        self.until(what, || {
+            let volumes = self.0.lab.api(0).list::<Volume>().wait().ok()?.items;
+            volumes.iter().all(is_ready).then_some(())
         })
     }
 
@@ -91,8 +159,12 @@ impl Nodes {
             None => ("a".into(), String::new()),
         };
         let line = format!("vm create {name} --memory {MEMORY_MIB}M --node {node}{disk} --cmdline");
-        let words: Vec<_> = line.split(' ').chain([cmdline]).collect();
-        let id = text(&self.0.godwit(&words, SHORT)?, "/id")?;
+        let kernel = self.kernel().display().to_string();
+        let words: Vec<_> = line
+            .split(' ')
+            .chain([cmdline, "--kernel", &kernel])
+            .collect();
+        let id = text(&self.0.godwit(&words, LONG)?, "/id")?;
         Ok(Vm {
             nodes: self,
             id,
@@ -100,20 +172,15 @@ impl Nodes {
         })
     }
 
-    /// Runs a `blk-bench` workload, and returns its report.
+    /// Runs a `blk-bench` workload, and returns its VM and its report.
     pub(super) fn benchmark(
         &self,
         volume: &str,
         replicas: usize,
         cmdline: &str,
-    ) -> Result<String, BenchError> {
-        let membership = |found: &Value| -> Vec<_> {
-            let replicas = found["replicas"].as_array().into_iter().flatten();
-            replicas
-                .map(|one| (one["state"].clone(), one["since"].clone()))
-                .collect()
-        };
+    ) -> Result<(Vm<'_>, String), BenchError> {
         let before = self.until_in_sync(volume, replicas)?;
+        self.settle();
         let vm = self.start("bench", Some(volume), cmdline)?;
         let line = vm.last_line("blk-bench")?;
         // Dropping a replica would make Godwit look faster.
@@ -122,9 +189,7 @@ impl Nodes {
             let (line, key) = (after.to_string(), "continuously in-sync replica".into());
             return Err(BenchError::Report { line, key });
         }
-        vm.delete()?;
-        self.settle();
-        Ok(line)
+        Ok((vm, line))
     }
 
     /// Waits for writeback, and for the resync that follows a forced stop, so that neither slows the next turn.
@@ -146,12 +211,14 @@ impl Nodes {
         let deadline = Instant::now() + SHORT;
         loop {
             let before = cpu_ticks();
-            sleep(POLL * 2);
+            sleep(POLL * 3);
             if cpu_ticks().abs_diff(before) <= 3 || Instant::now() > deadline {
                 break;
             }
         }
-        let _ = fs::File::open(&self.0.directory).map(rustix::fs::syncfs);
+        for dir in self.0.lab.data_dirs() {
+            let _ = fs::File::open(dir).map(rustix::fs::syncfs);
+        }
     }
 
     pub(super) fn until<T>(
@@ -159,13 +226,13 @@ impl Nodes {
         what: &str,
         mut poll: impl FnMut() -> Option<T>,
     ) -> Result<T, BenchError> {
-        Ok(self.0.lab.until(what, |_| {
+        self.0.until(what, |_| {
             let found = poll();
             if found.is_none() {
                 sleep(POLL);
             }
-            Ok(found)
-        })?)
+            found
+        })
     }
 }
 
@@ -179,29 +246,36 @@ pub(super) struct Vm<'a> {
 impl Vm<'_> {
     /// The latest complete line of its serial port that begins with `keyword`. Waits for the first.
     pub(super) fn last_line(&self, keyword: &str) -> Result<String, BenchError> {
+        let what = format!("the guest prints `{keyword}`");
+        self.nodes.until(&what, || self.printed(keyword))
+    }
+
+    /// As [`Self::last_line`], without waiting.
+    pub(super) fn printed(&self, keyword: &str) -> Option<String> {
         let processes = self.nodes.0.directory.join(&self.node).join("guests");
         let id = self.id.replace('-', "");
-        self.nodes
-            .until(&format!("the guest prints `{keyword}`"), || {
-                let mut entries = fs::read_dir(&processes).ok()?.flatten();
-                let process =
-                    entries.find(|entry| entry.file_name().to_string_lossy().starts_with(&id))?;
-                let log = fs::read_to_string(process.path().join("serial.log")).ok()?;
-                let line = log
-                    .rsplit_once('\n')?
-                    .0
-                    .lines()
-                    .rfind(|line| line.starts_with(keyword))?;
-                Some(line.trim_end().into())
-            })
+        let entries = fs::read_dir(processes).ok()?.flatten();
+        let own = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&id));
+        let logs = own.map(|process| process.path().join("serial.log"));
+        let newest = logs.max_by_key(|log| log.metadata().and_then(|log| log.modified()).ok())?;
+        let log = fs::read_to_string(newest).ok()?;
+        let mut lines = log.rsplit_once('\n')?.0.lines();
+        Some(
+            lines
+                .rfind(|line| line.starts_with(keyword))?
+                .trim_end()
+                .into(),
+        )
     }
 
     /// Migrates it to the other node. Returns the time of the whole command.
     pub(super) fn migrate(&mut self) -> Result<Duration, BenchError> {
         self.node = if self.node == "a" { "b" } else { "a" }.into();
         let started = Instant::now();
-        self.nodes
-            .run(&format!("vm migrate {} --target {}", self.id, self.node))?;
+        self.nodes.run(&format!(
+            "vm migrate {} --target {} --timeout {MIGRATION_TIMEOUT_S}",
+            self.id, self.node
+        ))?;
         Ok(started.elapsed())
     }
 
@@ -222,6 +296,12 @@ impl Vm<'_> {
         self.nodes.run(&format!("vm stop --force {}", self.id))?;
         self.nodes.run(&format!("vm delete {}", self.id)).map(drop)
     }
+}
+
+/// Changes whenever a replica leaves or joins the in-sync set.
+pub(super) fn membership(replication: &Value) -> Vec<(&Value, &Value)> {
+    let replicas = replication["replicas"].as_array().into_iter().flatten();
+    replicas.map(|one| (&one["state"], &one["since"])).collect()
 }
 
 fn text(document: &Value, pointer: &str) -> Result<String, BenchError> {

@@ -9,12 +9,12 @@ use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, image};
 use super::ceph::{Ceph, Store};
 use super::cluster::Nodes;
-use super::qemu::Mirror;
-use super::{IDLE, MEMORY_MIB};
+use super::qemu::{MIRROR, Mirror};
+use super::{IDLE, MEMORY_MIB, Shape, require_space};
 
-pub(super) const DISK_MIB: u64 = 128;
+pub(super) const DATA_MIB: u64 = 128;
+const LARGE: Shape = Shape::large(DATA_MIB);
 const BOTH: &[End] = &[End::Source, End::Target];
-const MIRROR: &str = "QEMU write-blocking mirror, TLS";
 const GIGABIT_MB_S: f64 = 125.0;
 
 /// A workload of `blk-bench`.
@@ -25,7 +25,12 @@ pub(super) struct Case {
 }
 
 pub(super) const FLUSH: Case = Case {
-    name: "4 KiB write + flush, depth 1",
+    name: "4 KiB write + flush within 128 MiB, depth 1",
+    options: "op:randwrite,flush:on,size:128M",
+    unit: "ms",
+};
+const SCATTERED_FLUSH: Case = Case {
+    name: "4 KiB write + flush across 1 TiB, depth 1",
     options: "op:randwrite,flush:on",
     unit: "ms",
 };
@@ -62,10 +67,7 @@ impl Case {
 
     /// The figure in the guest's report. A latency is the mean.
     pub(super) fn result(&self, line: String) -> Result<f64, BenchError> {
-        if number(&line, "errors")? != 0.0 {
-            let key = "errors=0".into();
-            return Err(BenchError::Report { line, key });
-        }
+        let line = without_errors(line)?;
         let rate = number(&line, "done")? / number(&line, "duration_ns")? * 1e9;
         Ok(match self.unit {
             "ms" => 1e3 / rate,
@@ -79,17 +81,78 @@ impl Case {
     }
 }
 
+/// Rejects a report of `blk-bench` with failed requests.
+pub(super) fn without_errors(line: String) -> Result<String, BenchError> {
+    if number(&line, "errors")? != 0.0 {
+        let key = "errors=0".into();
+        return Err(BenchError::Report { line, key });
+    }
+    Ok(line)
+}
+
+/// One run of a workload on a new disk.
+#[derive(Clone, Copy)]
+struct Turn<'a> {
+    bench: &'a Bench,
+    case: &'a Case,
+    shape: Shape,
+    is_link_limited: bool,
+}
+
+impl<'a> Turn<'a> {
+    fn new(bench: &'a Bench, case: &'a Case) -> Self {
+        Self {
+            bench,
+            case,
+            shape: LARGE,
+            is_link_limited: false,
+        }
+    }
+
+    fn godwit(self, replicas: usize) -> Result<f64, BenchError> {
+        let nodes = self.nodes()?;
+        nodes.create_volume("data", self.shape, replicas)?;
+        let (_, line) = nodes.benchmark("data", replicas, &self.case.cmdline(self.bench))?;
+        self.case.result(line)
+    }
+
+    fn qemu(self, writethrough: bool) -> Result<Option<f64>, BenchError> {
+        let nodes = self.nodes()?;
+        let Some(mirror) = Mirror::new(self.bench, &nodes, self.shape, BOTH)? else {
+            return Ok(None);
+        };
+        let line = mirror.benchmark(&self.case.cmdline(self.bench), writethrough)?;
+        self.case.result(line).map(Some)
+    }
+
+    fn nodes(self) -> Result<Nodes, BenchError> {
+        // Two seconds of sequential writes on two replicas.
+        require_space(self.bench.folder.path(), 4096)?;
+        let nodes = Nodes::new(self.bench)?;
+        if self.is_link_limited {
+            nodes.limit_link()?;
+        }
+        Ok(nodes)
+    }
+
+    fn beside_mirror(self, setup: &str, aim: Aim) -> Result<Row, BenchError> {
+        let (mut ours, mut theirs) = (Samples::new(), Samples::new());
+        for _ in 0..self.bench.repeats(1, 5) {
+            ours.push(self.godwit(2)?);
+            theirs.extend(self.qemu(false)?);
+        }
+        Ok(self.case.row(setup, &ours, aim).beside(MIRROR, &theirs))
+    }
+}
+
 pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let nodes = Nodes::new(bench)?;
-    nodes.create_volume("data", DISK_MIB, 2)?;
-    nodes.create_volume("single", DISK_MIB, 1)?;
-    let mirror = Mirror::new(bench, &nodes, DISK_MIB, BOTH)?;
-    let on_disk = Ceph::start(bench, Store::Disk, DISK_MIB)?;
+    let scattered = Turn::new(bench, &SCATTERED_FLUSH).beside_mirror("2 replicas", Aim::Nothing)?;
+    let on_disk = Ceph::start(bench, Store::Disk, DATA_MIB)?;
     let in_memory = match bench.quick {
         true => None,
-        false => Ceph::start(bench, Store::Memory, DISK_MIB)?,
+        false => Ceph::start(bench, Store::Memory, DATA_MIB)?,
     };
-    let cmdline = FLUSH.cmdline(bench);
+    let (turn, cmdline) = (Turn::new(bench, &FLUSH), FLUSH.cmdline(bench));
     let [
         mut ours,
         mut unsynced,
@@ -99,12 +162,10 @@ pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         mut single,
     ] = [const { Samples::new() }; 6];
     for _ in 0..bench.repeats(1, 5) {
-        single.push(FLUSH.result(nodes.benchmark("single", 1, &cmdline)?)?);
-        ours.push(FLUSH.result(nodes.benchmark("data", 2, &cmdline)?)?);
-        if let Some(mirror) = &mirror {
-            unsynced.push(FLUSH.result(mirror.benchmark(&cmdline, false)?)?);
-            synced.push(FLUSH.result(mirror.benchmark(&cmdline, true)?)?);
-        }
+        single.push(turn.godwit(1)?);
+        ours.push(turn.godwit(2)?);
+        unsynced.extend(turn.qemu(false)?);
+        synced.extend(turn.qemu(true)?);
         for (ceph, samples) in [(&on_disk, &mut disk), (&in_memory, &mut memory)] {
             if let Some(ceph) = ceph {
                 samples.push(FLUSH.result(ceph.benchmark(bench, &cmdline)?)?);
@@ -122,53 +183,55 @@ pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             .note("Ceph is unencrypted"),
         row(Aim::Nothing).beside("QEMU on Ceph RBD, 1 replica in memory", &memory),
         row(Aim::Nothing).beside("Godwit, 1 replica", &single),
+        scattered,
     ])
 }
 
 pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let nodes = Nodes::new(bench)?;
-    beside_mirror(
-        bench,
-        &nodes,
-        &[RANDOM_WRITE, WRITE],
-        "2 replicas",
-        Aim::AtLeastOfPeer(1.0),
-    )
+    let row =
+        |case| Turn::new(bench, case).beside_mirror("1 TiB, 2 replicas", Aim::AtLeastOfPeer(1.0));
+    Ok(vec![row(&RANDOM_WRITE)?, row(&WRITE)?])
 }
 
 pub(super) fn link(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let nodes = Nodes::new(bench)?;
-    nodes.limit_link()?;
-    beside_mirror(
-        bench,
-        &nodes,
-        &[WRITE],
-        "2 replicas, 1 Gb/s",
-        Aim::AtLeast(0.9 * GIGABIT_MB_S),
-    )
+    let turn = Turn {
+        is_link_limited: true,
+        ..Turn::new(bench, &WRITE)
+    };
+    let aim = Aim::AtLeast(0.9 * GIGABIT_MB_S);
+    Ok(vec![turn.beside_mirror("1 TiB, 2 replicas, 1 Gb/s", aim)?])
 }
 
-fn beside_mirror(
-    bench: &Bench,
-    nodes: &Nodes,
-    cases: &[Case],
-    setup: &str,
-    aim: Aim,
-) -> Result<Vec<Row>, BenchError> {
-    nodes.create_volume("data", DISK_MIB, 2)?;
-    let mirror = Mirror::new(bench, nodes, DISK_MIB, BOTH)?;
-    let mut rows = Vec::new();
-    for case in cases {
-        let (cmdline, mut ours, mut theirs) = (case.cmdline(bench), Samples::new(), Samples::new());
-        for _ in 0..bench.repeats(1, 5) {
-            ours.push(case.result(nodes.benchmark("data", 2, &cmdline)?)?);
-            if let Some(mirror) = &mirror {
-                theirs.push(case.result(mirror.benchmark(&cmdline, false)?)?);
-            }
+/// Whether the cost of a second replica depends on the size of the disk.
+pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let large = Turn::new(bench, &RANDOM_WRITE);
+    let small = Turn {
+        shape: Shape::full(DATA_MIB),
+        ..large
+    };
+    let mut sizes = [small, large].map(|turn| (turn, [const { Samples::new() }; 3]));
+    let mut theirs = Samples::new();
+    for _ in 0..bench.repeats(1, 5) {
+        for (turn, [ones, twos, ratios]) in &mut sizes {
+            let (one, two) = (turn.godwit(1)?, turn.godwit(2)?);
+            ones.push(one);
+            twos.push(two);
+            ratios.push(two / one);
         }
-        rows.push(case.row(setup, &ours, aim).beside(MIRROR, &theirs));
+        theirs.extend(large.qemu(false)?);
     }
-    Ok(rows)
+    let [
+        (_, [small_one, small_two, small_ratio]),
+        (_, [one, two, ratio]),
+    ] = sizes;
+    let row = |size, samples, aim| RANDOM_WRITE.row(&format!("{size}, 2 replicas"), samples, aim);
+    let what = "random writes on 1 TiB, 2 replicas relative to 1";
+    Ok(vec![
+        row("128 MiB", &small_two, Aim::Nothing).beside("1 replica", &small_one),
+        row("1 TiB", &two, Aim::Nothing).beside("1 replica", &one),
+        Row::new(what, "ratio", &ratio, Aim::AtLeastOfPeer(0.7)).beside("128 MiB", &small_ratio),
+        row("1 TiB", &two, Aim::AtLeastOfPeer(2.0)).beside(MIRROR, &theirs),
+    ])
 }
 
 /// I/O that stays on one node, against `godwit run` on a plain file. `GODWIT_RELEASED` selects another version for that.
@@ -176,8 +239,8 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let nodes = Nodes::new(bench)?;
     // Both use the same file, because the state of its page cache changes the result by a quarter.
     let files = [
-        nodes.create_volume("data-1", DISK_MIB, 1)?,
-        nodes.create_volume("data-2", DISK_MIB, 2)?,
+        nodes.create_volume("data-1", LARGE, 1)?,
+        nodes.create_volume("data-2", LARGE, 2)?,
     ];
     let kernel = image::payload(bench)?;
     let (program, baseline) = match std::env::var_os("GODWIT_RELEASED") {
@@ -186,7 +249,9 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     };
     let mut rows = Vec::new();
     for (case, replicas) in [(RANDOM_READ, 2), (READ, 2), (RANDOM_WRITE, 1), (WRITE, 1)] {
-        let (cmdline, mut ours, mut plain) = (case.cmdline(bench), Samples::new(), Samples::new());
+        // Reads of holes would measure nothing.
+        let cmdline = format!("{},size:{DATA_MIB}M", case.cmdline(bench));
+        let (mut ours, mut plain) = (Samples::new(), Samples::new());
         let guest = BenchGuest {
             memory_mib: MEMORY_MIB,
             disk: Some(files[replicas - 1].clone()),
@@ -195,22 +260,20 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let mut command = Command::new(&program);
         command.args(guest.godwit(bench).get_args());
         for _ in 0..bench.repeats(1, 5) {
-            ours.push(case.result(nodes.benchmark(
-                &format!("data-{replicas}"),
-                replicas,
-                &cmdline,
-            )?)?);
+            let (vm, line) = nodes.benchmark(&format!("data-{replicas}"), replicas, &cmdline)?;
+            ours.push(case.result(line)?);
+            vm.delete()?;
+            nodes.settle();
             let (_, line) = Program::start("godwit", &mut command)?.line("blk-bench", SHORT)?;
             plain.push(case.result(line)?);
-            nodes.settle();
         }
         let aim = plain
             .spread()
             .map_or(Aim::Nothing, |[slowest, _]| Aim::AtLeast(slowest.floor()));
         let setup = if replicas == 1 {
-            "1 replica"
+            "within 128 MiB, 1 replica"
         } else {
-            "2 replicas"
+            "within 128 MiB, 2 replicas"
         };
         rows.push(case.row(setup, &ours, aim).beside(baseline, &plain));
     }

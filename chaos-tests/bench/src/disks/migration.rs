@@ -7,22 +7,22 @@ use super::super::migrate::End;
 use super::super::nodes::SHORT;
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Row, Samples};
-use super::IDLE;
 use super::cluster::Nodes;
-use super::io::{DISK_MIB, FLUSH};
+use super::io::{DATA_MIB, FLUSH};
 use super::qemu::Mirror;
+use super::{IDLE, Shape};
 
 const BLOCK_BYTES: u64 = 64 << 10;
 const WRITE_MB_S: u64 = 20;
 /// The most blocks that the guest's `blk` workload uses.
 const BLOCKS: u64 = 4096;
-const BASELINE: &str = "QEMU block mirror and migration, TLS";
+const BASELINE: &str = "QEMU block mirror and migration, TLS, disk without holes";
 
 /// The target has no replica, so the whole disk is copied.
 pub(super) fn with_copy(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (nodes, mib) = (Nodes::new(bench)?, bench.repeats(512, 2048) as u64);
-    nodes.create_volume("data", mib, 1)?;
-    let mirror = Mirror::new(bench, &nodes, mib, &[End::Source])?;
+    nodes.create_volume("data", Shape::large(mib), 1)?;
+    let mirror = Mirror::new(bench, &nodes, Shape::full(mib), &[End::Source])?;
     let (stride, rate) = (
         (mib << 20) / BLOCKS,
         (WRITE_MB_S * 1_000_000).div_ceil(BLOCK_BYTES),
@@ -46,13 +46,13 @@ pub(super) fn with_copy(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             vm.delete()?;
 
             let Some(mirror) = &mirror else { continue };
-            mirror.clear_target()?;
+            mirror.clear(End::Target)?;
             nodes.settle();
             let mut source = mirror.start(End::Source, cmdline)?;
             source.boot()?;
             let (_, before) = source.program.line(keyword, SHORT)?;
             let started = Instant::now();
-            let mut target = mirror.migrate(&mut source, cmdline)?;
+            let mut target = mirror.migrate(&mut source, cmdline, "background")?;
             theirs.push(started.elapsed().as_secs_f64());
             their_rate.extend(write_rate(
                 &before,
@@ -81,12 +81,15 @@ pub(super) fn with_copy(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 /// The target has an in-sync replica.
 pub(super) fn to_replica(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let nodes = Nodes::new(bench)?;
-    nodes.create_volume("data", DISK_MIB, 2)?;
-    let flush_ms = FLUSH.result(nodes.benchmark("data", 2, &FLUSH.cmdline(bench))?)?;
+    nodes.create_volume("data", Shape::large(DATA_MIB), 2)?;
+    let (vm, report) = nodes.benchmark("data", 2, &FLUSH.cmdline(bench))?;
+    let flush_ms = FLUSH.result(report)?;
+    vm.delete()?;
+    nodes.settle();
     let writer = nodes.start(
         "writer",
         Some("data"),
-        &format!("{IDLE} blk=stride:1M,rate:100,flush:8"),
+        &format!("{IDLE} blk=size:{DATA_MIB}M,stride:1M,rate:100,flush:8"),
     )?;
     writer.last_line("blk ")?;
     let mut turns = [writer, nodes.start("diskless", None, IDLE)?].map(|vm| (vm, Samples::new()));

@@ -1,25 +1,29 @@
 //! Subject `disks`: replicated volumes, in turns with QEMU's mirror and Ceph RBD.
 //!
-//! All run the built-in guest with the same workload, on files in one directory that are filled with incompressible data and
-//! used through the page cache. Godwit and QEMU use the same two network namespaces.
+//! All run the built-in guest with the same workload, on sparse files that begin with incompressible data. Godwit and QEMU use
+//! the same directories and network namespaces. Most turns get a new cluster, so that none inherits blocks or marks.
 
+mod busy;
 mod ceph;
 mod cluster;
+mod idle;
 mod io;
 mod migration;
 mod qemu;
 mod resync;
+mod snapshots;
+mod sustained;
 
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 
 use super::hosts::failed;
-use super::{Bench, BenchError, Document, Row};
+use super::{Bench, BenchError, Document, Row, Samples};
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
-const PARTS: [Part; 7] = [
+const PARTS: [Part; 15] = [
     ("flush", io::flush),
     ("writes", io::writes),
     ("link", io::link),
@@ -27,10 +31,44 @@ const PARTS: [Part; 7] = [
     ("resync", resync::bytes),
     ("migration", migration::with_copy),
     ("downtime", migration::to_replica),
+    ("sustained sequential", sustained::sequential),
+    ("sustained random", sustained::random),
+    ("busy fast", busy::on_fast_disks),
+    ("busy saturated", busy::on_saturated_disks),
+    ("scaling", io::scaling),
+    ("snapshot", snapshots::cost),
+    ("history", snapshots::migration),
+    ("idle", idle::cost),
 ];
 const MEMORY_MIB: u64 = 64;
 /// Leaves the CPUs to the disk workload.
 const IDLE: &str = "tick=10000 heartbeat=1000";
+
+const TIB_IN_MIB: u64 = 1 << 20;
+
+/// The size of a disk, and how much of its start has data.
+#[derive(Clone, Copy)]
+struct Shape {
+    size_mib: u64,
+    data_mib: u64,
+}
+
+impl Shape {
+    /// A sparse disk of 1 TiB.
+    const fn large(data_mib: u64) -> Self {
+        Self {
+            size_mib: TIB_IN_MIB,
+            data_mib,
+        }
+    }
+
+    const fn full(mib: u64) -> Self {
+        Self {
+            size_mib: mib,
+            data_mib: mib,
+        }
+    }
+}
 
 /// The names of the parts.
 pub(super) fn parts() -> Vec<&'static str> {
@@ -41,6 +79,25 @@ pub(super) fn measure(bench: &Bench, document: &mut Document) {
     for (name, part) in PARTS {
         document.add(bench, name, part);
     }
+}
+
+/// Fails unless `dir` has space for `data_mib` and the nodes' own files.
+fn require_space(dir: &Path, data_mib: u64) -> Result<(), BenchError> {
+    let doing = format!("use {}", dir.display());
+    let unusable = failed(&doing);
+    let found = rustix::fs::statvfs(dir).map_err(|error| unusable(error.into()))?;
+    let (free, needed) = ((found.f_bavail * found.f_frsize) >> 20, data_mib + 2048);
+    if free < needed {
+        let text = format!("this part needs {needed} MiB, but only {free} MiB are free");
+        return Err(unusable(std::io::Error::other(text)));
+    }
+    Ok(())
+}
+
+fn single(value: f64) -> Samples {
+    let mut samples = Samples::new();
+    samples.push(value);
+    samples
 }
 
 /// Overwrites the start of a file with incompressible data, and syncs it.

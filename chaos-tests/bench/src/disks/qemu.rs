@@ -14,13 +14,14 @@ use super::super::migrate::{End, credentials};
 use super::super::nodes::SHORT;
 use super::super::qmp::Qmp;
 use super::super::{Bench, BenchError, Peer, Program, image};
-use super::cluster::Nodes;
-use super::{MEMORY_MIB, fill};
+use super::cluster::{MIGRATION_TIMEOUT_S, Nodes};
+use super::{MEMORY_MIB, Shape, fill};
 
 /// The address of node `b`, which exists only in the benchmark's namespaces.
 const TARGET: &str = "203.0.113.11";
 const POLL: Duration = Duration::from_millis(10);
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(MIGRATION_TIMEOUT_S);
+pub(super) const MIRROR: &str = "QEMU write-blocking mirror, TLS";
 
 /// A QEMU process whose guest has one disk, the block node `root`.
 pub(super) struct Qemu {
@@ -137,12 +138,12 @@ impl Qemu {
     }
 }
 
-/// A disk file on each of the two hosts. Dropping this deletes them.
+/// A disk file on each of the two hosts. They are deleted with the nodes.
 pub(super) struct Mirror<'a> {
     bench: &'a Bench,
     peer: &'a Peer,
     nodes: &'a Nodes,
-    mib: u64,
+    shape: Shape,
 }
 
 impl<'a> Mirror<'a> {
@@ -150,7 +151,7 @@ impl<'a> Mirror<'a> {
     pub(super) fn new(
         bench: &'a Bench,
         nodes: &'a Nodes,
-        mib: u64,
+        shape: Shape,
         ends: &[End],
     ) -> Result<Option<Self>, BenchError> {
         let Some(peer) = &bench.peer else {
@@ -160,10 +161,12 @@ impl<'a> Mirror<'a> {
             bench,
             peer,
             nodes,
-            mib,
+            shape,
         };
-        ends.iter()
-            .try_for_each(|end| fill(&mirror.file(*end), mib))?;
+        for &end in ends {
+            mirror.clear(end)?;
+            fill(&mirror.file(end), shape.data_mib)?;
+        }
         Ok(Some(mirror))
     }
 
@@ -186,6 +189,7 @@ impl<'a> Mirror<'a> {
         cmdline: &str,
         writethrough: bool,
     ) -> Result<String, BenchError> {
+        self.nodes.settle();
         let (mut target, mut source) = (
             self.start(End::Target, cmdline)?,
             self.start(End::Source, cmdline)?,
@@ -195,22 +199,26 @@ impl<'a> Mirror<'a> {
         let line = source.benchmark()?;
         // After a failed job, the guest would have written only to the source.
         source.until_mirrored()?;
-        drop((source, target));
-        self.nodes.settle();
         Ok(line)
     }
 
-    /// Empties the target's file.
-    pub(super) fn clear_target(&self) -> Result<(), BenchError> {
+    /// Empties the file at one end.
+    pub(super) fn clear(&self, end: End) -> Result<(), BenchError> {
         let cleared =
-            File::create(self.file(End::Target)).and_then(|file| file.set_len(self.mib << 20));
-        cleared.map_err(failed("create the target's disk"))
+            File::create(self.file(end)).and_then(|file| file.set_len(self.shape.size_mib << 20));
+        cleared.map_err(failed("create a disk"))
     }
 
     /// Starts a target, mirrors the disk, and then migrates memory. Returns the target once it runs the guest.
-    pub(super) fn migrate(&self, source: &mut Qemu, cmdline: &str) -> Result<Qemu, BenchError> {
+    pub(super) fn migrate(
+        &self,
+        source: &mut Qemu,
+        cmdline: &str,
+        copy_mode: &str,
+    ) -> Result<Qemu, BenchError> {
         let mut target = self.start(End::Target, cmdline)?;
-        source.mirror_to(&mut target, false, json!({ "sync": "full" }))?;
+        let options = json!({ "sync": "full", "copy-mode": copy_mode });
+        source.mirror_to(&mut target, false, options)?;
         let parameters = json!({ "tls-creds": "tls", "max-bandwidth": 1_u64 << 40 });
         let uri = json!({ "uri": format!("tcp:{TARGET}:4444") });
         target.qmp.run("migrate-set-parameters", &parameters)?;
@@ -240,14 +248,6 @@ impl<'a> Mirror<'a> {
     }
 
     fn file(&self, end: End) -> std::path::PathBuf {
-        self.bench.file(&format!("{end:?}.raw"))
-    }
-}
-
-impl Drop for Mirror<'_> {
-    fn drop(&mut self) {
-        for end in [End::Source, End::Target] {
-            let _ = fs::remove_file(self.file(end));
-        }
+        self.nodes.0.lab.data_dirs()[end as usize].join("qemu.raw")
     }
 }

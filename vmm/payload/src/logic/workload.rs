@@ -76,6 +76,8 @@ pub(crate) struct BlkBench {
     pub(crate) duration: u64,
     /// Milliseconds of requests before the measurement.
     pub(crate) warm_up: u64,
+    /// Fill each request with new random data.
+    pub(crate) unique: bool,
     /// Follow each request with a flush, and time both together.
     pub(crate) flush: bool,
     /// Bytes of the disk in use; 0 for all of it.
@@ -190,6 +192,7 @@ pub(crate) fn workload(name: &str, value: &str, refuse: &mut dyn FnMut(&str)) ->
             block: 4096,
             depth: 1,
             warm_up: 0,
+            unique: false,
             flush: false,
             duration: 1_000,
             size: 0,
@@ -368,6 +371,7 @@ fn set_blk_bench(bench: &mut BlkBench, key: &str, value: &str) -> Option<()> {
         }
         "for" => bench.duration = number(value)?,
         "warm-up" => bench.warm_up = number(value)?,
+        "unique" => bench.unique = switch(value)?,
         "flush" => bench.flush = switch(value)?,
         "size" => bench.size = number(value)?,
         "poll" => bench.poll = switch(value)?,

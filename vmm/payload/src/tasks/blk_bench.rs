@@ -131,6 +131,9 @@ impl BlkBenchTask {
             } else {
                 Operation::Read
             };
+            if self.options.unique {
+                self.disk.data(slot).fill_with(|| self.random.next());
+            }
             self.sent_at[usize::from(slot)] = clock::now(cpu);
             self.is_flush[usize::from(slot)] = false;
             self.disk.submit(slot, operation, index);

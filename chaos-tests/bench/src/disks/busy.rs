@@ -1,0 +1,192 @@
+//! Migrations of a VM that writes to its local disk as fast as it can.
+//!
+//! The disk has no holes: the time to skip them would count as idle time, and flatter the ratio.
+
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_lab::Place;
+
+use super::super::migrate::End;
+use super::super::nodes::SHORT;
+use super::super::{Aim, Bench, BenchError, Row, Samples, chain};
+use super::cluster::Nodes;
+use super::qemu::{MIRROR, Mirror};
+use super::sustained::{RANDOM, SEQUENTIAL};
+use super::{IDLE, Shape, require_space, single};
+
+const TMPFS: &str = "/dev/shm";
+/// The default of `vm migrate`.
+const DOWNTIME_LIMIT_MS: f64 = 300.0;
+
+/// The disks are in memory, and a link of 1 Gb/s is the bottleneck.
+pub(super) fn on_fast_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let mib = bench.repeats(128, 1024) as u64;
+    require_space(Path::new(TMPFS), 2 * mib)?;
+    Setup {
+        bench,
+        mib,
+        is_in_memory: true,
+    }
+    .measure("in memory, 1 Gb/s")
+}
+
+/// The host's disk, which both nodes share, is the bottleneck.
+pub(super) fn on_saturated_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let mib = bench.repeats(256, 4096) as u64;
+    require_space(bench.folder.path(), 2 * mib)?;
+    Setup {
+        bench,
+        mib,
+        is_in_memory: false,
+    }
+    .measure("on a saturated disk")
+}
+
+struct Setup<'a> {
+    bench: &'a Bench,
+    mib: u64,
+    is_in_memory: bool,
+}
+
+/// The migrations of one contender under one load.
+#[derive(Default)]
+struct Results {
+    seconds: Samples,
+    downtimes_ms: Samples,
+    failures: u32,
+}
+
+impl Results {
+    /// A migration that does not complete is a result, and not a failure of the benchmark.
+    fn fail(&mut self, error: &BenchError) {
+        eprintln!("bench: a migration did not complete: {}", chain(error));
+        self.failures += 1;
+    }
+}
+
+impl Setup<'_> {
+    fn measure(&self, place: &str) -> Result<Vec<Row>, BenchError> {
+        let mut idle = Results::default();
+        let mut loads = [SEQUENTIAL, RANDOM].map(|load| (load, <[Results; 3]>::default()));
+        for _ in 0..self.bench.repeats(1, 3) {
+            self.godwit(1, IDLE, &mut idle)?;
+            for ((name, load), [copied, replicated, qemu]) in &mut loads {
+                eprintln!("bench: migrating under {name} writes");
+                let cmdline = format!("{IDLE} blk-bench={load},for:3600000");
+                self.godwit(1, &cmdline, copied)?;
+                self.qemu(&cmdline, qemu)?;
+                self.godwit(2, &cmdline, replicated)?;
+            }
+        }
+        let mut rows = Vec::new();
+        for ((name, _), [copied, replicated, qemu]) in &loads {
+            let row = |figure: &str, unit, samples: &Samples, aim| {
+                let what = format!(
+                    "migration of {} MiB {place}, {name} writes: {figure}",
+                    self.mib
+                );
+                Row::new(what, unit, samples, aim)
+            };
+            let time = |factor| row("time", "s", &copied.seconds, Aim::AtMostOfPeer(factor));
+            let failures = single((copied.failures + replicated.failures).into());
+            rows.extend([
+                row("not completed", "count", &failures, Aim::AtMost(0.0)),
+                time(2.5).beside("idle VM", &idle.seconds),
+                match qemu.failures {
+                    0 => time(1.0),
+                    count => time(1.0).note(format!("QEMU did not complete {count} runs")),
+                }
+                .beside(MIRROR, &qemu.seconds),
+                row(
+                    "time to a replica's node",
+                    "s",
+                    &replicated.seconds,
+                    Aim::Nothing,
+                ),
+            ]);
+            for (figure, results) in [
+                ("longest downtime", copied),
+                ("longest downtime to a replica's node", replicated),
+            ] {
+                let longest = results
+                    .downtimes_ms
+                    .quantile(1.0)
+                    .map(single)
+                    .unwrap_or_default();
+                rows.push(row(figure, "ms", &longest, Aim::AtMost(DOWNTIME_LIMIT_MS)));
+            }
+        }
+        Ok(rows)
+    }
+
+    fn godwit(
+        &self,
+        replicas: usize,
+        cmdline: &str,
+        results: &mut Results,
+    ) -> Result<(), BenchError> {
+        let nodes = self.nodes()?;
+        nodes.create_volume("data", Shape::full(self.mib), replicas)?;
+        self.prepare(&nodes)?;
+        let mut vm = nodes.start("writer", Some("data"), cmdline)?;
+        vm.last_line("heartbeat")?;
+        self.warm_up();
+        // The guest would be idle.
+        if let Some(line) = vm.printed("error") {
+            let key = "running workload".into();
+            return Err(BenchError::Report { line, key });
+        }
+        match vm.migrate() {
+            Ok(time) => {
+                results.seconds.push(time.as_secs_f64());
+                results.downtimes_ms.push(vm.downtime_ms()?);
+            }
+            Err(error) => results.fail(&error),
+        }
+        Ok(())
+    }
+
+    fn qemu(&self, cmdline: &str, results: &mut Results) -> Result<(), BenchError> {
+        let nodes = self.nodes()?;
+        let Some(mirror) = Mirror::new(self.bench, &nodes, Shape::full(self.mib), &[End::Source])?
+        else {
+            return Ok(());
+        };
+        mirror.clear(End::Target)?;
+        self.prepare(&nodes)?;
+        let mut source = mirror.start(End::Source, cmdline)?;
+        source.boot()?;
+        source.program.line("heartbeat", SHORT)?;
+        self.warm_up();
+        let started = Instant::now();
+        match mirror.migrate(&mut source, cmdline, "write-blocking") {
+            Ok(_target) => results.seconds.push(started.elapsed().as_secs_f64()),
+            Err(error) => results.fail(&error),
+        }
+        Ok(())
+    }
+
+    fn nodes(&self) -> Result<Nodes, BenchError> {
+        Nodes::with(self.bench, |options| {
+            if self.is_in_memory {
+                options.place = Place::Below(TMPFS.into());
+            }
+        })
+    }
+
+    fn prepare(&self, nodes: &Nodes) -> Result<(), BenchError> {
+        nodes.settle();
+        if self.is_in_memory {
+            nodes.limit_link()?;
+        }
+        Ok(())
+    }
+
+    /// Lets the guest build up unsynced data.
+    fn warm_up(&self) {
+        let is_short = self.is_in_memory || self.bench.quick;
+        sleep(Duration::from_secs(if is_short { 1 } else { 8 }));
+    }
+}

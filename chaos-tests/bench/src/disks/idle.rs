@@ -1,0 +1,114 @@
+//! What idle HA VMs with a replicated disk each cost on three nodes, in turns with the binary of `--baseline`.
+
+use std::fs;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_lab::processes::{self, Process, Role};
+use rustix::process::Pid;
+
+use super::super::hosts::failed;
+use super::super::{Aim, Bench, BenchError, Row, Samples};
+use super::cluster::Nodes;
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const CPU: &str = "% of a core";
+const FIGURES: [(&str, &str, Aim); 6] = [
+    ("CPU time", CPU, Aim::AtMostOfPeer(0.25)),
+    ("CPU time of daemons", CPU, Aim::Nothing),
+    ("CPU time of VM processes", CPU, Aim::Nothing),
+    ("CPU time of replica servers", CPU, Aim::Nothing),
+    ("memory (PSS)", "MiB", Aim::Nothing),
+    (
+        "memory of replica servers (PSS)",
+        "MiB",
+        Aim::AtMostOfPeer(0.5),
+    ),
+];
+
+pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let count = bench.repeats(12, 90);
+    let [mut ours, mut theirs] = <[[Samples; FIGURES.len()]; 2]>::default();
+    for _ in 0..bench.repeats(1, 3) {
+        for (program, all) in [
+            (Some(&bench.godwit), &mut ours),
+            (bench.baseline.as_ref(), &mut theirs),
+        ] {
+            let Some(program) = program else { continue };
+            for (samples, value) in all.iter_mut().zip(turn(bench, program, count)?) {
+                samples.push(value);
+            }
+        }
+    }
+    let rows = FIGURES
+        .into_iter()
+        .enumerate()
+        .map(|(index, (figure, unit, aim))| {
+            Row::new(
+                format!("{count} idle HA VMs: {figure}"),
+                unit,
+                &ours[index],
+                aim,
+            )
+            .beside("--baseline", &theirs[index])
+        });
+    Ok(rows.collect())
+}
+
+fn turn(bench: &Bench, program: &Path, count: usize) -> Result<[f64; FIGURES.len()], BenchError> {
+    let nodes = Nodes::with(bench, |options| {
+        options.program = program.into();
+        options.nodes = NODES.map(Into::into).into();
+    })?;
+    nodes.run("cluster settings --cpu-overcommit 64")?;
+    let options = "--memory 32M --huge-pages none --failover restart --cmdline heartbeat=5000";
+    for (index, node) in (0..count).zip(NODES.iter().cycle()) {
+        nodes.run(&format!(
+            "volume create d{index} --size 10G --node {node} --replicas 2"
+        ))?;
+        nodes.run(&format!(
+            "vm create v{index} --node {node} --disk d{index} {options}"
+        ))?;
+    }
+    nodes.until_volumes("all volumes are in sync", |_| true)?;
+    // The work that follows a start is not idle cost.
+    sleep(Duration::from_secs(bench.repeats(10, 30) as u64));
+
+    let all = processes::below(&nodes.0.directory);
+    let read = |figure: fn(&Process) -> Option<f64>| {
+        let values = all.iter().map(figure).collect::<Option<Vec<_>>>();
+        values.ok_or_else(|| failed("measure a process")(std::io::Error::other("it has exited")))
+    };
+    let (started, before) = (Instant::now(), read(cpu_seconds)?);
+    sleep(Duration::from_secs(bench.repeats(10, 30) as u64));
+    let (time, after, memory) = (started.elapsed(), read(cpu_seconds)?, read(pss_mib)?);
+    let sum = |values: &[f64], role: Option<Role>| -> f64 {
+        let chosen = all
+            .iter()
+            .zip(values)
+            .filter(|(one, _)| role.is_none_or(|role| one.role == role));
+        chosen.map(|(_, value)| value).sum()
+    };
+    let cpu = |role| 100.0 * (sum(&after, role) - sum(&before, role)) / time.as_secs_f64();
+    let servers = Some(Role::ReplicaServer);
+    Ok([
+        cpu(None),
+        cpu(Some(Role::Daemon)),
+        cpu(Some(Role::Vm)),
+        cpu(servers),
+        sum(&memory, None),
+        sum(&memory, servers),
+    ])
+}
+
+fn cpu_seconds(process: &Process) -> Option<f64> {
+    let time = godwit_lab::cpu_time(Pid::from_raw(process.pid)?).ok()?;
+    Some(time.as_secs_f64())
+}
+
+fn pss_mib(process: &Process) -> Option<f64> {
+    let text = fs::read_to_string(format!("/proc/{}/smaps_rollup", process.pid)).ok()?;
+    let kib = text.lines().find_map(|line| line.strip_prefix("Pss:"))?;
+    Some(kib.trim_end_matches("kB").trim().parse::<f64>().ok()? / 1024.0)
+}
