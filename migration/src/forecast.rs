@@ -8,6 +8,7 @@
 //! is wrong as far as the guest or the link change, as the samples differ from the rest of memory, and as a
 //! throttled guest does not write in proportion to its time.
 
+mod disks;
 mod table;
 
 use std::time::Duration;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use godwit_proto::migrate::Mode;
 use serde::{Serialize, Serializer};
 
+pub use self::disks::{COPY_PARTS, disk_copy_time};
 use crate::options::Options;
 use crate::policy::{Decision, MAX_ROUNDS, Policy, Reason, RoundFacts};
 use crate::ports::PAGE_BYTES;
@@ -259,6 +261,11 @@ pub struct Forecast {
     pub page_wire_bytes: f64,
     /// Measured: bytes on the wire for such a page when it is sent again.
     pub again_wire_bytes: f64,
+    /// The allocated bytes of the local disks that the target lacks.
+    pub disk_bytes: u64,
+    /// The part of `total` in which those are copied.
+    #[serde(rename = "disk_copy_ms", serialize_with = "as_ms")]
+    pub disk_copy: Duration,
 }
 
 fn as_ms<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
@@ -388,6 +395,8 @@ impl Play<'_> {
             content_pages: self.measured.content_pages,
             page_wire_bytes: self.measured.first.wire_bytes,
             again_wire_bytes: self.measured.again.wire_bytes,
+            disk_bytes: 0,
+            disk_copy: Duration::ZERO,
         }
     }
 

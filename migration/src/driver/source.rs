@@ -111,9 +111,10 @@ pub async fn forecast(
     mut controls: Controls,
 ) -> Result<Forecast, Vec<CodedError>> {
     let begin = Instant::now();
+    let ram_pages = guest.memory.ram_pages();
     let mut driver = Driver::new(link, reconnect, guest, &offer, &options, &mut controls);
     driver.first_pages = pages_to_sample;
-    let (mut machine, commands) = Source::survey(offer, options, watch, begin.elapsed());
+    let (mut machine, commands) = Source::survey(offer, options, watch, ram_pages, begin.elapsed());
     driver.carry_out(commands).await;
     driver.run(&mut machine, begin, &mut controls).await;
     if machine.forecast().is_some() {

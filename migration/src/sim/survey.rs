@@ -5,6 +5,7 @@ use std::time::Duration;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::Mode;
 
+use super::guest::PAGES;
 use super::world::World;
 use super::{FaultKind, Setup};
 use crate::forecast::{Ending, Forecast};
@@ -101,6 +102,22 @@ fn a_forecast_is_near_the_move_that_follows() {
             );
         }
     }
+}
+
+#[test]
+fn disk_writes_slow_the_disk_copy_but_add_no_rounds_and_no_downtime() {
+    let mut setup = Setup::new(Mode::PreCopy, 1);
+    (setup.disk_pages, setup.write_rate) = (PAGES - 64, 100_000);
+    setup.bandwidth = 100 << 20;
+    let idle = forecast_of(&survey(&setup)).clone();
+    assert!(idle.converges && idle.rounds <= 3, "{idle:?}");
+    assert!(idle.dirty_rate <= 64.0 && idle.disk_bytes > 0, "{idle:?}");
+    let mut busy = idle.clone();
+    busy.add_disk_writes(1e12);
+    let slowdown = busy.disk_copy.div_duration_f64(idle.disk_copy);
+    assert!((1.1..2.5).contains(&slowdown), "{busy:?}");
+    assert_eq!(busy.total + idle.disk_copy, idle.total + busy.disk_copy);
+    assert_eq!(busy.blackout, idle.blackout);
 }
 
 #[test]

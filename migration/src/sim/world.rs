@@ -137,7 +137,13 @@ impl World {
             why: "test".into(),
         };
         let (source, commands) = match setup.survey {
-            Some(watch) => Source::survey(offer, options, watch, Duration::ZERO),
+            Some(watch) => Source::survey(
+                offer,
+                options,
+                watch,
+                PAGES - setup.disk_pages,
+                Duration::ZERO,
+            ),
             None => Source::start(offer, options, request, Duration::ZERO),
         };
         let local = setup.mode == Mode::Local;

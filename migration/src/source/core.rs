@@ -63,8 +63,8 @@ pub(super) struct Core {
     pub(super) progress: Progress,
     pub(super) requested_pages: u64,
     pub(super) recoveries: u32,
-    /// `Some` for a forecast: how long the guest is watched.
-    pub(super) survey: Option<Duration>,
+    /// `Some` for a forecast: how long the guest is watched, and its pages of RAM.
+    pub(super) survey: Option<(Duration, u64)>,
     pub(super) forecast: Option<Forecast>,
     /// Whether the target can run the guest before its memory is there.
     pub(super) post_copy: bool,

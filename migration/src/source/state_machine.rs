@@ -127,15 +127,16 @@ impl Source {
 
     /// As [`Source::start`], but only to forecast the migration: the source watches the guest for `watch`
     /// and sends samples of its memory; the guest stays. On success this ends with
-    /// [`ErrorCode::OnlyForecast`], and [`Source::forecast`] returns the result.
+    /// [`ErrorCode::OnlyForecast`], and [`Source::forecast`] returns the result. Pages after `ram_pages` belong to disks.
     pub fn survey(
         offer: Offer,
         options: Options,
         watch: Duration,
+        ram_pages: u64,
         now: Duration,
     ) -> (Self, Vec<Command>) {
         let (mut source, commands) = Self::start(offer, options, Request::default(), now);
-        source.core.survey = Some(watch);
+        source.core.survey = Some((watch, ram_pages));
         (source, commands)
     }
 
@@ -290,8 +291,8 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
                 );
             }
             core.post_copy = accept.post_copy;
-            if let Some(watch) = core.survey {
-                return Survey::begin(watch, core);
+            if let Some((watch, ram_pages)) = core.survey {
+                return Survey::begin(watch, ram_pages, core);
             }
             match core.offer.mode {
                 Mode::PreCopy | Mode::Hybrid => {

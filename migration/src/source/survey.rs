@@ -11,6 +11,8 @@
 //! once, so that it shows how many different pages were written up to any time. At the end, dirty pages
 //! that were sent before are sent again. This shows the cost of later rounds: as deltas, pages may take a
 //! small part of their first cost.
+//!
+//! Local disks are sampled first and separately, because a migration copies them before its rounds.
 
 use std::time::Duration;
 
@@ -45,7 +47,12 @@ pub(super) struct Survey {
     watch: Duration,
     began: Duration,
     sending: Sending,
+    ram_pages: u64,
+    /// What is being sampled.
     places: Places,
+    /// The places of RAM, while the disks are being sampled.
+    ram_places: Option<Places>,
+    disks: Option<Measured>,
     sampled: PageSet,
     samples: Vec<Sample>,
     again: Option<Sample>,
@@ -92,7 +99,7 @@ impl Sent {
 
 impl Survey {
     /// Starts the dirty log of a guest that the target has accepted.
-    pub(super) fn begin(watch: Duration, core: &mut Core) -> Phase {
+    pub(super) fn begin(watch: Duration, ram_pages: u64, core: &mut Core) -> Phase {
         core.dirty_log = true;
         core.out.push(Command::StartDirtyLog);
         core.shown(Shown::Forecasting, core.now);
@@ -102,6 +109,9 @@ impl Survey {
             began: core.now,
             sending: Sending::NotYet,
             places: Places::of(&PageSet::empty(pages)),
+            ram_pages,
+            ram_places: None,
+            disks: None,
             sampled: PageSet::empty(pages),
             samples: Vec::new(),
             again: None,
@@ -128,7 +138,11 @@ impl Survey {
 
     pub(super) fn handle(mut self: Box<Self>, event: Event, core: &mut Core) -> Phase {
         match event {
-            Event::DirtyLogStarted(populated) if matches!(self.sending, Sending::NotYet) => {
+            Event::DirtyLogStarted(mut populated) if matches!(self.sending, Sending::NotYet) => {
+                let mut ram = populated.clone();
+                ram.remove_run(self.ram_pages, u64::MAX);
+                populated.remove_run(0, self.ram_pages);
+                self.ram_places = Some(Places::of(&ram));
                 self.places = Places::of(&populated);
                 self.began = core.now;
                 self.look = Some(core.now + FIRST_LOOK);
@@ -184,6 +198,7 @@ impl Survey {
 
     fn saw(&mut self, dirty: &PageSet, now: Duration) {
         self.dirty.union(dirty);
+        self.dirty.remove_run(self.ram_pages, u64::MAX);
         let since = self.looked - self.began;
         self.curve.note(since, self.dirty.count());
         let next = self.began + since + (since / 2).max(FIRST_LOOK);
@@ -197,10 +212,16 @@ impl Survey {
 
     /// Sends the next sample, while time and memory are left.
     fn sample(&mut self, core: &mut Core) {
+        let is_time = self.places.left == 0 || core.now >= self.began + self.watch / 2;
+        if let Some(ram) = self.ram_places.take_if(|_| is_time) {
+            let samples = std::mem::take(&mut self.samples);
+            self.disks = Measured::from_samples(&samples, None, self.places.pages, core.round_trip);
+            self.places = ram;
+        }
         let all = core.offer.pages;
         let mut pages = PageSet::empty(all);
         let mut room = self.sample_pages();
-        while room > 0 && core.now < self.end() {
+        while room > 0 && (core.now < self.end() || self.samples.is_empty()) {
             let Some(count) = self.places.add_next(&mut pages) else {
                 break;
             };
@@ -288,17 +309,21 @@ impl Survey {
         let round_trip = core.round_trip;
         let pages = self.places.pages;
         let measured = Measured::from_samples(&self.samples, self.again, pages, round_trip);
-        let Some(measured) = measured else {
+        let Some(measured) = measured.filter(|_| self.ram_places.is_none()) else {
             return core.timed_out("timed out before any memory sample reached the target");
         };
         let measured = Measured {
             // The guest can write to holes as well.
-            pages: core.offer.pages,
+            pages: self.ram_pages,
             dirty: self.curve,
             switch_cost,
             ..measured
         };
-        core.forecast = Some(Forecast::of(&measured, &core.forecast_options()));
+        let mut forecast = Forecast::of(&measured, &core.forecast_options());
+        if let Some(disks) = &self.disks {
+            forecast.add_disks(disks);
+        }
+        core.forecast = Some(forecast);
         core.stay(CodedError::new(
             ErrorCode::OnlyForecast,
             "forecast only; the VM was not migrated",

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::rebalance::CopyRates;
 use godwit_control_plane::state::State;
-use godwit_migration::forecast::{DirtyCurve, Forecast, Measured, PageCost};
+use godwit_migration::forecast::{DirtyCurve, Forecast, Measured, PageCost, disk_copy_time};
 use godwit_migration::options::Options;
 use godwit_proto::api::MoveForecast;
 use godwit_proto::cluster::{Migration, MigrationPhase};
@@ -90,11 +90,12 @@ impl PastMoves {
         Some(CopyRates { memory, disk })
     }
 
-    /// Forecasts the migration of a VM with this much memory, and `disk_bytes` to copy first. `None` before anything was measured.
+    /// Forecasts the migration of a VM with this much memory, and `disk_bytes` to copy first while it writes to its disks at
+    /// `write_rate`, in bytes per second. `None` before anything was measured.
     pub(super) fn forecast(
         &self,
         guest: (GuestId, u64),
-        disk_bytes: u64,
+        (disk_bytes, write_rate): (u64, u64),
         link: (NodeId, NodeId),
         dirty_bytes_per_second: Option<u64>,
     ) -> Option<MoveForecast> {
@@ -111,7 +112,7 @@ impl PastMoves {
             .min_by_key(nearness)
             .and_then(|past| past.disk_rate);
         let disk_rate = disk_rate.unwrap_or(past.rate * PAGE_BYTES as f64);
-        let disks_ms = disk_bytes as f64 * 1e3 / disk_rate.max(1.0);
+        let disks_ms = disk_copy_time(disk_bytes, disk_rate, write_rate as f64).as_secs_f64() * 1e3;
         let pages = memory_bytes.div_ceil(PAGE_BYTES);
         let cost = PageCost {
             rate: past.rate,
@@ -215,20 +216,36 @@ mod tests {
             switch: Duration::from_millis(5),
         };
         let moves = PastMoves(vec![past(1, 1e5), past(2, 1e4)]);
-        let of =
-            |guest, dirty| moves.forecast((guest, 4 << 30), 0, (node(1), node(3)), Some(dirty));
+        let of = |guest, dirty| {
+            moves.forecast(
+                (guest, 4 << 30),
+                (0, 1 << 30),
+                (node(1), node(3)),
+                Some(dirty),
+            )
+        };
         let calm = of(guest(1), 0).unwrap();
         // 1,048,576 pages at 100,000 a second.
         assert!((10_500.0..10_800.0).contains(&calm.total_ms), "{calm:?}");
         assert!(calm.converges && calm.blackout_ms < 10.0);
-        let with_disk = moves.forecast((guest(1), 4 << 30), 500_000_000, (node(1), node(3)), None);
+        let with_disk = moves.forecast(
+            (guest(1), 4 << 30),
+            (500_000_000, 0),
+            (node(1), node(3)),
+            None,
+        );
         assert!((with_disk.unwrap().total_ms - calm.total_ms - 5000.0).abs() < 1.0);
+        let disks = (500_000_000, 1 << 40);
+        let writing = moves.forecast((guest(1), 4 << 30), disks, (node(1), node(3)), None);
+        let writing = writing.unwrap();
+        assert!((5500.0..12_500.0).contains(&(writing.total_ms - calm.total_ms)));
+        assert!(writing.converges && writing.blackout_ms < 10.0);
         let busy = of(guest(1), 200 << 20).unwrap();
         assert!(busy.total_ms > 1.2 * calm.total_ms, "{busy:?}");
         assert!(of(guest(2), 0).unwrap().total_ms > 9.0 * calm.total_ms);
         assert!(
             PastMoves(Vec::new())
-                .forecast((guest(1), 1), 0, (node(1), node(2)), None)
+                .forecast((guest(1), 1), (0, 0), (node(1), node(2)), None)
                 .is_none()
         );
     }

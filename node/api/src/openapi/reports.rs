@@ -93,6 +93,10 @@ pub(in super::super) struct Forecast {
     page_wire_bytes: f64,
     /// Measured bytes on the wire per non-zero page that is sent again.
     again_wire_bytes: f64,
+    /// Allocated bytes of the local disks that the target lacks. Absent if an older release runs the VM.
+    disk_bytes: Option<u64>,
+    /// The part of `total_ms` in which those disks are copied, before memory.
+    disk_copy_ms: Option<f64>,
 }
 
 /// The final report of a migration.

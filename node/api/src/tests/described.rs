@@ -243,6 +243,8 @@ fn reports_of_migrations_are_in_the_document_as_they_are_written() {
     let forecast = Forecast {
         mode: "hybrid",
         ending: Ending::TimeUp,
+        disk_bytes: 1,
+        disk_copy: time,
         converges: true,
         total: time,
         blackout: time,

@@ -41,6 +41,7 @@ pub(in super::super) fn drain_plan(
             .map_or(0, |vm| space.bytes_to_copy(state, vm, one.target));
         let usage = usage.get(&one.guest.to_string());
         let written = usage.and_then(|usage| usage.dirty_bytes_per_second);
+        let disk_writes = usage.and_then(|usage| usage.written_bytes_per_second);
         DrainStep {
             guest: named_guest(state, one.guest),
             memory_bytes,
@@ -50,7 +51,7 @@ pub(in super::super) fn drain_plan(
             forecast: past
                 .forecast(
                     (one.guest, memory_bytes),
-                    disk_bytes,
+                    (disk_bytes, disk_writes.unwrap_or(0)),
                     (node, one.target),
                     written,
                 )

@@ -31,7 +31,8 @@ pub(in super::super) fn rebalance_plan(figures: &Figures, proposal: Proposal) ->
             bytes: memory_bytes.saturating_add(disk_bytes),
             forecast: past.forecast(
                 (one.guest, memory_bytes),
-                disk_bytes,
+                // The load figures have no disk write rate.
+                (disk_bytes, 0),
                 (one.source, one.target),
                 dirty,
             ),

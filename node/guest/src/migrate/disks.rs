@@ -1,5 +1,5 @@
 //! Copies the local disks of a VM that a released version has started. All others migrate as replicas (REP-08).
-//! Forecasts also sample disks this way.
+//! Forecasts also sample disks this way, to measure how fast their data crosses the link.
 //!
 //! A guest of a cluster may have disks that only its node has. Their pages follow those of its memory, so that one engine
 //! moves both, in the same rounds (MIG-23). Disks in shared pools stay where they are.
@@ -25,6 +25,19 @@ const ALIGNMENT: u64 = 512;
 /// cache.
 pub(crate) const fn moves(disk: &DiskSpec) -> bool {
     !disk.direct
+}
+
+/// What the guest has written to those disks so far.
+pub(super) fn written_bytes(guest: &Guest) -> u64 {
+    let spec = guest.spec();
+    let is_local = |id: &str| spec.disks.iter().any(|disk| disk.id == id && moves(disk));
+    let devices = guest.stats().devices.into_iter();
+    devices
+        .filter(|device| is_local(&device.id))
+        .flat_map(|device| device.counters)
+        .filter(|counter| counter.name == "write_bytes")
+        .map(|counter| counter.value)
+        .sum()
 }
 
 /// The disks that move with a guest.

@@ -3,7 +3,7 @@
 use std::net::ToSocketAddrs;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_migration::driver::{self, Controls, Reconnect, SourceGuest};
 use godwit_migration::fault::Faults;
@@ -23,7 +23,7 @@ use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
 
-use super::disks::{Disks, LogWithDisks, MemoryAndDisks};
+use super::disks::{Disks, LogWithDisks, MemoryAndDisks, written_bytes};
 use super::older_target::explain_multiqueue;
 use super::ports::unit_pages;
 use super::threads::{Threads, processors};
@@ -101,7 +101,7 @@ pub fn move_guest(
 /// # Errors
 /// As [`move_guest`]; or every reason for which the target would refuse the guest, as one error.
 pub fn forecast(
-    guest: Arc<Guest>,
+    guest: &Arc<Guest>,
     request: &MigrateRequest,
     watch: Duration,
     leaver: Leaver,
@@ -119,7 +119,14 @@ pub fn forecast(
     }
     let is_multiqueue = guest.spec().has_multiqueue_disk();
     // The memory that the target has kept of the guest is for the real move.
-    let (runtime, plan) = Plan::of(guest, request, leaver, None, &controls.faults, known)?;
+    let (runtime, plan) = Plan::of(
+        guest.clone(),
+        request,
+        leaver,
+        None,
+        &controls.faults,
+        known,
+    )?;
     runtime.block_on(async {
         let link = plan.connect().await?;
         let faults = controls.faults.clone();
@@ -130,9 +137,14 @@ pub fn forecast(
             options,
             ..
         } = plan;
-        let forecast =
+        let (began, before) = (Instant::now(), written_bytes(guest));
+        let mut forecast =
             driver::forecast(link, reconnect, ports, offer, options, watch, controls).await;
         fault::report_missed(&faults);
+        if let Ok(forecast) = &mut forecast {
+            let written = written_bytes(guest).saturating_sub(before);
+            forecast.add_disk_writes(written as f64 / began.elapsed().as_secs_f64());
+        }
         forecast.map_err(|mut reasons| {
             if is_multiqueue {
                 explain_multiqueue(&mut reasons);

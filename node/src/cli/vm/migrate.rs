@@ -245,6 +245,17 @@ fn forecast(forecast: &Value) -> String {
             "downtime",
             format!("{:.1} ms", number(forecast, "blackout_ms")),
         )
+        .add(
+            "disk copy",
+            match number(forecast, "disk_bytes") as u64 {
+                0 => String::new(),
+                size => format!(
+                    "{} in {:.1} s",
+                    bytes(size),
+                    number(forecast, "disk_copy_ms") / 1e3
+                ),
+            },
+        )
         .add("rounds", format!("{}", number(forecast, "rounds")))
         .add(
             "transfer size",

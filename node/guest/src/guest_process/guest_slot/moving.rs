@@ -216,7 +216,7 @@ impl GuestSlot {
         let guest = lease.present().guest.clone();
         let dialers = &self.forecast_identities;
         let leaver = self.leaver(None, request);
-        let forecast = migrate::forecast(guest, request, watch, leaver, controls, dialers);
+        let forecast = migrate::forecast(&guest, request, watch, leaver, controls, dialers);
         *self.migration() = Migration::None;
         forecast
     }
