@@ -4,6 +4,8 @@
 //! Pages are 4 KiB and numbered from the start of RAM with holes left out, so a page number is also
 //! a position in the guest's memory file.
 
+use std::time::Duration;
+
 pub use godwit_page_codec::{GuestMemory, PAGE_BYTES, PortError};
 use godwit_proto::codes::CodedError;
 
@@ -44,6 +46,13 @@ pub trait DirtyLog: Send + Sync {
 
 /// A running guest that can be paused.
 pub trait Pausable: Send + Sync {
+    /// Prepares the disks of a cluster's VM, so that they add at most `budget` to the downtime. Repeated until it succeeds.
+    ///
+    /// # Errors
+    /// Why they are not ready yet.
+    fn prepare_pause(&self, _budget: Duration) -> Result<(), CodedError> {
+        Ok(())
+    }
     /// Stops vCPUs and devices; nothing writes memory afterwards.
     ///
     /// # Errors

@@ -18,6 +18,7 @@ mod endpoints;
 mod fault_around;
 mod fault_stream;
 mod first_frame;
+mod handover_gate;
 mod hello;
 mod measuring;
 mod pages;

@@ -17,7 +17,7 @@ use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
 use super::untouched::{hole_at, leave_out_untouched, pages_to_sample};
-use super::{MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, verify};
+use super::{MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, handover_gate, verify};
 use crate::PageSet;
 use crate::fault::Faults;
 use crate::forecast::Forecast;
@@ -67,6 +67,7 @@ pub struct Controls {
 }
 
 /// How the source asks whether the guest may be handed over.
+#[derive(Clone)]
 pub struct Window {
     /// The source sets this to `true` when it is ready to hand the guest over.
     pub asked: watch::Sender<bool>,
@@ -226,6 +227,7 @@ struct Driver {
     log_over: Arc<Mutex<bool>>,
     faults: Faults,
     window: Option<Window>,
+    downtime_limit: Duration,
     urgent: bool,
 }
 
@@ -272,6 +274,7 @@ impl Driver {
             log_over: Arc::default(),
             faults: controls.faults.clone(),
             window: controls.window.take(),
+            downtime_limit: options.downtime_limit,
         };
         driver.connect(link);
         driver
@@ -537,15 +540,13 @@ impl Driver {
         let Some(window) = &self.window else {
             return self.tell(Event::WindowOpened);
         };
-        window.asked.send_replace(true);
-        let (mut opened, sender) = (window.opened.clone(), self.sender.clone());
+        let (guest, sender) = (self.guest.guest.clone(), self.sender.clone());
+        let gate = handover_gate::pass(guest, window.clone(), self.downtime_limit);
         tokio::spawn(async move {
-            let event = match opened.wait_for(|&open| open).await {
-                Ok(_) => Event::WindowOpened,
-                Err(_) => Event::Failed {
-                    step: Step::OpenWindow,
-                    error: CodedError::new(ErrorCode::Cancelled, "the handover was not authorized"),
-                },
+            let step = Step::OpenWindow;
+            let event = match gate.await {
+                Ok(()) => Event::WindowOpened,
+                Err(error) => Event::Failed { step, error },
             };
             let _ = sender.send(Happening::Event(event));
         });

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`rules`] | the writer and the replica, without threads, sockets or a clock |
 //! | `mirror` | runs a writer for a guest's disk, or for a volume without a VM |
-//! | `link`, `server`, `wire` | the two ends of a connection, and its format |
+//! | `link`, `server`, `session`, `wire` | the two ends of a connection, and its format |
 //! | `files`, `writeback` | a replica's data and metadata files |
 //! | [`control`] | the daemon's protocol with the process that has those files |
 //! | `simulation` | tests the rules together with the cluster's state, under faults |
@@ -17,6 +17,7 @@ mod link;
 mod mirror;
 pub mod rules;
 mod server;
+mod session;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use mirror::{Host, Mirror, Start};
 pub use server::ReplicaProcess;
+pub use writeback::Writeback;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 
 use crate::locked;
-use crate::rules::{LinkEvent, Request, Weight};
+use crate::rules::{HEARTBEAT_INTERVAL, LinkEvent, Request, Response, Weight};
 use crate::wire::{Frame, tuning};
 
 /// Smaller payloads are copied into one buffer, and larger ones are passed to QUIC as they are.
@@ -128,12 +128,17 @@ async fn run(
     }
 }
 
-/// Accepts only the `expected` number of responses, because they queue up while the writer waits for its disk.
+/// Accepts only the `expected` number of responses, and few heartbeats, because they queue up while the writer waits for its disk.
 async fn receive(mut stream: RecvStream, expected: &AtomicU64, report: &Report) -> io::Result<()> {
-    let mut buffer = BytesMut::new();
+    let (mut buffer, mut heartbeat_at) = (BytesMut::new(), Instant::now());
     loop {
         let response = Frame::read(&mut stream, &mut buffer).await?.try_into()?;
-        if expected.fetch_sub(1, Ordering::Relaxed) == 0 {
+        if matches!(response, Response::Working(_)) {
+            if Instant::now() < heartbeat_at {
+                continue;
+            }
+            heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL / 2;
+        } else if expected.fetch_sub(1, Ordering::Relaxed) == 0 {
             return Err(io::Error::other("it sent too many responses"));
         }
         report(LinkEvent::Received(response));

@@ -5,22 +5,22 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::UdpSocket;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use godwit_migration::transport::pinned;
 use godwit_proto::cluster::{CertificateDigest, ReplicaId, ReplicaServer};
-use quinn::{Endpoint, Incoming, RecvStream, SendStream};
+use quinn::{Endpoint, Incoming};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{interval, sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 
 use crate::control::{Order, ReplicaFiles, Status};
-use crate::files::{Files, LockedFiles};
+use crate::files::Files;
 use crate::link::Network;
-use crate::rules::{Change, Medium, Replica, Request, Response};
+use crate::rules::Response;
+use crate::session::session;
 use crate::wire::{Frame, tuning};
-use crate::writeback::Writeback;
 use crate::{Mirror, Start};
 
 /// The most connections at a time that have not named a valid term. A further one replaces the oldest.
@@ -28,12 +28,6 @@ const MAX_HANDSHAKES: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a writer that was replaced may still send, so that its seal arrives.
 const SEAL_GRACE: Duration = Duration::from_millis(100);
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a writer that has grown waits for this node's daemon to extend the file, and how often the length is checked.
-const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
-const EXTENSION_POLL: Duration = Duration::from_millis(5);
-/// A sync of up to this many bytes runs on the network thread, which saves two thread switches. Larger ones could time QUIC out.
-const INLINE_SYNC_BYTES: u64 = 256 << 10;
 
 /// A replica's server.
 pub struct ReplicaProcess {
@@ -183,83 +177,4 @@ async fn authenticate(
             let _ = timeout(HANDSHAKE_TIMEOUT, report).await;
         }
     })
-}
-
-/// Applies a writer's requests. If this is cancelled, I/O that is still running keeps the lock.
-async fn session(
-    files: &Arc<Files>,
-    first: &Frame,
-    sending: &mut SendStream,
-    receiving: &mut RecvStream,
-    mut buffer: BytesMut,
-) -> io::Result<()> {
-    let files = loop {
-        match files.try_lock()? {
-            Some(files) => break files,
-            None => sleep(Duration::from_millis(1)).await,
-        }
-    };
-    let (medium, term) = (files.clone(), first.term()?);
-    let mut replica = spawn_blocking(move || Replica::open(medium, term)).await??;
-    if first.is_legacy() {
-        // That writer changes the content without counting.
-        (replica, _) = on_thread(replica, Request::Generation(Default::default())).await?;
-    }
-    let mut opened = replica.opened();
-    if let Response::Opened { generation, .. } = &mut opened {
-        generation.take_if(|_| first.is_legacy());
-    }
-    sending.write_chunk(Frame::from(opened).to_bytes()).await?;
-    let (mut unsynced, mut writeback, mut checks) =
-        (0, Writeback::default(), interval(CHECK_INTERVAL));
-    loop {
-        let request: Request = tokio::select! {
-            biased;
-            frame = Frame::read(receiving, &mut buffer) => frame?.try_into()?,
-            _ = checks.tick() => {
-                files.check_unmodified()?;
-                continue;
-            }
-        };
-        if matches!(request, Request::Flush(_) | Request::Seal) {
-            writeback.finish().await?;
-        }
-        let response;
-        match &request {
-            Request::Seal => return on_thread(replica, request).await.map(drop),
-            Request::Size(size) if *size > files.size() => {
-                let deadline = Instant::now() + EXTENSION_TIMEOUT;
-                while files.length()? < *size && Instant::now() < deadline {
-                    sleep(EXTENSION_POLL).await;
-                }
-                writeback.finish().await?;
-                (replica, response) = on_thread(replica, request.clone()).await?;
-            }
-            Request::Flush(_) if std::mem::take(&mut unsynced) > INLINE_SYNC_BYTES => {
-                (replica, response) = on_thread(replica, request.clone()).await?;
-            }
-            Request::Generation(_) | Request::Mark(_) => {
-                (replica, response) = on_thread(replica, request.clone()).await?;
-            }
-            _ => response = replica.handle(&request)?,
-        }
-        if let Some(response) = response {
-            sending
-                .write_chunk(Frame::from(response).to_bytes())
-                .await?;
-        }
-        if let Request::Change(Change::Write(_, data)) | Request::Repair(Change::Write(_, data)) =
-            &request
-        {
-            unsynced += data.len() as u64;
-        }
-        writeback.note(&files, &request).await?;
-    }
-}
-
-async fn on_thread(
-    mut replica: Replica<LockedFiles>,
-    request: Request,
-) -> io::Result<(Replica<LockedFiles>, Option<Response>)> {
-    spawn_blocking(move || replica.handle(&request).map(|response| (replica, response))).await?
 }

@@ -42,6 +42,7 @@ const SIZE: u8 = 14;
 const OPENED: u8 = 15;
 const GENERATION: u8 = 16;
 const READ: u8 = 17;
+const WORKING: u8 = 18;
 const MARK: u8 = 20;
 
 /// The QUIC settings of both ends.
@@ -281,6 +282,7 @@ impl From<Response> for Frame {
             },
             Response::Flushed(ticket) => Self::new(FLUSH, ticket, 0),
             Response::Pong(ticket) => Self::new(PING, ticket, 0),
+            Response::Working(busy) => Self::new(WORKING, busy.as_millis() as u64, 0),
             Response::Digests(digests) => Self::with(
                 DIGEST,
                 0,
@@ -323,6 +325,7 @@ impl TryFrom<Frame> for Response {
             READ => Self::Data(payload),
             FLUSH => Self::Flushed(first),
             PING => Self::Pong(first),
+            WORKING => Self::Working(Duration::from_millis(first)),
             DIGEST => Self::Digests(
                 payload
                     .as_chunks()

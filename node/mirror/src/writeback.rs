@@ -1,63 +1,195 @@
-//! Syncs a replica in the background while large amounts of data arrive. The disk and the network then work in parallel, and no
-//! flush has so much to write that it stalls the guest, or the Raft log on the same disk.
+//! Syncs a file in the background, as its [`DirtyWindow`] requires. No flush then has so much to write that it stalls the guest,
+//! or the Raft log or another VM on the same disk.
+//!
+//! The kernel reports a write error only once to each open file. So the error of a background sync is kept, and the next
+//! flush fails with it.
 
 use std::io;
 use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use tokio::task::{JoinHandle, spawn_blocking};
+use crate::locked;
+use crate::rules::{Amount, DirtyWindow};
 
-use crate::files::LockedFiles;
-use crate::rules::{Change, Medium, Request};
+/// The background syncs of one file. There are none, and no delays by them, before [`Writeback::start`].
+#[derive(Debug)]
+pub struct Writeback(Arc<Shared>);
 
-/// Smaller writes of the guest are left to its flushes, because it often overwrites them.
-const LARGE_WRITE_BYTES: usize = 256 << 10;
-/// A sync starts once this much has arrived.
-const START_BYTES: usize = 16 << 20;
-/// No more than this arrives during one sync.
-const LIMIT_BYTES: usize = 128 << 20;
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+    created: Instant,
+}
 
-#[derive(Default)]
-pub(crate) struct Writeback {
-    bytes: usize,
-    /// Covers the repairs since the last sync.
-    repaired: Option<Range<u64>>,
-    sync: Option<JoinHandle<io::Result<()>>>,
+#[derive(Debug, Default)]
+struct State {
+    window: DirtyWindow,
+    has_thread: bool,
+    is_syncing: bool,
+    error: Option<io::Error>,
+}
+
+impl Default for Writeback {
+    fn default() -> Self {
+        Self(Arc::new(Shared {
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            created: Instant::now(),
+        }))
+    }
 }
 
 impl Writeback {
-    /// Takes a request that was applied to `files`.
-    pub(crate) async fn note(&mut self, files: &LockedFiles, request: &Request) -> io::Result<()> {
-        match request {
-            Request::Repair(change @ Change::Write(_, data)) => {
-                self.bytes += data.len();
-                let (new, all) = (change.range(), self.repaired.get_or_insert(change.range()));
-                *all = all.start.min(new.start)..all.end.max(new.end);
-            }
-            Request::Change(Change::Write(_, data)) if data.len() >= LARGE_WRITE_BYTES => {
-                self.bytes += data.len();
-            }
-            Request::Flush(_) => self.bytes = 0,
-            _ => {}
-        }
-        let is_idle = self.sync.as_ref().is_none_or(JoinHandle::is_finished);
-        if self.bytes >= if is_idle { START_BYTES } else { LIMIT_BYTES } {
-            self.finish().await?;
-            let (files, repaired) = (files.clone(), self.repaired.take());
-            let sync = move || {
-                files
-                    .sync()
-                    .map(|()| repaired.map_or((), |range| files.evict(&range)))
-            };
-            (self.bytes, self.sync) = (0, Some(spawn_blocking(sync)));
-        }
+    /// Starts the thread that calls `sync`.
+    ///
+    /// # Errors
+    /// The thread cannot be created.
+    pub fn start(&self, sync: impl Fn() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+        let (shared, mut state) = (self.0.clone(), self.state());
+        std::thread::Builder::new()
+            .name("writeback".into())
+            .spawn(move || shared.run(&sync))?;
+        state.has_thread = true;
         Ok(())
     }
 
-    /// Waits for the running sync. This must precede every other sync, because the kernel reports an error to only one of them.
-    pub(crate) async fn finish(&mut self) -> io::Result<()> {
-        match self.sync.take() {
-            Some(sync) => sync.await?,
-            None => Ok(()),
+    /// Counts a write to the page cache.
+    pub fn note_write(&self, range: &Range<u64>) {
+        let mut state = self.state();
+        state.window.note_write(range);
+        self.0.sync_if_due(&mut state);
+    }
+
+    /// How long to wait before the next check, if the writes are ahead of the disk.
+    #[must_use]
+    pub fn delay(&self) -> Option<Duration> {
+        let window = &self.state().window;
+        window.delay(window.written(), self.0.created.elapsed())
+    }
+
+    /// Announces a sync by the caller. No background sync begins until [`Writeback::end_flush`].
+    pub fn begin_flush(&self) {
+        self.state().window.begin_sync(self.0.created.elapsed());
+    }
+
+    /// Ends the caller's sync, after a background sync that began before it.
+    ///
+    /// # Errors
+    /// A background sync has failed, so the caller's has too.
+    pub fn end_flush(&self) -> io::Result<()> {
+        let mut state = self.0.wait_while(|state| state.is_syncing);
+        state.window.end_sync(self.0.created.elapsed());
+        self.0.sync_if_due(&mut state);
+        state.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Whether a background sync has failed, and no flush has reported that yet.
+    #[must_use]
+    pub fn has_error(&self) -> bool {
+        self.state().error.is_some()
+    }
+
+    /// Waits for the background syncs, and returns their error. None begins before the next write.
+    pub(crate) fn settle(&self) -> io::Result<()> {
+        let mut state = self.0.wait_while(|state| state.is_syncing);
+        state.error.take().map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn written(&self) -> Amount {
+        self.state().window.written()
+    }
+
+    /// As [`Writeback::delay`], for the writes up to `written`.
+    pub(crate) fn delay_at(&self, written: Amount) -> Option<Duration> {
+        self.state().window.delay(written, self.0.created.elapsed())
+    }
+
+    pub(crate) fn busy(&self) -> Duration {
+        self.state().window.busy()
+    }
+
+    pub(crate) fn is_syncing(&self) -> bool {
+        self.state().is_syncing
+    }
+
+    /// Whether a sync is due, but [`Writeback::start`] has not been called.
+    pub(crate) fn needs_thread(&self) -> bool {
+        let state = self.state();
+        !state.has_thread && state.window.is_sync_due()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.0.state)
+    }
+}
+
+impl Drop for Writeback {
+    fn drop(&mut self) {
+        self.state().has_thread = false;
+        self.0.changed.notify_all();
+    }
+}
+
+impl Shared {
+    fn run(&self, sync: &dyn Fn() -> io::Result<()>) {
+        while self
+            .wait_while(|state| state.has_thread && !state.is_syncing)
+            .has_thread
+        {
+            let result = sync();
+            let mut state = locked(&self.state);
+            if let Err(error) = result {
+                tracing::error!(%error, "cannot sync a volume; its next flush will fail");
+                state.error = Some(error);
+            }
+            state.window.end_sync(self.created.elapsed());
+            state.is_syncing = false;
+            self.sync_if_due(&mut state);
+            self.changed.notify_all();
         }
+    }
+
+    fn sync_if_due(&self, state: &mut State) {
+        if state.has_thread && state.window.is_sync_due() {
+            state.window.begin_sync(self.created.elapsed());
+            state.is_syncing = true;
+            self.changed.notify_all();
+        }
+    }
+
+    fn wait_while(&self, condition: fn(&mut State) -> bool) -> MutexGuard<'_, State> {
+        self.changed
+            .wait_while(locked(&self.state), condition)
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flush_gets_the_error_of_a_concurrent_background_sync() {
+        let (writeback, (finish, results)) = (Writeback::default(), std::sync::mpsc::channel());
+        writeback
+            .start(move || results.recv().unwrap_or(Ok(())))
+            .unwrap();
+        writeback.note_write(&(0..1 << 30));
+        writeback.note_write(&(0..1 << 30));
+        writeback.begin_flush();
+        assert!(
+            writeback.delay().is_some(),
+            "the start of a flush makes no room"
+        );
+        std::thread::scope(|scope| {
+            let flush = scope.spawn(|| writeback.end_flush());
+            finish.send(Err(io::Error::other("lost"))).unwrap();
+            assert_eq!(flush.join().unwrap().unwrap_err().to_string(), "lost");
+        });
+        assert_eq!(writeback.delay(), None);
+        writeback.begin_flush();
+        writeback.end_flush().unwrap();
     }
 }

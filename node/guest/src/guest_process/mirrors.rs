@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 use std::{fmt, io, thread};
 
 use godwit_mirror::rules::Change;
@@ -33,6 +34,18 @@ struct MirroredDisk {
     id: String,
     volume: VolumeId,
     mirror: Arc<Mirror>,
+    path: PathBuf,
+    files: OpenedFiles,
+}
+
+impl MirroredDisk {
+    /// A process cannot have threads before it enters its jail, and a device's thread cannot start one.
+    fn start_writeback(&self) -> io::Result<()> {
+        let (path, files) = (self.path.clone(), self.files.clone());
+        // A move to another pool replaces the file, and it is closed when the VM no longer has the disk.
+        let sync = move || files.find(&path).map_or(Ok(()), |file| file?.sync_data());
+        self.mirror.writeback().start(sync)
+    }
 }
 
 struct DiskHost {
@@ -88,6 +101,8 @@ impl Mirrors {
             id: disk.id.clone(),
             volume: local.volume,
             mirror,
+            path: disk.path.clone().into(),
+            files: files.clone(),
         });
         self.lock().push(disk.clone());
         Ok(disk)
@@ -102,6 +117,7 @@ impl Mirrors {
     ) -> Result<Arc<dyn DiskMirror>, CodedError> {
         let added = self
             .add(disk, local, false, files)
+            .and_then(|added| added.start_writeback().map(|()| added))
             .map_err(|error| disk_error(&disk.id, &error.to_string()))?;
         added
             .mirror
@@ -131,6 +147,9 @@ impl Mirrors {
     /// The thread cannot be created.
     pub fn serve(&self, slot: &Arc<GuestSlot>, listener: UnixListener) -> io::Result<()> {
         self.slot.get_or_init(|| Arc::downgrade(slot));
+        self.disks()
+            .iter()
+            .try_for_each(|disk| disk.start_writeback())?;
         let mirrors = self.clone();
         control::serve(listener, move |order, files| {
             let disk = mirrors
@@ -181,6 +200,39 @@ impl Mirrors {
         })
     }
 
+    /// Slows the VM's writes until [`Mirrors::cancel_handover`]. Fails while a replica would need more than `budget` for
+    /// [`Mirrors::confirm_handover`] (REP-21).
+    pub(crate) fn prepare_handover(&self, budget: Duration) -> Result<(), CodedError> {
+        let mut late = self.disks();
+        late.retain(|disk| !disk.mirror.prepare_handover(budget));
+        late.first().map_or(Ok(()), |disk| {
+            let text = format!(
+                "the target's replica of disk {} cannot confirm writes within the downtime limit",
+                disk.id
+            );
+            Err(CodedError::new(ErrorCode::Disk, text)
+                .with_fix("check the target's disk and network, or raise the downtime limit"))
+        })
+    }
+
+    /// Fails if a migration would lose a write error that the guest has yet to get.
+    pub(super) fn check_write_errors(&self) -> Result<(), CodedError> {
+        let failed = self
+            .disks()
+            .into_iter()
+            .find(|disk| disk.mirror.writeback().has_error());
+        failed.map_or(Ok(()), |disk| {
+            Err(disk_error(&disk.id, "the host has lost some of its writes")
+                .with_fix("check the host's disk, then run `sync` in the guest or restart the VM"))
+        })
+    }
+
+    pub(super) fn cancel_handover(&self) {
+        self.disks()
+            .iter()
+            .for_each(|disk| disk.mirror.cancel_handover());
+    }
+
     /// Runs `meanwhile`, and checks that the migration's target has every write of the paused VM (REP-08).
     pub(crate) fn confirm_handover<T>(
         &self,
@@ -200,6 +252,7 @@ impl Mirrors {
                 ));
             }
         }
+        self.check_write_errors()?;
         Ok(result)
     }
 
@@ -287,6 +340,22 @@ impl DiskMirror for MirroredDisk {
 
     fn prepare_write(&self, range: Range<u64>) -> bool {
         self.mirror.prepare_write(&range)
+    }
+
+    fn note_write(&self, range: Range<u64>) {
+        self.mirror.writeback().note_write(&range);
+    }
+
+    fn delay(&self) -> Option<Duration> {
+        self.mirror.writeback().delay()
+    }
+
+    fn begin_sync(&self) {
+        self.mirror.writeback().begin_flush();
+    }
+
+    fn end_sync(&self) -> io::Result<()> {
+        self.mirror.writeback().end_flush()
     }
 
     fn max_write_bytes(&self) -> u64 {

@@ -1,6 +1,7 @@
 //! Implements the ports of the migration engine with the guests of the VMM.
 
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use godwit_migration::ports::{self, PortError};
 use godwit_proto::PageSet;
@@ -177,6 +178,10 @@ impl GuestPort {
 }
 
 impl ports::Pausable for GuestPort {
+    fn prepare_pause(&self, budget: Duration) -> Result<(), CodedError> {
+        self.mirrors.prepare_handover(budget)
+    }
+
     fn pause(&self) -> Result<(), PortError> {
         let Err(error) = self.guest.pause() else {
             return Ok(());

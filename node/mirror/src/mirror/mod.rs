@@ -30,6 +30,7 @@ use crate::files::{Files, LockedFiles};
 use crate::link::{Link, Network};
 use crate::locked;
 use crate::rules::{Change, LinkEvent, LinkId, Medium, Writer};
+use crate::writeback::Writeback;
 
 /// How often a waiting thread checks whether to give up.
 const WAIT_STEP: Duration = Duration::from_millis(5);
@@ -71,6 +72,7 @@ pub struct Mirror {
     completions: OwnedFd,
     /// Each direct write holds a clone.
     bypass: Arc<()>,
+    writeback: Writeback,
     /// Set by the first order.
     background: OnceLock<(Thread, &'static Network)>,
 }
@@ -134,6 +136,7 @@ impl Mirror {
             flushed: AtomicU64::new(0),
             completions,
             bypass: Arc::default(),
+            writeback: Writeback::default(),
             background: OnceLock::new(),
         }))
     }
@@ -153,6 +156,27 @@ impl Mirror {
             Some(inner.files.get(&source)?.open.data.metadata().ok()?.len())
         };
         self.with(size).unwrap_or(0)
+    }
+
+    /// Bounds the primary's unsynced data. The VM starts it, and reports all of its writes and flushes, mirrored or direct.
+    #[must_use]
+    pub const fn writeback(&self) -> &Writeback {
+        &self.writeback
+    }
+
+    /// At the source of a migration: see [`Writer::prepare_handover`].
+    #[must_use]
+    pub fn prepare_handover(&self, budget: Duration) -> bool {
+        let is_syncing = self.writeback.is_syncing();
+        self.with(|inner, now| {
+            let writer = inner.writer.as_mut();
+            writer.is_none_or(|writer| writer.prepare_handover(budget, is_syncing, now))
+        })
+    }
+
+    /// Returns the guest to its full speed after a migration that has failed.
+    pub fn cancel_handover(&self) {
+        self.with(|inner, _| inner.writer.as_mut().map(Writer::cancel_handover));
     }
 
     /// Allows one direct write or flush, if there is no other replica. The caller keeps the result until that has finished.

@@ -273,6 +273,7 @@ impl Mirror {
                 return Err(io::Error::other(failure));
             }
             writer.tick(now);
+            writer.compare_disks(self.writeback.busy(), now);
             let tick = if writer.is_busy(now) {
                 BUSY_TICK
             } else {

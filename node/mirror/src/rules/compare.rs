@@ -1,7 +1,8 @@
 //! Compares the primary with a replica, for a resync or a scrub (REP-07).
 //!
 //! A digest describes the replica at its place in the stream, and is compared with the primary as it is later. That is safe: the
-//! writes in between reach both, and applying them twice gives the same result as applying them once.
+//! writes in between reach both, and applying them twice gives the same result as applying them once. A resync holds back the
+//! writes that it has yet to compare, so that they are sent only once.
 
 use std::collections::VecDeque;
 use std::io;
@@ -71,6 +72,8 @@ impl Pass {
             .insert(Replica::<M>::regions_of(&(self.size..size)));
         // Skipping the last region takes the cursor past the end.
         (self.cursor, self.size) = (self.cursor.min(self.size), size);
+        // That region may have been skipped, although it is in the set now.
+        self.sent_end = self.sent_end.max(self.cursor);
     }
 
     /// The offset of the next chunk to request.
@@ -123,9 +126,9 @@ impl Pass {
         Some(())
     }
 
-    /// Whether the pass has yet to request all of `range`. Sending a write there would transfer it twice, and split a hole.
+    /// Whether the pass has yet to compare all of `range`. Sending a write there would transfer it twice, and split a hole.
     pub(super) fn will_cover<M: Medium>(&self, range: &Range<u64>) -> bool {
-        range.start >= self.cursor.max(self.sent_end)
+        range.start >= self.compared().max(self.sent_end)
             && (range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES))
                 .all(|region| self.regions.contains(region))
     }
@@ -150,21 +153,24 @@ impl Pass {
         });
     }
 
+    /// Everything before this offset was compared or skipped.
+    fn compared(&self) -> u64 {
+        self.spans
+            .front()
+            .map_or(self.cursor, |span| span.range.start)
+    }
+
     pub(super) fn is_finished(&self) -> bool {
         (self.is_canceled || self.cursor >= self.size) && self.spans.is_empty()
     }
 
     pub(super) fn percent<M: Medium>(&self) -> u8 {
-        let done = self
-            .spans
-            .front()
-            .map_or(self.cursor, |span| span.range.start);
         let below = |offset: u64| {
             let (region, rest) = (offset / M::REGION_BYTES, offset % M::REGION_BYTES);
             self.regions.count_below(region) * M::REGION_BYTES
                 + rest * u64::from(self.regions.contains(region))
         };
-        (below(done) * 100 / below(self.size).max(1)).min(99) as u8
+        (below(self.compared()) * 100 / below(self.size).max(1)).min(99) as u8
     }
 }
 
@@ -238,6 +244,18 @@ impl Span {
 mod tests {
     use super::*;
     use crate::files::LockedFiles;
+
+    #[test]
+    fn a_write_into_the_uncopied_part_of_an_empty_replica_is_sent_only_by_the_copy() {
+        let chunk = LockedFiles::CHUNK_BYTES;
+        let mut pass = Pass::new(Regions::full(1), 16 * chunk);
+        pass.next_request::<LockedFiles>();
+        pass.receive::<LockedFiles>(Response::Hole(16 * chunk))
+            .unwrap();
+        pass.advance(chunk);
+        assert!(!pass.will_cover::<LockedFiles>(&(0..512)));
+        assert!(pass.will_cover::<LockedFiles>(&(chunk..chunk + 512)));
+    }
 
     /// The response in flight may claim a hole there, and zeros in the primary would match it.
     #[test]

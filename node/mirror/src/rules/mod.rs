@@ -1,9 +1,12 @@
 //! The rules of replication. Time comes as an argument and disks are a [`Medium`], so they are deterministic.
 
+mod backlog;
 mod compare;
+mod dirty;
 mod peer;
 mod regions;
 mod replica;
+mod share;
 mod writer;
 
 use std::io;
@@ -14,9 +17,16 @@ use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
 use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 
+pub(crate) use dirty::{Amount, DirtyWindow};
 pub use regions::Regions;
 pub use replica::Replica;
 pub use writer::{Finished, Job, MarkBatch, Writer};
+
+/// The ticket of a [`Request::Ping`] that asks for a receipt. The server withholds the response while its disk is behind, so it may
+/// follow later ones (REP-20). A server of format version 3 responds immediately.
+pub(crate) const RECEIPT: u64 = 0;
+/// How often a server that has work sends [`Response::Working`].
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A replica's storage. Clones refer to the same storage. Every method may fail with the disk's error.
 #[allow(clippy::missing_errors_doc)]
@@ -179,6 +189,8 @@ pub enum Response {
     Flushed(u64),
     /// See [`Request::Ping`].
     Pong(u64),
+    /// A heartbeat, with the time that the replica has spent in syncs on this connection.
+    Working(Duration),
     /// The digest of each block of the requested chunk.
     Digests(Vec<u128>),
     /// The requested chunk, and everything after it up to this offset, is zero.

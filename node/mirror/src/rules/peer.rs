@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use godwit_proto::cluster::VolumeReplica;
 
+use super::backlog::Backlog;
 use super::compare::Pass;
-use super::{LinkId, Request, Weight};
+use super::share::CopyShare;
+use super::{LinkId, RECEIPT, Request, Weight};
 
 /// The first and the longest pause before the next connection: after a broken one, and after the replica has failed.
 const RECONNECT: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
@@ -47,6 +49,13 @@ pub(super) struct Peer {
     pub(super) queued: Weight,
     /// When the connection last made progress, or had nothing to do.
     pub(super) active_at: Duration,
+    /// The time of its last response or heartbeat.
+    pub(super) heard_at: Duration,
+    pub(super) backlog: Backlog,
+    pub(super) share: CopyShare,
+    /// The time that it has spent in syncs on this connection: so far, and when the replicas were last compared.
+    pub(super) busy: Duration,
+    pub(super) busy_before: Option<Duration>,
     /// The highest ticket that it has synced, with all writes before it.
     pub(super) flushed: u64,
     /// The highest ticket that it has applied on this connection.
@@ -97,6 +106,11 @@ impl Peer {
             outbox: Vec::new(),
             queued: Weight::default(),
             active_at: now,
+            heard_at: now,
+            backlog: Backlog::default(),
+            share: CopyShare::default(),
+            busy: Duration::ZERO,
+            busy_before: None,
             flushed: 0,
             applied: 0,
             stage_ticket: 0,
@@ -132,6 +146,12 @@ impl Peer {
         self.outbox.push(request);
     }
 
+    pub(super) fn request_receipt_if_due(&mut self, now: Duration) {
+        if self.backlog.request_receipt(now) {
+            self.send(Request::Ping(RECEIPT));
+        }
+    }
+
     /// Enters a stage that ends when the replica has synced everything so far.
     pub(super) fn enter(&mut self, stage: Stage, tickets: &mut u64) {
         *tickets += 1;
@@ -157,6 +177,7 @@ impl Peer {
             .collect();
         self.link.attempt += 1;
         self.outbox.clear();
+        (self.backlog, self.share, self.busy, self.busy_before) = Default::default();
         (self.stage, self.queued, self.applied, self.pass) =
             (Stage::Down, Weight::default(), 0, None);
         (self.is_scrubbed, self.suspect, self.is_reading) = (false, None, false);

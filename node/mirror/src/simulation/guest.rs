@@ -133,8 +133,11 @@ impl World {
                 && !self.random.one_in(20)
         }) else {
             guest.handover = None;
+            writer.cancel_handover();
             return None;
         };
+        // Safety must not depend on the result.
+        writer.prepare_handover(std::time::Duration::ZERO, false, self.now);
         let ticket = *guest
             .handover
             .get_or_insert_with(|| writer.begin_handover());

@@ -9,6 +9,7 @@ mod damage;
 mod disk;
 mod guest;
 mod history;
+mod load;
 mod network;
 mod process;
 

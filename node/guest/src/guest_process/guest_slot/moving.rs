@@ -98,6 +98,7 @@ impl GuestSlot {
     ) -> Result<Receipt, CodedError> {
         let lease = self.lease()?;
         let owned = self.holder().mandate().is_some();
+        self.options.mirrors.check_write_errors()?;
         let controls = self.begin_move(request, window)?;
         let guest = lease.present().guest.clone();
         // The memory that the target has kept of the guest is valid until pages have been sent.
@@ -106,6 +107,7 @@ impl GuestSlot {
         let leaver = self.leaver(id, request);
         let mut moved =
             migrate::move_guest(guest.clone(), request, leaver, arrived, controls, dialers);
+        self.options.mirrors.cancel_handover();
         if moved.is_ok() {
             *self.arrived() = None;
         }

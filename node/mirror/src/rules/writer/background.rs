@@ -10,14 +10,14 @@ use godwit_proto::replica_file::DataGeneration;
 use super::catch_up::CatchUp;
 use super::growth::Extension;
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
+use crate::rules::backlog::{cost, cost_of};
 use crate::rules::compare::{Difference, Span, overlap};
 
 /// A region keeps its mark until it has not been written for this long.
 const CLEAR_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the replicas are synced before a handover. The successor's first write waits for what is left.
-const HANDOVER_SYNC_INTERVAL: Duration = Duration::from_millis(200);
-/// The share of a replica's queue for repairs. The guest's is eight times larger, so it gets most of a saturated link.
-const REPAIR_CHUNKS: u64 = 2;
+/// During a resync, comparisons have the job slot this many times longer than a round of generations, up to a limit.
+const COMPARISON_TURNS: u32 = 8;
+const LONGEST_TURN: Duration = Duration::from_secs(4);
 /// How far a rate-limited pass may catch up after a delay.
 const BURST: Duration = Duration::from_millis(50);
 
@@ -31,8 +31,10 @@ pub(super) struct Background {
     clear_at: Duration,
     /// Whether another replica may have marks that the primary lacks.
     has_remote_marks: bool,
-    is_dirty: bool,
-    sync_at: Duration,
+    /// When the running job began.
+    began: Duration,
+    /// Until then, a resync is not interrupted by a round.
+    turn_end: Duration,
     pub(super) repaired_bytes: u64,
 }
 
@@ -103,7 +105,6 @@ impl Background {
             written.push(range.clone());
         }
         self.recent.insert(regions);
-        self.is_dirty = true;
     }
 
     pub(super) const fn clear_soon(&mut self) {
@@ -127,6 +128,15 @@ impl<M: Medium> Writer<M> {
             return None;
         }
         self.begin_scrubs();
+        self.background.began = now;
+        let is_copying = self.peers.iter().any(|peer| peer.stage == Stage::Resyncing);
+        // Syncs would delay the copy, or the confirmation of the handover.
+        if is_copying && now < self.background.turn_end || self.is_before_handover() {
+            if self.peers.iter().any(|peer| peer.stage != Stage::Synced) {
+                self.background.cancel_clearing();
+            }
+            return self.next_comparison(now).map(|task| self.job(task));
+        }
         let task = self
             .next_sync(now)
             .or_else(|| self.begin_round(now).map(Task::Round))
@@ -157,11 +167,17 @@ impl<M: Medium> Writer<M> {
         let written = self.background.written.take().unwrap_or_default();
         match (result, &job.task) {
             (Err(error), Task::Round(_)) => self.write_failed(&error, now),
-            (Ok(_), Task::Round(generation)) => self.send_generation(*generation),
+            (Ok(_), Task::Round(generation)) => {
+                let turn = now.saturating_sub(self.background.began) * COMPARISON_TURNS;
+                self.background.turn_end = now + turn.min(LONGEST_TURN);
+                self.send_generation(*generation);
+            }
             (Err(error), _) => self.primary_failed(&error, now),
-            // Sending what was read would undo the guest's write. No write can interfere now.
-            (Ok(Outcome::Compared(found)), _)
-                if written.iter().any(|range| overlap(range, &found.read)) =>
+            // Sending what was read would undo the guest's write, and skipping a hole would miss it. No write can interfere now.
+            (Ok(Outcome::Compared(found)), Task::Compare { span, .. })
+                if written
+                    .iter()
+                    .any(|range| overlap(range, &(span.range.start..found.read.end))) =>
             {
                 self.finish_job(job.run(), now);
             }
@@ -210,7 +226,9 @@ impl<M: Medium> Writer<M> {
 
     fn comparable(&self) -> Option<(&Peer, &Span)> {
         let peers = self.peers.iter().filter(|peer| {
-            peer.suspect.is_none() && peer.queued.repairs < REPAIR_CHUNKS * M::CHUNK_BYTES
+            peer.suspect.is_none()
+                && peer.backlog.admits_repairs()
+                && peer.queued.repairs < M::QUEUE_BYTES
         });
         peers
             .filter_map(|peer| Some((peer, peer.pass.as_ref()?.ready()?)))
@@ -248,6 +266,11 @@ impl<M: Medium> Writer<M> {
             .map(Change::range)
             .map(|range| range.end - range.start)
             .sum();
+        let sent: u64 = found.repairs.iter().map(cost_of::<M>).sum();
+        let work = match is_hole {
+            true => sent,
+            false => sent.max(cost::<M>(found.data_bytes)),
+        };
         let ends = found.repairs.first().zip(found.repairs.last());
         match ends.map(|(first, last)| first.range().start..last.range().end) {
             None => {}
@@ -274,6 +297,8 @@ impl<M: Medium> Writer<M> {
                     .into_iter()
                     .for_each(|change| peer.send(Request::Repair(change)));
                 peer.resync_bytes += peer.queued.repairs - before;
+                peer.backlog.recent.repairs += sent;
+                peer.request_receipt_if_due(now);
             }
         }
         // The guest's flushes wait for the resync of a member, so it has no limit.
@@ -289,6 +314,8 @@ impl<M: Medium> Writer<M> {
             peer.next_at.max(now.saturating_sub(BURST))
                 + Duration::from_secs_f64(cost as f64 / rate.max(1) as f64)
         });
+        let behind_at = rate.map_or(now, |_| peer.next_at + BURST / 2);
+        peer.share.note_progress(work, behind_at, now);
         self.advance_pass(index);
     }
 
@@ -357,19 +384,6 @@ impl<M: Medium> Writer<M> {
                 });
                 return Some(Task::Sync { ticket });
             }
-        }
-        let next = self
-            .view
-            .successor
-            .and_then(|next| self.view.replica(next.replica));
-        if next.is_some_and(godwit_proto::cluster::VolumeReplica::is_in_sync)
-            && background.is_dirty
-            && now >= background.sync_at
-        {
-            (background.is_dirty, background.sync_at) = (false, now + HANDOVER_SYNC_INTERVAL);
-            return Some(Task::Sync {
-                ticket: self.send_flush(),
-            });
         }
         None
     }

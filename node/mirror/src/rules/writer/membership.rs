@@ -6,8 +6,9 @@ use godwit_proto::cluster::{Replication, Scrub, WriterReport};
 
 use super::{Medium, Pass, Peer, Stage, Writer};
 
-/// How long a replica may delay the guest (REP-05).
+/// How long a replica may delay the guest without a sign of life, and with only heartbeats (REP-05).
 const STALL_LIMIT: Duration = Duration::from_secs(2);
+const HUNG_LIMIT: Duration = Duration::from_secs(10);
 /// How long a replica that delays nobody may be unreachable before that is reported.
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// How long a resync may make no progress.
@@ -100,21 +101,21 @@ impl<M: Medium> Writer<M> {
             .overdue
             .is_some_and(|(_, since)| now >= since + STALL_LIMIT);
         let awaits_response = match &peer.pass {
-            Some(pass) => pass.ready().is_none(),
+            Some(pass) => pass.ready().is_none() || !peer.backlog.admits_repairs(),
             None => !matches!(peer.stage, Stage::Down | Stage::Synced),
         };
         if !awaits_response && !peer.is_reading && peer.queued == Default::default() {
             peer.active_at = now;
         }
-        let limit = if Self::is_full(peer) {
-            STALL_LIMIT
-        } else {
-            RESYNC_STALL_LIMIT
-        };
-        if now >= peer.active_at + limit || is_overdue && peer.stage >= Stage::Joining {
-            self.fail_peer(index, "it is too slow, or does not respond", now);
+        let stalled_since = Self::stalled_since(peer);
+        if stalled_since.is_some_and(|since| now >= since.max(peer.heard_at) + STALL_LIMIT) {
+            self.fail_peer(index, "it does not respond", now);
+        } else if stalled_since.is_some_and(|since| now >= since + HUNG_LIMIT)
+            || now >= peer.active_at + RESYNC_STALL_LIMIT
+        {
+            self.fail_peer(index, "its disk or its link makes no progress", now);
         } else if peer.stage > Stage::Opening {
-            if is_overdue {
+            if is_overdue && peer.stage < Stage::Joining {
                 peer.dropping
                     .get_or_insert_with(|| "its resync takes too long to wait for".into());
             }
@@ -134,6 +135,17 @@ impl<M: Medium> Writer<M> {
                 peer.dropping.get_or_insert_with(|| peer.last_error.clone());
             }
         }
+    }
+
+    /// Since when a connected replica has delayed the guest without making progress.
+    fn stalled_since(peer: &Peer) -> Option<Duration> {
+        let flush = peer.overdue.filter(|_| peer.stage >= Stage::Joining);
+        let times = [
+            flush.map(|(_, since)| since),
+            peer.backlog.stalled_since(),
+            Self::is_full(peer).then_some(peer.active_at),
+        ];
+        times.into_iter().flatten().min()
     }
 
     /// Disconnects a replica, and proposes its drop.
@@ -162,9 +174,9 @@ impl<M: Medium> Writer<M> {
     pub fn is_busy(&self, now: Duration) -> bool {
         self.peers.iter().any(|peer| match peer.stage {
             Stage::Down | Stage::Opening => now < peer.since + 2 * STALL_LIMIT,
-            Stage::Synced => peer
-                .overdue
-                .is_some_and(|(_, since)| now > since + STALL_LIMIT / 2),
+            Stage::Synced => {
+                Self::stalled_since(peer).is_some_and(|since| now > since + STALL_LIMIT / 2)
+            }
             _ => true,
         })
     }

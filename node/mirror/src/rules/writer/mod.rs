@@ -6,6 +6,7 @@
 
 mod background;
 mod catch_up;
+mod flow;
 mod generation;
 mod growth;
 mod marks;
@@ -24,9 +25,10 @@ use godwit_proto::cluster::{
 
 pub use self::background::{Finished, Job};
 pub use self::marks::MarkBatch;
+use super::backlog::cost_of;
 use super::compare::Pass;
 use super::peer::{Peer, Stage};
-use super::{Change, LinkEvent, LinkId, Medium, Regions, Replica, Request, Response};
+use super::{Change, LinkEvent, LinkId, Medium, RECEIPT, Regions, Replica, Request, Response};
 
 /// How long the first write waits for sealed replicas to connect, which then need no resync.
 const SEAL_WAIT: Duration = Duration::from_millis(500);
@@ -48,6 +50,7 @@ pub struct Writer<M> {
     /// The highest ticket of a guest's flush that the primary has finished.
     synced: u64,
     background: background::Background,
+    flow: flow::Flow,
     growth: growth::Growth,
     marking: marks::Marking,
     generations: generation::Generations,
@@ -95,6 +98,7 @@ impl<M: Medium> Writer<M> {
             tickets,
             synced: tickets,
             background: background::Background::default(),
+            flow: flow::Flow::default(),
             growth: growth::Growth::default(),
             marking: marks::Marking::default(),
             prediction: prediction::Prediction::default(),
@@ -131,7 +135,8 @@ impl<M: Medium> Writer<M> {
     pub fn is_writable(&self, now: Duration) -> bool {
         let awaits_seals = self.seal != 0 && now < self.opened_at + SEAL_WAIT;
         let blocks = |peer: &Peer| {
-            Self::is_full(peer) || awaits_seals && peer.is_member() && peer.stage <= Stage::Opening
+            self.is_paced_by(peer, now)
+                || awaits_seals && peer.is_member() && peer.stage <= Stage::Opening
         };
         self.failure.is_none() && !self.peers.iter().any(blocks)
     }
@@ -158,6 +163,7 @@ impl<M: Medium> Writer<M> {
             return Err(error);
         }
         self.mirror(change);
+        self.pace(change, now);
         if expects_flush {
             self.prediction.ticket = Some(self.send_flush());
         }
@@ -294,6 +300,14 @@ impl<M: Medium> Writer<M> {
             return;
         };
         let peer = &mut self.peers[index];
+        if let LinkEvent::Received(response) = &event {
+            peer.heard_at = now;
+            // A heartbeat is no progress.
+            if let Response::Working(busy) = response {
+                peer.busy = *busy;
+                return;
+            }
+        }
         // Responses must not hide that the replica reads no more requests.
         if matches!(event, LinkEvent::Sent(_)) || !Self::is_full(peer) {
             peer.active_at = now;
@@ -379,6 +393,7 @@ impl<M: Medium> Writer<M> {
                     _ => {}
                 }
             }
+            Response::Pong(RECEIPT) => peer.backlog.receive(now)?,
             Response::Pong(ticket) if is_valid(ticket) => peer.applied = peer.applied.max(ticket),
             Response::Data(data) if peer.is_reading => {
                 peer.is_reading = false;
@@ -409,6 +424,7 @@ impl<M: Medium> Writer<M> {
                 }
                 pass.note_write(&change.range());
             }
+            peer.backlog.recent.others += cost_of::<M>(change);
             peer.send(Request::Change(change.clone()));
         }
     }

@@ -219,7 +219,11 @@ impl DiskContent {
     /// # Errors
     /// The kernel's error.
     pub fn sync(&self) -> io::Result<()> {
-        self.disk.sync()
+        let Some(mirror) = &self.mirror else {
+            return self.disk.sync();
+        };
+        mirror.begin_sync();
+        self.disk.sync().and(mirror.end_sync())
     }
 
     /// Appends a byte to the file, past the end of the disk. The next flush makes the new length durable.

@@ -5,12 +5,28 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Mirrors a disk. A method with `give_up` may block, and returns `None` without success once that function returns true.
 pub trait DiskMirror: Debug + Send + Sync {
     /// Allows one write or flush directly on the file, if there is no other replica. The caller keeps the result until that
     /// has finished.
     fn bypass(&self) -> Option<Arc<()>>;
+    /// Counts a write to the page cache, mirrored or direct, against the limit for unsynced data (REP-20).
+    fn note_write(&self, _range: Range<u64>) {}
+    /// How long to wait before the next request, if those writes are ahead of the host's disk.
+    fn delay(&self) -> Option<Duration> {
+        None
+    }
+    /// Announces a sync of the file. [`DiskMirror::end_sync`] must follow.
+    fn begin_sync(&self) {}
+    /// Reports that a sync of the file has ended.
+    ///
+    /// # Errors
+    /// A background sync has got an error, which the kernel would have reported to this one.
+    fn end_sync(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// The most bytes for one [`DiskMirror::write`].
     fn max_write_bytes(&self) -> u64;
     /// Whether a change of `range` can start without delaying other requests. If not, the mirror prepares it in the background,

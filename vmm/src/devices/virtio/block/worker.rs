@@ -77,6 +77,8 @@ pub(super) struct Pending {
     ticket: Option<u64>,
     /// Present while it may go directly to the file of a mirrored disk.
     bypass: Option<Arc<()>>,
+    /// Whether it was announced to the mirror as a sync.
+    is_sync: bool,
 }
 
 /// The state that the worker shares with the device.
@@ -220,7 +222,7 @@ impl BlockWorker {
             {
                 // A retry for lack of space is paid for already, and the vCPUs are stalled until it completes.
                 if self.space_wait.is_none()
-                    && let Some(delay) = self.shared.account.delay()
+                    && let Some(delay) = self.delay()
                 {
                     is_throttled = self.queues.has_requests();
                     if is_throttled {
@@ -280,6 +282,7 @@ impl BlockWorker {
             bytes: 0,
             ticket: None,
             bypass: None,
+            is_sync: false,
         };
         let action = match request.action {
             Ok(action) => action,

@@ -19,6 +19,7 @@ struct Remote {
     synced: AtomicU64,
     flushed: AtomicU64,
     event: OwnedFd,
+    background_error: Mutex<Option<io::Error>>,
 }
 
 impl DiskMirror for Remote {
@@ -27,6 +28,13 @@ impl DiskMirror for Remote {
     }
     fn prepare_write(&self, range: Range<u64>) -> bool {
         range.end <= self.prepared.load(SeqCst)
+    }
+    fn end_sync(&self) -> io::Result<()> {
+        self.background_error
+            .lock()
+            .unwrap()
+            .take()
+            .map_or(Ok(()), Err)
     }
     fn max_write_bytes(&self) -> u64 {
         1024
@@ -71,6 +79,7 @@ fn mirrored(mode: Mode) -> (Rig, Arc<Remote>) {
         synced: 0.into(),
         flushed: 0.into(),
         event,
+        background_error: Mutex::default(),
     });
     let mut rig = Rig::new(mode);
     let queues = rig.device.quiesce();
@@ -121,6 +130,15 @@ fn a_write_that_waits_for_its_mark_delays_no_other_request_and_no_pause() {
     rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
     assert_eq!(rig.ring.wait_used().0, head);
     assert_eq!(remote.changes.lock().unwrap()[1].0, 4096..5120);
+}
+
+#[test]
+fn the_error_of_a_background_sync_fails_the_next_flush() {
+    let (mut rig, remote) = mirrored(MODE);
+    remote.flushed.store(2, SeqCst);
+    *remote.background_error.lock().unwrap() = Some(io::Error::other("lost"));
+    assert_ne!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
+    assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::super::DiskMirror;
 use super::{Action, BlockWorker, Kind, Pending, Progress, chain};
@@ -11,13 +12,26 @@ use super::{Action, BlockWorker, Kind, Pending, Progress, chain};
 /// The ticket of a request that this worker will not complete.
 const NEVER: Option<u64> = Some(u64::MAX);
 
+impl Pending {
+    fn begin_sync(&mut self, mirror: &dyn DiskMirror) {
+        self.is_sync = true;
+        mirror.begin_sync();
+    }
+}
+
 impl BlockWorker {
     /// Whether another request can be taken. A driver that reuses descriptors cannot make the held ones grow.
     pub(super) fn has_room(&self) -> bool {
         self.engine.has_room() && self.can_defer() && self.held.len() < self.queues.capacity()
     }
 
-    /// The mirror, if the request has to go through it.
+    /// How long the next request must wait for a rate limit, or for the host's disk.
+    pub(super) fn delay(&mut self) -> Option<Duration> {
+        let limited = self.shared.account.delay();
+        limited.or_else(|| self.shared.mirror.as_ref()?.delay())
+    }
+
+    /// Accounts for the request, and returns the mirror if the request has to go through it.
     pub(super) fn mirror_for(
         &self,
         action: &Action,
@@ -29,6 +43,14 @@ impl BlockWorker {
             .as_ref()
             .filter(|_| !matches!(action, Action::Read { .. } | Action::Identify))?;
         pending.bypass = mirror.bypass();
+        let is_bypass = pending.bypass.is_some();
+        if is_bypass && (matches!(action, Action::Flush) || self.durable()) {
+            pending.begin_sync(&**mirror);
+        } else if let Action::Write { offset } = *action
+            && (!is_bypass || self.shared.disk.direct().is_none())
+        {
+            mirror.note_write(offset..offset + chain::total_len(&self.chain.readable));
+        }
         pending.bypass.is_none().then(|| mirror.clone())
     }
 
@@ -73,7 +95,10 @@ impl BlockWorker {
                 ticket: NEVER,
                 ..pending
             });
-        } else if let Progress::Done(pending, result) = self.engine.sync(pending) {
+            return Ok(());
+        }
+        pending.begin_sync(mirror);
+        if let Progress::Done(pending, result) = self.engine.sync(pending) {
             self.conclude_or_hold(pending, result)?;
         }
         Ok(())
@@ -105,8 +130,12 @@ impl BlockWorker {
     pub(super) fn conclude_or_hold(
         &mut self,
         mut pending: Pending,
-        result: io::Result<()>,
+        mut result: io::Result<()>,
     ) -> io::Result<()> {
+        if let Some(mirror) = self.shared.mirror.as_ref().filter(|_| pending.is_sync) {
+            // Without its code, because a write that lacks space is retried, and the retry would hide the loss.
+            result = mirror.end_sync().map_err(io::Error::other).and(result);
+        }
         // A guest must not be able to cause a failover with an invalid buffer.
         let is_disk_fault = |error: &io::Error| match pending.kind {
             Kind::Read => error.raw_os_error() == Some(libc::EIO),

@@ -49,6 +49,7 @@ fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_d
         let pending = Pending {
             ticket: None,
             bypass: None,
+            is_sync: false,
             origin: Origin::default(),
             status,
             kind,
@@ -77,6 +78,7 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
         let pending = Pending {
             ticket: None,
             bypass: None,
+            is_sync: false,
             origin: origins[index],
             status: GuestAddress(0x8000),
             kind: Kind::Write,
@@ -138,6 +140,7 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
         let pending = Pending {
             ticket: None,
             bypass: None,
+            is_sync: false,
             origin: Origin::default(),
             status,
             kind: Kind::Flush,
