@@ -9,13 +9,14 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 15] = [
+const UNSAFE: [&str; 17] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/lab/src/kernel.rs",
     "node/rbd/src/helper/ffi.rs",
     "node/src/host_names.rs",
     "node/system/src/ebpf.rs",
     "node/system/src/kernel_clock.rs",
+    "node/system/src/loop_device.rs",
     "node/system/src/process_ids.rs",
     "vmm/src/jail/processes.rs",
     "vmm/src/kvm/",

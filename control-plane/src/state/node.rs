@@ -159,6 +159,7 @@ impl State {
             scheduling: Scheduling::Enabled,
             rotation: None,
             keys: None,
+            pool_reports: Vec::new(),
         });
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);

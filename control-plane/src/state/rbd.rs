@@ -24,6 +24,7 @@ impl State {
             kind: PoolKind::Rbd,
             path: format!("{}{}", RbdPool::PATH_PREFIX, rbd.pool),
             rbd: Some(rbd.clone()),
+            options: Default::default(),
         };
         self.create_object(context, pool)
     }

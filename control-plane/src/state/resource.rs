@@ -50,6 +50,7 @@ impl State {
                 kind,
                 path,
             } => self.create_pool(context, *id, name, *kind, path),
+            ResourceCommand::ChangePool(id, change) => self.change_pool(context, *id, change),
             ResourceCommand::DeletePool { id } => self.delete_pool(context, *id),
             ResourceCommand::CreateRbdPool { id, name, rbd } => {
                 self.create_rbd_pool(context, *id, name, rbd)
@@ -148,6 +149,7 @@ impl State {
             kind,
             path: path.into(),
             rbd: None,
+            options: Default::default(),
         };
         self.create_object(context, pool)
     }
@@ -168,9 +170,10 @@ impl State {
             return Err(self.in_use(object, format!("volume {}", volume.meta.name)));
         }
         self.strip_nodes(context, |node| {
-            let before = node.pools.len();
+            let before = node.pools.len() + node.pool_reports.len();
             node.pools.retain(|pool| *pool != id);
-            node.pools.len() != before
+            node.pool_reports.retain(|(pool, _)| *pool != id);
+            node.pools.len() + node.pool_reports.len() != before
         });
         self.abandon_retained(context, |copy| copy.pool == id);
         self.delete_object::<Pool>(context, id)
@@ -360,7 +363,7 @@ impl State {
     }
 
     /// Applies `strip` to all nodes, and stores those for which it returns true.
-    fn strip_nodes(&mut self, context: &Context<'_>, strip: impl Fn(&mut Node) -> bool) {
+    pub(super) fn strip_nodes(&mut self, context: &Context<'_>, strip: impl Fn(&mut Node) -> bool) {
         let nodes: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         for id in nodes {
             if let Some(mut node) = self.nodes.find(id).cloned()

@@ -7,8 +7,8 @@ use godwit_proto::api::{
     DrainPlan, Event, Explanation, Guest, History, MigrateAndResize, MigrateGuest, Migration,
     MoveVolume, Node, Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan,
     RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource, Restore, Roll, SetNic,
-    SetPolicy, SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore, StartRoll,
-    Strategy, Tuning, Usage, Volume, WatchLine, Written,
+    SetPolicy, SetPool, SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore,
+    StartRoll, Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -271,6 +271,12 @@ impl Client {
     /// Resumes placing VMs on a node, and stops its drain.
     pub fn uncordon_node(&self, node: &str) -> Call<Written<Node>> {
         self.action::<Node, _>(Method::POST, node, "uncordon")
+    }
+
+    /// Grows a file-backed pool, or sets direct I/O for a local pool.
+    pub fn set_pool_options(&self, pool: &str, request: &SetPool) -> Call<Written<Pool>> {
+        self.action::<Pool, _>(Method::PUT, pool, "options")
+            .json(request)
     }
 
     /// Replaces the Ceph configuration and key of an RBD pool.

@@ -292,6 +292,7 @@ impl DataDir {
             self.lock(),
             self.images(),
             self.volumes(),
+            self.0.join(Pool::FILES_DIR),
             self.jobs(),
             self.change_records(),
             self.audit_log(),

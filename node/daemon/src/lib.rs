@@ -201,6 +201,9 @@ async fn serve(
     let backend = Arc::new(ApiBackend::new(node.clone()));
     let router = godwit_api::router(backend.clone(), godwit_api::Options::default());
     let mut tasks = Tasks::default();
+    if !is_witness {
+        tasks.spawn(storage::local_pools::start(me, node.log.clone(), storage.clone()).await);
+    }
     tasks.spawn(godwit_api::roll_when_leading(backend.clone()));
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));

@@ -66,6 +66,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "views/node.js"
         "views/operations.js"
         "views/overview.js"
+        "views/pool.js"
         "views/restore.js"
         "views/rules.js"
         "views/volumes.js"

@@ -32,7 +32,7 @@ export const isSelected = ({ name }) => !access.selected || projectOf(name) === 
 const RESTRICTED = [
   [/^(nodes\/|rules$)/, () => may('viewer')],
   [/^new\/rule$/, () => may('operator')],
-  [/^new\/backup-/, () => may('admin')],
+  [/^(new\/(backup-|pool$)|pools\/)/, () => may('admin')],
   [/^new\/|^backups\/[^/]+\/restore\//, mayCreate],
 ];
 

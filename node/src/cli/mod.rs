@@ -59,6 +59,7 @@ mod operation;
 pub mod output;
 mod pool;
 mod pool_space;
+mod pool_status;
 mod prepare_shutdown;
 mod private;
 mod processor;

@@ -1,14 +1,16 @@
 //! `godwit pool`.
 
 use clap::{Subcommand, ValueEnum};
-use godwit_proto::api::{CreatePool, Pool, PoolKind};
+use godwit_proto::api::{CreatePool, Pool, PoolKind, SetPool};
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::size::{Size, bytes};
 
 use super::find::Purpose;
 use super::pool_space::PoolSpace;
+use super::pool_status::{await_files, block_sharing};
 use super::rbd::{CephArgs, warn_of_missing_nodes};
-use super::resource::{DEFAULT, Help, Listed, Managed, await_nodes, create};
+use super::resource::{DEFAULT, Help, Listed, Managed, await_nodes};
 use super::session::Session;
 use super::text::{age, names, sign};
 use super::vm::absolute;
@@ -23,6 +25,12 @@ pub(super) enum Command {
         /// [default: a directory in each node's data directory]
         #[arg(long, value_name = "DIR", requires = "kind")]
         path: Option<String>,
+        /// Create an XFS in a preallocated file of this size on each node, so that snapshots and clones share blocks
+        #[arg(long, conflicts_with_all = ["path", "rbd_pool"])]
+        size: Option<Size>,
+        /// Bypass the host's page cache (local pools only)
+        #[arg(long)]
+        direct_io: bool,
         /// Type of storage [default without --path: local]
         #[arg(long, value_enum)]
         kind: Option<KindArg>,
@@ -33,10 +41,16 @@ pub(super) enum Command {
         #[command(flatten)]
         ceph: CephArgs,
     },
-    /// Replace the Ceph configuration and key of an RBD pool
+    /// Grow a file-backed pool, set direct I/O, or replace the Ceph configuration and key of an RBD pool
     Set {
         /// Pool name or ID
         pool: String,
+        /// New size of a file-backed pool on each node
+        #[arg(long, conflicts_with = "conf")]
+        size: Option<Size>,
+        /// Whether to bypass the host's page cache (local pools only); applies fully once a VM has started or migrated
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", conflicts_with = "conf")]
+        direct_io: Option<bool>,
         #[command(flatten)]
         ceph: CephArgs,
     },
@@ -56,24 +70,37 @@ impl Managed for Pool {
     const HELP: Help = Help {
         about: "Manage storage pools, the directories and Ceph pools that hold volumes",
         list: "List pools",
-        delete: "Delete an empty pool; its directory is kept",
+        delete: "Delete a pool without volumes; files that remain in it are kept",
         placeholder: "POOL",
         name: "Pool name or ID",
     };
-    const AFTER_DELETE: &str = "; its directory is kept";
+    const AFTER_DELETE: &str = "; files that remain in it are kept";
 
     type Commands = Command;
 
     fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
-        let (name, path, kind, rbd_pool, ceph) = match command {
+        let (name, path, size, direct_io, kind, rbd_pool, ceph) = match command {
             Command::Create {
                 name,
                 path,
+                size,
+                direct_io,
                 kind,
                 rbd_pool,
                 ceph,
-            } => (name, path, kind, rbd_pool, ceph),
-            Command::Set { pool, ceph } => return set(session, pool, ceph),
+            } => (name, path, size, direct_io, kind, rbd_pool, ceph),
+            Command::Set {
+                pool,
+                size,
+                direct_io,
+                ceph,
+            } => {
+                let options = SetPool {
+                    size_bytes: size.map(|size| size.0),
+                    direct_io: *direct_io,
+                };
+                return set(session, pool, &options, ceph);
+            }
         };
         let request = CreatePool {
             name: name.clone(),
@@ -84,23 +111,38 @@ impl Managed for Pool {
             },
             path: match path {
                 Some(path) => absolute(path)?,
-                None if rbd_pool.is_some() => String::new(),
+                None if rbd_pool.is_some() || size.is_some() => String::new(),
                 None => cluster::Pool::IN_DATA_DIR.into(),
             },
             rbd_pool: rbd_pool.clone(),
             ceph: ceph.read()?,
+            size_bytes: size.map(|size| size.0),
+            direct_io: *direct_io,
         };
-        create(session, name, &request, || {
-            await_nodes::<Pool>(session, name, |pool| pool.nodes.len());
-            if rbd_pool.is_some() {
-                warn_of_missing_nodes(session, name);
-            }
-        })
+        let created = session.change(session.client.create(&request))?;
+        if size.is_some() {
+            await_files(session, name)?;
+        }
+        await_nodes::<Pool>(session, name, |pool| pool.nodes.len());
+        if rbd_pool.is_some() {
+            warn_of_missing_nodes(session, name);
+        }
+        session.done(&created, &format!("created pool {name}"))
     }
 }
 
 impl Listed for Pool {
-    const COLUMNS: &[&str] = &["NAME", "KIND", "PATH", "NODES", "AGE", "USED", "FREE"];
+    const COLUMNS: &[&str] = &[
+        "NAME",
+        "KIND",
+        "PATH",
+        "NODES",
+        "AGE",
+        "USED",
+        "FREE",
+        "SHARES-BLOCKS",
+        "I/O",
+    ];
 
     fn row(&self) -> Vec<String> {
         vec![
@@ -114,23 +156,56 @@ impl Listed for Pool {
 
     fn rows(pools: &[Self], session: &Session) -> Vec<Vec<String>> {
         let space = PoolSpace::query(session);
-        let row = |pool: &Self| [pool.row(), space.columns(pool).into()].concat();
+        let row = |pool: &Self| {
+            for status in &pool.status {
+                if let Some(failure) = &status.failure {
+                    let (pool, node) = (&pool.name, &status.node.name);
+                    session.output.say(&format!(
+                        "warning: pool {pool} on node {node}: {}",
+                        failure.message
+                    ));
+                }
+            }
+            let is_direct = pool.direct_io || pool.kind != PoolKind::Local;
+            let io = if is_direct { "direct" } else { "buffered" };
+            [
+                pool.row(),
+                space.columns(pool).into(),
+                vec![block_sharing(pool), io.into()],
+            ]
+            .concat()
+        };
         pools.iter().map(row).collect()
     }
 }
 
-fn set(session: &mut Session, pool: &str, ceph: &CephArgs) -> Result<(), CodedError> {
-    let access = ceph.read()?.ok_or_else(|| {
-        CodedError::new(ErrorCode::Usage, "nothing to change")
-            .with_fix("specify --conf and --keyring")
-    })?;
+fn set(
+    session: &mut Session,
+    pool: &str,
+    options: &SetPool,
+    ceph: &CephArgs,
+) -> Result<(), CodedError> {
+    let access = ceph.read()?;
+    if access.is_none() && *options == SetPool::default() {
+        return Err(CodedError::new(ErrorCode::Usage, "nothing to change")
+            .with_fix("specify --size, --direct-io, or --conf and --keyring"));
+    }
     let pool = session.find::<Pool>(pool, Purpose::End)?;
-    let updated = session.change(session.client.set_ceph_access(&pool, &access))?;
+    let updated = session.change(match access {
+        Some(access) => session.client.set_ceph_access(&pool, &access),
+        None => session.client.set_pool_options(&pool, options),
+    })?;
+    if options.size_bytes.is_some() {
+        await_files(session, &pool)?;
+    }
     session.done(&updated, &format!("updated pool {pool}"))
 }
 
 /// The path of a pool for people, who may not know where a relative one begins.
 fn shown_path(pool: &Pool) -> String {
+    if let Some(size) = pool.size_bytes {
+        return format!("({} file)", bytes(size));
+    }
     // Members of projects are not told the path.
     match pool.path.is_empty() || pool.path.starts_with('/') || pool.kind == PoolKind::Rbd {
         true => pool.path.clone(),

@@ -83,6 +83,7 @@ pub(crate) struct AllowedPaths {
     /// Paths that are never allowed, whatever is configured.
     reserved: Vec<PathBuf>,
     default_pool: PathBuf,
+    data_dir: PathBuf,
     warned: Mutex<BTreeSet<String>>,
 }
 
@@ -167,6 +168,7 @@ impl AllowedPaths {
             defaults,
             reserved,
             default_pool: layout.default_pool.clone(),
+            data_dir: layout.data_dir.clone(),
             warned: Mutex::default(),
         })
     }
@@ -199,6 +201,7 @@ impl AllowedPaths {
     pub(crate) fn open_pool(&self, path: &str) -> Result<Directory, PathError> {
         let real = match path {
             Pool::IN_DATA_DIR => self.create_default_pool()?,
+            _ if Pool::is_path_in_file(path) => self.data_dir.join(path),
             _ => self.resolve(path)?,
         };
         let path = shown(path);

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `allowed_paths` | check a host path that an API client supplied |
 //! | `pools`, `pool_space` | find, mark and measure pools; locate a disk lease |
+//! | `file_pools` | create, mount, grow and release the file of a pool |
 //! | `volumes` | create a volume, prepare it for a boot or a migration, locate it, reconcile its copies, grow it, erase it |
 //! | `images` | write, open, list and delete disk images |
 //! | `backup_secrets` | store the keys and credentials of backup targets |
@@ -18,6 +19,7 @@
 mod allowed_paths;
 mod backup_secrets;
 mod directory;
+mod file_pools;
 mod images;
 mod metadata_reserve;
 mod pool_space;
@@ -36,6 +38,7 @@ use godwit_proto::id::NodeId;
 use ring::digest::{SHA256, digest};
 
 use self::allowed_paths::AllowedPaths;
+pub use self::file_pools::PoolFile;
 pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::volumes::{InitialContent, JobAccess, LocalCopy, VolumeFile};

@@ -105,6 +105,13 @@ impl Storage {
         })
     }
 
+    /// Tests whether the files of a pool can share blocks (POOL-06). `None` if no file can be created there now.
+    pub fn probe_block_sharing(&self, pool: &Pool) -> Option<bool> {
+        let directory = self.open_pool(pool)?;
+        let file = || tempfile::tempfile_in(directory.path()).ok();
+        Some(rustix::fs::ioctl_ficlone(file()?, file()?).is_ok())
+    }
+
     /// The path of a VM's disk lease in the shared pool at `pool_path`.
     ///
     /// # Errors

@@ -38,5 +38,6 @@ pub(crate) fn pool(directory: &Path, kind: PoolKind) -> Pool {
         kind,
         path: directory.to_str().unwrap().into(),
         rbd: None,
+        options: Default::default(),
     }
 }

@@ -9,6 +9,7 @@ pub mod firmware;
 pub mod interrupt;
 pub mod kernel_clock;
 pub mod log;
+pub mod loop_device;
 pub mod open_files;
 pub mod own_user;
 pub mod process_ids;

@@ -58,6 +58,25 @@ pub struct CreatePool {
     /// For an RBD pool, how nodes connect to Ceph.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ceph: Option<super::CephAccess>,
+    /// For a local pool without `path`: each node creates an XFS in a file of this size, in bytes. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// For a local pool, whether VMs and replicas bypass the page cache. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub direct_io: bool,
+}
+
+/// `PUT /v1/pools/{pool}/options`: the options of a local pool. Absent fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetPool {
+    /// The size of a file-backed pool on each node, in bytes. It cannot shrink.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Whether VMs and replicas bypass the page cache. It applies fully once a VM has started or migrated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub direct_io: Option<bool>,
 }
 
 /// A storage pool: a directory that holds volumes as files, or a Ceph pool.
@@ -75,12 +94,37 @@ pub struct Pool {
     pub created: Time,
     /// Whether the pool is local to each node or shared between nodes.
     pub kind: PoolKind,
-    /// The path of the pool on every node that can access it. The relative path `guest-volumes` is resolved against each
+    /// The path of the pool on every node that can access it. A relative path is resolved against each
     /// node's data directory. `GET /v1/cluster` returns the responding node's data directory in `data_dir`.
     /// For an RBD pool, this is `rbd:` and the name of the pool in Ceph.
     pub path: String,
     /// The nodes that can access the pool.
     pub nodes: Vec<Named>,
+    /// The size of a file-backed pool on each node, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Whether direct I/O is enabled for a local pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub direct_io: bool,
+    /// A local pool on each node that can access it or has failed to set it up. Absent below feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub status: Vec<PoolStatus>,
+}
+
+/// A local pool on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PoolStatus {
+    /// The node.
+    pub node: Named,
+    /// Whether the file system can share blocks between volumes, snapshots and clones.
+    pub shares_blocks: bool,
+    /// The size that a file-backed pool has reached, in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Why a file-backed pool cannot be created, mounted or grown. The node keeps trying.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<super::Failure>,
 }
 
 /// `POST /v1/volumes`: the volume to create.

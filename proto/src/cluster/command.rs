@@ -536,6 +536,8 @@ pub enum ResourceCommand {
     EndGrowth(Box<super::GrowthReport>),
     /// Change a retained copy.
     ChangeRetained(crate::id::RetainedCopyId, Box<super::RetentionChange>),
+    /// Create a local pool with options, change them, or report on a local pool.
+    ChangePool(PoolId, Box<super::PoolChange>),
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

@@ -41,6 +41,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// The keys that an administrator has allowed a worker to have. `None` for other nodes, and below feature level 4.
     #[rkyv(with = Required<{ field::name("node.keys") }, 4>)]
     pub keys: Option<KeyAccess>,
+    /// See [`Node::pool_status`].
+    #[rkyv(with = Required<{ field::name("node.pool_status") }, 4>)]
+    pub pool_reports: Vec<(PoolId, super::PoolStatus)>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

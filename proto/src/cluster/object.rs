@@ -192,6 +192,9 @@ impl ResourceCommand {
             Self::CreateRbdPool { .. } | Self::UpdateRbdPool { .. } => {
                 Some((FeatureLevel::COMMITTED, "Ceph RBD storage"))
             }
+            Self::ChangePool(..) => {
+                Some((FeatureLevel::OPERATIONS, "a pool with a size or direct I/O"))
+            }
             Self::GrowVolume { .. } => Some((FeatureLevel::COMMITTED, "resizing a volume")),
             Self::BeginGrowth { .. } | Self::CancelGrowth { .. } | Self::EndGrowth(_) => {
                 Some((FeatureLevel::OPERATIONS, "reserving the quota for a resize"))

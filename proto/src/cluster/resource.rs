@@ -17,16 +17,19 @@ pub struct Pool {
     pub meta: Meta,
     /// Whether the nodes share its files.
     pub kind: PoolKind,
-    /// Its absolute path on every node that can access it, or [`Pool::IN_DATA_DIR`].
+    /// Its absolute path on every node that can access it, [`Pool::IN_DATA_DIR`] or [`Pool::path_in_file`].
     pub path: String,
     /// The Ceph pool, if the kind is [`PoolKind::Rbd`].
     #[rkyv(with = field::Required<{ field::name("pool.rbd") }, 3>)]
     pub rbd: Option<super::RbdPool>,
+    /// The options of a local pool.
+    #[rkyv(with = field::Required<{ field::name("pool.options") }, 4>)]
+    pub options: super::PoolOptions,
 }
 record!(Pool, Kind::Pool, version = 1);
 
 impl Pool {
-    /// Stands for the directory of this name in each node's own data directory. No other path is relative.
+    /// Stands for the directory of this name in each node's own data directory.
     ///
     /// A node of a build that does not know this reaches no pool at a relative path, and says so in its log.
     pub const IN_DATA_DIR: &str = "guest-volumes";

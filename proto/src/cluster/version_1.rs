@@ -80,6 +80,7 @@ impl<Cpu> Node<Cpu> {
             scheduling: self.scheduling,
             rotation: self.rotation,
             keys: self.keys,
+            pool_reports: self.pool_reports,
         }
     }
 }

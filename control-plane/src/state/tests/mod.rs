@@ -19,6 +19,7 @@ mod offline_migration;
 mod operations;
 pub(crate) mod ownership;
 mod pending_change;
+mod pool_options;
 mod ports;
 mod quotas;
 mod random;

@@ -19,6 +19,7 @@ mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
 mod operation_records;
+mod pool_options;
 mod projects;
 mod rbd;
 mod rebalances;
@@ -41,6 +42,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
     let kinds = [
         images::routes,
         resources::routes,
+        pool_options::routes,
         volume_size::routes,
         replicas::routes,
         retained::routes,

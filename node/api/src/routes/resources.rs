@@ -36,6 +36,11 @@ impl Collection for Pool {
         let mut pool = view::pool(state, self);
         if state.access.is_member() {
             pool.path.clear();
+            pool.status
+                .retain(|status| pool.nodes.contains(&status.node));
+            pool.status
+                .iter_mut()
+                .for_each(|status| status.failure = None);
         }
         pool
     }
@@ -87,7 +92,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             create_pool,
             creates::<api::Pool>(
                 "createPool",
-                "Creates a pool from an existing directory or Ceph pool.",
+                "Creates a pool in an existing directory, a new file or a Ceph pool.",
             ),
         )
         .note("Nodes that can access the directory are added to the pool's `nodes`.")
@@ -154,11 +159,12 @@ async fn create_pool(
 ) -> Result<Response, ApiError> {
     let id = PoolId::from_bytes(random::id()?);
     let asked = requester.request(&request);
+    let with_options = super::pool_options::creation(id, &request)?;
     if request.kind == PoolKind::Rbd || request.rbd_pool.is_some() || request.ceph.is_some() {
         return super::rbd::create_pool(&api, &asked, id, request).await;
     }
     let is_shared = request.kind == PoolKind::Shared;
-    if api.look(|state| asked.done(0, state))?.is_none() {
+    if api.look(|state| asked.done(0, state))?.is_none() && request.size_bytes.is_none() {
         match &*request.path {
             Pool::IN_DATA_DIR => api.look(|state| check_own_pool(state, request.kind))?,
             path => placing::path(&api, "path", path).await?,
@@ -176,17 +182,21 @@ async fn create_pool(
         let is_asked = request.name == GIVEN && request.path != Pool::IN_DATA_DIR;
         let is_used = state.volumes().any(|volume| volume.pool == given.id);
         let is_given = given.path == Pool::IN_DATA_DIR && !is_used;
-        (is_asked && is_given).then_some(ResourceCommand::DeletePool { id: given.id })
+        let is_supported = with_options.is_none() || state.has_level_4();
+        (is_asked && is_given && is_supported)
+            .then_some(ResourceCommand::DeletePool { id: given.id })
     })
     .await?;
     let applied = api.commit(&asked, 0, |state| {
         check_path_is_free(state, &request)?;
-        let create = ResourceCommand::CreatePool {
-            id,
-            name: request.name.clone(),
-            kind: request.kind.into(),
-            path: request.path.clone(),
-        };
+        let create = with_options
+            .clone()
+            .unwrap_or_else(|| ResourceCommand::CreatePool {
+                id,
+                name: request.name.clone(),
+                kind: request.kind.into(),
+                path: request.path.clone(),
+            });
         Ok(Decision::again(Command::Resource(create)))
     });
     let applied = applied.await?;

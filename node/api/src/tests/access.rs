@@ -165,6 +165,7 @@ cluster admin    POST   /v1/networks {"name":"new","bridge":"br1"}
 cluster admin    DELETE /v1/networks/lan
 cluster admin    POST   /v1/pools {"name":"new","kind":"local","path":"/new"}
 cluster admin    PUT    /v1/pools/shared/ceph {"conf":"c","keyring":"k"}
+cluster admin    PUT    /v1/pools/local/options {"direct_io":true}
 cluster admin    DELETE /v1/pools/local
 cluster admin    PUT    /v1/nodes/a/labels {"labels":{}}
 cluster admin    POST   /v1/nodes/a/restart

@@ -3,11 +3,21 @@
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::doubt;
 use godwit_proto::api;
-use godwit_proto::cluster::{Image, Network, Node, Object, Pool, RetentionPhase, Volume};
+use godwit_proto::cluster::{Image, Network, Node, Object, Pool, PoolKind, RetentionPhase, Volume};
 
 use super::{named_guest, named_node, named_pool};
 
 pub(in super::super) fn pool(state: &State, pool: &Pool) -> api::Pool {
+    let is_reported = pool.kind == PoolKind::Local && state.has_level_4();
+    let status = state.nodes().filter(|_| is_reported).filter_map(|node| {
+        let status = node.pool_status(pool.id);
+        (node.pools.contains(&pool.id) || status.error.is_some()).then(|| api::PoolStatus {
+            node: named_node(state, node.id),
+            shares_blocks: status.shares_blocks,
+            size_bytes: status.size_bytes,
+            failure: status.error.as_ref().map(Into::into),
+        })
+    });
     api::Pool {
         id: pool.id.to_string(),
         name: pool.meta.name.clone(),
@@ -16,6 +26,9 @@ pub(in super::super) fn pool(state: &State, pool: &Pool) -> api::Pool {
         kind: pool.kind.into(),
         path: pool.path.clone(),
         nodes: nodes(state, |node| node.pools.contains(&pool.id)),
+        size_bytes: pool.options.size_bytes,
+        direct_io: pool.options.direct_io,
+        status: status.collect(),
     }
 }
 

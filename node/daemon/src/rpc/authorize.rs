@@ -4,7 +4,7 @@
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
-    GuestControl, Job, MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange,
+    GuestControl, Job, MigrationCommand, NodeCommand, PoolChange, RebalanceCommand, ReplicaChange,
     ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -36,6 +36,10 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             Ok(None) => Ok(()),
             Ok(Some(node)) => itself(node, "report on a replica"),
             Err(error) => Err(error),
+        },
+        Command::Resource(ResourceCommand::ChangePool(_, change)) => match **change {
+            PoolChange::Report(node, _) => itself(node, "report on a pool"),
+            _ => Ok(()),
         },
         Command::Resource(ResourceCommand::EndGrowth(report)) => itself(report.node, "report"),
         Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),

@@ -7,7 +7,8 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
     GuestControl, GuestFact, Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand,
-    OperationKind, OwnCordon, ReplicaChange, ResourceCommand, RetentionChange, Task, released_text,
+    OperationKind, OwnCordon, PoolChange, ReplicaChange, ResourceCommand, RetentionChange, Task,
+    released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -192,6 +193,9 @@ impl Worker<'_> {
                 | BackupCommand::StopForRollback { job, attempt }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
+            Command::Resource(ResourceCommand::ChangePool(_, change)) => {
+                matches!(**change, PoolChange::Report(node, _) if node == self.id)
+            }
             Command::Resource(ResourceCommand::EndGrowth(report)) => report.node == self.id,
             Command::Resource(ResourceCommand::ChangeRetained(_, change)) => matches!(
                 **change,

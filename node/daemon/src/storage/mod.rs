@@ -3,6 +3,7 @@
 
 pub(crate) mod growth;
 pub(crate) mod images;
+pub(crate) mod local_pools;
 mod pool_tasks;
 pub(crate) mod pools;
 pub(crate) mod rbd;

@@ -3,8 +3,9 @@
 use std::fmt;
 
 use godwit_proto::api::{
-    CreateGuest, CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, CreateVolume,
-    Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic, SetSecurityGroup, SetSize, Tuning,
+    CreateGuest, CreateNetwork, CreatePool, CreateProject, CreateRule, CreateSecurityGroup,
+    CreateVolume, Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic, SetPool,
+    SetSecurityGroup, SetSize, Tuning,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
@@ -40,6 +41,8 @@ pub(super) enum Step {
     CreateSecurityGroup(CreateSecurityGroup),
     SetSecurityGroup(SetSecurityGroup),
     CreateRule(CreateRule),
+    CreatePool(Box<CreatePool>),
+    SetPool(SetPool),
     CreateVolume(Box<CreateVolume>, Placement),
     /// The new size, and the ID of the VM that has the volume.
     Grow(u64, Option<String>),

@@ -70,9 +70,10 @@ impl Current {
             }),
             vms: Index::new(list::<Guest>(session, has_vms)?, |one| [&one.id, &one.name]),
             nodes: Index::new(nodes.collect::<Vec<Named>>(), |one| [&one.id, &one.name]),
-            pools: Index::new(list::<Pool>(session, has_volumes)?, |one| {
-                [&one.id, &one.name]
-            }),
+            pools: Index::new(
+                list::<Pool>(session, has_volumes || has(Kind::Pool))?,
+                |one| [&one.id, &one.name],
+            ),
             images: Index::new(list::<Image>(session, has_images)?, |one| {
                 [&one.id, &one.name]
             }),

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use godwit_client::{Call, StopMode};
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, MigrateGuest, Migration,
-    MigrationPhase, Named, Network, PendingStatus, ResizeVolume, SetPolicy, StartGuest, Written,
+    MigrationPhase, Named, Network, PendingStatus, Pool, ResizeVolume, SetPolicy, StartGuest,
+    Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::super::pool_status::await_files;
 use super::super::resource::await_nodes;
 use super::super::session::{LOOK_EVERY, Session};
 use super::super::vm::grace_of;
@@ -79,6 +81,19 @@ impl<'a> Executor<'a> {
                 self.send(client.set_security_group(target, request))
             }
             Step::CreateRule(request) => self.send(client.create(request)),
+            Step::CreatePool(request) => {
+                self.send(client.create(&**request))?;
+                await_nodes::<Pool>(session, target, |pool| pool.nodes.len());
+                request
+                    .size_bytes
+                    .map_or(Ok(()), |_| await_files(session, target))
+            }
+            Step::SetPool(request) => {
+                self.send(client.set_pool_options(target, request))?;
+                request
+                    .size_bytes
+                    .map_or(Ok(()), |_| await_files(session, target))
+            }
             Step::CreateVolume(request, placement) => self.create_volume(request, placement),
             Step::Grow(size, vm) => {
                 let grow = client.resize_volume(target, &ResizeVolume { size_bytes: *size });

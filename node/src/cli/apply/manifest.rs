@@ -18,7 +18,7 @@ use super::schema::{self, Lines, Record};
 use super::yaml::{self, Content, Mistake, Node};
 
 pub(super) const NAME_RULE: &str = "use a-z, 0-9 and dashes, with no dash at either end";
-const KINDS: &str = "use `kind:` with project, network, security-group, rule, volume or vm";
+const KINDS: &str = "use `kind:` with project, network, security-group, rule, pool, volume or vm";
 
 /// The kinds of objects, each after those that it can depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,7 @@ pub(super) enum Kind {
     Network,
     SecurityGroup,
     Rule,
+    Pool,
     Volume,
     Vm,
 }
@@ -51,6 +52,7 @@ pub(super) enum Spec {
     Network(NetworkSpec),
     SecurityGroup(SecurityGroupSpec),
     Rule(RuleSpec),
+    Pool(PoolSpec),
     Volume(Box<VolumeSpec>),
     Vm(Box<VmSpec>),
 }
@@ -82,6 +84,13 @@ pub(super) struct RuleSpec {
     pub(super) guests: Option<LabelMap>,
     pub(super) rule: Option<RuleKind>,
     pub(super) strength: Option<Strength>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct PoolSpec {
+    pub(super) path: Option<String>,
+    pub(super) size_bytes: Option<u64>,
+    pub(super) direct_io: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -134,11 +143,12 @@ pub(super) struct DiskSpec {
 }
 
 impl Kind {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Project,
         Self::Network,
         Self::SecurityGroup,
         Self::Rule,
+        Self::Pool,
         Self::Volume,
         Self::Vm,
     ];
@@ -150,6 +160,7 @@ impl Kind {
             Self::Network => "network",
             Self::SecurityGroup => "security-group",
             Self::Rule => "rule",
+            Self::Pool => "pool",
             Self::Volume => "volume",
             Self::Vm => "vm",
         }
@@ -165,6 +176,7 @@ impl Kind {
             Self::Network => schema::NETWORK,
             Self::SecurityGroup => schema::SECURITY_GROUP,
             Self::Rule => schema::RULE,
+            Self::Pool => schema::POOL,
             Self::Volume => schema::VOLUME,
             Self::Vm => schema::VM,
         }
@@ -193,7 +205,8 @@ impl Kind {
             let known = entries
                 .iter()
                 .filter(|entry| kind.record().knows(&entry.key));
-            (known.count(), kind)
+            // A name and a size alone are a volume.
+            (if kind == Self::Pool { 0 } else { known.count() }, kind)
         });
         ranked.sort_unstable();
         match ranked {
@@ -324,6 +337,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
         Kind::Network => serde_json::from_value(json).map(Spec::Network),
         Kind::SecurityGroup => serde_json::from_value(json).map(Spec::SecurityGroup),
         Kind::Rule => serde_json::from_value(json).map(Spec::Rule),
+        Kind::Pool => serde_json::from_value(json).map(Spec::Pool),
         Kind::Volume => serde_json::from_value(json).map(Spec::Volume),
         Kind::Vm => serde_json::from_value(json).map(Spec::Vm),
     };

@@ -14,6 +14,7 @@ mod execute;
 mod manifest;
 mod plan;
 mod plan_devices;
+mod plan_pool;
 mod plan_settings;
 mod plan_vm;
 mod plan_volume;

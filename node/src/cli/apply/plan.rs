@@ -12,7 +12,7 @@ use godwit_proto::codes::CodedError;
 use super::change::{Change, Step};
 use super::current::Current;
 use super::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, SecurityGroupSpec, Spec};
-use super::{plan_vm, plan_volume};
+use super::{plan_pool, plan_vm, plan_volume};
 
 /// What exists, and what the files describe.
 pub(super) struct Context<'a> {
@@ -36,6 +36,7 @@ pub(super) fn plan<'a>(
             Spec::Network(spec) => (0, network(current, object, spec)?),
             Spec::SecurityGroup(spec) => (0, security_group(current, object, spec)?),
             Spec::Rule(spec) => (0, rule(current, object, spec)?),
+            Spec::Pool(spec) => (0, plan_pool::plan(current, object, spec)?),
             Spec::Volume(_) => continue,
             Spec::Vm(spec) => (
                 position,

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::super::resource::DEFAULT;
 use super::change::{Change, Placement, Step};
-use super::manifest::{Object, VolumeSpec};
+use super::manifest::{Kind, Object, VolumeSpec};
 use super::plan::Context;
 
 const SECTOR_BYTES: u64 = 512;
@@ -89,24 +89,30 @@ fn create<'a>(
     spec: &VolumeSpec,
     owner: Option<&Owner>,
 ) -> Result<Change<'a>, CodedError> {
-    let pool = pool(context, object, spec)?;
+    let named = spec.pool.as_deref().unwrap_or(DEFAULT);
+    let is_new = context.declared(Kind::Pool, named).is_some()
+        && context.current.pools.named(named).is_none();
+    let (pool, kind, nodes) = match is_new {
+        true => (named, PoolKind::Local, context.current.nodes.items()),
+        false => pool(context, object, spec).map(|pool| (&*pool.name, pool.kind, &*pool.nodes))?,
+    };
     let mut request = CreateVolume {
         image: content(context, object, spec)?,
         seed: spec.seed.clone(),
         replicas: spec.replicas.filter(|replicas| *replicas > 1),
-        ..CreateVolume::new(&object.name, &pool.name, spec.size_bytes.unwrap_or(0))
+        ..CreateVolume::new(&object.name, pool, spec.size_bytes.unwrap_or(0))
     };
     let own_node = context
         .node(object, spec.node.as_deref())?
         .map(|node| node.name.clone());
     let vm_node = owner.and_then(|owner| owner.node.clone());
-    let placement = match (pool.kind, own_node, vm_node) {
+    let placement = match (kind, own_node, vm_node) {
         (PoolKind::Local, Some(own), Some(other)) if own != other => {
             let text = format!("it would be on node {own}, and its VM on node {other}");
             return Err(object.error("node", &text, "omit the volume's node"));
         }
         (PoolKind::Local, None, None) => match owner {
-            Some(owner) => Placement::ForVm(Box::new(owner.request.clone()), pool.nodes.clone()),
+            Some(owner) => Placement::ForVm(Box::new(owner.request.clone()), nodes.to_vec()),
             None => Placement::Here,
         },
         (PoolKind::Local, own, other) => {

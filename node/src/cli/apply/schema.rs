@@ -121,6 +121,16 @@ const SCOPE: Record = record(&["scope"], &[("scope", Word(&["node", "failure-dom
 const PREFERRED: Record = record(&[], &[("preferred", Nested(&WEIGHT))]);
 const WEIGHT: Record = record(&["weight"], &[("weight", Number(1, 100))]);
 
+pub(super) const POOL: Record = record(
+    &["name"],
+    &[
+        ("name", Text),
+        ("path", Text),
+        ("size_bytes", Shape::Size),
+        ("direct_io", Flag),
+    ],
+);
+
 pub(super) const VOLUME: Record = Record {
     required: &["name"],
     fields: &[

@@ -256,7 +256,7 @@ fn mistakes_are_named_by_file_and_line() {
         ("name: a\nlabels:\n  a: b c", "3: invalid label"),
         ("kind: vm\nname: Web", "2: invalid name"),
         ("kind: network\nname: red/lan", "2: invalid name"),
-        ("kind: pool\nname: a", "1: cannot apply the kind"),
+        ("kind: node\nname: a", "1: cannot apply the kind"),
         ("name: a", "1: the kind of this object is unclear"),
         ("kind: vm\nname: !vault a", "2: YAML tags"),
         (
@@ -561,4 +561,19 @@ fn the_diff_does_not_show_a_seed() {
         matches!(&steps[..], [Step::CreateVolume(volume, Placement::Here)] if volume.seed.is_some())
     );
     assert_eq!(diff, "+ volume web-seed\n    seed: (hidden)");
+}
+
+#[test]
+fn a_pool_is_created_before_its_volumes_and_a_directory_gets_no_size() {
+    let plan =
+        |text: &str| planned(&cluster_with(web()), text.as_bytes(), None).map(|(steps, _)| steps);
+    let steps = plan("- {name: v, pool: fast, size: 1G}\n- {kind: pool, name: fast, size: 9G}");
+    assert!(matches!(
+        steps.unwrap()[..],
+        [Step::CreatePool(_), Step::CreateVolume(..)]
+    ));
+    let steps = plan("{kind: pool, name: default, direct_io: true}");
+    assert!(matches!(steps.unwrap()[..], [Step::SetPool(_)]));
+    plan("{kind: pool, name: default, size: 9G}").unwrap_err();
+    plan("{kind: pool, name: fast}").unwrap_err();
 }

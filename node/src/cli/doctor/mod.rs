@@ -13,6 +13,7 @@ mod members;
 mod memory;
 mod network;
 mod node;
+mod pools;
 mod priority;
 mod processor;
 mod self_test;
@@ -25,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use godwit_network::Range;
-use godwit_proto::api::{Network, Node};
+use godwit_proto::api::{Network, Node, Pool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::{process_ids, unix_path};
 use serde_json::json;
@@ -204,6 +205,10 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     let (Ok(status), Ok(client)) = (status, client) else {
         return;
     };
+    match client.list::<Pool>().stale(true).wait() {
+        Ok(page) => found.add(pools::look(&status.node.id, &page.items)),
+        Err(error) => found.add([Finding::error("pool", error.into())]),
+    }
     found.add(members::latency(&status.slow_links));
     let nodes = client.list::<Node>().stale(true).wait();
     match (nodes.map(|page| page.items), client.usage().wait()) {

@@ -27,7 +27,7 @@ impl Storage {
             let local = state.pools().filter(|pool| pool.kind == PoolKind::Local);
             local.cloned().collect()
         });
-        let mut found = BTreeMap::new();
+        let mut found: BTreeMap<_, _> = self.kept_pool_files().collect();
         for pool in pools {
             let Some(directory) = self.open_pool(&pool) else {
                 continue;

@@ -16,6 +16,7 @@ mod drains;
 mod everyday;
 mod failing;
 mod feature_level;
+mod file_pools;
 mod firewall;
 mod firmware;
 mod first_boot;

@@ -31,6 +31,7 @@ mod controls;
 mod growth;
 mod migration_resize;
 mod operation_records;
+mod pool_options;
 mod rebalancing;
 mod replicas;
 mod retained;
@@ -62,6 +63,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(controls::records());
     samples.extend(typed_fields::records());
     samples.extend(growth::records());
+    samples.extend(pool_options::records());
     samples.extend(rebalancing::records());
     samples.extend(migration_resize::records());
     samples.extend(replicas::records());
@@ -182,6 +184,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         scheduling,
         rotation: None,
         keys: None,
+        pool_reports: Vec::new(),
     }
 }
 
@@ -611,6 +614,7 @@ fn objects() -> Vec<Sample> {
             kind,
             path: "pools/fast".into(),
             rbd: None,
+            options: Default::default(),
         };
         record(name, pool)
     }));

@@ -107,6 +107,7 @@ pub(super) fn records() -> Vec<Sample> {
                 kind: PoolKind::Rbd,
                 path: "rbd:vms".into(),
                 rbd: Some(rbd_pool()),
+                options: Default::default(),
             },
         ),
         record("settings-with-fields", settings),

@@ -297,6 +297,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
         ResourceCommand::BeginGrowth { .. }
         | ResourceCommand::CancelGrowth { .. }
         | ResourceCommand::EndGrowth(_) => unreachable!("`growth` has these samples"),
+        ResourceCommand::ChangePool(..) => unreachable!("`pool_options` has these samples"),
         ResourceCommand::CreateVolume { .. } => "resource-command-create-volume",
         ResourceCommand::EraseVolume { .. } => "resource-command-erase-volume",
         ResourceCommand::DeleteVolume { .. } => "resource-command-delete-volume",

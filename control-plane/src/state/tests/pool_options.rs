@@ -1,0 +1,81 @@
+//! File-backed pools, and the nodes' reports.
+
+use godwit_proto::cluster::{Command, PoolChange, PoolOptions, PoolStatus, ResourceCommand};
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::replicated::{Cluster, node, pool};
+
+fn change(number: u8, change: PoolChange) -> Command {
+    Command::Resource(ResourceCommand::ChangePool(pool(number), Box::new(change)))
+}
+
+fn resize(number: u8, gib: u64) -> Command {
+    change(
+        number,
+        PoolChange::Set {
+            size_bytes: Some(gib << 30),
+            direct_io: None,
+        },
+    )
+}
+
+#[test]
+fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
+    let mut cluster = Cluster::new(2);
+    let create = |path: &str, size| {
+        let options = PoolOptions {
+            size_bytes: Some(size),
+            direct_io: true,
+        };
+        change(
+            3,
+            PoolChange::Create {
+                name: "fast".into(),
+                path: path.into(),
+                options,
+            },
+        )
+    };
+    for (path, size) in [
+        ("/srv", 2 << 30),
+        ("", 0),
+        ("", (2 << 30) + 512),
+        ("", 1 << 60),
+    ] {
+        cluster.apply(create(path, size)).unwrap_err();
+    }
+    cluster.apply(create("", 2 << 30)).unwrap();
+    cluster.apply(resize(1, 2)).unwrap_err();
+    cluster.apply(resize(3, 5000)).unwrap();
+    let status = PoolStatus {
+        shares_blocks: true,
+        size_bytes: Some(2 << 30),
+        error: Some(CodedError::new(ErrorCode::Disk, "no space")),
+    };
+    cluster
+        .apply(change(3, PoolChange::Report(node(1), status)))
+        .unwrap();
+    cluster.apply(resize(3, 1)).unwrap_err();
+    cluster.apply(resize(3, 2)).unwrap();
+    cluster.join(1, |_| {});
+    let status = cluster.state().node(node(1)).unwrap().pool_status(pool(3));
+    assert!(status.shares_blocks && status.error.is_none());
+    assert!(cluster.state().pool(pool(3)).unwrap().options.direct_io);
+
+    cluster
+        .apply(Command::Resource(ResourceCommand::DeletePool {
+            id: pool(3),
+        }))
+        .unwrap();
+    assert_eq!(cluster.state().node(node(1)).unwrap().pool_reports, []);
+}
+
+#[test]
+fn every_replica_counts_as_data_in_its_pool() {
+    let cluster = Cluster::running(3);
+    let has = |(on, number)| cluster.state().has_volumes_in(node(on), pool(number));
+    assert_eq!(
+        [(1, 1), (2, 1), (3, 1), (1, 2)].map(has),
+        [true, true, false, false]
+    );
+}

@@ -1,0 +1,81 @@
+//! The options of local pools: the size of a file-backed pool, and direct I/O.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::check_pool_size;
+use godwit_proto::api::{self, CreatePool, PoolKind, SetPool};
+use godwit_proto::cluster::{Command, Pool, PoolChange, PoolOptions, ResourceCommand};
+use godwit_proto::codes::ErrorCode::FeatureLevel;
+use godwit_proto::id::PoolId;
+
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoQuery};
+use crate::idempotency::Requester;
+use crate::openapi::{Routes, changes};
+use crate::service::{Api, Decision};
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .put(
+            "/v1/pools/{pool}/options",
+            set_options,
+            changes::<api::Pool>(
+                "setPoolOptions",
+                "Grows a file-backed pool, or sets direct I/O for a local pool.",
+            ),
+        )
+        .note("The nodes grow the pool afterwards, and report the outcome in its `status`.")
+        .fails(&[FeatureLevel])
+}
+
+/// The command that creates a pool with options. `None` if the request has none.
+pub(super) fn creation(
+    id: PoolId,
+    request: &CreatePool,
+) -> Result<Option<ResourceCommand>, ApiError> {
+    let options = PoolOptions {
+        size_bytes: request.size_bytes,
+        direct_io: request.direct_io,
+    };
+    if options == PoolOptions::default() {
+        return Ok(None);
+    }
+    if request.kind != PoolKind::Local {
+        return Err(ApiError::invalid(
+            "only a local pool has a size or a choice of direct I/O",
+        ));
+    }
+    // Checked here too, because an unused default pool is deleted before the command is applied.
+    if let Some(size) = request.size_bytes {
+        check_pool_size(size)?;
+        if !request.path.is_empty() {
+            return Err(ApiError::invalid("a pool has either a path or a size"));
+        }
+    }
+    let create = PoolChange::Create {
+        name: request.name.clone(),
+        path: request.path.clone(),
+        options,
+    };
+    Ok(Some(ResourceCommand::ChangePool(id, Box::new(create))))
+}
+
+async fn set_options(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetPool>,
+) -> Result<Response, ApiError> {
+    let change = requester.request(&request);
+    let applied = api.commit(&change, 0, |state| {
+        let set = PoolChange::Set {
+            size_bytes: request.size_bytes,
+            direct_io: request.direct_io,
+        };
+        let command = ResourceCommand::ChangePool(state.resolve::<Pool>(&name)?.id, Box::new(set));
+        Ok(Decision::again(Command::Resource(command)))
+    });
+    let applied = applied.await?;
+    Ok(api.written_object::<Pool>(StatusCode::OK, applied).await)
+}

@@ -1,0 +1,69 @@
+//! File-backed pools.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
+use godwit_testkit::skipped;
+use rustix::mount::{UnmountFlags, unmount};
+
+use super::Cluster;
+use crate::reach::{in_own_namespaces, shell};
+
+#[test]
+fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
+    let probe = "modprobe -qa loop xfs; grep -qw xfs /proc/filesystems && test -w /dev/loop-control && test -w /sys/block \
+                 && grep -q ' /dev devtmpfs ' /proc/mounts";
+    if !Command::new("sh")
+        .args(["-c", probe])
+        .output()
+        .unwrap()
+        .status
+        .success()
+    {
+        return skipped!("needs a kernel with XFS, and access to its loop devices");
+    }
+    if Command::new("mkfs.xfs").arg("-V").output().is_err() {
+        return skipped!("needs mkfs.xfs");
+    }
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let mut cluster = Cluster::of(1);
+    cluster.run(0, "pool create fast --size 512M");
+    let list = cluster.run(0, "pool list");
+    let pool = list["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|pool| pool["name"] == "fast")
+        .unwrap();
+    assert_eq!(pool["status"][0]["shares_blocks"], true);
+    let volumes = cluster.nodes[0].dir.join(pool["path"].as_str().unwrap());
+    let mount_point = volumes.parent().unwrap();
+    let file = mount_point.with_extension("xfs");
+
+    // As if the daemon's mount namespace had ended, while a VM keeps its disk open.
+    let disk = tempfile::tempfile_in(&volumes).unwrap();
+    cluster.kill(0);
+    unmount(mount_point, UnmountFlags::DETACH).unwrap();
+    cluster.start(0);
+    let mounted = cluster.until("the pool is mounted", |_| fs::metadata(&volumes).ok());
+    assert_eq!(mounted.dev(), disk.metadata().unwrap().dev());
+    drop(disk);
+
+    cluster.reached_by("fast", 1);
+    cluster.run(0, "pool set fast --size 640M");
+    cluster.until("the pool has grown", |_| {
+        let space = rustix::fs::statvfs(&volumes).ok()?;
+        (space.f_blocks * space.f_frsize > 512 << 20).then_some(())
+    });
+    shell(&format!("fstrim {} || true", mount_point.display()));
+    assert!(fs::metadata(&file).unwrap().blocks() * 512 >= 640 << 20);
+
+    cluster.run(0, "pool delete fast");
+    cluster.until("the file is deleted", |_| {
+        (!file.parent()?.exists()).then_some(())
+    });
+}
