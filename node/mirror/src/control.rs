@@ -52,6 +52,9 @@ pub struct Order {
     pub size_bytes: u64,
     /// The limit for each resync, in bytes per second.
     pub resync_rate: Option<u64>,
+    /// The replicas whose pools use direct I/O.
+    #[serde(default)]
+    pub direct_io: Vec<ReplicaId>,
     /// The epoch of the VM process that gets this order.
     pub epoch: Option<Epoch>,
     /// The replica whose files come with this order.

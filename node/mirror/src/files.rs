@@ -17,6 +17,7 @@ use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
 use crate::control::ReplicaFiles;
+use crate::direct::DirectWrites;
 use crate::locked;
 use crate::rules::{Change, Medium, Metadata, Regions};
 
@@ -29,6 +30,7 @@ const EXTENSION_GRACE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) open: ReplicaFiles,
+    pub(crate) direct: DirectWrites,
     /// The length of the data file when it was opened, if that exceeded the size in the metadata.
     excess_length: Option<u64>,
     /// A file lock does not exclude the other users of the same descriptor.
@@ -65,6 +67,7 @@ impl Files {
     pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
         let mut files = Self {
             open,
+            direct: DirectWrites::default(),
             excess_length: None,
             is_locked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
@@ -237,7 +240,11 @@ impl Medium for LockedFiles {
     fn apply(&self, change: &Change) -> io::Result<()> {
         *locked(&self.guard.modified) = None;
         match change {
-            Change::Write(offset, data) => self.data().write_all_at(data, *offset),
+            Change::Write(offset, data) => {
+                let files = &self.guard.files;
+                let written = files.direct.write(&files.open.guest_data, data, *offset);
+                written.unwrap_or_else(|| self.data().write_all_at(data, *offset))
+            }
             Change::Zero(range) => self.zero(range),
         }
     }

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod control;
+mod direct;
 mod files;
 mod link;
 mod mirror;

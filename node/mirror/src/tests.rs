@@ -64,6 +64,7 @@ fn server() -> (ReplicaProcess, File, Order) {
         replication,
         size_bytes: SIZE,
         resync_rate: None,
+        direct_io: Vec::new(),
         epoch,
         files: Some(2),
         problems: Vec::new(),

@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Node, Pool};
+use super::{DesiredVolume, Node, Pool, ReplicaId};
 use crate::codes::CodedError;
 use crate::id::{NodeId, PoolId};
 
@@ -65,6 +65,27 @@ impl Pool {
     pub fn is_path_in_file(path: &str) -> bool {
         let id = path.split('/').nth(1).and_then(|id| id.parse().ok());
         id.is_some_and(|id| Self::path_in_file(id) == path)
+    }
+}
+
+impl DesiredVolume {
+    /// The replicas in those of its pools that use direct I/O.
+    #[must_use]
+    pub fn direct_replicas(&self) -> Vec<ReplicaId> {
+        let is_direct = |id| {
+            self.pools
+                .iter()
+                .any(|pool| pool.id == id && pool.options.direct_io)
+        };
+        let replicas = self
+            .volume
+            .replication
+            .iter()
+            .flat_map(|found| &found.replicas);
+        replicas
+            .filter(|replica| is_direct(replica.pool))
+            .map(|replica| replica.id)
+            .collect()
     }
 }
 

@@ -54,6 +54,9 @@ pub enum NewDevice {
         spec: DiskSpec,
         /// In a local pool: its volume, and whether that has had replicas.
         local: Option<(VolumeId, bool)>,
+        /// Whether that pool uses direct I/O.
+        #[rkyv(with = crate::field::Optional<{ crate::field::name("plug.direct_io") }>)]
+        direct_io: bool,
     },
     /// A NIC.
     Nic {

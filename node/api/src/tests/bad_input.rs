@@ -408,7 +408,7 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "/v1/pools/q/ceph",
             json!({"conf": "c", "keyring": "k", "user": "u"}),
         ),
-        ("PUT", "/v1/pools/local/options", json!({"direct_io": true})),
+        ("PUT", "/v1/pools/p/options", json!({"direct_io": true})),
         ("PUT", "/v1/volumes/v/size", json!({"size_bytes": 1024})),
         (
             "POST",

@@ -127,6 +127,7 @@ impl Volumes {
                         LocalDisk {
                             volume,
                             has_replicas,
+                            direct_io: volumes.uses_direct_io(volume),
                         },
                     );
                 }
@@ -271,6 +272,16 @@ impl Volumes {
             let lines = lasting.map(|(path, reason)| format!("{}: {reason}", path.display()));
             pools.set_unexplained(lines.collect());
         }
+    }
+
+    /// Whether the pool of a volume has direct I/O enabled.
+    pub(crate) fn uses_direct_io(&self, volume: VolumeId) -> bool {
+        self.log.with_state(|state| {
+            let pool = state
+                .volume(volume)
+                .and_then(|found| state.pool(found.pool));
+            pool.is_some_and(|pool| pool.options.direct_io)
+        })
     }
 
     /// Prepares the file of a volume that is added to a running VM, in a blocking task. Returns whether it has had replicas.

@@ -55,6 +55,9 @@ pub struct LocalDisk {
     pub volume: godwit_proto::id::VolumeId,
     /// Whether the volume has had replicas. The VM then writes only in a term that the daemon sends.
     pub has_replicas: bool,
+    /// Whether its pool uses direct I/O.
+    #[serde(default)]
+    pub direct_io: bool,
 }
 
 impl Assignment {

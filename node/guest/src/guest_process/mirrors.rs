@@ -85,6 +85,9 @@ impl Mirrors {
         arrives: bool,
         files: &OpenedFiles,
     ) -> io::Result<Arc<MirroredDisk>> {
+        if local.direct_io {
+            use_direct_io(disk, files);
+        }
         let start = match (local.has_replicas, arrives) {
             (false, _) => Start::Plain,
             (true, false) => Start::Boot,
@@ -283,6 +286,15 @@ impl Mirrors {
         let disks = self.disks();
         let seals: Vec<_> = disks.iter().map(|disk| disk.mirror.close()).collect();
         seals.into_iter().for_each(|wait| wait());
+    }
+}
+
+/// The device takes the mode from the open file, so it must not exist yet. [`DiskSpec::direct`] would mean a shared disk.
+fn use_direct_io(disk: &DiskSpec, files: &OpenedFiles) {
+    if let Some(Ok(file)) = files.find(disk.path.as_ref())
+        && let Err(error) = rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::DIRECT)
+    {
+        tracing::warn!(%error, disk = disk.id, "the pool rejects direct I/O; using the page cache");
     }
 }
 

@@ -373,7 +373,10 @@ impl Mirror {
             };
             // Checked again under the lock: no drop of that replica may have been proposed meanwhile.
             let switched = match is_ready && writer.can_hand_over(0) {
-                true => host.switch_to(&files.open.guest_data),
+                true => files
+                    .direct
+                    .release(&files.open.guest_data)
+                    .and_then(|file| host.switch_to(file)),
                 false => Err(io::Error::other("it does not respond")),
             };
             match &switched {
@@ -411,6 +414,10 @@ impl Inner {
             self.files
                 .entry(replica)
                 .or_insert_with(|| Files::new(files));
+        }
+        for (replica, files) in &self.files {
+            let is_wanted = order.direct_io.contains(replica);
+            files.direct.set(&files.open.guest_data, is_wanted);
         }
         order.size_bytes = order.size_bytes.min(MAX_VOLUME_BYTES);
         // A copy would lack the end of the file, where the guest must still be able to write.

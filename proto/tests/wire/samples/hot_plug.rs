@@ -60,6 +60,7 @@ pub(super) fn requests() -> impl Iterator<Item = Request> {
     let disk = NewDevice::Disk {
         spec: spec.disks.remove(0),
         local: Some((VolumeId::from_bytes([0x51; 16]), true)),
+        direct_io: false,
     };
     let nic = NewDevice::Nic {
         spec: spec.nets.remove(0),

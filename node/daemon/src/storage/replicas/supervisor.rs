@@ -348,6 +348,7 @@ impl Pass<'_> {
             replication: replication.clone(),
             size_bytes: volume.size_bytes,
             resync_rate: self.desired.resync_rate,
+            direct_io: self.desired.direct_replicas(),
             epoch,
             files: None,
             problems: self.problems.clone(),

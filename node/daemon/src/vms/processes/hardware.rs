@@ -205,6 +205,7 @@ impl Guests {
             NewDevice::Disk {
                 spec,
                 local: (!disk.shared).then_some((disk.volume, has_replicas)),
+                direct_io: volumes.uses_direct_io(disk.volume),
             },
             file,
         ))

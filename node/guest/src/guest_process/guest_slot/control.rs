@@ -10,7 +10,7 @@ use godwit_proto::cluster::HardwareTarget;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Device, DeviceKind};
 use godwit_proto::guest::DiskSpec;
-use godwit_proto::id::{Generation, VolumeId};
+use godwit_proto::id::Generation;
 use godwit_proto::process::{Control, HardwareStatus, MandateState, NewDevice, Response};
 use godwit_vmm::devices::virtio::net::MAX_QUEUE_PAIRS;
 use godwit_vmm::guest::Guest;
@@ -190,7 +190,16 @@ impl GuestSlot {
                     .plug_nic(slot, spec, mtu, queues)
                     .map_err(|error| error.coded())
             }
-            NewDevice::Disk { spec, local } => {
+            NewDevice::Disk {
+                spec,
+                local,
+                direct_io,
+            } => {
+                let local = local.map(|(volume, has_replicas)| LocalDisk {
+                    volume,
+                    has_replicas,
+                    direct_io,
+                });
                 let file = receive(1).map_err(failed)?.remove(0);
                 // What follows would replace and close the file of the disk that is there.
                 if guest
@@ -216,12 +225,8 @@ impl GuestSlot {
         guest: &Guest,
         slot: u8,
         spec: &DiskSpec,
-        local: Option<(VolumeId, bool)>,
+        local: Option<LocalDisk>,
     ) -> Result<(), CodedError> {
-        let local = local.map(|(volume, has_replicas)| LocalDisk {
-            volume,
-            has_replicas,
-        });
         let mirror = local
             .map(|local| self.options.mirrors.open(spec, local, &self.options.files))
             .transpose()?;

@@ -231,6 +231,7 @@ impl DiskContent {
     /// # Errors
     /// The kernel's error.
     pub fn append_mark(&self) -> io::Result<()> {
+        self.disk.fit_cache_mode(self.disk.bytes() + 1)?;
         self.disk.file().write_all_at(&[0], self.disk.bytes())
     }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::retry_on_intr;
 
 use super::config::{BlockConfig, CacheMode, ID_BYTES, SECTOR_BYTES};
@@ -138,6 +138,10 @@ pub(super) struct Disk {
     block_bytes: u32,
     /// The required alignment with direct I/O; `None` with the page cache.
     direct: Option<DirectAlignment>,
+    /// The same for a file that was provided with direct I/O, which its configuration does not require.
+    optional_direct: Option<DirectAlignment>,
+    /// Whether that file has returned to the page cache, or was replaced.
+    has_left_direct: AtomicBool,
 }
 
 impl Disk {
@@ -195,7 +199,12 @@ impl Disk {
             SECTOR_BYTES as u32
         };
         let locks_at_server = disk_ioctl::is_on_file_server(file.as_fd());
-        Ok(Self {
+        let flags = fcntl_getfl(&file)
+            .map_err(io::Error::from)
+            .map_err(failed("inspect"))?;
+        let optional_direct = (direct.is_none() && flags.contains(OFlags::DIRECT))
+            .then(|| disk_ioctl::direct_alignment(file.as_fd()).unwrap_or(SAFE_ALIGNMENT));
+        let disk = Self {
             file,
             is_locked: AtomicBool::new(false),
             has_lost_writes: AtomicBool::new(false),
@@ -208,7 +217,27 @@ impl Disk {
             sectors: AtomicU64::new(bytes / SECTOR_BYTES),
             block_bytes: block_bytes.clamp(SECTOR_BYTES as u32, 4096),
             direct,
-        })
+            optional_direct,
+            has_left_direct: AtomicBool::new(false),
+        };
+        disk.fit_cache_mode(bytes).map_err(failed("configure"))?;
+        Ok(disk)
+    }
+
+    /// Ends optional direct I/O if it could not reach the end of a disk of this size.
+    pub(super) fn fit_cache_mode(&self, bytes: u64) -> io::Result<()> {
+        if self
+            .optional_direct
+            .is_some_and(|needed| !bytes.is_multiple_of(needed.offset.into()))
+        {
+            tracing::warn!(
+                bytes,
+                "a disk's size does not suit direct I/O; using the page cache"
+            );
+            fcntl_setfl(&self.file, OFlags::empty())?;
+            self.has_left_direct.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// Takes the lock that keeps other guests away. Does nothing when it is held, or when there is a lease and a file
@@ -249,12 +278,14 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes the disk's descriptor refer to `file`. Reads in flight finish on the old one.
+    /// Makes the disk's descriptor refer to `file`, which uses the page cache. Reads in flight finish on the old one.
     pub(super) fn replace_file(&self, file: &File) -> io::Result<()> {
         if self.is_locked.load(Ordering::Relaxed) {
             disk_ioctl::lock(file.as_fd(), !self.read_only)?;
         }
-        disk_ioctl::redirect(&self.file, file)
+        disk_ioctl::redirect(&self.file, file)?;
+        self.has_left_direct.store(true, Ordering::Release);
+        Ok(())
     }
 
     pub(super) fn file(&self) -> &File {
@@ -293,6 +324,7 @@ impl Disk {
                 "the file is shorter than the new size",
             )));
         }
+        self.fit_cache_mode(bytes).map_err(failed)?;
         self.sectors
             .fetch_max(bytes / SECTOR_BYTES, Ordering::AcqRel);
         Ok(())
@@ -309,12 +341,13 @@ impl Disk {
 
     /// The alignment that direct I/O needs; `None` with the page cache, which needs none.
     pub(super) fn direct(&self) -> Option<DirectAlignment> {
-        self.direct
+        let has_left = self.has_left_direct.load(Ordering::Acquire);
+        self.direct.or(self.optional_direct.filter(|_| !has_left))
     }
 
     /// Reads whole blocks into any buffer, also with direct I/O.
     pub(super) fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        if self.direct.is_none() {
+        if self.direct().is_none() {
             return self.file.read_exact_at(buffer, offset);
         }
         let mut aligned = AlignedBuffer::new(buffer.len());
@@ -368,7 +401,7 @@ impl Disk {
 
     /// Writes zeroes, for filesystems that cannot zero a range.
     fn write_out_zeroes(&self, offset: u64, len: u64) -> io::Result<()> {
-        let block = self.direct.map_or(1, |direct| u64::from(direct.offset));
+        let block = self.direct().map_or(1, |direct| u64::from(direct.offset));
         let zeroes = AlignedBuffer::new(ZERO_CHUNK.min(len as usize));
         let (mut at, end) = (offset, offset + len);
         while at < end {

@@ -256,3 +256,28 @@ fn zeroes_are_written_out_where_nothing_better_exists() {
     assert_eq!(seen.iter().rposition(|b| *b == 0), Some((2 << 20) + 1023));
     assert_eq!(seen.iter().filter(|b| **b == 0).count(), (2 << 20) + 512);
 }
+
+#[test]
+fn optional_direct_io_ends_when_the_size_or_the_file_requires_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = image(&dir, 1 << 20);
+    let file = || open_file(&config(&path)).unwrap();
+    for grows in [false, true] {
+        let (files, direct) = (OpenedFiles::default(), file());
+        if fcntl_setfl(&direct, OFlags::DIRECT).is_err() {
+            return godwit_testkit::skipped!("{:?} has no direct I/O", dir.path());
+        }
+        files.add(&path, Ok(direct));
+        let mut disk = Disk::open_unlocked(&config(&path), &files).unwrap();
+        assert!(disk.direct().is_some());
+        disk.optional_direct = Some(SAFE_ALIGNMENT);
+        if grows {
+            file().set_len((1 << 20) + 512).unwrap();
+            disk.grow((1 << 20) + 512).unwrap();
+        } else {
+            disk.replace_file(&file()).unwrap();
+        }
+        assert_eq!(disk.direct(), None);
+        disk.file().write_all_at(&[1], 1).unwrap();
+    }
+}
