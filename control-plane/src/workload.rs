@@ -203,6 +203,7 @@ impl Workload {
                 node: None,
                 size_bytes: 1 << 30,
                 content: None,
+                image: None,
             }));
         }
         self.done(Command::Guest(GuestCommand::Create(Box::new(new))));

@@ -15,6 +15,7 @@ const UNSAFE: [&str; 17] = [
     "node/rbd/src/helper/ffi.rs",
     "node/src/host_names.rs",
     "node/system/src/ebpf.rs",
+    "node/system/src/extents.rs",
     "node/system/src/kernel_clock.rs",
     "node/system/src/loop_device.rs",
     "node/system/src/process_ids.rs",

@@ -105,6 +105,7 @@ impl World {
                     size_bytes: size * GIB,
                     content: None,
                     replicas: 0,
+                    image: None,
                 });
             }
             // The simulated processes expect their VM to exist.

@@ -153,6 +153,7 @@ impl World {
                     node: is_local.then(|| ids[usize::from(number) % ids.len()]),
                     size_bytes: 1 << 30,
                     content: Some(VolumeContent { is_blank: true }),
+                    image: None,
                 };
                 workload.apply(Command::Resource(create)).unwrap();
                 let create = GuestCommand::Create(Box::new(new));
@@ -182,6 +183,7 @@ impl World {
                 node: None,
                 size_bytes: 1 << 30,
                 content: None,
+                image: None,
             };
             workload.apply(Command::Resource(create)).unwrap();
         }

@@ -15,6 +15,7 @@ use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 use super::filter::Rejection;
 use super::inventory::Inventory;
 use crate::state::{Refusal, State};
+use crate::volumes::close_seed;
 
 const MIB: u64 = 1 << 20;
 
@@ -42,6 +43,8 @@ pub struct LocalVolume {
     pub node: NodeId,
     /// The nodes with a replica, and whether it is in sync.
     replicas: Vec<(NodeId, bool)>,
+    /// The volume on the target that the copy will start from.
+    seed: Option<VolumeId>,
 }
 
 impl LocalVolume {
@@ -55,9 +58,18 @@ impl LocalVolume {
             id: volume.id,
             pool: volume.mirrored().map_or(volume.pool, |found| found.pool),
             node: volume.node?,
+            seed: None,
             replicas: replicas
                 .map(|replica| (replica.node, replica.is_usable()))
                 .collect(),
+        })
+    }
+
+    /// As [`Self::of`], for a new replica on `target`.
+    pub(crate) fn seeded(state: &State, volume: &Volume, target: NodeId) -> Option<Self> {
+        Some(Self {
+            seed: close_seed(state, volume, target),
+            ..Self::of(volume)?
         })
     }
 
@@ -226,9 +238,11 @@ impl Space {
                 let is_unmeasured = volume.meta.revision > self.revision
                     && !self.allocated.contains_key(&(replica.node, volume.id));
                 if replica.sync == SyncState::New || is_unmeasured {
-                    let rest = self
-                        .allocated(source, volume.id)
-                        .saturating_sub(self.allocated(replica.node, volume.id));
+                    let seed = close_seed(state, volume, replica.node);
+                    let present = self
+                        .allocated(replica.node, volume.id)
+                        .max(self.shared(replica.node, seed));
+                    let rest = self.allocated(source, volume.id).saturating_sub(present);
                     space.take(replica.node, vec![(replica.pool, rest)]);
                     space.reserved.insert((replica.node, volume.id));
                 }
@@ -269,6 +283,19 @@ impl Space {
         self.allocated.get(&(node, volume)).copied().unwrap_or(0)
     }
 
+    /// The most bytes that a copy can share with its seed. Only the resync finds out how many differ, so its node watches the
+    /// free space (REP-25).
+    fn shared(&self, node: NodeId, seed: Option<VolumeId>) -> u64 {
+        let Some(seed) = seed else {
+            return 0;
+        };
+        // A seed that has arrived since the measurement is counted as incoming.
+        self.allocated
+            .get(&(node, seed))
+            .copied()
+            .unwrap_or(u64::MAX)
+    }
+
     /// The bytes that a migration has yet to write for each volume.
     fn rest(&self, state: &State, migration: &Migration) -> Vec<(PoolId, u64)> {
         let guest = state.guest(migration.guest).into_iter();
@@ -295,7 +322,7 @@ impl Space {
             // A stale replica is updated in place.
             let present = match volume.replicas.contains(&(target, false)) {
                 true => self.allocated(target, volume.id),
-                false => 0,
+                false => self.shared(target, volume.seed),
             };
             (
                 volume.pool,

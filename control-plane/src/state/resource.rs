@@ -3,7 +3,7 @@
 use godwit_proto::cluster::{
     BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, Object,
     ObjectRef, PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand,
-    Resources, RuleKind, SecurityGroup, Strength, VmSnapshot, Volume,
+    Resources, RuleKind, SecurityGroup, Strength, VmSnapshot, Volume, VolumeOrigin,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -72,14 +72,16 @@ impl State {
                 size_bytes,
                 content,
                 replicas,
+                image,
             } => {
                 if *replicas > 0 {
                     self.check_replica_count(*pool, *replicas)?;
                 }
                 let meta = new_meta(context, name);
-                let replication = node
-                    .filter(|_| *replicas > 0)
-                    .map(|node| Replication::new(node, *pool, *replicas, context.now));
+                let replication = node.filter(|_| *replicas > 0).map(|node| Replication {
+                    origin: image.map(VolumeOrigin::Image),
+                    ..Replication::new(node, *pool, *replicas, context.now)
+                });
                 let volume = Volume {
                     id: *id,
                     meta,

@@ -21,6 +21,7 @@ mod handover;
 mod prepare;
 mod reconcile;
 mod replica_files;
+mod seeds;
 #[cfg(test)]
 mod tests;
 mod tracking;
@@ -37,4 +38,6 @@ pub use handover::{
 pub use prepare::{VolumeError, before_arrival, before_boot, before_departure, check_length};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_copied_replica, check_replica};
+pub use seeds::{Seed, seeds, shares_blocks};
+pub(crate) use seeds::{close_seed, later_versions, relatives, replicas_of};
 pub use tracking::BackupPoint;

@@ -321,6 +321,7 @@ fn a_file_is_created_only_for_a_volume_that_never_had_data() {
             node: Some(home),
             size_bytes: SIZE,
             content: is_blank.map(|is_blank| VolumeContent { is_blank }),
+            image: None,
         });
         world.workload.apply(command).unwrap();
     }

@@ -46,6 +46,14 @@ impl Content {
         api.look(|state| plan(state, here, id, request)).map(Some)
     }
 
+    /// The image that the volume is a copy of.
+    pub(super) const fn image(&self) -> Option<godwit_proto::id::ImageId> {
+        match self.volume.source {
+            VolumeSource::Image(id) => Some(id),
+            VolumeSource::Seed(_) => None,
+        }
+    }
+
     /// Makes the file, and returns its size.
     pub(super) async fn make(&self, api: &Api) -> Result<u64, CodedError> {
         let volume = self.volume.clone();

@@ -242,6 +242,7 @@ async fn serve(
         storage: storage.clone(),
         guests: guests.clone(),
         program: options.program.clone(),
+        images: node.images.clone(),
         dir: data.replica_servers(),
         replaces_servers: has_restarted,
     });

@@ -6,6 +6,7 @@
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -94,6 +95,19 @@ impl Directory {
     /// The file is missing, is not a regular one, or cannot be opened.
     pub(crate) fn open_existing(&self, name: &str) -> io::Result<File> {
         self.regular(name, OFlags::RDWR)
+    }
+
+    /// Creates a file that disappears when it is closed, unless it [gets a name](Self::link_unnamed).
+    pub(crate) fn create_unnamed(&self) -> io::Result<File> {
+        let flags = OFlags::RDWR | OFlags::TMPFILE | OFlags::CLOEXEC;
+        Ok(openat(&self.file, ".", flags, Mode::from_raw_mode(0o600))?.into())
+    }
+
+    /// Durably names a file from [`Self::create_unnamed`], unless the name is taken.
+    pub(crate) fn link_unnamed(&self, file: &File, name: &str) -> io::Result<()> {
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        linkat(CWD, path, &self.file, name, AtFlags::SYMLINK_FOLLOW)?;
+        file.sync_all().and_then(|()| self.sync())
     }
 
     fn regular(&self, name: &str, flags: OFlags) -> io::Result<File> {

@@ -41,7 +41,7 @@ use self::allowed_paths::AllowedPaths;
 pub use self::file_pools::PoolFile;
 pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::pool_space::{AvailablePool, reserve_bytes};
-pub use self::volumes::{InitialContent, JobAccess, LocalCopy, VolumeFile};
+pub use self::volumes::{InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

@@ -90,6 +90,13 @@ impl Storage {
         Some((space.free_bytes, 2 * space.reserve_bytes))
     }
 
+    /// The free bytes of a pool above its reserve. `None` if they are unknown.
+    pub(crate) fn spare_bytes(&self, pool: &Directory) -> Option<u64> {
+        let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
+        let space = free_space(pool, store).ok()??;
+        Some(space.free_bytes.saturating_sub(space.reserve_bytes))
+    }
+
     /// The device number of a pool's file system.
     pub fn file_system_of(&self, pool: &Pool) -> Option<u64> {
         let directory = pool.rbd.is_none().then(|| self.open_pool(pool))??;

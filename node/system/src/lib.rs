@@ -5,6 +5,7 @@ pub mod address;
 pub mod atomic_file;
 pub mod ebpf;
 pub mod encoding;
+pub mod extents;
 pub mod firmware;
 pub mod interrupt;
 pub mod kernel_clock;

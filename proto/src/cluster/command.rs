@@ -15,8 +15,8 @@ use super::{
 };
 use crate::field::{self, Newest, Required};
 use crate::id::{
-    Epoch, Generation, GuestId, Incarnation, NetworkId, NodeId, OperationId, PoolId, Revision,
-    RuleId, VolumeId,
+    Epoch, Generation, GuestId, ImageId, Incarnation, NetworkId, NodeId, OperationId, PoolId,
+    Revision, RuleId, VolumeId,
 };
 use crate::record;
 use crate::record::{Kind, RawRecord, Record, RecordError, RecordWriter};
@@ -444,6 +444,9 @@ pub enum ResourceCommand {
         /// The number of replicas. 0 in a pool that is not local, and below feature level 3.
         #[rkyv(with = Required<{ field::name("create.replicas") }, 3>)]
         replicas: u8,
+        /// The image that it is a copy of.
+        #[rkyv(with = Required<{ field::name("create.image") }, 4>)]
+        image: Option<ImageId>,
     },
     /// Have a node that can access the volume delete its image, then remove the volume from the
     /// cluster's state. No guest may use it.

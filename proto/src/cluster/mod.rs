@@ -152,7 +152,8 @@ pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, Rebala
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
     CertificateDigest, DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
-    ReplicaServer, Replication, Scrub, SyncState, VolumeReplica, VolumeWriter, WriterReport,
+    ReplicaServer, Replication, Scrub, SyncState, VolumeOrigin, VolumeReplica, VolumeWriter,
+    WriterReport,
 };
 pub use resource::*;
 pub use response::{Applied, Response};

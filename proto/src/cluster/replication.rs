@@ -6,7 +6,7 @@ use serde::{Deserialize as Decode, Serialize as Encode};
 
 use super::{Pool, Volume};
 use crate::field::{self, Required};
-use crate::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
+use crate::id::{Epoch, ImageId, NodeId, PoolId, Timestamp, VolumeId};
 use crate::record;
 use crate::record::Kind;
 use crate::replica_file::DataGeneration;
@@ -42,6 +42,10 @@ pub struct Replication {
     pub last_replica: ReplicaId,
     /// The state of scrubbing.
     pub scrub: Scrub,
+    /// What the volume was copied from. It may have been deleted since.
+    #[rkyv(with = Required<{ field::name("repl.origin") }, 4>)]
+    #[serde(skip)]
+    pub origin: Option<VolumeOrigin>,
     /// A generation that every in-sync replica has reached (REP-15).
     #[rkyv(with = Required<{ field::name("repl.generation") }, 4>)]
     #[serde(default)]
@@ -95,6 +99,15 @@ pub struct VolumeReplica {
     #[rkyv(with = Required<{ field::name("replica.source") }, 4>)]
     #[serde(default)]
     pub source: Option<ReplicaId>,
+}
+
+/// What a volume was copied from, and may share blocks with (REP-25).
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeOrigin {
+    /// A disk image.
+    Image(ImageId),
+    /// The disk of a VM or a snapshot, by the ID that users see.
+    Volume(VolumeId),
 }
 
 /// How current a replica is.
@@ -317,6 +330,7 @@ impl Replication {
             last_term: 1,
             last_replica: 1,
             scrub: Scrub::default(),
+            origin: None,
             generation: DataGeneration::default(),
             unconfirmed: Vec::new(),
         }
@@ -444,6 +458,12 @@ impl VolumeReplica {
 }
 
 impl Volume {
+    /// What a local volume was copied from.
+    #[must_use]
+    pub fn origin(&self) -> Option<VolumeOrigin> {
+        self.replication.as_ref()?.origin
+    }
+
     /// The replicas, unless the volume is [plain](Replication::is_plain).
     #[must_use]
     pub fn mirrored(&self) -> Option<&Replication> {

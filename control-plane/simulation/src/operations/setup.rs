@@ -137,6 +137,7 @@ impl World {
             size_bytes: DISK_BYTES,
             content: Some(VolumeContent { is_blank: false }),
             replicas: nodes.len() as u8,
+            image: None,
         }))?;
         self.host(nodes[0]).files.insert(
             (id, POOLS[0]),

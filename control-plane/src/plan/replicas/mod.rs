@@ -19,10 +19,13 @@ use godwit_proto::id::{NodeId, VolumeId};
 
 use crate::scheduler::{LocalVolume, Purpose, Space};
 use crate::state::State;
+use crate::volumes::{later_versions, replicas_of, shares_blocks};
 use selection::Load;
 
 /// The most full copies that repairs run from or to one node at a time.
 pub const MAX_COPIES_PER_NODE: usize = 2;
+/// How long a snapshot waits for the copy of a later version that has not begun, in milliseconds.
+const SEED_WAIT_MS: u64 = 360_000;
 
 /// What the planner needs to know besides the state.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +65,8 @@ struct Planner<'a> {
     facts: &'a ReplicaFacts,
     space: Space,
     load: Load,
+    /// The volumes that get a new replica in this round, or as soon as it is their turn.
+    queued: BTreeSet<VolumeId>,
     plan: ReplicaPlan,
 }
 
@@ -134,13 +139,24 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
                 .filter(|one| state.is_replica_working(one))
                 .count()
         };
-        group.volumes.iter().map(working).min()
+        // Snapshots follow the disks, the newest first (REP-25).
+        let age = group
+            .volumes
+            .first()
+            .and_then(|(volume, _)| match volume.holder {
+                Some(ObjectRef::Snapshot(id)) => {
+                    Some(Reverse((state.object::<VmSnapshot>(id)?.meta.created, id)))
+                }
+                _ => None,
+            });
+        (group.volumes.iter().map(working).min(), age)
     });
     let mut planner = Planner {
         state,
         facts,
         space: space.with_copies(state),
         load: Load::of(state, &groups),
+        queued: BTreeSet::new(),
         plan: ReplicaPlan::default(),
     };
     for group in &groups {
@@ -280,14 +296,38 @@ impl Planner<'_> {
                 || matches!(volume.holder, Some(ObjectRef::Job(_)))
                 || self.facts.vacated.is_some();
             let mut ends = volume.node.into_iter().chain([node]);
-            if !is_exempt && ends.any(|end| self.load.copies(end) >= MAX_COPIES_PER_NODE) {
+            self.queued.insert(volume.id);
+            if !is_exempt && ends.any(|end| self.load.copies(end) >= MAX_COPIES_PER_NODE)
+                || self.facts.vacated.is_none()
+                    && shares_blocks(self.state, node, replication.pool)
+                    && self.awaits_seed(volume, node)
+            {
                 return;
             }
             self.load.count_copy(volume, node);
             self.load.count_replica(self.state, group, volume, node);
-            self.space.plan(LocalVolume::of(volume).as_slice(), node);
+            self.space.plan(
+                LocalVolume::seeded(self.state, volume, node).as_slice(),
+                node,
+            );
         }
         self.change(volume, ReplicaChange::Add(node));
+    }
+
+    /// Whether a later version of a snapshot's disk is on its way. A copy that stalls gets a fault, which ends the wait.
+    fn awaits_seed(&self, volume: &Volume, node: NodeId) -> bool {
+        let now = self.state.now().as_millis();
+        later_versions(self.state, volume).any(|later| {
+            let primary = later.mirrored().and_then(Replication::primary);
+            self.queued.contains(&later.id)
+                || primary.is_some_and(|one| self.state.is_replica_working(one))
+                    && replicas_of(later).any(|one| {
+                        (one.node, one.sync) == (node, SyncState::New)
+                            && replica_fault(self.state, one).is_none()
+                            && (one.server.is_some()
+                                || now.saturating_sub(one.since.as_millis()) < SEED_WAIT_MS)
+                    })
+        })
     }
 
     fn change(&mut self, volume: &Volume, change: ReplicaChange) {

@@ -12,6 +12,7 @@ use godwit_proto::id::{NodeId, Timestamp};
 use super::{Group, Member, Planner, replica_fault, replica_on};
 use crate::scheduler::{Amount, Demand, LocalVolume, Purpose, Rejection, check, check_node};
 use crate::state::{State, as_restarted};
+use crate::volumes::{relatives, replicas_of, shares_blocks};
 
 /// The most nodes whose rejections an error lists.
 const MAX_CAUSES: usize = 8;
@@ -52,6 +53,8 @@ struct Rank {
     shares_domain: bool,
     lacks_failover_capacity: bool,
     is_emulated: bool,
+    /// Whether a new replica would find no relative to share blocks with.
+    lacks_relative: bool,
     groups: usize,
     node: NodeId,
 }
@@ -168,9 +171,15 @@ impl Planner<'_> {
             let others = state.nodes().filter(|node| {
                 replica_on(replication, node.id).is_none() && !self.is_vacated(group, node.id)
             });
+            let relatives = relatives(state, volume);
             for node in others {
                 let against_vm = against_vm(node);
-                let rank = self.rank(group, member, shared, node, &against_vm);
+                let mut copies = relatives.iter().copied().flat_map(replicas_of);
+                let rank = Rank {
+                    lacks_relative: !shares_blocks(state, node.id, replication.pool)
+                        || copies.all(|one| one.node != node.id),
+                    ..self.rank(group, member, shared, node, &against_vm)
+                };
                 let mut rejections = self.check_storage(group, member, node);
                 rejections.extend(against_vm.into_iter().filter(|one| {
                     rank.prevents_failover && (group.is_stranded || is_permanent(one))
@@ -260,6 +269,7 @@ impl Planner<'_> {
             lacks_failover_capacity: needed.memory_mib > free.memory_mib
                 || needed.cpu_milli > free.cpu_milli,
             is_emulated: state.inventory().is_in_software(node),
+            lacks_relative: false,
             groups: self.load.groups.get(&node).copied().unwrap_or(0),
             node,
         }
@@ -289,7 +299,7 @@ impl Planner<'_> {
             .skip_while(|(other, _)| other.id != volume.id);
         let copied: Vec<_> = following
             .filter(|(_, found)| replica_on(found, node.id).is_none())
-            .filter_map(|(other, _)| LocalVolume::of(other))
+            .filter_map(|(other, _)| LocalVolume::seeded(self.state, other, node.id))
             .collect();
         let missing = copied
             .iter()

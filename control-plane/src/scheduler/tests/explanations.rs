@@ -59,6 +59,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         node: None,
         size_bytes: 512,
         content: None,
+        image: None,
     }));
     let mut new = world.new_guest("big", &[("service", "web")]);
     new.template.memory_bytes = 2 << 30;

@@ -38,6 +38,7 @@ fn world() -> (World, [NodeId; 2], [GuestId; 2]) {
             node: Some(nodes[0]),
             size_bytes: 1024 * GIB,
             content: None,
+            image: None,
         }));
         let mut new = world.new_guest(&name, &[]);
         new.failover = FailoverPolicy::Never;

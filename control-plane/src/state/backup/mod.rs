@@ -14,6 +14,7 @@
 
 mod boot_tests;
 mod jobs;
+mod origins;
 mod redundancy;
 mod results;
 mod rollback;

@@ -140,6 +140,7 @@ impl State {
             .iter()
             .map(|disk| format!("{}-{}", new.name, disk.id))
             .collect();
+        self.record_origins(job);
         self.release_volumes(context, job, sizes, names, None);
         // Everything that could reject the VM was checked above.
         self.create_guest(context, &new).map(drop)

@@ -88,6 +88,7 @@ impl Cluster {
             size_bytes: GIB,
             content: None,
             replicas: 0,
+            image: None,
         }))
         .unwrap();
     }

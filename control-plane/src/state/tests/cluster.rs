@@ -116,6 +116,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
             node,
             size_bytes: 4096,
             content: None,
+            image: None,
         })
     };
     let nameless = workload.apply(create(None)).unwrap_err();

@@ -381,6 +381,7 @@ fn an_added_volume_is_not_blank_after_a_crash_before_the_report() {
             size_bytes: GIB,
             content: Some(VolumeContent { is_blank: true }),
             replicas: 0,
+            image: None,
         };
         cluster.apply(Command::Resource(create)).unwrap();
         cluster.add_disk(number).unwrap();

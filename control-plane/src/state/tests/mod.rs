@@ -33,6 +33,7 @@ mod resize;
 mod restore;
 mod retention;
 mod security_groups;
+mod seeds;
 mod slots;
 mod teams;
 mod typed_fields;

@@ -42,6 +42,7 @@ impl World {
             node: (kind == PoolKind::Local).then_some(world.nodes[0]),
             size_bytes: 4096,
             content: None,
+            image: None,
         });
         let mut new = world.workload.guest();
         new.template.volumes.truncate(1);

@@ -200,6 +200,7 @@ impl Cluster {
             size_bytes: 1 << 30,
             content: None,
             replicas,
+            image: None,
         }))
     }
 

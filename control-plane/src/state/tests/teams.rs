@@ -118,6 +118,7 @@ impl Teams {
             size_bytes,
             content: None,
             replicas: 0,
+            image: None,
         }))
     }
 

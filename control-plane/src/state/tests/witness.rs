@@ -111,6 +111,7 @@ fn a_witness_gets_no_vm_volume_or_image() {
         node: Some(witness),
         size_bytes: 512,
         content: None,
+        image: None,
     };
     let image = ImageCommand::Create {
         id: ImageId::from_bytes([99; 16]),

@@ -339,6 +339,10 @@ async fn create_volume(
             content: Some(VolumeContent {
                 is_blank: !has_data,
             }),
+            image: content
+                .as_ref()
+                .and_then(Content::image)
+                .filter(|_| state.has_level_4()),
         };
         Ok(Decision::again(Command::Resource(create)))
     });

@@ -85,6 +85,7 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
         size_bytes: INITIAL_SIZE * SCALE,
         content: None,
         replicas: 2,
+        image: None,
     }));
     apply(Command::Replica(ReplicaCommand {
         volume: VOLUME,
@@ -267,7 +268,11 @@ impl World {
             let (_, disk) = self.disks.entry(replica.id).or_insert_with(|| {
                 (
                     node,
-                    Rc::new(RefCell::new(Disk::new(size, self.random.number()))),
+                    Rc::new(RefCell::new(Disk::for_replica(
+                        replica,
+                        size,
+                        self.random.number(),
+                    ))),
                 )
             });
             disk.borrow_mut().length = size;

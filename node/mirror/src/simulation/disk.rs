@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
+use godwit_proto::cluster::{SyncState, VolumeReplica};
 use godwit_proto::replica_file::{DataGeneration, FlushPoint};
 
 use crate::rules::{Change, Medium, Metadata, Regions};
@@ -62,6 +63,18 @@ impl Disk {
             lock: Weak::new(),
             random: Random::new(seed),
         }
+    }
+
+    /// Every other new replica starts with foreign data and holes, as a seed leaves it (REP-25).
+    pub(super) fn for_replica(replica: &VolumeReplica, size: u64, seed: u64) -> Self {
+        let (mut disk, mut random) = (Self::new(size, seed), Random::new(seed));
+        if replica.sync == SyncState::New && random.one_in(2) {
+            for part in disk.cached[..size as usize].chunks_mut(5) {
+                part.fill(random.number() as u8 * u8::from(random.one_in(2)));
+            }
+            disk.durable = disk.cached;
+        }
+        disk
     }
 
     /// Writes a part of the cache to the disk, in any order.

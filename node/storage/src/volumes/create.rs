@@ -7,12 +7,12 @@ use std::os::unix::fs::FileExt;
 use godwit_control_plane::volumes::Permit;
 use godwit_image::{clone_file, grow};
 use godwit_proto::api::Seed;
-use godwit_proto::cluster::{Pool, project_name};
+use godwit_proto::cluster::{Pool, PoolKind, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, VolumeId};
 use tempfile::Builder;
 
-use super::pool_files;
+use super::{image_bases, pool_files};
 use crate::{ImageReader, Storage};
 
 /// The initial content of a volume.
@@ -65,12 +65,27 @@ impl Storage {
         let file = new.as_file();
         match content {
             InitialContent::Image {
-                image, size_bytes, ..
+                id: image_id,
+                image,
+                size_bytes,
             } => {
                 // Shared blocks take no space, so they must not cost a retained copy.
                 if rustix::fs::ioctl_ficlone(file, &image.0).is_err() {
-                    reclaim(image.allocated_bytes());
-                    clone_file(&image.0, file).map_err(failed)?;
+                    let may_copy = |bytes| {
+                        reclaim(bytes);
+                        true
+                    };
+                    let base = match pool.kind == PoolKind::Local
+                        && self.probe_block_sharing(pool) == Some(true)
+                    {
+                        true => image_bases::open(&directory, image_id, &image, &may_copy)
+                            .map_err(failed)?,
+                        false => None,
+                    };
+                    if base.is_none() {
+                        reclaim(image.allocated_bytes());
+                    }
+                    clone_file(base.as_ref().unwrap_or(&image.0), file).map_err(failed)?;
                 }
                 grow(file, size_bytes).map_err(failed)?;
             }

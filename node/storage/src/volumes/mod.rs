@@ -3,12 +3,14 @@
 mod create;
 mod disk_path;
 mod growth;
+mod image_bases;
 mod job_files;
 mod pool_files;
 mod reclaims;
 mod reconcile;
 mod replicas;
 mod retained;
+mod seeding;
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
@@ -27,6 +29,7 @@ pub use self::disk_path::LocalCopy;
 pub(crate) use self::growth::Extensions;
 pub use self::job_files::{JobAccess, VolumeFile};
 pub(crate) use self::reclaims::Reclaims;
+pub use self::seeding::SeededFile;
 
 use crate::directory::Directory;
 use crate::{StateReader, Storage};
@@ -64,7 +67,9 @@ impl Storage {
             .and_then(|found| found.primary())
             .filter(|primary| primary.node == self.node)
         {
-            let checked = self.check_replica_in(&pool, &volume, primary).map(drop);
+            let checked = self
+                .check_replica_in(&pool, &volume, primary, None)
+                .map(drop);
             checked.map_err(|problem| {
                 CodedError::new(
                     ErrorCode::Disk,

@@ -9,7 +9,7 @@ use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::{Unexplained, reconcile, retained_file};
 use godwit_proto::cluster::{Pool, PoolKind};
 
-use super::pool_files;
+use super::{image_bases, pool_files};
 use crate::directory::Directory;
 use crate::pools::MARKER;
 use crate::{StateReader, Storage};
@@ -54,7 +54,10 @@ impl Storage {
         directory: &Directory,
     ) -> io::Result<Vec<Unexplained>> {
         let listing = pool_files::list(directory, self.node)?;
-        let others = listing.others.into_iter();
+        let others = listing
+            .others
+            .into_iter()
+            .filter(|name| !image_bases::reconcile(cluster, self.node, directory, name));
         let retained: Vec<String> =
             cluster.read_state(|state| state.retained_copies().map(retained_file).collect());
         let others =

@@ -14,7 +14,7 @@ use godwit_proto::replica_file::{
     DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX, file_id,
 };
 
-use super::pool_files;
+use super::{SeededFile, pool_files};
 use crate::directory::Directory;
 use crate::{StateReader, Storage, metadata_reserve};
 
@@ -38,6 +38,20 @@ impl Storage {
         volume: &Volume,
         replica: &VolumeReplica,
     ) -> Result<ReplicaAction, ReplicaProblem> {
+        self.check_seeded_replica(pool, volume, replica, None)
+    }
+
+    /// As [`Storage::check_replica`]. If that creates the files, `seeded` becomes the data file.
+    ///
+    /// # Errors
+    /// The files cannot be used.
+    pub fn check_seeded_replica(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        replica: &VolumeReplica,
+        seeded: Option<&SeededFile>,
+    ) -> Result<ReplicaAction, ReplicaProblem> {
         let pool = self.require_pool(pool).map_err(|error| ReplicaProblem {
             reason: error.message,
             is_lost: false,
@@ -47,7 +61,7 @@ impl Storage {
             return Ok(ReplicaAction::Use);
         }
         let _changing = self.lock_local_volumes();
-        let action = self.check_replica_in(&pool, volume, replica)?;
+        let action = self.check_replica_in(&pool, volume, replica, seeded)?;
         // Only here, because this caller also restarts a server that has the originals open.
         if action == ReplicaAction::Rebind {
             rebind(&pool, volume.id).map_err(|error| inaccessible(&pool, volume, &error))?;
@@ -134,6 +148,7 @@ impl Storage {
         pool: &Directory,
         volume: &Volume,
         replica: &VolumeReplica,
+        seeded: Option<&SeededFile>,
     ) -> Result<ReplicaAction, ReplicaProblem> {
         let action = self.inspect(pool, volume, replica)?;
         let done = match action {
@@ -142,8 +157,12 @@ impl Storage {
             | ReplicaAction::Extend
             | ReplicaAction::Rebind => Ok(()),
             ReplicaAction::Adopt => self.write_files(pool, volume, replica.id),
-            ReplicaAction::Create => set_aside(pool, volume.id, replica.id)
-                .and_then(|()| self.write_files(pool, volume, replica.id)),
+            ReplicaAction::Create => {
+                set_aside(pool, volume.id, replica.id).and_then(|()| match seeded {
+                    Some(SeededFile(data)) => self.link_files(pool, volume, replica.id, data),
+                    None => self.write_files(pool, volume, replica.id),
+                })
+            }
         };
         done.map(|()| action)
             .map_err(|error| inaccessible(pool, volume, &error))
@@ -157,6 +176,31 @@ impl Storage {
             data.sync_all()?;
             pool.sync()?;
         }
+        self.write_metadata(pool, volume, replica, &data)
+    }
+
+    /// The metadata comes first. A crash would otherwise leave data of unknown origin, which is never deleted.
+    fn link_files(
+        &self,
+        pool: &Directory,
+        volume: &Volume,
+        replica: ReplicaId,
+        data: &File,
+    ) -> io::Result<()> {
+        // The volume may have grown while its seed was cloned.
+        data.set_len(volume.size_bytes)?;
+        data.sync_all()?;
+        self.write_metadata(pool, volume, replica, data)?;
+        pool.link_unnamed(data, &volume.id.to_string())
+    }
+
+    fn write_metadata(
+        &self,
+        pool: &Directory,
+        volume: &Volume,
+        replica: ReplicaId,
+        data: &File,
+    ) -> io::Result<()> {
         let header = ReplicaHeader {
             node: self.node,
             replica,

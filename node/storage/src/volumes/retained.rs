@@ -10,12 +10,12 @@ use godwit_control_plane::volumes::{
 };
 use godwit_proto::cluster::{Pool, PoolKind, RetainedCopy, RetentionChange, RetentionPhase};
 use godwit_proto::id::VolumeId;
+use godwit_system::extents::exclusive_bytes;
 
 use super::growth::locked;
 use super::pool_files;
 use super::replicas::{is_copy, metadata_name, read_header};
 use crate::directory::Directory;
-use crate::pool_space::BLOCK_BYTES;
 use crate::{StateReader, Storage};
 
 /// An open pool.
@@ -91,7 +91,16 @@ impl Storage {
             return Ok(None);
         }
         copies.retain(|copy| copy.pool == pool.id);
-        for copy in copies {
+        for (index, copy) in copies.iter().enumerate() {
+            // Copies of one volume may share blocks only with each other, and free them together.
+            if let Place::Directory(directory) = &place
+                && copies[index + 1..]
+                    .iter()
+                    .all(|later| later.volume != copy.volume)
+                && self.retained_bytes(directory, copy) == Some(0)
+            {
+                continue;
+            }
             // A restore may have begun while the previous copy was deleted.
             let verdict = cluster.read_state(|state| {
                 Some(judge(Evidence::Shortage(
@@ -101,7 +110,7 @@ impl Storage {
                 )))
             });
             if let Some(Verdict::Erase(permit)) = verdict
-                && let Some(freed) = self.erase_retained(&place, &copy, permit)?
+                && let Some(freed) = self.erase_retained(&place, copy, permit)?
             {
                 tracing::info!(
                     copy = copy.meta.name,
@@ -118,10 +127,10 @@ impl Storage {
         Ok((missing == 0).then_some(0))
     }
 
-    /// The bytes that are allocated to a copy.
+    /// The bytes that deleting a copy would free.
     pub(crate) fn retained_bytes(&self, pool: &Directory, copy: &RetainedCopy) -> Option<u64> {
-        let found = pool.stat(&self.find_retained(pool, copy).ok()??).ok()??;
-        Some(found.st_blocks.unsigned_abs() * BLOCK_BYTES)
+        let file = pool.open_existing(&self.find_retained(pool, copy).ok()??);
+        exclusive_bytes(&file.ok()?).ok()
     }
 
     fn open_place<'a>(&self, pool: &'a Pool) -> io::Result<Place<'a>> {

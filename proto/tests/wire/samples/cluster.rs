@@ -31,6 +31,7 @@ mod controls;
 mod growth;
 mod migration_resize;
 mod operation_records;
+mod origins;
 mod pool_options;
 mod rebalancing;
 mod replicas;
@@ -66,6 +67,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(pool_options::records());
     samples.extend(rebalancing::records());
     samples.extend(migration_resize::records());
+    samples.extend(origins::records());
     samples.extend(replicas::records());
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());

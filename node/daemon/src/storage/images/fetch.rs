@@ -52,6 +52,11 @@ impl Images {
         )))
     }
 
+    /// Fetches an image, unless this node has it.
+    pub(crate) async fn ensure_image(&self, id: ImageId) -> Result<(), CodedError> {
+        self.open_image(&self.image(id)?).await.map(drop)
+    }
+
     /// The outer error is that of this node's disk, with which no other peer helps.
     async fn fetch(
         &self,

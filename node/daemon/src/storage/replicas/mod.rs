@@ -1,6 +1,7 @@
 //! Keeps this node's replicas in line with its desired state. No data passes through the daemon: it prepares files, starts servers,
 //! and carries state and proposals between the log and the processes.
 
+mod seeding;
 mod server_process;
 mod supervisor;
 
@@ -33,6 +34,7 @@ pub(crate) struct Replicas {
     pub(crate) me: NodeId,
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) storage: Arc<Storage>,
+    pub(crate) images: Arc<super::images::Images>,
     pub(crate) guests: Arc<Guests>,
     pub(crate) program: GuestProgram,
     /// The directory of the servers.

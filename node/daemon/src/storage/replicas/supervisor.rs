@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::seeding::Seeding;
 use super::{Replicas, ServerProcess};
 
 /// How often the processes are polled: while one is about to report, while a VM writes to other replicas, and otherwise.
@@ -36,6 +37,7 @@ const MAX_REPORTS: usize = 16;
 pub(super) struct Supervisor {
     node: Arc<Replicas>,
     servers: BTreeMap<ReplicaId, ServerProcess>,
+    seeding: Seeding,
     /// Why a process could not use a replica, and when.
     failures: BTreeMap<ReplicaId, (String, Instant)>,
     /// Whether a replica's files were copied by hand, perhaps while they were being written, and no scrub has begun since.
@@ -62,6 +64,7 @@ impl Supervisor {
         Self {
             node,
             servers,
+            seeding: Seeding::new(),
             failures: BTreeMap::new(),
             needs_scrub: false,
             voting_term: 0,
@@ -142,6 +145,7 @@ impl Supervisor {
         unneeded.for_each(|(_, server)| server.stop());
         self.failures
             .retain(|_, (_, at)| needs_server && at.elapsed() < RESTART_DELAY);
+        self.seeding.follow(replication);
         let mut pass = Pass {
             supervisor: self,
             desired,
@@ -182,17 +186,18 @@ impl Supervisor {
     }
 }
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     fn check(&mut self, replica: &VolumeReplica, needs_server: bool) {
         let Some(pool) = self.pool(replica) else {
             return;
         };
         let (id, checked) = (
             replica.id,
-            self.supervisor
-                .node
-                .storage
-                .check_replica(pool, &self.desired.volume, replica),
+            self.supervisor.seeding.check_replica(
+                &self.supervisor.node,
+                (pool, &self.desired.volume, replica),
+                &mut self.pause,
+            ),
         );
         let failure = self
             .supervisor
@@ -463,7 +468,7 @@ impl Pass<'_> {
         }
     }
 
-    fn pool(&self, replica: &VolumeReplica) -> Option<&Pool> {
+    fn pool(&self, replica: &VolumeReplica) -> Option<&'a Pool> {
         self.desired
             .pools
             .iter()

@@ -358,6 +358,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         node: None,
         size_bytes: 512,
         content: Some(VolumeContent { is_blank: true }),
+        image: None,
     };
     vec![
         (

@@ -267,6 +267,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             node: None,
             size_bytes: 10 << 30,
             content: None,
+            image: None,
         },
         ResourceCommand::EraseVolume { id: VOLUME },
         ResourceCommand::DeleteVolume { id: VOLUME },

@@ -1,0 +1,146 @@
+//! Clones a relative for each new replica of one volume, in a task that the supervisor does not wait for (REP-25).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::volumes::{ReplicaAction, Seed, seeds, shares_blocks};
+use godwit_proto::cluster::{
+    ObjectRef, Pool, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeReplica,
+};
+use godwit_storage::SeededFile;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::Replicas;
+
+/// How long this node's state may lag behind its desired state.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long cloning may take. The resync copies the rest.
+const TIME_LIMIT: Duration = Duration::from_mins(5);
+/// The same while a job or a migration waits. A job fails after 45 s without a resync (BAK-20).
+const AWAITED_TIME_LIMIT: Duration = Duration::from_secs(30);
+const CLONE_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the free space is checked during a first resync.
+const SPACE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The clones in progress. Dropping a receiver stops its task.
+pub(super) struct Seeding(BTreeMap<ReplicaId, oneshot::Receiver<SeededFile>>);
+
+impl Seeding {
+    pub(super) const fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// Stops the clones that are no longer needed.
+    pub(super) fn follow(&mut self, replication: &Replication) {
+        self.0
+            .retain(|id, _| replication.replica(*id).is_some_and(|one| !one.is_created));
+    }
+
+    /// As [`godwit_storage::Storage::check_replica`], but a new replica waits for its seed. Lowers `pause` to the time of the next check.
+    pub(super) fn check_replica(
+        &mut self,
+        node: &Arc<Replicas>,
+        (pool, volume, replica): (&Pool, &Volume, &VolumeReplica),
+        pause: &mut Duration,
+    ) -> Result<ReplicaAction, ReplicaProblem> {
+        let storage = &node.storage;
+        if replica.sync != SyncState::New
+            || !node
+                .log
+                .with_state(|state| shares_blocks(state, node.me, pool.id))
+        {
+            return storage.check_replica(pool, volume, replica);
+        }
+        // A migration has its own guard.
+        if replica.replaces.is_none() {
+            *pause = SPACE_INTERVAL.min(*pause);
+            storage.check_resync_space(pool)?;
+        }
+        let mut seeded = None;
+        if !replica.is_created && storage.can_seed(pool, volume, replica) {
+            let result = self.0.entry(replica.id).or_insert_with(|| {
+                let (sender, receiver) = oneshot::channel();
+                let (node, pool) = (node.clone(), pool.clone());
+                let (volume, replica) = (volume.clone(), replica.clone());
+                spawn_blocking(move || clone_best(&node, (&pool, &volume, &replica), sender));
+                receiver
+            });
+            seeded = match result.try_recv() {
+                Err(TryRecvError::Empty) => {
+                    *pause = CLONE_INTERVAL.min(*pause);
+                    return Ok(ReplicaAction::Wait);
+                }
+                result => result.ok(),
+            };
+        }
+        storage.check_seeded_replica(pool, volume, replica, seeded.as_ref())
+    }
+}
+
+/// Sends a clone of the first seed that works, if any does.
+fn clone_best(
+    node: &Replicas,
+    (pool, volume, replica): (&Pool, &Volume, &VolumeReplica),
+    mut result: oneshot::Sender<SeededFile>,
+) {
+    let (runtime, name) = (Handle::current(), &volume.meta.name);
+    runtime.block_on(node.log.learn(LEARN_TIMEOUT, |state| {
+        state.revision() >= volume.meta.revision
+    }));
+    let is_awaited = replica.replaces.is_some() || matches!(volume.holder, Some(ObjectRef::Job(_)));
+    let limit = if is_awaited {
+        AWAITED_TIME_LIMIT
+    } else {
+        TIME_LIMIT
+    };
+    let deadline = Instant::now() + limit;
+    for seed in node
+        .log
+        .with_state(|state| seeds(state, volume, node.me, pool.id))
+    {
+        if let Seed::Image {
+            id,
+            may_fetch: true,
+        } = seed
+        {
+            let fetched = runtime.block_on(async {
+                tokio::select! {
+                    fetched = timeout(limit / 2, node.images.ensure_image(id)) => Some(fetched),
+                    () = result.closed() => None,
+                }
+            });
+            match fetched {
+                None => return,
+                Some(Ok(Ok(()))) => {}
+                Some(error) => tracing::warn!(
+                    ?error,
+                    volume = name,
+                    "cannot fetch the image of a new replica"
+                ),
+            }
+        }
+        let should_stop = || result.is_closed() || Instant::now() >= deadline;
+        match node.storage.clone_seed(pool, volume, seed, &should_stop) {
+            Ok(None) => {}
+            Ok(Some(file)) => {
+                let is_partial = should_stop();
+                tracing::info!(
+                    volume = name,
+                    ?seed,
+                    is_partial,
+                    "a new replica starts with shared blocks"
+                );
+                // The replica may have been removed meanwhile.
+                let _ = result.send(file);
+                return;
+            }
+            Err(error) => {
+                tracing::warn!(%error, volume = name, ?seed, "a new replica cannot share blocks with a relative");
+            }
+        }
+    }
+}

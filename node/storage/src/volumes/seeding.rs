@@ -1,0 +1,101 @@
+//! Prepares the data file of a new replica so that it shares the blocks of a relative (REP-25).
+
+use std::fs::File;
+use std::io;
+use std::time::Instant;
+
+use godwit_control_plane::volumes::{ReplicaAction, Seed};
+use godwit_proto::cluster::{ObjectRef, Pool, ReplicaProblem, Volume, VolumeReplica};
+use godwit_system::extents::{share_range, unshare_single_blocks};
+use rustix::fs::{SeekFrom, seek};
+
+use super::image_bases;
+use crate::Storage;
+
+/// Each step writes back this much of the seed, and blocks the writes of its VM meanwhile.
+const STEP_BYTES: u64 = 4 << 20;
+/// The largest block size of XFS and Btrfs.
+const ALIGNMENT_BYTES: u64 = 64 << 10;
+
+/// A durable file without a name, so a crash leaves nothing of it. Its content is arbitrary.
+#[derive(Debug)]
+pub struct SeededFile(pub(super) File);
+
+impl Storage {
+    /// Whether the files of a replica are about to be created.
+    pub fn can_seed(&self, pool: &Pool, volume: &Volume, replica: &VolumeReplica) -> bool {
+        self.open_pool(pool).is_some_and(|directory| {
+            self.inspect(&directory, volume, replica) == Ok(ReplicaAction::Create)
+        })
+    }
+
+    /// Clones `seed` for a replica of `volume`, as far as it gets until `should_stop`. `None` if this node lacks the image.
+    ///
+    /// # Errors
+    /// The seed is missing, or its blocks cannot be shared.
+    pub fn clone_seed(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        seed: Seed,
+        should_stop: &dyn Fn() -> bool,
+    ) -> io::Result<Option<SeededFile>> {
+        let directory = self.require_pool(pool).map_err(io::Error::other)?;
+        let from = match seed {
+            Seed::Volume(id) => Some(directory.open_existing(&id.to_string())?),
+            Seed::Image { id, may_fetch } => match self.open_image(id).map_err(io::Error::other)? {
+                Some(image) => image_bases::open(&directory, id, &image, &|bytes| {
+                    may_fetch
+                        && self
+                            .spare_bytes(&directory)
+                            .is_some_and(|spare| spare > bytes)
+                })?,
+                None => None,
+            },
+        };
+        let Some(from) = from else {
+            return Ok(None);
+        };
+        let to = directory.create_unnamed()?;
+        to.set_len(volume.size_bytes)?;
+        if matches!(volume.holder, Some(ObjectRef::Snapshot(_))) {
+            // Nothing writes to it after its resync. Only XFS has and needs this setting.
+            let _ = unshare_single_blocks(&to);
+        }
+        let common = from.metadata()?.len().min(volume.size_bytes);
+        let (mut offset, end) = (0, common - common % ALIGNMENT_BYTES);
+        while offset < end && !should_stop() {
+            let start = match seek(&from, SeekFrom::Data(offset)) {
+                Err(rustix::io::Errno::NXIO) => break,
+                found => found? / STEP_BYTES * STEP_BYTES,
+            };
+            offset = end.min(start + STEP_BYTES);
+            let began = Instant::now();
+            share_range(&from, &to, start..offset)?;
+            // A VM that writes to the seed gets at least half of the time.
+            std::thread::sleep(began.elapsed());
+        }
+        to.sync_all()?;
+        Ok(Some(SeededFile(to)))
+    }
+
+    /// Checks that the first resync of a replica may continue. Where blocks are shared, its need for space is not known in advance.
+    ///
+    /// # Errors
+    /// Only the pool's reserve is left.
+    pub fn check_resync_space(&self, pool: &Pool) -> Result<(), ReplicaProblem> {
+        let is_short = self
+            .open_pool(pool)
+            .is_some_and(|directory| self.spare_bytes(&directory) == Some(0));
+        if !is_short {
+            return Ok(());
+        }
+        Err(ReplicaProblem {
+            reason: format!(
+                "the free space in pool {} is reserved for running VMs; free up space, and the copy will continue",
+                pool.meta.name
+            ),
+            is_lost: false,
+        })
+    }
+}
