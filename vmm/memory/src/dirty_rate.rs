@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use std::os::unix::fs::FileExt;
 
+use rustix::time::{ClockId, clock_gettime};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::GuestRam;
@@ -20,6 +21,12 @@ const PAGES: u64 = 2048;
 const LEAST: Duration = Duration::from_secs(1);
 /// The time between the end of a sample and the start of the next.
 const PAUSE: Duration = Duration::from_secs(10);
+/// The same for a process that stays idle. Sampling would be a large part of its CPU time.
+const IDLE_PAUSE: Duration = Duration::from_secs(120);
+/// A process is idle if it has used less CPU time than this during a [`PAUSE`].
+const IDLE_CPU_TIME: Duration = Duration::from_millis(50);
+/// The highest rate of an idle guest, in pages per second.
+const IDLE_RATE: f64 = 256.0;
 
 /// The rate at which memory is written. It is updated only when it is queried; nothing runs in between.
 #[derive(Debug, Default)]
@@ -33,6 +40,8 @@ struct Stage {
     taken: u64,
     sample: Option<Sample>,
     ended: Option<Instant>,
+    /// When the current pause began, and the process's CPU time then.
+    paused: Option<(Instant, Duration)>,
 }
 
 #[derive(Debug)]
@@ -46,12 +55,13 @@ impl DirtyRate {
     /// The number of 4 KiB pages that are written per second, each counted once; `None` until the first sample is
     /// complete. Call this more often than once in ten seconds; otherwise a value covers a longer time.
     pub fn pages_per_second(&self, ram: &GuestRam) -> Option<u64> {
-        self.at(Instant::now(), ram)
+        let cpu_time = clock_gettime(ClockId::ProcessCPUTime).try_into();
+        self.at(Instant::now(), cpu_time.unwrap_or_default(), ram)
     }
 
-    fn at(&self, now: Instant, ram: &GuestRam) -> Option<u64> {
+    fn at(&self, now: Instant, cpu_time: Duration, ram: &GuestRam) -> Option<u64> {
         let mut stage = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = |ended: Instant| now.saturating_duration_since(ended) >= PAUSE;
+        let due = |(since, _)| now.saturating_duration_since(since) >= PAUSE;
         match stage.sample.take() {
             Some(sample) if now.saturating_duration_since(sample.began) >= LEAST => {
                 let seconds = now.saturating_duration_since(sample.began).as_secs_f64();
@@ -62,16 +72,31 @@ impl DirtyRate {
                         .rate
                         .map_or(rate, |before| f64::midpoint(before, rate)),
                 );
-                stage.ended = Some(now);
+                (stage.ended, stage.paused) = (Some(now), Some((now, cpu_time)));
             }
             Some(sample) => stage.sample = Some(sample),
-            None if stage.ended.is_none_or(due) => {
-                stage.taken += 1;
-                stage.sample = Some(Sample::take(ram, stage.taken, now));
+            None if stage.paused.is_none_or(due) => {
+                if stage.may_skip(now, cpu_time) {
+                    stage.paused = Some((now, cpu_time));
+                } else {
+                    stage.taken += 1;
+                    stage.sample = Some(Sample::take(ram, stage.taken, now));
+                }
             }
             None => {}
         }
         stage.rate.map(|rate| rate.round() as u64)
+    }
+}
+
+impl Stage {
+    /// Whether the rate is low, and the process has done too little to have changed that.
+    fn may_skip(&self, now: Instant, cpu_time: Duration) -> bool {
+        self.rate.is_some_and(|rate| rate < IDLE_RATE)
+            && self
+                .paused
+                .is_some_and(|(_, before)| cpu_time < before + IDLE_CPU_TIME)
+            && self.ended.is_some_and(|ended| now < ended + IDLE_PAUSE)
     }
 }
 
@@ -126,14 +151,37 @@ mod tests {
     }
 
     #[test]
+    fn an_idle_guest_is_sampled_again_once_it_uses_the_cpu() {
+        let ram = GuestRam::allocate(64 * MIB, HugePages::None).unwrap();
+        let (rate, start) = (DirtyRate::default(), Instant::now());
+        for (seconds, cpu_ms, samples) in [
+            (0, 0, 1),
+            (1, 0, 1),
+            (11, 20, 1),
+            (21, 40, 1),
+            (31, 140, 2),
+            (32, 140, 2),
+            (152, 140, 3),
+        ] {
+            rate.at(
+                start + Duration::from_secs(seconds),
+                Duration::from_millis(cpu_ms),
+                &ram,
+            );
+            assert_eq!(rate.0.lock().unwrap().taken, samples, "after {seconds} s");
+        }
+    }
+
+    #[test]
     fn the_rate_is_that_of_pages_written_in_the_time_between() {
         let ram = GuestRam::allocate(64 * MIB, HugePages::None).unwrap();
         let all = 64 * MIB / PAGE_SIZE;
         let (rate, start) = (DirtyRate::default(), Instant::now());
-        let after = |seconds: u64| rate.at(start + Duration::from_secs(seconds), &ram);
+        let after =
+            |seconds: u64| rate.at(start + Duration::from_secs(seconds), Duration::ZERO, &ram);
         assert_eq!(after(0), None);
         assert_eq!(
-            rate.at(start + LEAST / 2, &ram),
+            rate.at(start + LEAST / 2, Duration::ZERO, &ram),
             None,
             "too short to tell anything from"
         );
@@ -152,9 +200,9 @@ mod tests {
         let ram = GuestRam::allocate(256 * MIB, HugePages::None).unwrap();
         let all = 256 * MIB / PAGE_SIZE;
         let (rate, start) = (DirtyRate::default(), Instant::now());
-        rate.at(start, &ram);
+        rate.at(start, Duration::ZERO, &ram);
         touch(&ram, (0..all).step_by(5), 1);
-        let told = rate.at(start + LEAST, &ram).unwrap();
+        let told = rate.at(start + LEAST, Duration::ZERO, &ram).unwrap();
         let truth = all / 5;
         assert!(
             (truth * 8 / 10..truth * 12 / 10).contains(&told),
@@ -166,8 +214,8 @@ mod tests {
     fn looking_puts_no_pages_behind_memory() {
         let ram = GuestRam::allocate(64 * MIB, HugePages::None).unwrap();
         let (rate, start) = (DirtyRate::default(), Instant::now());
-        rate.at(start, &ram);
-        assert_eq!(rate.at(start + LEAST, &ram), Some(0));
+        rate.at(start, Duration::ZERO, &ram);
+        assert_eq!(rate.at(start + LEAST, Duration::ZERO, &ram), Some(0));
         assert_eq!(ram.resident_bytes(), 0);
     }
 }
