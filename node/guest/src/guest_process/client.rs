@@ -4,7 +4,7 @@ mod control;
 mod snapshot;
 
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -103,6 +103,13 @@ pub struct Forecasted {
 pub struct Client {
     connection: Connection,
     version: u16,
+}
+
+/// Between two requests, the descriptor becomes readable when the VM or its process has exited.
+impl AsFd for Client {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.connection.as_fd()
+    }
 }
 
 impl Client {

@@ -99,6 +99,12 @@ pub(crate) struct Connection {
     unread: Vec<u8>,
 }
 
+impl AsFd for Connection {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
+}
+
 impl Connection {
     /// Carries frames over `stream`, those received within `limits`.
     pub(crate) fn new(stream: UnixStream, limits: Limits) -> io::Result<Self> {

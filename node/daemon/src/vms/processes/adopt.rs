@@ -40,7 +40,7 @@ impl GuestSupervisor {
             }
             std::thread::sleep(RETRY);
             // The agent repeats the other orders if they still matter.
-            for order in self.orders.try_iter() {
+            for order in self.orders.queue.try_iter() {
                 is_unwanted |= matches!(order, Order::Destroy);
             }
         }

@@ -2,7 +2,7 @@
 //! watchdog resets. Each request runs in a task of its own, so that a process that hangs delays no other.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use super::Guests;
 use super::reclaim::{self, Balloon};
+use super::supervisor::Order;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
 use crate::host::resources;
@@ -223,7 +224,10 @@ impl Guests {
             tokio::select! {
             _ = next_poll(INTERVAL) => {}
             _ = wanted.changed() => {}
-            Some(Ok((key, generation, result))) = jobs.running.join_next() => jobs.end(&key, generation, &result),
+            Some(Ok((key, generation, result))) = jobs.running.join_next() => {
+                jobs.end(&key, generation, &result);
+                self.refresh(&key.0);
+            }
             }
             let subjects = self.subjects();
             jobs.done.retain(|(dir, _), done| {
@@ -236,6 +240,14 @@ impl Guests {
                 reclaimed = Instant::now();
                 size_balloons(&mut jobs, &subjects);
             }
+        }
+    }
+
+    /// The state of an idle process is read rarely, and would show the effect of a job late.
+    fn refresh(&self, dir: &Path) {
+        if let Some(process) = self.processes().values().find(|process| process.dir == dir) {
+            // If the supervisor has ended, its process is gone.
+            let _ = process.orders.send(Order::Refresh);
         }
     }
 

@@ -14,6 +14,8 @@ mod jail_check;
 mod limits;
 mod making;
 pub(crate) mod net;
+mod orders;
+mod pace;
 pub(crate) mod power_off;
 pub(crate) mod reachable;
 mod readings;
@@ -32,7 +34,6 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
@@ -100,7 +101,7 @@ pub(crate) struct Departure {
 struct Process {
     dir: PathBuf,
     shared: Arc<Shared>,
-    orders: mpsc::Sender<Order>,
+    orders: orders::OrderSender,
 }
 
 impl Guests {
@@ -269,7 +270,7 @@ impl Guests {
         let dir = self.dir.join(key.name());
         let epoch = key.1;
         let shared = Shared::new(found, self.changed.clone());
-        let (sender, orders) = mpsc::channel();
+        let (sender, orders) = orders::channel()?;
         let supervisor = GuestSupervisor {
             program: self.program.clone(),
             node: self.node,

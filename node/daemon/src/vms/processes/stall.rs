@@ -56,6 +56,11 @@ pub(super) struct StallWatch {
 }
 
 impl StallWatch {
+    /// Whether memory is still arriving.
+    pub(super) const fn lacks_pages(&self) -> bool {
+        self.missing.is_some()
+    }
+
     /// Takes a reading that was requested at `now`, and returns whether the VM is stalled. Sets [`Self::failure`] if it
     /// has to be killed.
     pub(super) fn update(

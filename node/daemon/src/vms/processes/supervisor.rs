@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::control_group::ControlGroups;
 use super::controls::Counters;
+use super::orders::Orders;
+use super::pace::Pace;
 use super::readings::Readings;
 use super::stage::stage;
 use super::stall::StallWatch;
@@ -37,10 +39,6 @@ use godwit_guest::guest_process::retained_memory;
 use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
 use godwit_system::wait::{self, Watched};
 
-/// How often the state of a guest process is read.
-const LOOK: Duration = Duration::from_millis(250);
-/// The same, while a migration or a start waits for the process.
-const LOOK_SOON: Duration = Duration::from_millis(10);
 /// How long a process may take to end after it closed its connection, or reported the end of its guest.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 /// The pause between attempts to reach a live process that does not answer.
@@ -58,6 +56,8 @@ pub(super) enum Order {
         token: String,
         request: Box<MigrateRequest>,
     },
+    /// Read the state, because a request on another connection may have changed it.
+    Refresh,
     AllowSwitch,
     CancelSend,
     /// Ask the guest to power off, and force it off after this grace period, which counts from the first such order.
@@ -203,7 +203,7 @@ pub(super) struct GuestSupervisor {
     pub(super) changes: crate::jobs::changes::ChangeRecords,
     pub(super) dir: PathBuf,
     pub(super) shared: Arc<Shared>,
-    pub(super) orders: Receiver<Order>,
+    pub(super) orders: Orders,
 }
 
 /// Why a supervisor stops controlling its process.
@@ -239,7 +239,7 @@ impl GuestSupervisor {
             });
             // Report the end until the agent destroys the process. If the daemon ends first, the next one reports it.
             loop {
-                match self.orders.recv() {
+                match self.orders.queue.recv() {
                     Ok(Order::Destroy) => break,
                     Ok(_) => {}
                     Err(mpsc::RecvError) => return,
@@ -317,6 +317,7 @@ impl GuestSupervisor {
     fn supervise(&self, mut client: Client) -> Termination {
         let mut stopping: Option<(Instant, Duration)> = None;
         let rbd = godwit_rbd::HelperWatch::new(&self.dir);
+        let (mut pace, has_rbd) = (Pace::new(), godwit_rbd::has_attachments(&self.dir));
         loop {
             match self.look(&mut client) {
                 Ok(()) => {}
@@ -334,11 +335,16 @@ impl GuestSupervisor {
                 self.kill();
                 return Termination::Ended(End::Failed(error));
             }
-            let pause = match self.is_awaited() {
-                true => LOOK_SOON,
-                false => LOOK,
-            };
-            match self.orders.recv_timeout(pause) {
+            // No event announces the end of a grace period, or of Ceph's client.
+            if has_rbd || stopping.is_some() {
+                pace.note_activity();
+            }
+            let pause = pace.pause(&self.shared.known());
+            let order = self.orders.next(&client, pause);
+            if !matches!(order, Ok(Order::Prove(..)) | Err(_)) {
+                pace.note_activity();
+            }
+            match order {
                 Ok(Order::Destroy) => return Termination::Destroyed,
                 Ok(Order::Stop(grace)) => {
                     let since = stopping.map_or_else(Instant::now, |(since, _)| since);
@@ -403,7 +409,7 @@ impl GuestSupervisor {
             tracing::debug!(%error, dir = %self.dir.display(), "a guest process does not answer");
             // Drop the orders that arrived meanwhile: the agent repeats those that still matter.
             loop {
-                match self.orders.try_recv() {
+                match self.orders.queue.try_recv() {
                     Ok(Order::Destroy) => return Err(Termination::Destroyed),
                     Ok(_) => {}
                     Err(_) => break,
@@ -433,17 +439,6 @@ impl GuestSupervisor {
             return Termination::Ended(End::Failed(failure));
         }
         Termination::Ended(end::of_dead(&self.dir, error))
-    }
-
-    /// Whether a migration or a start waits for the next step of the process.
-    fn is_awaited(&self) -> bool {
-        let known = self.shared.known();
-        let sending = known.found.sending.as_ref().map(|sending| &sending.stage);
-        let sends = matches!(
-            sending,
-            Some(Stage::Copying | Stage::WantsWindow | Stage::MaySwitch)
-        );
-        sends || matches!(known.found.doing, Doing::Receiving { .. } | Doing::Starting)
     }
 
     fn carry_out(&self, client: &mut Client, order: Order) -> Result<(), ClientError> {
@@ -515,7 +510,7 @@ impl GuestSupervisor {
             }
             Order::AllowSwitch => client.open_window(),
             Order::CancelSend => client.cancel_migration(),
-            Order::Stop(_) | Order::End | Order::Destroy => Ok(()),
+            Order::Refresh | Order::Stop(_) | Order::End | Order::Destroy => Ok(()),
         }
     }
 

@@ -56,7 +56,7 @@ fn a_target_is_ready_when_its_process_has_taken_a_proof_that_holds() {
     let process = Process {
         dir: dir.path().into(),
         shared: shared.clone(),
-        orders: mpsc::channel().0,
+        orders: orders::channel().unwrap().0,
     };
     guests.processes().insert(ProcessKey(guest, epoch), process);
     assert!(!may(), "it was told nothing yet");
