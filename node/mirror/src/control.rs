@@ -73,6 +73,8 @@ pub struct Status {
     pub needs_files: Option<ReplicaId>,
     /// Whether more reports will follow soon.
     pub is_busy: bool,
+    /// Whether it has no work, and tells its [subscribers](crate::idle::subscribe) when that changes.
+    pub is_idle: bool,
     /// Why the process cannot use its primary.
     pub failure: Option<String>,
     /// The replica that has failed. A process has two during a move to another pool.
@@ -126,12 +128,16 @@ pub fn serve(
         set_timeouts(&stream)?;
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+        let mut first = [0];
         recvmsg(
             &stream,
-            &mut [IoSliceMut::new(&mut [0])],
+            &mut [IoSliceMut::new(&mut first)],
             &mut ancillary,
             RecvFlags::CMSG_CLOEXEC,
         )?;
+        if first == [crate::idle::SUBSCRIBE] {
+            return crate::idle::add_subscriber(stream);
+        }
         let files = ancillary.drain().find_map(|message| {
             let RecvAncillaryMessage::ScmRights(descriptors) = message else {
                 return None;

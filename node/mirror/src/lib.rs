@@ -7,6 +7,7 @@
 //! | `link`, `server`, `session`, `wire` | the two ends of a connection, and its format |
 //! | `files`, `writeback` | a replica's data and metadata files |
 //! | [`control`] | the daemon's protocol with the process that has those files |
+//! | [`idle`] | replaces polls with events while a volume has no I/O |
 //! | `simulation` | tests the rules together with the cluster's state, under faults |
 
 #![forbid(unsafe_code)]
@@ -14,6 +15,7 @@
 pub mod control;
 mod direct;
 mod files;
+pub mod idle;
 mod link;
 mod mirror;
 pub mod rules;

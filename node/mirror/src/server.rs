@@ -86,6 +86,7 @@ impl ReplicaProcess {
             .send_modify(|access| (access.writers, access.files) = (writers, files));
         Status {
             server: Some(self.server.clone()),
+            is_idle: status.is_idle && !crate::idle::is_serving(),
             ..status
         }
     }

@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::files::{Files, LockedFiles};
+use crate::idle::SessionChecks;
 use crate::locked;
 use crate::rules::{
     Amount, Change, HEARTBEAT_INTERVAL, Medium, RECEIPT, Replica, Request, Response,
@@ -28,7 +29,6 @@ use crate::rules::{
 use crate::wire::Frame;
 use crate::writeback::Writeback;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a writer that has grown waits for this node's daemon to extend the file, and how often the length is checked.
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
 const EXTENSION_POLL: Duration = Duration::from_millis(5);
@@ -183,14 +183,14 @@ impl DiskThread {
             generation.take_if(|_| is_legacy);
         }
         self.respond(opened);
-        let mut check_at = Instant::now();
+        let mut checks = SessionChecks::new(&self.files);
         loop {
-            let now = Instant::now();
-            if now >= check_at {
-                self.files.check_unmodified()?;
-                check_at = now + CHECK_INTERVAL;
+            let pause = checks.check_if_due()?;
+            let received = requests.recv_timeout(self.send_receipts().unwrap_or(pause));
+            if received.is_ok() {
+                checks.note_request()?;
             }
-            match requests.recv_timeout(self.send_receipts().unwrap_or(check_at - now)) {
+            match received {
                 Ok((Request::Ping(RECEIPT), space)) => {
                     self.receipts.push_back((self.writeback.written(), space));
                 }

@@ -20,7 +20,7 @@ use crate::{Mirror, ReplicaProcess, Start};
 const SIZE: u64 = (20 << 20) + 512;
 const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
-fn files(replica: u64) -> (ReplicaFiles, File) {
+pub(crate) fn files(replica: u64) -> (ReplicaFiles, File) {
     let [data, metadata] = [(); 2].map(|()| tempfile::tempfile().unwrap());
     data.set_len(SIZE).unwrap();
     let header = ReplicaHeader {
@@ -47,7 +47,7 @@ fn files(replica: u64) -> (ReplicaFiles, File) {
 }
 
 /// The server of replica 2, its data, and an order for the writer of term 1.
-fn server() -> (ReplicaProcess, File, Order) {
+pub(crate) fn server() -> (ReplicaProcess, File, Order) {
     let (pool, now, epoch) = (
         PoolId::from_bytes([2; 16]),
         Timestamp::from_millis(0),
@@ -82,7 +82,7 @@ fn server() -> (ReplicaProcess, File, Order) {
     )
 }
 
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !holds() {
         assert!(Instant::now() < deadline, "not in time: {what}");

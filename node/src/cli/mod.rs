@@ -205,7 +205,8 @@ pub fn main() -> ExitCode {
 /// guest.
 #[must_use]
 pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
-    let Cli { command } = Cli::parse();
+    let command = replica_server::ReplicaServer::of_process()
+        .map_or_else(|| Cli::parse().command, Command::Replica);
     private::keep();
     if matches!(
         command,

@@ -7,10 +7,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use clap::Args;
-use godwit_mirror::{ReplicaProcess, control};
+use clap::Parser;
+use godwit_mirror::{ReplicaProcess, control, idle};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
@@ -26,7 +26,7 @@ use super::output::{Output, log_to};
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 
 /// Serve one replica of a volume; the node daemon starts this and sends it the files
-#[derive(Args, Debug)]
+#[derive(Parser, Debug)]
 pub(super) struct ReplicaServer {
     /// Directory for the control socket; the process exits when it is deleted
     #[arg(long)]
@@ -43,6 +43,14 @@ pub(super) struct ReplicaServer {
 }
 
 impl ReplicaServer {
+    /// Parses this process's arguments if they are a server's. Building the parser of all commands would cost each server
+    /// 1.5 MiB for the rest of its life.
+    pub(super) fn of_process() -> Option<Self> {
+        let mut arguments = std::env::args_os().skip(1).peekable();
+        arguments.peek().filter(|name| *name == "replica")?;
+        Self::try_parse_from(arguments).ok()
+    }
+
     pub(super) fn execute(&self) -> ExitCode {
         match self.run() {
             Ok(()) => ExitCode::SUCCESS,
@@ -83,7 +91,7 @@ impl ReplicaServer {
         while marker.metadata()?.nlink() > 0 {
             if wait::ready(
                 [Watched::readable(&signals)],
-                Some(Instant::now() + Duration::from_secs(1)),
+                Some(Instant::now() + idle::CHECK_INTERVAL),
             )?[0]
             {
                 break;

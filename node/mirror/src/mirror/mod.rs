@@ -10,6 +10,7 @@
 //! The lock is held during writes to the primary. The network thread never waits for it: a slow primary would make the healthy
 //! replicas look dead. It leaves its events in the inbox, which whoever holds the lock empties.
 
+mod activity;
 mod marks;
 mod terms;
 
@@ -79,6 +80,7 @@ pub struct Mirror {
 
 struct Inner {
     start: Start,
+    activity: activity::Activity,
     order: Option<Order>,
     files: BTreeMap<ReplicaId, Arc<Files>>,
     writer: Option<Writer<LockedFiles>>,
@@ -115,6 +117,7 @@ impl Mirror {
             me: me.clone(),
             inner: Mutex::new(Inner {
                 start,
+                activity: activity::Activity::Working,
                 order: None,
                 files: BTreeMap::new(),
                 writer: None,
@@ -278,6 +281,7 @@ impl Mirror {
             return action(&mut inner, Duration::ZERO);
         }
         let now = self.began.elapsed();
+        inner.tick_if_idle(now);
         self.deliver(&mut inner, now);
         let result = action(&mut inner, now);
         self.release(inner);
@@ -288,6 +292,7 @@ impl Mirror {
     fn release<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) {
         loop {
             self.dispatch(&mut inner);
+            self.note_activity(&mut inner);
             drop(inner);
             if locked(&self.inbox).is_empty() {
                 return;

@@ -205,6 +205,7 @@ impl Mirror {
                 mirror.fail(&error.to_string());
                 Duration::from_secs(1)
             });
+            let pause = mirror.extend_pause(pause);
             drop(mirror);
             if !pause.is_zero() {
                 thread::park_timeout(pause);
@@ -233,8 +234,11 @@ impl Mirror {
             let next = next.and_then(|next| Some((next, inner.files.get(&next.replica)?.clone())));
             Ok((inner.closing.take(), inner.writer.is_some(), next))
         })?;
-        if !is_open {
-            *primary = None;
+        // An idle server's last check may be seconds old.
+        if let Some(ended) = primary.take_if(|_| !is_open)
+            && self.with(|inner, _| matches!(inner.start, Start::Server(_)))
+        {
+            ended.check_unmodified()?;
         }
         if let Some(closing) = closing {
             closing.seal();
@@ -455,7 +459,7 @@ impl Inner {
     }
 
     /// The terms that the log has given to this process, and that have not started.
-    fn own_terms(&self) -> impl Iterator<Item = VolumeWriter> {
+    pub(super) fn own_terms(&self) -> impl Iterator<Item = VolumeWriter> {
         let current = self
             .writer
             .as_ref()
@@ -520,6 +524,7 @@ impl Inner {
             reports,
             needs_files,
             is_busy,
+            is_idle: self.activity == super::activity::Activity::Idle,
             failure: self.failure.clone(),
             failed_replica: self.primary.filter(|_| self.failure.is_some()),
             server: None,

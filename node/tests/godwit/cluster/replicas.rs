@@ -1,7 +1,7 @@
 //! Replicated volumes on nodes that share nothing. `chaos-tests/scenarios` has the power cuts.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -152,11 +152,18 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
     kill_process(server, Signal::CONT).unwrap();
     cluster.await_in_sync(0, 2);
 
+    assert_eq!(cluster.replica_server(1), server, "the server was replaced");
+    cluster.until("the primary has no server", |cluster| {
+        let servers = fs::read_dir(cluster.nodes[0].dir.join("replica-servers"));
+        (servers.unwrap().count() == 0).then_some(())
+    });
+    let replica = File::open(cluster.default_pool(1).join(&volume)).unwrap();
     cluster.run(0, "vm migrate g --to b");
     cluster.await_flush(1);
+    cluster.await_in_sync(0, 2);
     assert_eq!(
-        cluster.replica_server(1),
-        server,
+        replica.metadata().unwrap().nlink(),
+        1,
         "the replica was not reused"
     );
     cluster.run(0, "volume set v --replicas 1");

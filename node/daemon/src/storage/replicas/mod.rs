@@ -1,8 +1,10 @@
 //! Keeps this node's replicas in line with its desired state. No data passes through the daemon: it prepares files, starts servers,
 //! and carries state and proposals between the log and the processes.
 
+mod local_writer;
 mod seeding;
 mod server_process;
+mod subscriptions;
 mod supervisor;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ use godwit_control_plane::feature_level::requirement;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::ReplicaAction;
 use godwit_mirror::control::{self, Order, ReplicaFiles, Status};
+use godwit_mirror::idle;
 use godwit_proto::cluster::{
     Command, DesiredVolume, FeatureLevel, Pool, ReplicaChange, ReplicaCommand, ReplicaId,
     ReplicaProblem, ReplicaServer, Replication, VolumeReplica, WriterReport, limits,
@@ -18,15 +19,18 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{Epoch, Revision};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use super::local_writer::{LocalWriter, is_used_by_vm};
 use super::seeding::Seeding;
+use super::subscriptions::Subscriptions;
 use super::{Replicas, ServerProcess};
+use crate::host::poll::next_poll;
 
-/// How often the processes are polled: while one is about to report, while a VM writes to other replicas, and otherwise.
+/// How often processes that are not idle are polled: while one is about to report, while a VM writes to other replicas, and otherwise.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 const WRITER_INTERVAL: Duration = Duration::from_millis(200);
-const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a proposal may take, and then its result to arrive, before it is repeated.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a server that has failed is started again.
@@ -44,6 +48,8 @@ pub(super) struct Supervisor {
     needs_scrub: bool,
     /// The last term whose process has shown that its scrubs vote.
     voting_term: u64,
+    subscriptions: Subscriptions,
+    local_writer: LocalWriter,
 }
 
 /// One pass over the files and processes.
@@ -54,13 +60,12 @@ struct Pass<'a> {
     problems: Vec<(ReplicaId, ReplicaProblem)>,
     changes: Vec<ReplicaChange>,
     pause: Duration,
+    /// The replicas and VM processes that were not found idle. Without any, the next pass waits for an event.
+    active: usize,
 }
 
 impl Supervisor {
-    pub(super) const fn new(
-        node: Arc<Replicas>,
-        servers: BTreeMap<ReplicaId, ServerProcess>,
-    ) -> Self {
+    pub(super) fn new(node: Arc<Replicas>, servers: BTreeMap<ReplicaId, ServerProcess>) -> Self {
         Self {
             node,
             servers,
@@ -68,6 +73,8 @@ impl Supervisor {
             failures: BTreeMap::new(),
             needs_scrub: false,
             voting_term: 0,
+            subscriptions: Subscriptions::default(),
+            local_writer: LocalWriter::default(),
         }
     }
 
@@ -119,19 +126,30 @@ impl Supervisor {
                     Err(_) => break,
                 }
             }
-            if let Ok(Err(_)) = timeout(pause, desired.changed()).await {
-                break;
+            let due = async {
+                match pause {
+                    Some(pause) => sleep(pause).await,
+                    None => tokio::select! {
+                        () = next_poll(idle::CHECK_INTERVAL) => {}
+                        () = self.subscriptions.signaled() => {}
+                    },
+                }
+            };
+            tokio::select! {
+                () = due => {}
+                changed = desired.changed() => if changed.is_err() { break },
             }
         }
         // A daemon that shuts down aborts this task, but may drop the sender first. Its servers must keep running.
-        tokio::time::sleep(IDLE_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         spawn_blocking(move || self.servers.into_values().for_each(ServerProcess::stop));
     }
 
-    /// Returns what to propose, and when to look again.
-    fn pass(&mut self, desired: &DesiredVolume) -> (Vec<ReplicaChange>, Duration) {
+    /// Returns what to propose, and when to look again unless the volume is idle.
+    fn pass(&mut self, desired: &DesiredVolume) -> (Vec<ReplicaChange>, Option<Duration>) {
+        self.subscriptions.begin_pass();
         let Some(replication) = desired.volume.mirrored() else {
-            return (Vec::new(), IDLE_INTERVAL);
+            return (Vec::new(), None);
         };
         let (me, is_erasing) = (self.node.me, desired.volume.erasing);
         // A single replica needs a server only to confirm that it works, so that the others can be deleted.
@@ -152,13 +170,15 @@ impl Supervisor {
             replication,
             problems: Vec::new(),
             changes: Vec::new(),
-            pause: IDLE_INTERVAL,
+            pause: POLL_INTERVAL,
+            active: 0,
         };
         for replica in replication
             .replicas
             .iter()
             .filter(|replica| replica.node == me && !is_erasing)
         {
+            pass.active += 1;
             // The files of the previous replica have the same names.
             if replication
                 .removed
@@ -182,7 +202,13 @@ impl Supervisor {
             .iter()
             .filter(|old| old.node == me && desired.may_erase)
             .for_each(|old| pass.erase(old));
-        (pass.changes, pass.pause)
+        let is_idle = pass.active == 0
+            && pass.pause > BUSY_INTERVAL
+            && pass.changes.is_empty()
+            && pass.supervisor.failures.is_empty()
+            && replication.successor.is_none()
+            && replication.removed.iter().all(|old| old.node != me);
+        (pass.changes, (!is_idle).then_some(pass.pause))
     }
 }
 
@@ -219,11 +245,29 @@ impl<'a> Pass<'a> {
             },
             (Ok(ReplicaAction::Wait), None) => return,
             (Ok(_), None) => {
-                let server = if needs_server {
-                    self.call_server(id)
-                } else {
-                    None
-                };
+                let (writer, has_server) = (
+                    self.supervisor.local_writer,
+                    self.supervisor.servers.contains_key(&id),
+                );
+                // A daemon that has restarted asks the VM first.
+                if writer == LocalWriter::Unknown
+                    && !has_server
+                    && is_used_by_vm(self.replication, id)
+                {
+                    self.pause = BUSY_INTERVAL;
+                    return;
+                }
+                let stop_at = writer.stops_server_at(self.replication, id);
+                let server =
+                    if needs_server && stop_at.is_none_or(|at| has_server && Instant::now() < at) {
+                        self.active += usize::from(stop_at.is_some());
+                        self.call_server(id)
+                    } else {
+                        self.stop_server(id);
+                        self.active -= 1;
+                        // With an address in the log, the next writer waits for the new server instead of dropping this replica.
+                        replica.server.clone().filter(|_| needs_server)
+                    };
                 let is_logged =
                     replica.is_created && replica.problem.is_none() && replica.server == server;
                 if !is_logged && server.is_some() == needs_server {
@@ -327,6 +371,7 @@ impl<'a> Pass<'a> {
         } else if !writers.is_empty() && replication.replicas.len() > 1 {
             self.pause = self.pause.min(WRITER_INTERVAL);
         }
+        let mut responding = None;
         for (epoch, dir) in self
             .desired
             .volume
@@ -339,10 +384,21 @@ impl<'a> Pass<'a> {
                 .filter(|writer| writer.epoch == Some(epoch))
                 .map(|writer| writer.replica)
                 .collect();
-            if let Err(error) = self.call(&dir, Some(epoch), &own) {
-                tracing::trace!(%error, "a VM process does not respond about its replicas");
+            self.active += 1;
+            match self.call(&dir, Some(epoch), &own) {
+                Ok(_) if replication.writer.epoch == Some(epoch) => {
+                    responding = Some(replication.writer.term);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::trace!(%error, "a VM process does not respond about its replicas");
+                }
             }
         }
+        self.active += usize::from(!writers.is_empty() && responding.is_none());
+        self.supervisor
+            .local_writer
+            .update(responding, Instant::now());
     }
 
     /// Sends the state to a process, which may use the replicas `own` and report for their writers.
@@ -423,6 +479,12 @@ impl<'a> Pass<'a> {
             self.fail(*id, reason.clone());
         } else if status.is_busy {
             self.pause = BUSY_INTERVAL;
+        }
+        if status.is_idle
+            && status.needs_files.is_none()
+            && self.supervisor.subscriptions.renew(dir)
+        {
+            self.active -= 1;
         }
         let is_own = |term| {
             replication.writers().any(|writer| {

@@ -9,6 +9,7 @@ mod catch_up;
 mod flow;
 mod generation;
 mod growth;
+mod idle;
 mod marks;
 mod membership;
 mod prediction;
