@@ -16,6 +16,8 @@ pub const REGION_BYTES: u64 = 16 << 20;
 pub const MARKS_OFFSET: u64 = 4096;
 /// The largest volume that can have replicas. Its marks take 1 MiB.
 pub const MAX_VOLUME_BYTES: u64 = 128 << 40;
+/// The seal of a replica that has exactly what the volume's job has written (BAK-22). No term gets this high.
+pub const JOB_SEAL: u64 = u64::MAX;
 
 const MAGIC: &[u8; 8] = b"GWREPL01";
 /// The size of the header in format version 3, whose processes overwrite the rest with zeros.

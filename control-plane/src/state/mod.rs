@@ -89,7 +89,7 @@ use table::{AnyTable, Table};
 
 pub use access::denied;
 pub use admission::TIME_TO_JOIN;
-pub use backup::{JobPlace, VolumeSource};
+pub use backup::{ClonePlan, JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;

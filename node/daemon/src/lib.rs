@@ -244,6 +244,7 @@ async fn serve(
         program: options.program.clone(),
         images: node.images.clone(),
         dir: data.replica_servers(),
+        equal: node.jobs.equal_replicas.clone(),
         replaces_servers: has_restarted,
     });
     tasks.spawn(replicas.clone().run(agent.volumes.subscribe()));

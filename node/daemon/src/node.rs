@@ -224,6 +224,7 @@ impl Node {
             vm_requests: vm_requests.clone(),
             audit: opened.audit.clone(),
             active: Default::default(),
+            equal_replicas: Default::default(),
             requests: Arc::new(tokio::sync::Semaphore::new(Jobs::MAX_REQUESTS)),
         });
         let rbd = Arc::new(RbdPools {

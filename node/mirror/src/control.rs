@@ -79,6 +79,8 @@ pub struct Status {
     pub failure: Option<String>,
     /// The replica that has failed. A process has two during a move to another pool.
     pub failed_replica: Option<ReplicaId>,
+    /// See [`Writer::equal_version`](crate::rules::Writer::equal_version).
+    pub equal_version: Option<u64>,
     /// How to reach the process, if it is a server.
     pub server: Option<ReplicaServer>,
     /// Whether the process knows generations and votes. One of format version 3 does not.

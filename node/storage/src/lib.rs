@@ -21,6 +21,7 @@ mod backup_secrets;
 mod directory;
 mod file_pools;
 mod images;
+pub mod live_clone;
 mod metadata_reserve;
 mod pool_space;
 mod pools;
@@ -53,6 +54,7 @@ pub struct Storage {
     allowed: AllowedPaths,
     /// Held from listing a volume's files in a local pool until they are changed.
     local_volumes: Mutex<()>,
+    clones: volumes::Clones,
     extensions: volumes::Extensions,
     reclaims: volumes::Reclaims,
 }
@@ -97,6 +99,7 @@ impl Storage {
             layout,
             allowed,
             local_volumes: Mutex::default(),
+            clones: volumes::Clones::default(),
             extensions: volumes::Extensions::default(),
             reclaims: volumes::Reclaims::default(),
         })

@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{GuestTemplate, ImageContent, JobResult, Labels, Meta, Task};
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{
     BaselineId, Epoch, GuestId, JobId, NodeId, ScheduleId, SnapshotId, TargetId, Timestamp,
     VolumeId,
@@ -29,7 +30,7 @@ pub struct VmSnapshot {
     /// What was taken.
     pub result: JobResult,
     /// The CPU vendor of the node that saved the memory.
-    #[rkyv(with = crate::field::Required<{ crate::field::name("snapshot.vendor") }, 4>)]
+    #[rkyv(with = Required<{ field::name("snapshot.vendor") }, 4>)]
     pub cpu_vendor: Option<String>,
 }
 
@@ -222,6 +223,9 @@ pub enum BackupCommand {
         attempt: u32,
         /// The size of each of its volumes.
         sizes: Vec<u64>,
+        /// The nodes that have a clone of a volume (BAK-21).
+        #[rkyv(with = Required<{ field::name("job.clones") }, 4>)]
+        clones: Vec<(VolumeId, NodeId)>,
     },
     /// From the node of a rollback: stop its VM if the rollback can finish. A failure of the job undoes that. Requires feature level 4.
     StopForRollback {

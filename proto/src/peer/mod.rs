@@ -9,7 +9,8 @@ mod request;
 mod response;
 
 pub use request::{
-    DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest, Relayed, VolumeSource,
+    CloneRequest, CloneStep, DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest,
+    Relayed, VolumeSource,
 };
 pub use response::{Joined, Peer, PeerResponse};
 

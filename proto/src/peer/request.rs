@@ -190,6 +190,28 @@ pub enum DataRequest {
     PrepareGrowth(VolumeId, u64),
     /// Read the receiver's audit log. The argument is an [`AuditQuery`](crate::api::AuditQuery) in JSON.
     Audit(String),
+    /// Clone the receiver's replica for a job of the sender. Requires feature level 4.
+    Clone(Box<CloneRequest>),
+}
+
+/// One step in cloning a replica (BAK-21).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct CloneRequest {
+    /// The job's volume.
+    pub volume: VolumeId,
+    /// The step.
+    pub step: CloneStep,
+}
+
+/// The steps of a clone, in their order.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum CloneStep {
+    /// Share blocks from this offset on. The response is the offset for the next request, or `null` at the end.
+    Share(u64),
+    /// Write back, at these offsets, what the VM has overwritten since the capture.
+    Restore(Vec<(u64, Vec<u8>)>),
+    /// The clone now equals the job's volume.
+    Finish,
 }
 
 /// A request of a node that cannot reach the leader.

@@ -127,10 +127,14 @@ impl World {
                 return Some(Step::Replicate);
             }
             Step::Replicate if state.needs_replicas(job) && !job.is_written => {
+                // Only some nodes can share blocks.
+                let plans = state.clone_plans(job).into_iter();
+                let cloned = plans.filter(|plan| plan.node > me);
                 Command::Backup(BackupCommand::ReplicateJob {
                     job: id,
                     attempt,
                     sizes,
+                    clones: cloned.map(|plan| (plan.copy, plan.node)).collect(),
                 })
             }
             Step::Replicate | Step::PowerOff | Step::Finish

@@ -6,6 +6,7 @@
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
 //! | `redundancy` | the replicas that a snapshot or a rollback needs before it succeeds |
+//! | `clones` | which of those replicas are cloned instead of copied |
 //! | `rollback` | when and where a VM may be rolled back, and the replacement of its disks |
 //! | `templates` | the images that jobs create |
 //! | `boot_tests` | the temporary VM of a boot test |
@@ -13,6 +14,7 @@
 //! | `snapshots` | deletes snapshots, and keeps them with their VM |
 
 mod boot_tests;
+mod clones;
 mod jobs;
 mod origins;
 mod redundancy;
@@ -27,6 +29,7 @@ use godwit_proto::cluster::{BackupCommand, Guest, Job, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 
+pub use self::clones::ClonePlan;
 pub use self::sources::{JobPlace, VolumeSource};
 use super::{Context, Refusal, State};
 
@@ -79,7 +82,8 @@ impl State {
                 job,
                 attempt,
                 sizes,
-            } => self.replicate_job(context, *job, *attempt, sizes),
+                clones,
+            } => self.replicate_job(context, *job, *attempt, sizes, clones),
             BackupCommand::StopForRollback { job, attempt } => {
                 self.stop_for_rollback(context, *job, *attempt)
             }

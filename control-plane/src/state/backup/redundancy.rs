@@ -5,7 +5,7 @@ use std::time::Duration;
 use godwit_proto::cluster::{
     Job, JobPhase, ObjectRef, Replication, StoppedBy, Task, VmSnapshot, Volume,
 };
-use godwit_proto::id::{JobId, NodeId};
+use godwit_proto::id::{JobId, NodeId, VolumeId};
 
 use super::jobs::check_size;
 use crate::state::{Context, Refusal, State};
@@ -52,6 +52,7 @@ impl State {
         id: JobId,
         attempt: u32,
         sizes: &[u64],
+        clones: &[(VolumeId, NodeId)],
     ) -> Result<ObjectRef, Refusal> {
         let mut job = self.want_attempt(id, Some(attempt))?;
         if job.phase != JobPhase::Running
@@ -80,6 +81,7 @@ impl State {
         for (volume, wanted) in counts.collect::<Vec<_>>() {
             self.raise_replica_count(context, volume, wanted);
         }
+        self.add_clones(context, &job, clones);
         job.is_written = true;
         Ok(self.put_job(context, job))
     }

@@ -6,6 +6,7 @@ mod bad_input;
 mod baseline;
 mod certificates;
 mod changing;
+mod clones;
 mod cluster;
 mod forced_removal;
 mod growth;

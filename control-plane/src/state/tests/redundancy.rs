@@ -20,6 +20,7 @@ impl Cluster {
             job,
             attempt: 1,
             sizes,
+            clones: Vec::new(),
         }))
     }
 

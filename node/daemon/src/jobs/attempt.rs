@@ -64,6 +64,7 @@ impl Jobs {
                 result,
                 sizes,
                 image,
+                ..
             }) => {
                 let (attempt, result) = (job.attempt, Box::new(result));
                 let finish = match image.map(Box::new) {
@@ -134,6 +135,7 @@ impl Jobs {
         let order = timeout(limit, self.order(job, &mut workspace))
             .await
             .map_err(stalled)??;
+        let mut clones = self.plan_clones(job).await;
         let mut worker = Worker::start(self, &order).await?;
         let mut outcome: Outcome = loop {
             match timeout(limit, worker.receive()).await.map_err(stalled)?? {
@@ -154,6 +156,9 @@ impl Jobs {
                         .await;
                     worker.send(&()).await?;
                 }
+                Report::Question(Question::ShareBlocks) => {
+                    worker.send(&self.share_blocks(&mut clones).await).await?;
+                }
                 Report::Done(outcome) => {
                     break serde_json::from_value(outcome).map_err(other_error)?;
                 }
@@ -170,9 +175,11 @@ impl Jobs {
                 .with_state(|state| state.object::<VmSnapshot>(snapshot)?.result.consistency);
         }
         if self.log.with_state(|state| state.needs_replicas(job)) {
+            self.finish_clones(job, &order, &mut outcome, &mut clones)
+                .await;
             // From here on, the log decides whether the source was intact.
             is_read.store(true, Ordering::Relaxed);
-            self.replicate(job, outcome.sizes.clone()).await?;
+            self.replicate(job, outcome.sizes.clone(), &clones).await?;
         }
         match &job.task {
             Task::Rollback { guest, .. } => {

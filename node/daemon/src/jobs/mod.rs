@@ -7,12 +7,14 @@
 //!                                     '==> new volumes, or a repository
 //! ```
 //!
-//! The data passes only through the worker, which has the repository's key and can be killed when a target hangs.
+//! The data passes through the worker, which has the repository's key and can be killed when a target hangs. The daemon sends
+//! only the pages that the clones on other nodes lack.
 
 mod api_backend;
 mod attempt;
 mod boot_test;
 pub(crate) mod changes;
+mod clones;
 mod export;
 mod leader;
 mod orders;
@@ -33,10 +35,10 @@ use godwit_peers::peers::Peers;
 use godwit_proto::api::JobProgress;
 use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{JobId, NodeId, Timestamp};
+use godwit_proto::id::{JobId, NodeId, Timestamp, VolumeId};
 use godwit_raft::Replica;
 use godwit_storage::Storage;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -67,6 +69,8 @@ pub(crate) struct Jobs {
     pub(crate) dir: PathBuf,
     /// The jobs that have a task in this daemon.
     pub(crate) active: Mutex<BTreeMap<JobId, JobProgress>>,
+    /// The version at which each volume's writer on this node has reported that its replicas are equal.
+    pub(crate) equal_replicas: watch::Sender<BTreeMap<VolumeId, u64>>,
     /// Permits for the workers that serve API requests.
     pub(crate) requests: Arc<Semaphore>,
 }

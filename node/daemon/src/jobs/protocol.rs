@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use godwit_backup::{Id, Location, MasterKey};
@@ -11,6 +12,9 @@ use godwit_proto::api::{Failure, JobProgress, VmDefinition};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_storage::VolumeFile;
 use serde::{Deserialize, Serialize};
+
+/// From this amount of data on, the user learns why it was copied and not shared.
+pub(super) const SLOW_COPY_BYTES: u64 = 32 << 20;
 
 /// The first message to a worker.
 #[derive(Serialize, Deserialize)]
@@ -113,6 +117,9 @@ pub(super) enum Question {
     /// The disks are read, from the capture with this number. The answer is an `Option` of the backup's point. There is no
     /// answer if what was read is not valid.
     MayCommit(Option<u32>),
+    /// The disks are captured, so the other nodes can clone their replicas. The answer has the indexes of the disks for which
+    /// one has done so.
+    ShareBlocks,
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }
@@ -134,6 +141,10 @@ pub(super) struct Outcome {
     pub(super) sizes: Vec<u64>,
     /// What a template has written.
     pub(super) image: Option<godwit_proto::cluster::ImageContent>,
+    /// For each disk that was cloned, where a clone may differ from the output, if that is known.
+    pub(super) overwritten: BTreeMap<usize, Vec<Range<u64>>>,
+    /// The data of the outputs that share blocks with their disks.
+    pub(super) shared_bytes: u64,
 }
 
 /// Why an attempt has failed.

@@ -10,17 +10,24 @@ use godwit_proto::cluster::{BackupCommand, Job, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::Jobs;
+use super::clones::Clones;
 
 /// How long a job waits while no replica is being copied. It covers a lost lease, and the leader's next measurement of space.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(45);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Jobs {
-    pub(super) async fn replicate(&self, job: &Job, sizes: Vec<u64>) -> Result<(), CodedError> {
+    pub(super) async fn replicate(
+        &self,
+        job: &Job,
+        sizes: Vec<u64>,
+        clones: &Clones,
+    ) -> Result<(), CodedError> {
         self.commit(BackupCommand::ReplicateJob {
             job: job.id,
             attempt: job.attempt,
             sizes,
+            clones: clones.places(),
         })
         .await?;
         self.await_replicas(job).await

@@ -41,6 +41,10 @@ impl Jobs {
                 let prepared = prepare_growth(&self.log, &self.storage, volume, size_bytes).await;
                 prepared.map(|()| json!(null))
             }
+            DataRequest::Clone(request) => self
+                .serve_clone(from, *request)
+                .await
+                .map(|next| json!(next)),
             DataRequest::Audit(query) => {
                 let records = self.audit.answer(&query).await;
                 records.map(|records| json!(records))

@@ -117,6 +117,8 @@ impl Worker<'_> {
             PeerRequest::ReadCephKey { .. } => self.node().is_some_and(Node::may_have_ceph_keys),
             PeerRequest::Data(request) => match &**request {
                 DataRequest::Revision | DataRequest::Progress(_) => true,
+                // Its handler checks that the job runs on the sender, once this node has learned of the job.
+                DataRequest::Clone(_) => true,
                 DataRequest::Secret(_) => self.node().is_some_and(Node::may_have_backup_keys),
                 DataRequest::Changes { guest, .. } => {
                     self.tasks().any(|task| task.guest() == Some(*guest))

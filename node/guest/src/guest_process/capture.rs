@@ -22,12 +22,15 @@ use super::client::{Client, ClientError};
 const READ: u8 = 1;
 const SKIP: u8 = 2;
 const CHANGES: u8 = 3;
+const SAVED: u8 = 4;
 
 const DATA: u8 = 1;
 const NUMBER: u8 = 2;
 const FAILED: u8 = 3;
 
 const MAX_READ_BYTES: u64 = 4 << 20;
+/// Bounds the memory that a process can make its client use.
+const MAX_SAVED_RANGES: usize = 1 << 23;
 /// How long either end may take for a message, which includes reading the disk.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -46,6 +49,9 @@ pub struct Captured {
     pub unfrozen: Option<String>,
     /// Whether the guest has not confirmed that they are thawed again.
     pub may_be_frozen: bool,
+    /// Whether the process supports [`CaptureReader::saved`]. One of format version 3 does not.
+    #[serde(default)]
+    pub lists_saved: bool,
 }
 
 /// A disk of a [`Captured`].
@@ -121,6 +127,10 @@ fn answer(
             *buffer = serde_json::to_vec(&DiskRecord::of(disk.history()).since(first as u32))?;
             Ok(None)
         }
+        SAVED => {
+            *buffer = serde_json::to_vec(&disk.saved_from(first)?)?;
+            Ok(None)
+        }
         _ => Err(io::Error::other("invalid request")),
     }
 }
@@ -193,6 +203,35 @@ impl CaptureReader {
         match self.request(CHANGES, disk, [since.into(), 0])? {
             (DATA, length) => serde_json::from_slice(&self.text(length)?).map_err(|_| invalid()),
             _ => Err(invalid()),
+        }
+    }
+
+    /// The ranges of a disk of `size_bytes` whose old content is in the scratch file, at the same offsets. They include all that
+    /// the VM has overwritten before this call, except in blocks that were read or skipped.
+    ///
+    /// # Errors
+    /// As [`CaptureReader::read`].
+    pub fn saved(&mut self, disk: usize, size_bytes: u64) -> io::Result<Vec<Range<u64>>> {
+        let (mut all, mut end) = (Vec::new(), 0);
+        loop {
+            let (DATA, length) = self.request(SAVED, disk, [end, 0])? else {
+                return Err(invalid());
+            };
+            let (ranges, is_last): (Vec<Range<u64>>, bool) =
+                serde_json::from_slice(&self.text(length)?).map_err(|_| invalid())?;
+            if ranges.is_empty() && !is_last || all.len() > MAX_SAVED_RANGES {
+                return Err(invalid());
+            }
+            for range in ranges {
+                if range.is_empty() || range.start < end || range.end > size_bytes {
+                    return Err(invalid());
+                }
+                end = range.end;
+                all.push(range);
+            }
+            if is_last {
+                return Ok(all);
+            }
         }
     }
 

@@ -527,6 +527,7 @@ impl Inner {
             is_idle: self.activity == super::activity::Activity::Idle,
             failure: self.failure.clone(),
             failed_replica: self.primary.filter(|_| self.failure.is_some()),
+            equal_version: self.writer.as_ref().and_then(Writer::equal_version),
             server: None,
             has_generations: true,
         }

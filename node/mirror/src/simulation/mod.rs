@@ -4,6 +4,7 @@
 //! After every step, each in-sync replica must have every flushed write on its disk, and the guest must read what it wrote. After
 //! the faults have ended, the VM must run, with all replicas in sync and identical.
 
+mod clones;
 mod cluster;
 mod damage;
 mod disk;

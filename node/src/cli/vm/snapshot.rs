@@ -15,7 +15,7 @@ use super::super::confirm::{Confirm, MustConfirm};
 use super::super::current_project::beside;
 use super::super::find::Purpose;
 use super::super::job::{self, quality};
-use super::super::session::Session;
+use super::super::session::{LOOK_EVERY, Session};
 use super::super::table::Table;
 use super::super::text::{age, names};
 use super::super::waiting::Wait;
@@ -179,6 +179,13 @@ impl SnapshotCommand {
 
 /// Waits until a VM runs after its rollback, unless it is meant to be off.
 fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), CodedError> {
+    // With shared blocks, the usual pause between two checks would be a large part of a rollback.
+    let (began, show) = (Instant::now(), session.client.show::<Guest>(id).document());
+    while began.elapsed() < limit.min(LOOK_EVERY * 2)
+        && session.poll(&show, || {})?.state == GuestState::Starting
+    {
+        std::thread::sleep(LOOK_EVERY / 20);
+    }
     let mut failed = None;
     let is_settled = |guest: &Guest| match guest.state {
         _ if guest.intent == Intent::Stopped => true,

@@ -1,5 +1,6 @@
 //! The files of this node's volumes. [`godwit_control_plane::volumes`] has the rules for their names and copies.
 
+mod clones;
 mod create;
 mod disk_path;
 mod growth;
@@ -23,6 +24,7 @@ use godwit_proto::cluster::{Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 
+pub(crate) use self::clones::Clones;
 pub use self::create::InitialContent;
 pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;

@@ -14,6 +14,7 @@ use godwit_proto::replica_file::{
     DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX, file_id,
 };
 
+use super::clones::seal_for_job;
 use super::{SeededFile, pool_files};
 use crate::directory::Directory;
 use crate::{StateReader, Storage, metadata_reserve};
@@ -156,7 +157,14 @@ impl Storage {
             | ReplicaAction::Wait
             | ReplicaAction::Extend
             | ReplicaAction::Rebind => Ok(()),
-            ReplicaAction::Adopt => self.write_files(pool, volume, replica.id),
+            ReplicaAction::Adopt => self
+                .write_files(pool, volume, replica.id)
+                .and_then(|()| seal_for_job(pool, volume, replica)),
+            ReplicaAction::Create if let Some(clone) = self.clones.take(volume) => {
+                set_aside(pool, volume.id, replica.id)
+                    .and_then(|()| self.link_files(pool, volume, replica.id, &clone))
+                    .and_then(|()| seal_for_job(pool, volume, replica))
+            }
             ReplicaAction::Create => {
                 set_aside(pool, volume.id, replica.id).and_then(|()| match seeded {
                     Some(SeededFile(data)) => self.link_files(pool, volume, replica.id, data),

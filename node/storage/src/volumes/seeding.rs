@@ -26,6 +26,7 @@ impl Storage {
     pub fn can_seed(&self, pool: &Pool, volume: &Volume, replica: &VolumeReplica) -> bool {
         self.open_pool(pool).is_some_and(|directory| {
             self.inspect(&directory, volume, replica) == Ok(ReplicaAction::Create)
+                && !self.clones.has(volume)
         })
     }
 

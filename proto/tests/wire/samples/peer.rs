@@ -4,8 +4,8 @@ use godwit_proto::api::Seed;
 use godwit_proto::frame;
 use godwit_proto::id::{Epoch, GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
 use godwit_proto::peer::{
-    DataRequest, JoinRequest, Joined, LIMITS, NewVolume, Peer, PeerRequest, PeerResponse,
-    VolumeSource,
+    CloneRequest, CloneStep, DataRequest, JoinRequest, Joined, LIMITS, NewVolume, Peer,
+    PeerRequest, PeerResponse, VolumeSource,
 };
 use godwit_proto::process::ConsoleKind;
 
@@ -94,6 +94,10 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Restart,
         PeerRequest::Data(Box::new(DataRequest::Export(VolumeId::from_bytes([7; 16])))),
         PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
+        PeerRequest::Data(Box::new(DataRequest::Clone(Box::new(CloneRequest {
+            volume: VolumeId::from_bytes([7; 16]),
+            step: CloneStep::Restore(vec![(4096, counting(8))]),
+        })))),
         PeerRequest::WasRecovered,
         PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
         PeerRequest::RenewCertificate(counting(65)),
@@ -180,6 +184,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::History { .. } => "history",
         PeerRequest::Restart => "restart",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
+        PeerRequest::Data(data) if matches!(**data, DataRequest::Clone(_)) => "clone",
         PeerRequest::Data(_) => "data",
         PeerRequest::WasRecovered => "was-recovered",
         PeerRequest::MigrationToken(_) => "migration-token",

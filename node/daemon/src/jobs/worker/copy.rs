@@ -3,21 +3,21 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use godwit_backup::Chunk;
 use godwit_storage::VolumeFile;
-use rustix::fs::SeekFrom;
+use godwit_storage::live_clone::{CANNOT_SHARE, can_clone_into, replace_range, share_data};
 
 use super::disks::{Moment, read_file};
 use super::output::NewVolume;
 use super::{Daemon, space};
-use crate::jobs::protocol::{Disks, Identity, JobError, Outcome, Output};
+use crate::jobs::protocol::{
+    Disks, Identity, JobError, Outcome, Output, Question, Report, SLOW_COPY_BYTES,
+};
 
-const CHUNK_BYTES: u64 = 1 << 20;
-/// Sharing extents locks the file against the VM's writes, so each call takes only this much.
-const SHARE_BYTES: u64 = 16 << 20;
+pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// No cloud-init seed is larger.
 const MAX_SEED_BYTES: u64 = 32 << 20;
 
@@ -60,7 +60,7 @@ pub(super) fn run(
         .iter()
         .map(|(_, file)| file.open(false).ok().filter(|_| !file.is_rbd))
         .collect();
-    let shared: Vec<Option<&File>> = files
+    let mut shared: Vec<Option<&File>> = files
         .iter()
         .zip(outputs)
         .map(|(file, output)| file.as_ref().filter(|file| can_share(file, &output.file)))
@@ -89,10 +89,11 @@ pub(super) fn run(
         daemon.begin_step("saving memory", 0);
     }
     let mut moment = Moment::take(daemon, disks, memory.as_ref())?;
+    daemon.send(&Report::Question(Question::ShareBlocks));
     let mut outcome = Outcome {
         result: moment.result.clone(),
         sizes: moment.sizes.clone(),
-        image: None,
+        ..Outcome::default()
     };
     outcome.sizes.extend(
         outputs
@@ -100,17 +101,36 @@ pub(super) fn run(
             .map(|output| output.file.size_bytes),
     );
     daemon.begin_step("copying", outcome.sizes.iter().sum());
+    let copied = files.iter().zip(&shared).zip(outputs);
+    let copied = copied.filter(|((_, shared), output)| shared.is_none() && !output.file.is_shared);
+    let copied = copied.filter_map(|((file, _), _)| file.as_ref().map(space::allocated));
+    if copied.sum::<u64>() >= SLOW_COPY_BYTES {
+        outcome
+            .result
+            .notes
+            .push(format!("the data was copied, because {CANNOT_SHARE}"));
+    }
+    for (volume, size_bytes) in volumes.iter().zip(&outcome.sizes) {
+        volume.set_size(*size_bytes)?;
+    }
+    for (index, (file, volume)) in shared.iter_mut().zip(&volumes).enumerate() {
+        *file = file.filter(|file| moment.is_of(index, file));
+        if let Some(file) = file {
+            share(daemon, file, &volume.file, moment.sizes[index])?;
+            outcome.shared_bytes += space::allocated(&volume.file);
+        }
+    }
+    // After the last clone, and before a read makes the process forget a block.
+    let cloned: Vec<usize> = daemon.receive()?;
+    for (index, file) in shared.iter().enumerate() {
+        if (file.is_some() || cloned.contains(&index))
+            && let Some(ranges) = moment.overwritten(index)?
+        {
+            outcome.overwritten.insert(index, ranges);
+        }
+    }
     for (index, (volume, &size_bytes)) in volumes.iter().zip(&outcome.sizes).enumerate() {
-        volume.set_size(size_bytes)?;
         let write = |offset, bytes: &[u8]| volume.write(offset, bytes);
-        // The process may have another file open than the one that has the name now.
-        let inode = moment
-            .captured()
-            .and_then(|captured| captured.disks.get(index))
-            .map(|disk| disk.inode);
-        let is_same = |file: &&File| {
-            inode.is_none_or(|inode| inode == file.metadata().ok().map(|found| found.ino()))
-        };
         outcome.result.read_bytes += match (shared.get(index), &memory) {
             (None, Some(memory)) => each_chunk(
                 daemon,
@@ -118,15 +138,16 @@ pub(super) fn run(
                 |offset, buffer| read_file(memory, offset, buffer),
                 write,
             )?,
-            (file, _) => match file.copied().flatten().filter(is_same) {
-                Some(file) => share(daemon, &mut moment, index, file, &volume.file)?,
-                None => each_chunk(
-                    daemon,
-                    size_bytes,
-                    |offset, buffer| moment.read(index, offset, buffer),
-                    write,
-                )?,
+            (Some(Some(_)), _) => match outcome.overwritten.get(&index) {
+                Some(ranges) => moment.restore(index, ranges, &volume.file)?,
+                None => restore_regions(&mut moment, index, &volume.file)?,
             },
+            _ => each_chunk(
+                daemon,
+                size_bytes,
+                |offset, buffer| moment.read(index, offset, buffer),
+                write,
+            )?,
         };
         if let Some(identity) = identity.filter(|_| size_bytes <= MAX_SEED_BYTES) {
             let mut content = vec![0; size_bytes as usize];
@@ -149,48 +170,27 @@ pub(super) fn run(
 
 /// Whether the file system can share extents between `from` and the new volume, as XFS and Btrfs can.
 fn can_share(from: &File, to: &VolumeFile) -> bool {
-    let probe = || -> io::Result<bool> {
-        let dir = to.path.parent().ok_or(io::ErrorKind::NotFound)?;
-        let (first, second) = (tempfile::tempfile_in(dir)?, tempfile::tempfile_in(dir)?);
-        first.write_all_at(&[1; 4096], 0)?;
-        rustix::fs::ioctl_ficlone(&second, &first)?;
-        Ok(first.metadata()?.dev() == from.metadata()?.dev())
-    };
     // A file server's idea of the data may be behind that of the VM's node.
-    !to.is_shared && probe().unwrap_or(false)
+    !to.is_shared
+        && to
+            .path
+            .parent()
+            .is_some_and(|dir| can_clone_into(from, dir))
 }
 
-/// Shares the extents of the file that the VM is writing to, and then repairs the regions that it has changed since the
-/// moment. Returns the bytes that were read.
-fn share(
-    daemon: &Daemon,
-    moment: &mut Moment,
-    index: usize,
-    from: &File,
-    to: &File,
-) -> io::Result<u64> {
-    let (size_bytes, mut offset) = (moment.sizes[index], 0);
-    loop {
+fn share(daemon: &Daemon, from: &File, to: &File, size_bytes: u64) -> io::Result<()> {
+    let mut offset = 0;
+    while offset < size_bytes {
         daemon.check()?;
-        let mut start = match rustix::fs::seek(from, SeekFrom::Data(offset)) {
-            Err(rustix::io::Errno::NXIO) => break,
-            Ok(start) if start >= size_bytes => break,
-            start => start?,
-        };
-        let end = rustix::fs::seek(from, SeekFrom::Hole(start))?
-            .clamp(start + 1, start + SHARE_BYTES)
-            .min(size_bytes);
-        while start < end {
-            let (mut written, length) = (start, (end - start) as usize);
-            if rustix::fs::copy_file_range(from, Some(&mut start), to, Some(&mut written), length)?
-                == 0
-            {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
+        let end = share_data(from, to, offset..size_bytes)?;
         daemon.advance(end - std::mem::replace(&mut offset, end));
     }
-    daemon.advance(size_bytes - offset);
+    Ok(())
+}
+
+/// As [`Moment::restore`], for a process of format version 3, which lists only whole regions.
+fn restore_regions(moment: &mut Moment, index: usize, to: &File) -> io::Result<u64> {
+    let size_bytes = moment.sizes[index];
     let Some(changes) = moment
         .captured()
         .map(|captured| captured.number)
@@ -211,13 +211,7 @@ fn share(
         if moment.read(index, range.start, chunk)? != Chunk::Data {
             chunk.fill(0);
         }
-        rustix::fs::fallocate(
-            to,
-            rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE,
-            range.start,
-            chunk.len() as u64,
-        )?;
-        godwit_image::write_sparse(to, chunk, range.start).map_err(io::Error::other)?;
+        replace_range(to, range.start, chunk)?;
         read_bytes += chunk.len() as u64;
     }
     Ok(read_bytes)
@@ -256,6 +250,6 @@ pub(super) fn export(
     Ok(Outcome {
         result,
         sizes: vec![size_bytes],
-        image: None,
+        ..Outcome::default()
     })
 }

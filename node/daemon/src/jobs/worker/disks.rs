@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,8 +16,10 @@ use godwit_proto::api::Consistency;
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_storage::VolumeFile;
+use godwit_storage::live_clone::replace_range;
 use rustix::fs::SeekFrom;
 
+use super::copy::CHUNK_BYTES;
 use super::{Daemon, space};
 use crate::jobs::now;
 use crate::jobs::protocol::{Disks, JobError};
@@ -208,6 +210,46 @@ impl Moment {
             Reader::Files(_) => Ok(None),
             Reader::Process(reader, _) => reader.changes(disk, since).map(Some),
         }
+    }
+
+    /// Whether `file` is that of the disk. The process may have another one open than the one that has the name now.
+    pub(super) fn is_of(&self, disk: usize, file: &File) -> bool {
+        self.captured().is_none_or(|captured| {
+            captured.disks[disk].inode == file.metadata().ok().map(|found| found.ino())
+        })
+    }
+
+    /// Where a disk that has not been read differs from the moment by now. `None` if its process is too old to list that.
+    pub(super) fn overwritten(&mut self, disk: usize) -> io::Result<Option<Vec<Range<u64>>>> {
+        match &mut self.reader {
+            Reader::Files(_) => Ok(Some(Vec::new())),
+            Reader::Process(reader, captured) if captured.lists_saved => {
+                reader.saved(disk, self.sizes[disk]).map(Some)
+            }
+            Reader::Process(..) => Ok(None),
+        }
+    }
+
+    /// Releases a disk, and writes the old content of its [overwritten](Self::overwritten) ranges to its clone. Returns their size.
+    pub(super) fn restore(
+        &mut self,
+        disk: usize,
+        ranges: &[Range<u64>],
+        clone: &File,
+    ) -> io::Result<u64> {
+        self.skip(disk, 0..self.sizes[disk])?;
+        let mut buffer = Vec::new();
+        for range in ranges {
+            for offset in range.clone().step_by(CHUNK_BYTES as usize) {
+                self.daemon.check()?;
+                buffer.resize(CHUNK_BYTES.min(range.end - offset) as usize, 0);
+                self.scratch[disk].read_exact_at(&mut buffer, offset)?;
+                replace_range(clone, offset, &buffer)?;
+            }
+        }
+        // This fails if the capture has failed meanwhile, which empties the scratch file.
+        self.skip(disk, 0..self.sizes[disk])?;
+        Ok(ranges.iter().map(|range| range.end - range.start).sum())
     }
 
     /// Releases the VM, and checks that what was read is valid: after a failed writeback, a scratch file reads as zeros.

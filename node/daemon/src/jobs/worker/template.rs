@@ -48,13 +48,13 @@ pub(super) fn run(
     let digest = digest(daemon, &written, size_bytes)?;
     Ok(Outcome {
         result,
-        sizes: Vec::new(),
         image: Some(ImageContent {
             size_bytes,
             digest,
             startup,
             provisioning,
         }),
+        ..Outcome::default()
     })
 }
 

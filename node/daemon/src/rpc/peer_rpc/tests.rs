@@ -15,7 +15,9 @@ use godwit_proto::id::{
     Epoch, GuestId, ImageId, Incarnation, JobId, MigrationId, PoolId, Revision, TargetId,
     Timestamp, VolumeId,
 };
-use godwit_proto::peer::{DataRequest, JoinRequest, NewVolume, Peer, VolumeSource};
+use godwit_proto::peer::{
+    CloneRequest, CloneStep, DataRequest, JoinRequest, NewVolume, Peer, VolumeSource,
+};
 use godwit_proto::process::ConsoleKind;
 use godwit_proto::raft::{
     AppendRequest, FetchRequest, LogId, RaftCall, RaftRequest, SnapshotPiece, StoredMembership,
@@ -221,7 +223,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 47] = [
+const TABLE: [(&str, &str); 48] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -265,6 +267,7 @@ const TABLE: [(&str, &str); 47] = [
     ("data guest-agent", "+++mm-nd"),
     ("data export", "+++mm-nd"),
     ("data prepare-growth", "+++mm-nd"),
+    ("data clone", "+++mm-n+"),
     ("data audit", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
     ("renew-certificate", "+++mm-n+"),
@@ -429,6 +432,10 @@ fn request(
         "data guest-agent" => data(DataRequest::GuestAgent(guest)),
         "data export" => data(DataRequest::Export(volume)),
         "data prepare-growth" => data(DataRequest::PrepareGrowth(volume, 512)),
+        "data clone" => data(DataRequest::Clone(Box::new(CloneRequest {
+            volume,
+            step: CloneStep::Finish,
+        }))),
         "data audit" => data(DataRequest::Audit("{}".into())),
         "migration-token" => PeerRequest::MigrationToken(Box::new((migration, String::new()))),
         "renew-certificate" => PeerRequest::RenewCertificate(Vec::new()),
@@ -484,6 +491,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
             DataRequest::GuestAgent(_) => &["data guest-agent"],
             DataRequest::Export(_) => &["data export"],
             DataRequest::PrepareGrowth(..) => &["data prepare-growth"],
+            DataRequest::Clone(_) => &["data clone"],
             DataRequest::Audit(_) => &["data audit"],
         },
         PeerRequest::MigrationToken(_) => &["migration-token"],

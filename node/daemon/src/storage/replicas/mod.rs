@@ -41,6 +41,8 @@ pub(crate) struct Replicas {
     pub(crate) program: GuestProgram,
     /// The directory of the servers.
     pub(crate) dir: PathBuf,
+    /// The version at which each volume's writer on this node has reported that its replicas are equal.
+    pub(crate) equal: watch::Sender<BTreeMap<VolumeId, u64>>,
     /// Whether the servers of the previous daemon are replaced, so that they run the installed binary.
     pub(crate) replaces_servers: bool,
 }
@@ -84,6 +86,8 @@ impl Replicas {
                 }
                 supervisors.insert(id, sender);
             }
+            self.equal
+                .send_modify(|equal| equal.retain(|id, _| supervisors.contains_key(id)));
             for server in std::mem::take(&mut inherited)
                 .into_values()
                 .flat_map(BTreeMap::into_values)

@@ -428,6 +428,10 @@ impl<'a> Pass<'a> {
         order.replication.scrub.is_requested &= !hides_scrub;
         let mut status = control::call(dir, &order, None)?;
         if writer.epoch == epoch && own.contains(&writer.replica) {
+            self.supervisor.node.equal.send_modify(|equal| {
+                equal.remove(&volume.id);
+                equal.extend(status.equal_version.map(|version| (volume.id, version)));
+            });
             if status.has_generations {
                 self.supervisor.voting_term = writer.term;
             } else if hides_scrub

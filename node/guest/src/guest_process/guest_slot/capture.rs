@@ -89,6 +89,7 @@ impl GuestSlot {
                 (None, Err(_)) => Consistency::Crash,
             },
             may_be_frozen: frozen == Ok(false),
+            lists_saved: true,
             unfrozen: frozen.err(),
         };
         Ok((capture.disks, captured))

@@ -6,6 +6,7 @@
 
 mod background;
 mod catch_up;
+mod equality;
 mod flow;
 mod generation;
 mod growth;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use godwit_proto::cluster::{
     CertificateDigest, ReplicaServer, Replication, SyncState, VolumeWriter,
 };
+use godwit_proto::replica_file::JOB_SEAL;
 
 pub use self::background::{Finished, Job};
 pub use self::marks::MarkBatch;
@@ -350,8 +352,9 @@ impl<M: Medium> Writer<M> {
                 flush_point,
             } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
+                let is_clone = seal == JOB_SEAL && self.seal == JOB_SEAL;
                 // A copy that another primary has made may have that one's damage, but would get this one's vote (REP-16).
-                let mut regions = if peer.logged.sync == SyncState::New {
+                let mut regions = if peer.logged.sync == SyncState::New && !is_clone {
                     Regions::full(self.primary.regions())
                 } else if seal != 0 && seal == self.seal {
                     Regions::default()

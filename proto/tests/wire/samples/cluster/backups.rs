@@ -84,6 +84,16 @@ pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
                 job: JOB,
                 attempt: 1,
                 sizes: vec![1 << 30],
+                clones: Vec::new(),
+            },
+        ),
+        record(
+            "replicate-job-with-clones",
+            BackupCommand::ReplicateJob {
+                job: JOB,
+                attempt: 1,
+                sizes: vec![1 << 30],
+                clones: vec![(VolumeId::from_bytes([7; 16]), NodeId::from_bytes([2; 16]))],
             },
         ),
     ]

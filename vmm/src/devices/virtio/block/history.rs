@@ -31,6 +31,8 @@ const PAGE_BYTES: u64 = BLOCK_BYTES / u16::BITS as u64;
 const MAX_SINGLE_PAGES: u32 = 3;
 /// Bounds a reader's table of partly copied blocks to about 10 MiB. Further blocks are copied whole.
 const MAX_PARTLY_SAVED: usize = if cfg!(test) { 4 } else { 1 << 19 };
+/// The most blocks that are listed at a time, because the guest's writes wait meanwhile.
+const MAX_LISTED: usize = if cfg!(test) { 3 } else { 8192 };
 const MAX_READERS: usize = 8;
 
 /// The history of one disk in this process.
@@ -366,6 +368,28 @@ impl PointInTime {
             .map_or(data, |(block, _)| data.min(block * BLOCK_BYTES))
             .min(self.history.size_bytes())
             .max(offset))
+    }
+
+    /// The next ranges that are in the scratch file, in the blocks that begin at or after `offset`, and whether they are the last.
+    ///
+    /// # Errors
+    /// The moment is lost.
+    pub fn saved_from(&self, offset: u64) -> io::Result<(Vec<Range<u64>>, bool)> {
+        self.with_moment(|moment| {
+            let first = moment.saved.next_run(offset.div_ceil(BLOCK_BYTES));
+            let runs =
+                std::iter::successors(first, |(start, count)| moment.saved.next_run(start + count));
+            let mut saved = runs.flat_map(|(start, count)| start..start + count);
+            let mut ranges = Vec::new();
+            for block in saved.by_ref().take(MAX_LISTED) {
+                let pages = moment.partly_saved.get(&block).copied();
+                append_pages(&mut ranges, block, pages.unwrap_or(u16::MAX));
+            }
+            if let Some(last) = ranges.last_mut() {
+                last.end = last.end.min(self.history.size_bytes());
+            }
+            Ok((ranges, saved.next().is_none()))
+        })
     }
 
     /// Reads whole blocks.

@@ -76,6 +76,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
+    fn a_clone_of_a_disk_in_use_equals_the_moment_once_the_saved_ranges_are_restored(
+        steps in prop::collection::vec((0..4_u8, 0..SIZE / 512, prop_oneof![1..20_u64, 1..600_u64]), 1..60),
+    ) {
+        let (tracked, scratch) = (Tracked::new(), tempfile::tempfile().unwrap());
+        tracked.write(SIZE / 3 / 512 * 512..SIZE, 9);
+        scratch.set_len(SIZE).unwrap();
+        let (point, then) = (tracked.history.capture(scratch.try_clone().unwrap()), tracked.content());
+        for (kind, sector, sectors) in steps {
+            let range = sector * 512..((sector + sectors) * 512).min(SIZE);
+            match kind {
+                3 if tracked.history.may_discard(range.clone()) => tracked.disk.discard(range.start, range.end - range.start).unwrap(),
+                _ => tracked.write(range, kind),
+            }
+        }
+        let (mut clone, mut next) = (tracked.content(), Some(0));
+        while let Some(offset) = next {
+            let (ranges, is_last) = point.saved_from(offset).unwrap();
+            next = ranges.last().map(|last| last.end).filter(|_| !is_last);
+            for range in ranges {
+                scratch.read_exact_at(&mut clone[range.start as usize..range.end as usize], range.start).unwrap();
+            }
+        }
+        prop_assert!(clone == then);
+    }
+
+    #[test]
     fn every_reader_sees_its_moment_and_every_change_since_is_tracked(
         steps in prop::collection::vec((0..12_u8, 0..SIZE / 512, prop_oneof![1..20_u64, 1..600_u64]), 1..120),
     ) {
