@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
+use super::sparse::SparseChunk;
 use super::{Change, Medium, Regions, Replica, Response};
 
 /// The most chunks that are requested and not compared yet.
 const WINDOW: usize = 4;
-const ZEROS: [u8; 4096] = [0; 4096];
 
 pub(super) fn digest(block: &[u8], seed: u64) -> u128 {
     xxhash_rust::xxh3::xxh3_128_with_seed(block, seed)
@@ -51,6 +51,8 @@ pub(super) struct Span {
 pub(super) struct Difference {
     /// What was read. Before it, both replicas have only zeros.
     pub(super) read: Range<u64>,
+    /// Its size without the primary's holes.
+    pub(super) data_bytes: u64,
     pub(super) repairs: Vec<Change>,
 }
 
@@ -192,6 +194,7 @@ impl Span {
             if data >= read.end {
                 return Ok(Difference {
                     read: read.end..read.end,
+                    data_bytes: 0,
                     repairs: Vec::new(),
                 });
             }
@@ -203,38 +206,34 @@ impl Span {
                         .next_multiple_of(M::BLOCK_BYTES),
             );
         }
-        let data = primary.read(read.clone())?;
-        let digests = self.digests.as_deref().unwrap_or_default();
+        let data = SparseChunk::read(primary, &read)?;
+        let mut digests = self.digests.iter().flatten().zip(data.digests(seed));
         let mut runs: Vec<(Range<usize>, bool)> = Vec::new();
-        for (index, block) in data.chunks(M::BLOCK_BYTES as usize).enumerate() {
-            let is_zero = *block == ZEROS[..block.len()];
+        for (block, content) in data.blocks() {
+            let (start, is_zero) = (block.start, content.is_none());
             if digests
-                .get(index)
-                .map_or(is_zero, |theirs| *theirs == digest(block, seed))
+                .next()
+                .map_or(is_zero, |(theirs, own)| *theirs == own)
             {
                 continue;
             }
-            let start = index * M::BLOCK_BYTES as usize;
             match runs.last_mut() {
                 Some((run, was_zero)) if run.end == start && *was_zero == is_zero => {
                     run.end += block.len();
                 }
-                _ => runs.push((start..start + block.len(), is_zero)),
+                _ => runs.push((block, is_zero)),
             }
         }
         let repairs = runs.into_iter().map(|(run, is_zero)| {
             let offset = read.start + run.start as u64;
             match is_zero {
                 true => Change::Zero(offset..offset + run.len() as u64),
-                // A short slice would keep the whole chunk in memory while it is queued.
-                false if run.len() < data.len() / 2 => {
-                    Change::Write(offset, data[run].to_vec().into())
-                }
-                false => Change::Write(offset, data.slice(run)),
+                false => Change::Write(offset, data.content(&run)),
             }
         });
         Ok(Difference {
             repairs: repairs.collect(),
+            data_bytes: data.read_bytes(),
             read,
         })
     }

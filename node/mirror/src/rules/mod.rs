@@ -7,6 +7,7 @@ mod peer;
 mod regions;
 mod replica;
 mod share;
+mod sparse;
 mod writer;
 
 use std::io;

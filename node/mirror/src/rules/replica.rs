@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use godwit_proto::replica_file::DataGeneration;
 
-use super::compare::digest;
+use super::sparse::SparseChunk;
 use super::{FlushPoint, Medium, Metadata, Regions, Request, Response};
 
 /// A sequential writer marks this many more regions at a time, because each new mark costs a sync.
@@ -296,17 +296,13 @@ impl<M: Medium> Replica<M> {
             return Ok(Response::Hole(next_data));
         }
         let blocks = (range.end - range.start).div_ceil(M::BLOCK_BYTES) as usize;
-        let data = match self.medium.read(range) {
+        let data = match SparseChunk::read(&self.medium, &range) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
             // These match nothing, so the writer overwrites the chunk. That is how a disk gets rid of a bad sector.
             Err(_) => return Ok(Response::Digests(vec![0; blocks])),
             Ok(data) => data,
         };
-        Ok(Response::Digests(
-            data.chunks(M::BLOCK_BYTES as usize)
-                .map(|block| digest(block, seed))
-                .collect(),
-        ))
+        Ok(Response::Digests(data.digests(seed).collect()))
     }
 
     pub(super) fn check(&self, range: &Range<u64>) -> io::Result<()> {

@@ -308,7 +308,7 @@ impl<M: Medium> Writer<M> {
         let cost = if is_hole {
             differing
         } else {
-            found.read.end - found.read.start
+            found.data_bytes.max(differing)
         };
         peer.next_at = rate.map_or(now, |rate| {
             peer.next_at.max(now.saturating_sub(BURST))

@@ -8,6 +8,8 @@ use super::*;
 use crate::control::ReplicaFiles;
 use crate::files::{Files, LockedFiles};
 use crate::rules::Change;
+use crate::rules::compare::digest;
+use crate::rules::sparse::SparseChunk;
 use crate::wire::Frame;
 
 /// 1 TiB, whose marks take two pages.
@@ -143,4 +145,22 @@ fn marks_outside_the_volume_or_out_of_order_are_rejected() {
         replica.handle(&Request::Mark(runs.into())).unwrap_err();
     }
     assert!(stored(&replica).is_empty());
+}
+
+#[test]
+fn a_comparison_skips_holes_and_gets_the_same_digests() {
+    let files = replica().medium().clone();
+    for (offset, bytes) in [(12_288, 512), (200_000, 20_000)] {
+        files
+            .apply(&Change::Write(offset, vec![7; bytes].into()))
+            .unwrap();
+    }
+    for range in [0..1 << 20, 512..500_000] {
+        let chunk = SparseChunk::read(&files, &range).unwrap();
+        let dense = files.read(range).unwrap();
+        let expected = dense.chunks(4096).map(|block| digest(block, 5));
+        assert!(chunk.digests(5).eq(expected));
+        let has_small_holes = files.next_data(0) == 12_288;
+        assert!(chunk.read_bytes() < 64 << 10 || !has_small_holes);
+    }
 }
