@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-/// The guest may write one part for this many that are copied.
-const COPY_PARTS: u64 = 4;
+use godwit_migration::forecast::COPY_PARTS;
+
 const MAX_CREDIT: i64 = 8 << 20;
 /// What the guest may write per second, however slow the copy is.
 const MINIMUM_RATE: f64 = (1 << 20) as f64;

@@ -1,6 +1,6 @@
 //! Writes that wait for the mirror to mark their regions (REP-22). Later requests overtake them, as they may with io_uring.
 
-use super::{Action, BlockWorker, Pending, Poller, QUEUE_SIZE, ServeError, chain};
+use super::{Action, BlockWorker, KICK, Pending, Poller, QUEUE_SIZE, ServeError, chain};
 use crate::memory::iovec::Segment;
 
 /// A request that has had no effect yet.
@@ -37,8 +37,12 @@ impl BlockWorker {
     }
 
     /// Starts the deferred requests that the mirror is ready for.
-    pub(super) fn resume_deferred(&mut self, poller: &Poller) -> Result<(), ServeError> {
+    pub(super) fn resume_deferred(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
         for _ in 0..self.deferred.len() {
+            if let Some(delay) = self.shared.mirror.as_ref().and_then(|one| one.delay()) {
+                poller.again_after(KICK, delay);
+                break;
+            }
             if self.shared.fence.wait_open(|| poller.stop_requested())
                 && let Some(next) = self.deferred.pop_front()
             {
