@@ -112,6 +112,7 @@ tests:
       - {series: 'godwit_volumes{instance="alpha", cluster="east", state="degraded"}', values: '1x400'}
       - {series: 'godwit_volumes{instance="alpha", cluster="east", state="resyncing"}', values: '1x400'}
       - {series: 'godwit_volumes_repaired{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_volumes_damaged{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_volumes_conflicting{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_guests_unprotected{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x400'}
@@ -128,6 +129,7 @@ tests:
           - {labels: '{alertname="GodwitVolumesDegraded", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitResyncSlow", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitScrubRepaired", severity="warning", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitVolumeDamaged", severity="critical", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitScrubConflict", severity="critical", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitGuestsUnprotected", severity="warning", cluster="east"}', value: 1}
 

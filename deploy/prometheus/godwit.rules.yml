@@ -159,7 +159,7 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} volumes had replicas that differed in their last scrub.'
-          description: 'They were repaired from the majority. `godwit volume list -o json` has `scrub_repaired_bytes` for each volume. Check the disks and the data; a clean `godwit volume scrub` clears this alert.'
+          description: 'They were repaired from an intact replica. `godwit volume list -o json` has `scrub_repaired_bytes` for each volume. Check the disks and the data; a clean `godwit volume scrub` clears this alert.'
 
       - alert: GodwitScrubConflict
         expr: max by (cluster) (godwit_volumes_conflicting and godwit_raft_has_quorum == 1) > 0
@@ -169,6 +169,15 @@ groups:
         annotations:
           summary: '{{ $value }} volumes have replicas that differ, and a VM may be reading the damaged one.'
           description: '`godwit volume list` marks them. Find the damaged replica, remove it with `godwit volume discard-replica`, and run `godwit volume scrub` again.'
+
+      - alert: GodwitVolumeDamaged
+        expr: max by (cluster) (godwit_volumes_damaged and godwit_raft_has_quorum == 1) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value }} volumes have damaged data, and no replica has an intact copy.'
+          description: '`godwit volume list` marks them, and `godwit volume show` has the offset. Check the disk, restore the data from a backup, and run `godwit volume scrub` again.'
 
       - alert: GodwitGuestsUnprotected
         expr: max by (cluster) (godwit_guests_unprotected and godwit_raft_has_quorum == 1) > 0

@@ -18,6 +18,12 @@ pub const MARKS_OFFSET: u64 = 4096;
 pub const MAX_VOLUME_BYTES: u64 = 128 << 40;
 /// The seal of a replica that has exactly what the volume's job has written (BAK-22). No term gets this high.
 pub const JOB_SEAL: u64 = u64::MAX;
+/// The unit in which digests are stored. A disk writes it atomically.
+pub const SECTOR_BYTES: usize = 512;
+/// The offset of the sector that states which digests are valid (REP-23). Format version 3 overwrites it with zeros: none.
+pub const DIGEST_STATE_OFFSET: u64 = 1024;
+/// The offset of the digests, after the marks of the largest volume.
+pub const DIGESTS_OFFSET: u64 = MARKS_OFFSET + MAX_VOLUME_BYTES / REGION_BYTES / 8;
 
 const MAGIC: &[u8; 8] = b"GWREPL01";
 /// The size of the header in format version 3, whose processes overwrite the rest with zeros.

@@ -225,11 +225,13 @@ impl Repairs {
             let working = replication
                 .in_sync()
                 .filter(|replica| state.is_replica_working(replica));
-            if interval.is_zero()
-                || !replication.can_scrub()
-                || working.count() < 2
-                || !state.is_primary_working(replication)
-            {
+            let is_possible = match working.count() {
+                0 => false,
+                // Without a VM, no writer opens a single replica before the scrub.
+                1 => state.has_level_4() && replication.is_single(),
+                _ => state.is_primary_working(replication),
+            };
+            if interval.is_zero() || !replication.can_scrub() || !is_possible {
                 continue;
             }
             if replication.scrub.is_requested {

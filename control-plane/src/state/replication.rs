@@ -193,7 +193,14 @@ impl State {
             super::replica_removal::inherit_disputes(&mut replication);
             self.remove_unneeded(&volume, &mut replication, target);
         }
-        replication.scrub.is_requested &= replication.replicas.len() > 1;
+        // A scrub ends with the last replica that it could compare, unless it began without one.
+        let was_single = volume
+            .replication
+            .as_deref()
+            .is_some_and(Replication::is_single);
+        replication.scrub.is_requested &= replication.replicas.len() > 1
+            || replication.scrub.uses_digests && was_single && replication.is_single();
+        replication.scrub.uses_digests &= replication.scrub.is_requested;
         if replication.scrub.found_bytes.is_some() {
             // A replica that is removed before the scrub ends may have the good version.
             for replica in &mut replication.removed {

@@ -71,6 +71,8 @@ pub struct Status {
     pub reports: Vec<(u64, WriterReport)>,
     /// A replica whose files the process lacks.
     pub needs_files: Option<ReplicaId>,
+    /// Whether the writer has repaired a read since the last status (REP-24).
+    pub needs_scrub: bool,
     /// Whether more reports will follow soon.
     pub is_busy: bool,
     /// Whether it has no work, and tells its [subscribers](crate::idle::subscribe) when that changes.

@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use godwit_proto::replica_file::{
-    FlushPoint, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, file_id,
+    DIGEST_STATE_OFFSET, FlushPoint, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SECTOR_BYTES,
+    file_id,
 };
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
@@ -288,6 +289,21 @@ impl Medium for LockedFiles {
             .write_all_at(&point.encode(), FlushPoint::OFFSET)
     }
 
+    fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]> {
+        let mut sector = [0; SECTOR_BYTES];
+        self.metadata().read_exact_at(&mut sector, offset)?;
+        Ok(sector)
+    }
+
+    fn write_sector(&self, offset: u64, sector: &[u8; SECTOR_BYTES]) -> io::Result<()> {
+        self.metadata().write_all_at(sector, offset)
+    }
+
+    fn modified(&self) -> io::Result<u64> {
+        let file = self.data().metadata()?;
+        Ok((file.mtime() << 30 | file.mtime_nsec()).cast_unsigned())
+    }
+
     fn sync_metadata(&self) -> io::Result<()> {
         self.metadata().sync_data()
     }
@@ -312,6 +328,7 @@ impl Medium for LockedFiles {
             ..found
         };
         let mut bytes = header.encode_file(&[]);
+        bytes.truncate(DIGEST_STATE_OFFSET as usize);
         bytes[FlushPoint::OFFSET as usize..][..FlushPoint::BYTES]
             .copy_from_slice(&metadata.flush_point.encode());
         self.metadata().write_all_at(&bytes, 0)?;

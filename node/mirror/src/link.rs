@@ -155,10 +155,7 @@ async fn send(
     let (mut is_slow, mut waited, mut sampled) = (false, Duration::ZERO, 0);
     while let Some(request) = requests.recv().await {
         weight.add(&request);
-        if matches!(
-            request,
-            Request::Flush(_) | Request::Ping(_) | Request::Read(_) | Request::Digest { .. }
-        ) {
+        if request.has_response() {
             expected.fetch_add(1, Ordering::Relaxed);
         }
         let mut frame = Frame::from(request);

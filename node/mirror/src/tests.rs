@@ -165,7 +165,7 @@ fn an_enlarged_primary_stays_writable_and_is_not_copied() {
     mirror.handle(order.clone(), Some(files));
     mirror.wait_open().unwrap();
     mirror.handle(order, None);
-    assert!(mirror.bypass().is_some());
+    assert!(mirror.bypass(&[]).is_some());
 }
 
 fn read(file: &File, offset: u64) -> [u8; 4] {
@@ -288,7 +288,7 @@ fn the_end_of_an_enlarged_primary_is_copied_once_the_volume_has_its_size() {
     mirror.handle(order.clone(), Some(files));
     mirror.wait_open().unwrap();
     // Direct writes of a busy guest never pause.
-    let direct = mirror.bypass().unwrap();
+    let direct = mirror.bypass(&[]).unwrap();
     copy.set_len(2 * SIZE).unwrap();
     order.size_bytes = 2 * SIZE;
     mirror.handle(order.clone(), None);

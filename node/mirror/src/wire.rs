@@ -44,6 +44,8 @@ const GENERATION: u8 = 16;
 const READ: u8 = 17;
 const WORKING: u8 = 18;
 const MARK: u8 = 20;
+const RECORD: u8 = 22;
+const RECALL: u8 = 23;
 
 /// The QUIC settings of both ends.
 pub(crate) fn tuning() -> Tuning {
@@ -210,6 +212,11 @@ impl From<Request> for Frame {
             Request::Size(size) => Self::new(SIZE, size, 0),
             Request::Mark(runs) => Self::with(MARK, 0, encode_runs(&runs)),
             Request::Clear(keep) => Self::with(CLEAR, 0, keep.0),
+            Request::Record(first, digests) => {
+                let bytes = digests.into_iter().flat_map(u64::to_le_bytes);
+                Self::with(RECORD, first, bytes.collect::<Vec<_>>())
+            }
+            Request::Recall(region) => Self::new(RECALL, region, 0),
             Request::Read(range) => Self::new(READ, range.start, range.end),
             Request::Generation(generation) => {
                 Self::with(GENERATION, 0, encode_generation(generation))
@@ -247,6 +254,11 @@ impl TryFrom<Frame> for Request {
             SIZE => Self::Size(first),
             MARK => Self::Mark(decode_runs(&payload)?),
             CLEAR => Self::Clear(Regions(payload.into())),
+            RECORD => {
+                let digests = payload.as_chunks().0.iter().copied();
+                Self::Record(first, digests.map(u64::from_le_bytes).collect())
+            }
+            RECALL => Self::Recall(first),
             READ => Self::Read(first..second),
             GENERATION => Self::Generation(decode_generation(&payload)?),
             SEAL => Self::Seal,
@@ -258,6 +270,7 @@ impl TryFrom<Frame> for Request {
 impl From<Response> for Frame {
     fn from(response: Response) -> Self {
         match response {
+            Response::Recalled(digest) => Self::new(RECALL, digest, 0),
             Response::Data(data) => Self::with(READ, 0, data),
             Response::Opened {
                 seal,
@@ -323,6 +336,7 @@ impl TryFrom<Frame> for Response {
                 flush_point: FlushPoint::decode(&payload[GENERATION_BYTES..]),
                 marks: Regions(payload.get(AGE_BYTES..).ok_or_else(invalid)?.into()),
             },
+            RECALL => Self::Recalled(first),
             READ => Self::Data(payload),
             FLUSH => Self::Flushed(first),
             PING => Self::Pong(first),

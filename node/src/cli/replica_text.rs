@@ -28,11 +28,20 @@ pub(super) fn summary(found: &Replication) -> String {
     if found.scrub_conflict_bytes > 0 {
         text += &format!(", conflict in {}", bytes(found.scrub_conflict_bytes));
     }
+    if found.scrub_damaged_bytes > 0 {
+        text += ", damaged";
+    }
     // A scrub stays requested while there is nothing to compare.
-    if found.scrubbing && found.in_sync_nodes() > 1 {
+    if found.scrubbing && (found.in_sync_nodes() > 1 || found.replicas.len() == 1) {
         text += ", scrubbing";
     }
     text
+}
+
+/// Where a scrub has found damage that it could not repair.
+pub(super) fn damage(found: &Replication) -> Option<String> {
+    let (size, offset) = (bytes(found.scrub_damaged_bytes), found.scrub_damage_offset?);
+    Some(format!("within {size}, starting at offset {offset}"))
 }
 
 /// One replica in one line.
@@ -74,15 +83,17 @@ pub(super) fn facts(volume: &Volume) -> String {
         let replicas: Vec<_> = found.replicas.iter().map(describe).collect();
         let scrub = found.scrubbed.map(|at| {
             format!(
-                "{} ago, repaired {}",
+                "{} ago, repaired {}, verified {} against digests",
                 age(at),
-                bytes(found.scrub_repaired_bytes)
+                bytes(found.scrub_repaired_bytes),
+                bytes(found.scrub_verified_bytes)
             )
         });
         facts = facts
             .add("state", summary(found))
             .add("replicas", replicas.join("\n"))
-            .add("last scrub", scrub.unwrap_or_default());
+            .add("last scrub", scrub.unwrap_or_default())
+            .add("damage", damage(found).unwrap_or_default());
     }
     facts
         .add(

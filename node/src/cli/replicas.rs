@@ -46,7 +46,7 @@ pub(super) enum ReplicaCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Compare a volume's replicas, and repair differences from the majority
+    /// Check a volume for damage, and repair it from an intact replica
     Scrub {
         /// Volume name or ID
         volume: String,
@@ -207,7 +207,8 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let how = format!("`godwit volume show {name}` shows the result");
     let volume = follow(session, name, wait, &how, |found| match found.scrubbing {
         false => Step::Done,
-        true if found.in_sync_nodes() < 2 => {
+        true if found.in_sync_nodes() == 0 => Step::Blocked("no replica is available".into()),
+        true if found.in_sync_nodes() < 2 && found.replicas.len() > 1 => {
             Step::Blocked("a scrub needs two replicas in sync".into())
         }
         true => Step::Running,
@@ -227,8 +228,17 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
             "find the damaged replica, and remove it with `godwit volume discard-replica`; if it is the primary, migrate the VM to the other replica's node first",
         ));
     }
+    if let Some(place) = finished.and_then(super::replica_text::damage) {
+        let text = format!("volume {name} is damaged {place}, and no replica has an intact copy");
+        return Err(CodedError::new(ErrorCode::Disk, text)
+            .with_fix("check the disk, and restore the volume from a backup"));
+    }
     let line = match finished.map(|found| found.scrub_repaired_bytes) {
         None => format!("scrubbing volume {name}"),
+        Some(0) if let Some(found) = finished.filter(|found| found.replicas.len() == 1) => format!(
+            "scrubbed volume {name}: verified {} against stored digests, and recorded new ones for the next scrub",
+            bytes(found.scrub_verified_bytes)
+        ),
         Some(0) => format!("scrubbed volume {name}: its in-sync replicas are identical"),
         Some(count) => format!(
             "scrubbed volume {name}: repaired {}; check the disks of its nodes",

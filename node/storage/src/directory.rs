@@ -68,17 +68,29 @@ impl Directory {
     /// # Errors
     /// The file is not a regular one, has more than `max_bytes` bytes, or cannot be read.
     pub(crate) fn read(&self, name: &str, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
-        let file = match self.regular(name, OFlags::RDONLY) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file?,
+        let Some((bytes, _)) = self.read_start(name, max_bytes + 1)? else {
+            return Ok(None);
         };
-        let mut bytes = Vec::new();
-        file.take(max_bytes + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > max_bytes {
             let text = format!("{name} is larger than {max_bytes} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(Some(bytes))
+    }
+
+    /// As [`Self::read`], but returns the start of a file of any size, and then its length.
+    pub(crate) fn read_start(
+        &self,
+        name: &str,
+        max_bytes: u64,
+    ) -> io::Result<Option<(Vec<u8>, u64)>> {
+        let file = match self.regular(name, OFlags::RDONLY) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        let mut bytes = Vec::with_capacity(4096);
+        (&file).take(max_bytes).read_to_end(&mut bytes)?;
+        Ok(Some((bytes, file.metadata()?.len())))
     }
 
     /// Opens a file for reading and writing, and creates it if it is missing.

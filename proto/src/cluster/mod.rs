@@ -151,9 +151,9 @@ pub use rbd::RbdPool;
 pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, RebalanceMove};
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
-    CertificateDigest, DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
-    ReplicaServer, Replication, Scrub, SyncState, VolumeOrigin, VolumeReplica, VolumeWriter,
-    WriterReport,
+    CertificateDigest, DesiredVolume, DigestCheck, ReplicaChange, ReplicaCommand, ReplicaId,
+    ReplicaProblem, ReplicaServer, Replication, Scrub, SyncState, VolumeOrigin, VolumeReplica,
+    VolumeWriter, WriterReport,
 };
 pub use resource::*;
 pub use response::{Applied, Response};

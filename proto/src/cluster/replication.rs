@@ -181,6 +181,37 @@ pub struct Scrub {
     #[rkyv(with = Required<{ field::name("scrub.found") }, 4>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_bytes: Option<u64>,
+    /// Whether the requested scrub also checks and records digests (REP-23). That of a migration does not.
+    #[rkyv(with = Required<{ field::name("scrub.audit") }, 4>)]
+    #[serde(default)]
+    pub uses_digests: bool,
+    /// The result of the last scrub that did.
+    #[rkyv(with = Required<{ field::name("scrub.digests") }, 4>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digests: Option<DigestCheck>,
+}
+
+/// The result of checking a volume against its stored digests, after any repairs. It counts whole regions.
+#[derive(
+    Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, Default, PartialEq, Eq,
+)]
+pub struct DigestCheck {
+    /// The bytes that match their digests.
+    pub verified_bytes: u64,
+    /// The bytes that have changed without a write.
+    pub changed_bytes: u64,
+    /// The bytes that could not be read.
+    pub unreadable_bytes: u64,
+    /// The offset of the first damaged region.
+    pub first_damage: Option<u64>,
+}
+
+impl DigestCheck {
+    /// The size of the regions that no replica has intact.
+    #[must_use]
+    pub const fn damaged_bytes(self) -> u64 {
+        self.changed_bytes.saturating_add(self.unreadable_bytes)
+    }
 }
 
 /// Changes the replicas of a volume. Requires feature level 3.
@@ -272,6 +303,10 @@ pub enum WriterReport {
         #[rkyv(with = Required<{ field::name("report.conflict") }, 4>)]
         #[serde(default)]
         conflict_bytes: u64,
+        /// See [`Scrub::digests`].
+        #[rkyv(with = Required<{ field::name("report.digests") }, 4>)]
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        digests: Option<DigestCheck>,
     },
     /// Every replica that is in sync at this version has stored this generation. Requires feature level 4.
     Generation(u64, DataGeneration),
@@ -336,10 +371,16 @@ impl Replication {
         }
     }
 
-    /// Whether the volume has never had a second replica. It is then a file without metadata, and `writer` is not updated.
+    /// Whether the volume has never had a second replica or a scrub. It is then a file without metadata, and `writer` is not updated.
     #[must_use]
     pub const fn is_plain(&self) -> bool {
         self.last_replica == 1
+    }
+
+    /// Whether the volume has one replica, and should have no other.
+    #[must_use]
+    pub const fn is_single(&self) -> bool {
+        self.wanted == 1 && self.replicas.len() == 1
     }
 
     /// The replica with this ID.

@@ -10,6 +10,7 @@ const TIE: WriterReport = WriterReport::Scrubbed {
     count: 0,
     repaired_bytes: 0,
     conflict_bytes: 4096,
+    digests: None,
 };
 
 /// A cluster whose only volume has the replicas 1 and 2.

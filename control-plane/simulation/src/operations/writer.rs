@@ -116,7 +116,10 @@ impl World {
                 WriterReport::Generation(found.version, own.generation()),
             );
         }
-        if found.scrub.is_requested && found.in_sync().count() > 1 && self.copy_ends() {
+        if found.scrub.is_requested
+            && (found.in_sync().count() > 1 || found.is_single())
+            && self.copy_ends()
+        {
             self.scrub(volume, &own);
         }
         Some(())
@@ -269,6 +272,7 @@ impl World {
                 count: found.scrub.count,
                 repaired_bytes,
                 conflict_bytes,
+                digests: None,
             },
         );
     }

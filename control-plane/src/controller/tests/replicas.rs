@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, MigrationCommand, ObservedState, ReplicaChange, WriterReport,
+    Command, DigestCheck, FailoverPolicy, FeatureLevel, MigrationCommand, ObservedState,
+    ReplicaChange, WriterReport,
 };
 use godwit_proto::migrate::TimeoutAction;
 
@@ -229,11 +230,43 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
                 count: 0,
                 repaired_bytes: 0,
                 conflict_bytes: 0,
+                digests: None,
             },
         )
         .unwrap();
     leader.run(&mut cluster, 0);
     assert_eq!(requested(&cluster), [false, true]);
+}
+
+#[test]
+fn a_single_replica_is_scrubbed_regularly_after_the_first_request() {
+    let mut released = Cluster::at_level(3, FeatureLevel::COMMITTED);
+    released.create_volume(1, &[1]);
+    released.change(1, ReplicaChange::Scrub).unwrap_err();
+
+    let mut cluster = Cluster::new(3);
+    cluster.create_volume(1, &[1]);
+    cluster.change(1, ReplicaChange::Scrub).unwrap();
+    cluster.sync();
+    assert!(cluster.of(1).scrub.uses_digests && !cluster.of(1).is_plain());
+    let digests = Some(DigestCheck {
+        changed_bytes: 512,
+        first_damage: Some(0),
+        ..DigestCheck::default()
+    });
+    let report = WriterReport::Scrubbed {
+        count: 0,
+        repaired_bytes: 0,
+        conflict_bytes: 0,
+        digests,
+    };
+    cluster.report(1, report).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    assert!(!cluster.of(1).scrub.is_requested);
+    leader.run(&mut cluster, 7 * DAY);
+    let scrub = cluster.of(1).scrub;
+    assert_eq!((scrub.is_requested, scrub.digests), (true, digests));
 }
 
 #[test]

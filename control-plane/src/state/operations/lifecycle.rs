@@ -332,6 +332,14 @@ fn scrub_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
         Some(canceled(
             "the scrub ended before it had compared the replicas",
         ))
+    } else if let (0, bytes @ 1..) = (
+        scrub.conflict_bytes,
+        scrub.digests.unwrap_or_default().damaged_bytes(),
+    ) {
+        let message = format!("the volume has damage within {bytes} bytes, and no intact copy");
+        Some(Err(CodedError::new(ErrorCode::Disk, message).with_fix(
+            "check the disk, and restore the volume from a backup",
+        )))
     } else if scrub.conflict_bytes > 0 {
         let message = format!(
             "the replicas differ in {} bytes, without a majority",

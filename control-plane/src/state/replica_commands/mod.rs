@@ -205,16 +205,7 @@ impl Edit<'_> {
             ReplicaChange::SetWanted(wanted) => self.set_wanted(*wanted)?,
             ReplicaChange::MovePool(pool) => self.move_pool(*pool)?,
             ReplicaChange::Recover(id) => self.recover(*id)?,
-            ReplicaChange::Scrub => {
-                self.check_conflicts()?;
-                self.require(
-                    self.replication.in_sync().count() > 1,
-                    "has only one replica in sync",
-                    "a scrub needs two",
-                )?;
-                self.require(self.replication.can_scrub(), CANNOT_SCRUB, RENEW_PROCESS)?;
-                self.replication.scrub.is_requested = true;
-            }
+            ReplicaChange::Scrub => self.request_scrub()?,
             ReplicaChange::CancelScrub => self.cancel_scrub()?,
             ReplicaChange::Add(node) => {
                 self.add(*node)?;

@@ -1,7 +1,7 @@
 //! Applies what the writer of a volume reports.
 
 use godwit_proto::cluster::{
-    ReplicaId, Replication, Scrub, SyncState, VolumeReplica, WriterReport,
+    DigestCheck, ReplicaId, Replication, Scrub, SyncState, VolumeReplica, WriterReport,
 };
 
 use super::{CANNOT_SCRUB, CHECK_NODE, Edit, RENEW_PROCESS, RESOLVE_DISPUTE, Refusal, check};
@@ -80,8 +80,12 @@ impl Edit<'_> {
                 count,
                 repaired_bytes,
                 conflict_bytes,
+                digests,
             } => {
                 self.finish_scrub(count, repaired_bytes, conflict_bytes)?;
+                if let Some(check) = digests {
+                    self.record_digest_check(check);
+                }
             }
             &WriterReport::Conflict { count, bytes } => self.note_conflict(count, bytes)?,
             WriterReport::Generation(version, generation) => {
@@ -110,6 +114,35 @@ impl Edit<'_> {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn request_scrub(&mut self) -> Result<(), Refusal> {
+        self.check_conflicts()?;
+        let has_digests = self.state.has_level_4();
+        self.require(
+            self.replication.in_sync().count() > 1 || has_digests && self.replication.is_single(),
+            "has only one replica in sync",
+            "a scrub needs two",
+        )?;
+        self.require(self.replication.can_scrub(), CANNOT_SCRUB, RENEW_PROCESS)?;
+        if self.replication.is_plain() {
+            // This gives the volume a writer and a metadata file, as a second replica would.
+            self.replication.last_replica += 1;
+        }
+        let scrub = &mut self.replication.scrub;
+        (scrub.is_requested, scrub.uses_digests) = (true, has_digests);
+        Ok(())
+    }
+
+    /// REP-23.
+    fn record_digest_check(&mut self, check: DigestCheck) {
+        self.replication.scrub.digests = Some(check);
+        if let Some(offset) = check.first_damage {
+            self.event = Some(format!(
+                "a scrub found damage within {} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the volume from a backup",
+                check.damaged_bytes()
+            ));
+        }
     }
 
     /// REP-16.
@@ -156,6 +189,8 @@ impl Edit<'_> {
             barred_term: 0,
             canceled: None,
             found_bytes: None,
+            uses_digests: false,
+            digests: self.replication.scrub.digests,
         };
         let replicas = &mut self.replication.replicas;
         let are_equal = conflict_bytes == 0 && replicas.iter().all(VolumeReplica::is_in_sync);

@@ -87,6 +87,7 @@ impl Cluster {
                 count,
                 repaired_bytes: 0,
                 conflict_bytes: 4096,
+                digests: None,
             },
         )
         .unwrap();

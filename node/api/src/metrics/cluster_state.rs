@@ -125,6 +125,11 @@ impl Collector for ClusterState {
                 "Volumes whose replicas differed without a majority in their last scrub",
                 counts.conflicting,
             ),
+            (
+                "volumes_damaged",
+                "Volumes in which a scrub found damage that no replica could repair",
+                counts.damaged,
+            ),
         ];
         for (name, help, value) in plain {
             gauge(&mut encoder, name, help, value)?;
@@ -185,6 +190,7 @@ struct Counts {
     volumes: [u64; ReplicationState::ALL.len()],
     repaired: u64,
     conflicting: u64,
+    damaged: u64,
     /// The volumes that are being copied, with their progress in percent.
     resyncs: Vec<(String, u8)>,
     migrations: u64,
@@ -213,6 +219,7 @@ impl Counts {
             };
             counts.volumes[found.state as usize] += 1;
             counts.repaired += u64::from(found.scrub_repaired_bytes > 0);
+            counts.damaged += u64::from(found.scrub_damaged_bytes > 0);
             counts.conflicting += u64::from(found.scrub_conflict_bytes > 0);
             if let Some(percent) = found.resync_percent() {
                 counts.resyncs.push((volume.meta.name.clone(), percent));

@@ -40,7 +40,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post("/v1/volumes/{volume}/move", move_to_pool, about("moveVolume", "Moves a volume to another local pool."))
         .note("The move is complete when `replication.moving_to` is absent. To cancel it, move the volume to its previous pool.")
         .fails(&[Unschedulable])
-        .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Compares the in-sync replicas, and repairs them from the majority."))
+        .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Checks a volume for damage, and repairs it from an intact replica."))
         .note("The scrub is complete when `replication.scrubbing` is false and `replication.scrubs` has increased.")
         .post("/v1/volumes/{volume}/discard-replica", discard, about("discardReplica", "Deletes a replica other than the primary."))
         .note("The nodes of the other replicas must confirm their copies first. If the volume then has too few replicas, a new one is added.")

@@ -26,6 +26,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
             message: message.map(Into::into),
         }
     });
+    let digests = found.scrub.digests.unwrap_or_default();
     let mut document = api::Replication {
         wanted: found.wanted,
         state: ReplicationState::InSync,
@@ -35,6 +36,9 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         scrubbed: found.scrub.finished.map(Into::into),
         scrub_repaired_bytes: found.scrub.repaired_bytes,
         scrub_conflict_bytes: found.scrub.conflict_bytes,
+        scrub_verified_bytes: digests.verified_bytes,
+        scrub_damaged_bytes: digests.damaged_bytes(),
+        scrub_damage_offset: digests.first_damage,
         replicas: replicas.collect(),
     };
     if document.in_sync_nodes() < found.wanted.into() {

@@ -346,8 +346,8 @@ impl fmt::Debug for MirroredDisk {
 }
 
 impl DiskMirror for MirroredDisk {
-    fn bypass(&self) -> Option<Arc<()>> {
-        self.mirror.bypass()
+    fn bypass(&self, ranges: &[Range<u64>]) -> Option<Arc<()>> {
+        self.mirror.bypass(ranges)
     }
 
     fn prepare_write(&self, range: Range<u64>) -> bool {
@@ -386,6 +386,10 @@ impl DiskMirror for MirroredDisk {
 
     fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
         self.mirror.write(&Change::Zero(range), give_up)
+    }
+
+    fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
+        self.mirror.reread(range, give_up)
     }
 
     fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64> {

@@ -17,6 +17,7 @@ mod terms;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
@@ -182,12 +183,15 @@ impl Mirror {
         self.with(|inner, _| inner.writer.as_mut().map(Writer::cancel_handover));
     }
 
-    /// Allows one direct write or flush, if there is no other replica. The caller keeps the result until that has finished.
+    /// Allows a direct flush or change of `ranges`, if there is no other replica. The caller keeps the result until that has finished.
     #[must_use]
-    pub fn bypass(&self) -> Option<Arc<()>> {
+    pub fn bypass(&self, ranges: &[Range<u64>]) -> Option<Arc<()>> {
         self.with(|inner, _| {
             let is_alone = inner.start == Start::Plain
-                || inner.writer.as_mut().is_some_and(Writer::allow_bypass);
+                || inner
+                    .writer
+                    .as_mut()
+                    .is_some_and(|writer| writer.allow_bypass(ranges));
             is_alone.then(|| self.bypass.clone())
         })
     }
@@ -202,6 +206,22 @@ impl Mirror {
             let result = writer.write(change, now);
             writer.failure().is_none().then_some(result)
         })
+    }
+
+    /// Repeats a failed read up to the end of its first chunk, with a repair (REP-24). `None` if it had to wait until `give_up`.
+    pub fn reread(
+        &self,
+        range: Range<u64>,
+        give_up: &dyn Fn() -> bool,
+    ) -> Option<io::Result<Vec<u8>>> {
+        let chunk_end = (range.start + 1).next_multiple_of(LockedFiles::CHUNK_BYTES);
+        let read = self.wait(give_up, |inner, now| match &mut inner.writer {
+            Some(writer) => writer.reread(range.start..range.end.min(chunk_end), now),
+            None if inner.start == Start::Plain => Some(Err(io::ErrorKind::NotFound.into())),
+            // The next term begins, or the VM ends.
+            None => None,
+        });
+        Some(read?.map(Vec::from))
     }
 
     /// Starts a flush of the other replicas, and returns its ticket. `None` if it had to wait until `give_up`.

@@ -284,7 +284,8 @@ impl Mirror {
                 IDLE_TICK
             };
             if Arc::strong_count(&self.bypass) > 1 {
-                return Ok((writer.next_growth(now), tick));
+                let job = writer.next_growth(now).or_else(|| writer.next_reading(now));
+                return Ok((job, tick));
             }
             let job = writer.next_job(now);
             Ok((
@@ -530,6 +531,7 @@ impl Inner {
             equal_version: self.writer.as_ref().and_then(Writer::equal_version),
             server: None,
             has_generations: true,
+            needs_scrub: self.writer.as_mut().is_some_and(Writer::take_scrub_request),
         }
     }
 

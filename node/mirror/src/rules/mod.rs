@@ -2,6 +2,7 @@
 
 mod backlog;
 mod compare;
+pub(crate) mod digests;
 mod dirty;
 mod peer;
 mod regions;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
-use godwit_proto::replica_file::{DataGeneration, FlushPoint};
+use godwit_proto::replica_file::{DataGeneration, FlushPoint, SECTOR_BYTES};
 
 pub(crate) use dirty::{Amount, DirtyWindow};
 pub use regions::Regions;
@@ -69,6 +70,12 @@ pub trait Medium: Clone {
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
     /// Writes only the flush point, without a sync.
     fn store_flush_point(&self, point: FlushPoint) -> io::Result<()>;
+    /// Reads a sector of the metadata's digests.
+    fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]>;
+    /// Writes one, without a sync.
+    fn write_sector(&self, offset: u64, sector: &[u8; SECTOR_BYTES]) -> io::Result<()>;
+    /// The modification time of the data, in any unit.
+    fn modified(&self) -> io::Result<u64>;
     /// Makes the metadata durable.
     fn sync_metadata(&self) -> io::Result<()>;
 }
@@ -130,6 +137,10 @@ pub enum Request {
     Size(u64),
     /// Send the content of this range, which is at most a chunk.
     Read(Range<u64>),
+    /// Store these digests of consecutive regions, from this region on (REP-23).
+    Record(u64, Vec<u64>),
+    /// Send the stored digest of this region.
+    Recall(u64),
     /// Durably store this generation.
     Generation(DataGeneration),
     /// Durably mark these ascending runs of regions, because changes are likely to follow.
@@ -138,6 +149,16 @@ pub enum Request {
     Clear(Regions),
     /// The writer has finished. This is the last request.
     Seal,
+}
+
+impl Request {
+    /// Whether the replica responds to it. A connection ends at any other response.
+    pub(crate) const fn has_response(&self) -> bool {
+        matches!(
+            self,
+            Self::Flush(_) | Self::Ping(_) | Self::Digest { .. } | Self::Read(_) | Self::Recall(_)
+        )
+    }
 }
 
 /// The size of requests in a queue.
@@ -186,6 +207,8 @@ pub enum Response {
     },
     /// See [`Request::Read`]. Empty if the range is unreadable.
     Data(Bytes),
+    /// See [`Request::Recall`]; 0 if there is none.
+    Recalled(u64),
     /// See [`Request::Flush`].
     Flushed(u64),
     /// See [`Request::Ping`].

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use godwit_proto::replica_file::DataGeneration;
 
+use super::digests::Digests;
 use super::sparse::SparseChunk;
 use super::{FlushPoint, Medium, Metadata, Regions, Request, Response};
 
@@ -23,6 +24,7 @@ pub struct Replica<M> {
     written_marks: Regions,
     /// The runs of marks that are being synced.
     staged: Vec<Range<u64>>,
+    pub(super) digests: Digests<M>,
     /// The seal that was found.
     seal: u64,
     /// The writer's size of the volume. It is below the medium's while the writer has yet to grow.
@@ -52,8 +54,10 @@ impl<M: Medium> Replica<M> {
         metadata.term = term;
         // After a failed sync, the cached marks may not be those on the disk.
         medium.store_marks(0, &metadata.marks.0)?;
+        let digests = Digests::load(medium.clone(), &metadata.marks)?;
         medium.store(&metadata, true)?;
         Ok(Self {
+            digests,
             size: medium.size(),
             medium,
             written_marks: metadata.marks.clone(),
@@ -103,10 +107,22 @@ impl<M: Medium> Replica<M> {
                 let data = self.medium.read(range.start..end).unwrap_or_default();
                 return Ok(Some(Response::Data(data)));
             }
+            // A writer that has yet to grow has another last region.
+            Request::Record(..) if self.size < self.medium.size() => {}
+            Request::Record(first, digests) => self.digests.record(*first, digests)?,
+            Request::Recall(region) => {
+                return Ok(Some(Response::Recalled(self.digests.of(*region))));
+            }
             Request::Generation(generation) if *generation == self.generation() => {}
             Request::Generation(generation) => {
+                // Metadata that has gone back in time may be older than the data.
+                let own = self.generation();
+                if own.lineage != 0 && !own.shares_marks_with(*generation) {
+                    self.digests.discard()?;
+                }
                 self.set_generation(*generation)?;
                 self.medium.sync_metadata()?;
+                self.digests.confirm();
             }
             Request::Size(size) => {
                 if *size > self.medium.size() {
@@ -129,6 +145,7 @@ impl<M: Medium> Replica<M> {
                 if self.size < self.medium.size() {
                     keep.insert(Self::regions_of(&(self.size..self.medium.size())));
                 }
+                self.digests.before_clear(&keep)?;
                 self.metadata.marks.intersect(&keep);
                 self.written_marks.clone_from(&self.metadata.marks);
                 self.written_marks.extend(&self.staged);
@@ -136,6 +153,7 @@ impl<M: Medium> Replica<M> {
             }
             Request::Seal => {
                 self.medium.sync()?;
+                self.digests.seal()?;
                 if self.size == self.medium.size() {
                     self.metadata.seal = self.metadata.term;
                     self.medium.store(&self.metadata, false)?;
@@ -152,6 +170,7 @@ impl<M: Medium> Replica<M> {
         if !self.metadata.marks.covers(&regions) {
             self.mark_runs(&[self.regions_to_mark(range)])?;
         }
+        self.digests.before_change(regions.clone())?;
         self.position = range.end;
         Ok(regions)
     }
@@ -224,6 +243,7 @@ impl<M: Medium> Replica<M> {
         if !added.is_empty() {
             // The new part is not zero in a file that was enlarged by hand.
             self.mark_runs(&[Self::regions_of(&added)])?;
+            self.digests.before_change(Self::regions_of(&added))?;
             self.medium.grow(size)?;
         }
         self.size = size;
@@ -256,6 +276,7 @@ impl<M: Medium> Replica<M> {
 
     /// The caller syncs the metadata.
     pub(super) fn set_generation(&mut self, generation: DataGeneration) -> io::Result<()> {
+        self.digests.stage();
         self.metadata.generation = generation;
         self.medium.store(&self.metadata, false)
     }

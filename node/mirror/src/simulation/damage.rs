@@ -1,16 +1,84 @@
-//! Bit rot, and pools that return to an earlier state.
+//! Bit rot, bad sectors, and pools that return to an earlier state.
 
-use std::cell::RefMut;
+use std::cell::{RefCell, RefMut};
+use std::rc::Rc;
 
-use godwit_proto::cluster::{ReplicaChange, ReplicaId, WriterReport};
+use godwit_proto::cluster::{DigestCheck, ReplicaChange, ReplicaId, WriterReport};
 
 use super::cluster::committed;
-use super::disk::{Disk, INITIAL_SIZE};
+use super::disk::{Disk, INITIAL_SIZE, Open};
 use super::{NODES, World};
+use crate::rules::digests::{EMPTY, NONE, contribution};
+use crate::rules::{Medium, Replica, Request, Response};
 
 const SEEDS: u64 = 24;
 
 impl World {
+    /// Checks that no scrub has reported bit rot, and that no crash at this moment would leave a stale digest (REP-23).
+    pub(super) fn check_digests(&mut self) {
+        assert_eq!(self.digest_check().changed_bytes, 0, "a false alarm");
+        if !self.random.one_in(100) {
+            return;
+        }
+        for (id, (_, disk)) in &self.disks {
+            let mut disk = disk.borrow().clone();
+            (disk.fault, disk.bad_sector) = (None, None);
+            if self.random.one_in(2) {
+                disk.cut_power();
+            }
+            let content = disk.cached[..disk.size as usize].to_vec();
+            let files = Open::new(&Rc::new(RefCell::new(disk)));
+            let mut replica = Replica::open(files, u64::MAX).unwrap();
+            for (region, data) in (0..).zip(content.chunks(Open::REGION_BYTES as usize)) {
+                let right = EMPTY ^ contribution::<Open>(region * Open::REGION_BYTES, data);
+                let stored = replica.handle(&Request::Recall(region)).unwrap().unwrap();
+                assert!(
+                    [NONE, right].map(Response::Recalled).contains(&stored),
+                    "replica {id} has a stale digest of region {region}"
+                );
+            }
+        }
+    }
+
+    fn digest_check(&self) -> DigestCheck {
+        committed(&self.log).scrub.digests.unwrap_or_default()
+    }
+
+    fn scrub(&mut self) -> DigestCheck {
+        self.change(ReplicaChange::Scrub);
+        assert!(committed(&self.log).scrub.is_requested);
+        self.settle();
+        self.digest_check()
+    }
+
+    fn primary(&self) -> ReplicaId {
+        committed(&self.log).writer.replica
+    }
+
+    /// Ends all processes in an orderly way.
+    fn shut_down(&mut self) {
+        for mut process in std::mem::take(&mut self.processes) {
+            self.close(&mut process);
+            if let Some(mut primary) = process.unsealed {
+                primary.handle(&Request::Seal).unwrap();
+            }
+        }
+        self.connections.clear();
+    }
+
+    /// Volumes with one replica, which a VM with failover cannot have.
+    fn singles() -> impl Iterator<Item = Self> {
+        let worlds = (0..SEEDS * 2).map(|seed| Self::with_replicas(seed, 1));
+        worlds.filter(|world| committed(&world.log).is_single())
+    }
+
+    /// Two replicas that have never been scrubbed.
+    fn without_digests(seed: u64) -> Self {
+        let mut world = Self::new(seed, false);
+        world.write_for(3000);
+        world
+    }
+
     /// A VM that has written to `count` replicas, which have passed a scrub.
     fn with_replicas(seed: u64, count: u8) -> Self {
         let mut world = Self::new(seed, false);
@@ -90,10 +158,8 @@ fn a_canceled_scrub_does_not_count_for_the_next_one() {
 #[test]
 fn a_canceled_scrub_reports_the_conflicts_that_it_has_found() {
     for seed in 0..SEEDS {
-        let mut world = World::with_replicas(seed, 2);
+        let mut world = World::without_digests(seed);
         world.rot(1 + seed % 2);
-        // The writer learns that the previous scrub is over.
-        (0..3000).for_each(|_| world.step());
         world.change(ReplicaChange::Scrub);
         for _ in 0..100_000 {
             if world.has_scrub_result() {
@@ -110,13 +176,14 @@ fn a_canceled_scrub_reports_the_conflicts_that_it_has_found() {
 #[test]
 fn without_a_majority_both_versions_stay_and_a_later_copy_has_no_vote() {
     for seed in 0..SEEDS {
-        let mut world = World::with_replicas(seed, 2);
+        let mut world = World::without_digests(seed);
         world.rot(1 + seed % 2);
         let before = [1, 2].map(|id| world.disk(id).durable);
         world.change(ReplicaChange::SetWanted(2 + (seed / 2 % 2) as u8));
         world.settle();
-        world.change(ReplicaChange::Scrub);
-        world.settle();
+        // The first scrub must not record the primary's version for the second.
+        world.scrub();
+        world.scrub();
         assert_eq!([1, 2].map(|id| world.disk(id).durable), before);
         assert!(committed(&world.log).scrub.conflict_bytes > 0);
     }
@@ -165,5 +232,163 @@ fn restored_by_a_moment(seed: u64, restored: ReplicaId) -> World {
 fn a_replica_that_lacks_only_the_last_flushes_gets_them_back_in_either_role() {
     for seed in 0..SEEDS {
         restored_by_a_moment(seed, 1 + seed % 2).assert_repaired();
+    }
+}
+
+#[test]
+fn digests_decide_between_two_replicas_repeatedly_and_after_a_power_cut() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        if seed % 3 == 0 {
+            (0..NODES).for_each(|node| world.cut_power(node));
+            world.recover();
+        }
+        for round in 0..4 {
+            let replica = committed(&world.log).replicas[(seed as usize + round) % 2].id;
+            world.rot(replica);
+            world.scrub();
+            assert!(committed(&world.log).scrub.repaired_bytes > 0);
+            world.assert_repaired();
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_has_missed_a_write_does_not_win_with_its_old_digest() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        let id = 1 + seed % 2;
+        let old = world.disk(id).clone();
+        world.write_for(3000);
+        world.shut_down();
+        world.is_damaged = true;
+        let mut disk = world.disk(id);
+        (disk.cached, disk.durable, disk.sectors) = (old.cached, old.durable, old.sectors);
+        drop(disk);
+        let current = world.disk(3 - id).durable;
+        world.settle();
+        world.scrub();
+        assert_eq!(world.disk(3 - id).durable, current);
+        assert!(committed(&world.log).has_dispute());
+    }
+}
+
+#[test]
+fn bit_rot_in_a_single_replica_is_reported_also_after_it_was_copied() {
+    for mut world in World::singles() {
+        world.write_for(300);
+        world.scrub();
+        world.shut_down();
+        world.settle();
+        assert_eq!(world.scrub().verified_bytes, INITIAL_SIZE);
+        let source = world.primary();
+        world.rot(source);
+        let found = world.scrub();
+        assert!(found.changed_bytes > 0 && found.first_damage.is_some());
+        world.change(ReplicaChange::SetWanted(2));
+        world.settle();
+        let target = world.disks[&committed(&world.log).last_replica].0;
+        for _ in 0..10 {
+            world.migrate(target);
+            world.settle();
+        }
+        assert_ne!(world.primary(), source);
+        assert_eq!(world.scrub(), found);
+    }
+}
+
+#[test]
+fn direct_writes_restores_and_older_processes_raise_no_alarm() {
+    for mut world in World::singles() {
+        for round in 0..12 {
+            world.change(ReplicaChange::Scrub);
+            world.write_interval = 8;
+            (0..1000).for_each(|_| world.step());
+            match round % 3 {
+                0 => (0..NODES).for_each(|node| world.cut_power(node)),
+                1 => world.shut_down(),
+                _ => world.grow(),
+            }
+            world.settle();
+            world.scrub();
+        }
+        for is_restore in [false, true] {
+            world.shut_down();
+            world.rot(world.primary());
+            let mut disk = world.disk(world.primary());
+            match is_restore {
+                true => disk.modified += 1,
+                // Format version 3 overwrites everything before the marks.
+                false => disk.sectors.retain(|offset, _| *offset > 4096),
+            }
+            drop(disk);
+            world.settle();
+            assert_eq!(world.scrub(), DigestCheck::default());
+        }
+    }
+}
+
+#[test]
+fn a_bad_sector_of_the_primary_is_rewritten_while_the_vm_runs() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2 + (seed / 2 % 2) as u8);
+        let (owner, primary) = (world.owner(), world.primary());
+        let data = world
+            .disk(primary)
+            .cached
+            .iter()
+            .position(|byte| *byte != 0);
+        world.disk(primary).bad_sector = data.map(|at| at as u64);
+        if seed % 2 == 0 {
+            world.read_interval = 1;
+            (0..5000).for_each(|_| world.step());
+            assert!(world.events.contains_key("repeated read"));
+        }
+        world.scrub();
+        assert!(committed(&world.log).scrub.repaired_bytes > 0);
+        assert_eq!(
+            (world.owner(), world.disk(primary).bad_sector),
+            (owner, None)
+        );
+    }
+}
+
+#[test]
+fn a_sector_that_no_replica_can_read_fails_the_primary_or_is_reported() {
+    let spoil = |world: &World| {
+        for (_, disk) in world.disks.values() {
+            let mut disk = disk.borrow_mut();
+            disk.bad_sector = (0..).find(|at| disk.cached[*at as usize] != 0);
+        }
+    };
+    let mut world = World::with_replicas(0, 2);
+    spoil(&world);
+    world.read_interval = 1;
+    (0..5000).for_each(|_| world.step());
+    assert!(world.events.contains_key("primary failure"));
+
+    let mut world = World::singles().next().unwrap();
+    spoil(&world);
+    assert!(world.scrub().unreadable_bytes > 0);
+}
+
+#[test]
+fn a_resync_does_not_overwrite_a_replica_from_a_region_that_fails_its_digest() {
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        let id = 3 - world.primary();
+        let other = world.disks[&id].1.clone();
+        let intact = other.borrow().durable;
+        world.rot(world.primary());
+        world
+            .connections
+            .iter_mut()
+            .for_each(super::Connection::close);
+        other.borrow_mut().metadata.marks.0.fill(0xff);
+        let is_retained = (0..100_000).any(|_| {
+            world.step();
+            committed(&world.log).replica(id).unwrap().is_disputed
+        });
+        assert!(is_retained && other.borrow().cached == intact);
     }
 }

@@ -1,6 +1,7 @@
 //! A tiny replica with a page cache, which loses unsynced bytes in a power cut or a failed sync.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::rc::{Rc, Weak};
@@ -9,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{SyncState, VolumeReplica};
-use godwit_proto::replica_file::{DataGeneration, FlushPoint};
+use godwit_proto::replica_file::{DataGeneration, FlushPoint, SECTOR_BYTES};
 
 use crate::rules::{Change, Medium, Metadata, Regions};
 
@@ -30,6 +31,11 @@ pub(super) struct Disk {
     pub(super) size: u64,
     pub(super) metadata: Metadata,
     durable_metadata: Metadata,
+    /// The part of the metadata that has the digests.
+    pub(super) sectors: BTreeMap<u64, [u8; SECTOR_BYTES]>,
+    durable_sectors: BTreeMap<u64, [u8; SECTOR_BYTES]>,
+    /// The modification time. Only tests change it, because a power cut may lose it.
+    pub(super) modified: u64,
     /// The error of about every third operation.
     pub(super) fault: Option<io::ErrorKind>,
     /// A byte that cannot be read until it is overwritten.
@@ -57,6 +63,9 @@ impl Disk {
             size,
             durable_metadata: metadata.clone(),
             metadata,
+            sectors: BTreeMap::new(),
+            durable_sectors: BTreeMap::new(),
+            modified: 0,
             fault: None,
             bad_sector: None,
             losses: 0,
@@ -79,6 +88,8 @@ impl Disk {
 
     /// Writes a part of the cache to the disk, in any order.
     pub(super) fn write_back(&mut self) {
+        let written = self.sectors.iter().filter(|_| self.random.one_in(2));
+        self.durable_sectors.extend(written);
         if self.random.one_in(2) {
             self.durable_length = self.length;
         }
@@ -103,6 +114,7 @@ impl Disk {
         self.write_back();
         (self.cached, self.metadata) = (self.durable, self.durable_metadata.clone());
         self.length = self.durable_length;
+        self.sectors = self.durable_sectors.clone();
     }
 
     /// Checks that two replicas differ only where one has a mark, whatever a power cut leaves of them (REP-06).
@@ -277,10 +289,28 @@ impl Medium for Open {
         Ok(())
     }
 
+    fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]> {
+        let mut disk = self.disk.borrow_mut();
+        disk.attempt(false)?;
+        Ok(*disk.sectors.get(&offset).unwrap_or(&[0; SECTOR_BYTES]))
+    }
+
+    fn write_sector(&self, offset: u64, sector: &[u8; SECTOR_BYTES]) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        disk.attempt(offset >= godwit_proto::replica_file::DIGESTS_OFFSET)?;
+        disk.sectors.insert(offset, *sector);
+        Ok(())
+    }
+
+    fn modified(&self) -> io::Result<u64> {
+        Ok(self.disk.borrow().modified)
+    }
+
     fn sync_metadata(&self) -> io::Result<()> {
         let mut disk = self.disk.borrow_mut();
         disk.attempt(false)?;
         disk.durable_metadata = disk.metadata.clone();
+        disk.durable_sectors = disk.sectors.clone();
         Ok(())
     }
 
@@ -315,6 +345,7 @@ impl Medium for Open {
         disk.attempt(false)?;
         if is_durable {
             disk.durable_metadata = disk.metadata.clone();
+            disk.durable_sectors = disk.sectors.clone();
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! A guest that writes, flushes and checks its reads, and its handover to another replica.
 
+use std::ops::Range;
+
 use godwit_proto::id::Epoch;
 
 use super::World;
@@ -15,6 +17,7 @@ pub(super) struct Guest {
     size: u64,
     point: Point,
     requests: u64,
+    failed_read: Option<Range<u64>>,
     /// Each flush in progress: its ticket, what it covers, and whether the primary has finished it.
     flushes: Vec<(u64, Point, bool)>,
     /// The ticket of the handover for which it is paused.
@@ -42,6 +45,7 @@ impl World {
             size: files.disk.borrow().length,
             point: (epoch, 0),
             requests: 0,
+            failed_read: None,
             flushes: Vec::new(),
             handover: None,
         }
@@ -68,6 +72,7 @@ impl World {
             self.note("flush");
             self.history.acknowledge(point);
         }
+        self.read(guest, writer);
         if guest.size < writer.size() {
             guest.size = writer.size();
             self.note("growth of a running VM's disk");
@@ -88,6 +93,26 @@ impl World {
         Some(())
     }
 
+    /// Reads a byte. Unlike in a real VM, writes continue while a failed read is repeated.
+    fn read(&mut self, guest: &mut Guest, writer: &mut Writer<Open>) {
+        if let Some(range) = guest.failed_read.take() {
+            match writer.reread(range.clone(), self.now) {
+                None => guest.failed_read = Some(range),
+                Some(Ok(data)) => {
+                    self.note("repeated read");
+                    assert!(
+                        data[0] == guest.content[range.start as usize]
+                            || guest.file.has_lost_writes()
+                    );
+                }
+                Some(Err(error)) => writer.primary_failed(&error, self.now),
+            }
+        } else if self.random.one_in(self.read_interval) {
+            let at = self.random.below(guest.size);
+            guest.failed_read = guest.file.read(at..at + 1).is_err().then_some(at..at + 1);
+        }
+    }
+
     fn write(&mut self, guest: &mut Guest, writer: &mut Writer<Open>) {
         let (start, is_zero) = (self.random.below(guest.size), self.random.one_in(8));
         let range = start
@@ -101,7 +126,7 @@ impl World {
             true => Change::Zero(range),
             false => Change::Write(start, range.map(|_| self.random.number() as u8).collect()),
         };
-        let result = match writer.allow_bypass() {
+        let result = match writer.allow_bypass(&[change.range()]) {
             true => guest.file.apply(&change),
             false if change.range().end > writer.size() => return,
             // The write is dropped instead of deferred. Some do not ask, like those of UEFI variables.

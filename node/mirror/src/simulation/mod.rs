@@ -66,6 +66,7 @@ struct World {
     history: History,
     resync_rate: Option<u64>,
     write_interval: u64,
+    read_interval: u64,
     commit_interval: u64,
     events: BTreeMap<&'static str, u64>,
     is_traced: bool,
@@ -101,6 +102,7 @@ impl World {
             history: History::new(),
             resync_rate: random.one_of(&[None, None, Some(200)]),
             write_interval: random.one_of(&[1, 2, 8, 40]),
+            read_interval: u64::MAX,
             commit_interval: 1,
             events: BTreeMap::new(),
             is_traced,
@@ -110,6 +112,7 @@ impl World {
     }
 
     fn run(&mut self) {
+        self.read_interval = 4;
         let fault_interval = self.random.one_of(&[80, 200, 400]);
         for _ in 0..STEPS {
             if self.random.one_in(fault_interval) {
@@ -228,7 +231,7 @@ impl World {
             21 => self.abort(AbortCause::NotOpened),
             22 => self.change(ReplicaChange::SetWanted(node)),
             23 => self.change(ReplicaChange::MovePool(POOLS[usize::from(node % 2)])),
-            24 => self.change(ReplicaChange::Scrub),
+            24 | 38 | 39 => self.change(ReplicaChange::Scrub),
             25 => self.commit_interval = self.random.one_of(&[1, 1, 1, 20]),
             26..30 => (0..NODES).for_each(|node| self.restore(node)),
             30 | 31 => self.grow(),
@@ -262,6 +265,7 @@ impl World {
         if self.is_damaged {
             return;
         }
+        self.check_digests();
         let view = committed(&self.log);
         assert!(
             view.replicas.iter().all(|one| !one.is_disputed)
@@ -361,6 +365,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         "batch of marks",
         "drop",
         "scrub",
+        "repeated read",
         "deletion",
         "promotion",
         "failover",

@@ -40,8 +40,9 @@ impl Connection {
             let mut weight = Weight::default();
             weight.add(&request);
             self.events.push_back(LinkEvent::Sent(weight));
-            self.events
-                .extend(replica.handle(&request)?.map(LinkEvent::Received));
+            let response = replica.handle(&request)?;
+            assert_eq!(response.is_some(), request.has_response());
+            self.events.extend(response.map(LinkEvent::Received));
             if request == Request::Seal {
                 self.close();
             }

@@ -11,7 +11,8 @@ use godwit_control_plane::volumes::{
 use godwit_proto::cluster::{Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
 use godwit_proto::id::VolumeId;
 use godwit_proto::replica_file::{
-    DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX, file_id,
+    DIGEST_STATE_OFFSET, DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader,
+    SECTOR_BYTES, SUFFIX, file_id,
 };
 
 use super::clones::seal_for_job;
@@ -19,7 +20,6 @@ use super::{SeededFile, pool_files};
 use crate::directory::Directory;
 use crate::{StateReader, Storage, metadata_reserve};
 
-const MAX_METADATA_BYTES: u64 = 2 << 20;
 /// A check follows each extension, and the volume may have grown again by then.
 const MAX_CHECKS: usize = 4;
 
@@ -275,12 +275,13 @@ impl Storage {
 pub(super) fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Option<ReplicaHeader>> {
     // A read is not atomic with the write of the process that uses the file.
     for _ in 0..3 {
-        let Some(bytes) = pool.read(&metadata_name(volume), MAX_METADATA_BYTES)? else {
+        let start = pool.read_start(&metadata_name(volume), ReplicaHeader::BYTES as u64)?;
+        let Some((bytes, length)) = start else {
             break;
         };
         match ReplicaHeader::decode(&bytes) {
             // A replica that grows gets its marks before its size.
-            Some(header) if bytes.len() >= MARKS_OFFSET as usize + header.marks_bytes() => {
+            Some(header) if length >= MARKS_OFFSET + header.marks_bytes() as u64 => {
                 return Ok(Some(header));
             }
             _ => std::thread::sleep(Duration::from_millis(10)),
@@ -316,6 +317,9 @@ fn rebind(pool: &Directory, volume: VolumeId) -> io::Result<()> {
         file_id: file_id(&metadata.metadata()?),
         ..read_header(pool, volume)?.ok_or(io::ErrorKind::NotFound)?
     };
+    // The two files may have been copied at different times, so no digest is valid (REP-23).
+    metadata.write_all_at(&[0; SECTOR_BYTES], DIGEST_STATE_OFFSET)?;
+    metadata.sync_data()?;
     metadata.write_all_at(&header.encode(), 0)?;
     metadata.sync_all()?;
     pool.sync()

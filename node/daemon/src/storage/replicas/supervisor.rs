@@ -44,7 +44,7 @@ pub(super) struct Supervisor {
     seeding: Seeding,
     /// Why a process could not use a replica, and when.
     failures: BTreeMap<ReplicaId, (String, Instant)>,
-    /// Whether a replica's files were copied by hand, perhaps while they were being written, and no scrub has begun since.
+    /// Whether a replica's files were copied by hand or had a read error, and no scrub has begun since.
     needs_scrub: bool,
     /// The last term whose process has shown that its scrubs vote.
     voting_term: u64,
@@ -152,11 +152,13 @@ impl Supervisor {
             return (Vec::new(), None);
         };
         let (me, is_erasing) = (self.node.me, desired.volume.erasing);
-        // A single replica needs a server only to confirm that it works, so that the others can be deleted.
+        // A single replica needs a server only for a scrub, or to confirm that it works, so that the others can be deleted.
         let must_confirm = replication.writer.epoch.is_none()
             && !replication.is_primary_confirmed()
             && !replication.removed.is_empty();
-        let needs_server = (replication.replicas.len() > 1 || must_confirm) && !is_erasing;
+        let must_scrub = replication.writer.epoch.is_none() && replication.scrub.is_requested;
+        let needs_server =
+            (replication.replicas.len() > 1 || must_confirm || must_scrub) && !is_erasing;
         let unneeded = self.servers.extract_if(.., |id, _| {
             !needs_server || replication.replica(*id).is_none()
         });
@@ -418,12 +420,13 @@ impl<'a> Pass<'a> {
         let writer = replication.writer;
         let hides_scrub = replication.scrub.is_requested
             && self.supervisor.voting_term != writer.term
-            && replication
-                .replicas
-                .iter()
-                .filter(|one| one.replaces.is_none())
-                .count()
-                > 1
+            && (replication.is_single()
+                || replication
+                    .replicas
+                    .iter()
+                    .filter(|one| one.replaces.is_none())
+                    .count()
+                    > 1)
             && self.supervisor.node.log.with_state(State::has_level_4);
         order.replication.scrub.is_requested &= !hides_scrub;
         let mut status = control::call(dir, &order, None)?;
@@ -432,6 +435,7 @@ impl<'a> Pass<'a> {
                 equal.remove(&volume.id);
                 equal.extend(status.equal_version.map(|version| (volume.id, version)));
             });
+            self.supervisor.needs_scrub |= status.needs_scrub;
             if status.has_generations {
                 self.supervisor.voting_term = writer.term;
             } else if hides_scrub

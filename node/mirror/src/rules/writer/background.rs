@@ -7,6 +7,7 @@ use std::time::Duration;
 use godwit_proto::cluster::SyncState;
 use godwit_proto::replica_file::DataGeneration;
 
+use super::audit::Finding;
 use super::catch_up::CatchUp;
 use super::growth::Extension;
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
@@ -36,6 +37,8 @@ pub(super) struct Background {
     /// Until then, a resync is not interrupted by a round.
     turn_end: Duration,
     pub(super) repaired_bytes: u64,
+    /// The last region that a resync has checked against its digest.
+    pub(super) checked: Option<(LinkId, u64)>,
 }
 
 #[derive(Debug)]
@@ -66,6 +69,7 @@ enum Task {
         limit: u64,
     },
     Round(DataGeneration),
+    Audit(Range<u64>),
     Grow {
         added: Range<u64>,
     },
@@ -75,6 +79,7 @@ enum Task {
 enum Outcome {
     Synced,
     Compared(Difference),
+    Audited(Finding),
     Extended(Extension),
 }
 
@@ -92,6 +97,7 @@ impl<M: Medium> Job<M> {
             } => span
                 .compare(&self.primary, *seed, *limit)
                 .map(Outcome::Compared),
+            Task::Audit(left) => Finding::read(&self.primary, left).map(Outcome::Audited),
             Task::Round(_) => self.primary.sync_metadata().map(|()| Outcome::Synced),
             Task::Grow { added } => Extension::prepare(&self.primary, added).map(Outcome::Extended),
         };
@@ -123,9 +129,11 @@ impl<M: Medium> Writer<M> {
             return Some(job);
         }
         self.advance_catch_up(now);
+        self.advance_read_repair(now);
         self.advance_vote(now);
+        self.begin_audit(now);
         if self.failure.is_some() || self.catch_up.is_some() || self.peers.is_empty() {
-            return None;
+            return self.next_reading(now);
         }
         self.begin_scrubs();
         self.background.began = now;
@@ -135,16 +143,24 @@ impl<M: Medium> Writer<M> {
             if self.peers.iter().any(|peer| peer.stage != Stage::Synced) {
                 self.background.cancel_clearing();
             }
-            return self.next_comparison(now).map(|task| self.job(task));
+            let job = self.next_comparison(now).map(|task| self.job(task));
+            return job.or_else(|| self.next_reading(now));
         }
         let task = self
             .next_sync(now)
             .or_else(|| self.begin_round(now).map(Task::Round))
-            .or_else(|| self.next_comparison(now))?;
-        Some(self.job(task))
+            .or_else(|| self.next_comparison(now));
+        task.map(|task| self.job(task))
+            .or_else(|| self.next_reading(now))
     }
 
-    /// The job that grows the volume, if it is due. Unlike the others, it may run during direct writes.
+    /// The next job of an audit, if one is due. It may run during direct writes.
+    pub fn next_reading(&mut self, now: Duration) -> Option<Job<M>> {
+        let left = self.advance_audit(now)?;
+        Some(self.job(Task::Audit(left)))
+    }
+
+    /// The job that grows the volume, if it is due. It may run during direct writes.
     pub fn next_growth(&mut self, now: Duration) -> Option<Job<M>> {
         let added = self.due_growth(now)?;
         Some(self.job(Task::Grow { added }))
@@ -153,10 +169,13 @@ impl<M: Medium> Writer<M> {
     /// When the next comparison or vote is due, unless it waits for a replica.
     #[must_use]
     pub fn next_job_at(&self) -> Option<Duration> {
-        let is_due = self.is_vote_due() || self.catch_up.as_ref().is_some_and(CatchUp::is_due);
+        let is_due = self.is_vote_due()
+            || self.read_repairs.is_due()
+            || self.catch_up.as_ref().is_some_and(CatchUp::is_due);
         is_due
             .then_some(Duration::ZERO)
             .or_else(|| self.comparable().map(|(peer, _)| peer.next_at))
+            .or_else(|| self.next_reading_at())
     }
 
     /// Takes the result of a job.
@@ -172,6 +191,8 @@ impl<M: Medium> Writer<M> {
                 self.background.turn_end = now + turn.min(LONGEST_TURN);
                 self.send_generation(*generation);
             }
+            (Err(error), Task::Compare { span, .. }) => self.comparison_failed(span, error, now),
+            (Ok(Outcome::Audited(finding)), _) => self.take_finding(finding, now),
             (Err(error), _) => self.primary_failed(&error, now),
             // Sending what was read would undo the guest's write, and skipping a hole would miss it. No write can interfere now.
             (Ok(Outcome::Compared(found)), Task::Compare { span, .. })
@@ -207,6 +228,9 @@ impl<M: Medium> Writer<M> {
     }
 
     fn begin_scrubs(&mut self) {
+        if self.is_auditing() {
+            return;
+        }
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
             if self.view.scrub.is_requested
@@ -227,6 +251,7 @@ impl<M: Medium> Writer<M> {
     fn comparable(&self) -> Option<(&Peer, &Span)> {
         let peers = self.peers.iter().filter(|peer| {
             peer.suspect.is_none()
+                && !self.read_repairs.is_active()
                 && peer.backlog.admits_repairs()
                 && peer.queued.repairs < M::QUEUE_BYTES
         });
@@ -252,6 +277,7 @@ impl<M: Medium> Writer<M> {
         let Some(index) = self.peers.iter().position(|peer| peer.link == link) else {
             return;
         };
+        let spreads_damage = self.would_spread_damage(index, &found.repairs);
         let peer = &mut self.peers[index];
         let Some(pass) = &mut peer.pass else { return };
         let Some((is_hole, was_written)) =
@@ -282,6 +308,7 @@ impl<M: Medium> Writer<M> {
             }
             Some(_)
                 if !peer.logged.may_be_overwritten()
+                    || spreads_damage
                     || peer.conflict_bytes > 0 && peer.logged.sync != SyncState::New =>
             {
                 return self.keep_peer(
@@ -345,6 +372,9 @@ impl<M: Medium> Writer<M> {
                 },
                 &mut self.tickets,
             );
+            if !was_scrub && peer.logged.sync == SyncState::New {
+                self.share_digests(index);
+            }
         }
     }
 

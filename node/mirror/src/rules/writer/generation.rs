@@ -152,6 +152,7 @@ impl<M: Medium> Writer<M> {
     }
 
     pub(super) fn send_generation(&mut self, generation: DataGeneration) {
+        self.primary.digests.confirm();
         self.tickets += 1;
         (self.generations.current, self.generations.ticket) = (generation, self.tickets);
         self.generations.rounds_due = self.generations.rounds_due.saturating_sub(1);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{Replication, Scrub, WriterReport};
+use godwit_proto::cluster::{Replication, WriterReport};
 
 use super::{Medium, Pass, Peer, Stage, Writer};
 
@@ -55,16 +55,13 @@ impl<M: Medium> Writer<M> {
             if let (Some(scrub), Stage::Synced) = (&mut peer.pass, peer.stage) {
                 scrub.is_canceled |= view.scrub.canceled > self.view.scrub.canceled;
             }
-            // A reported conflict does not begin another scrub.
-            peer.is_scrubbed &= view.scrub
-                == Scrub {
-                    found_bytes: view.scrub.found_bytes,
-                    ..self.view.scrub
-                };
             peer.logged = logged.clone();
         }
+        self.follow_scrub(view.scrub);
         if view.scrub.count != self.view.scrub.count {
-            self.background.repaired_bytes = 0;
+            // A read may have been repaired since the report.
+            let repaired = &mut self.background.repaired_bytes;
+            *repaired = repaired.saturating_sub(view.scrub.repaired_bytes);
             for peer in &mut self.peers {
                 peer.unreported_bytes = 0;
             }
@@ -237,18 +234,11 @@ impl<M: Medium> Writer<M> {
             }
         }
         reports.extend(self.report_conflict());
-        let mut members = self
-            .peers
-            .iter()
-            .filter(|peer| peer.logged.is_in_sync())
-            .peekable();
-        if view.scrub.is_requested
-            && members.peek().is_some()
-            && members.all(|peer| peer.is_scrubbed && peer.stage == Stage::Synced)
-        {
+        if self.is_scrub_finished() {
             reports.push(WriterReport::Scrubbed {
                 count: view.scrub.count,
                 repaired_bytes: self.background.repaired_bytes,
+                digests: self.audit_result(),
                 conflict_bytes: self
                     .peers
                     .iter()

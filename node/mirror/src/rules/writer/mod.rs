@@ -4,6 +4,7 @@
 //! requests. It calls [`Writer::tick`] regularly, runs one [`Job`] at a time without blocking other calls, and proposes
 //! [`Writer::reports`] to the log until [`Writer::set_view`] shows their effect.
 
+mod audit;
 mod background;
 mod catch_up;
 mod equality;
@@ -14,6 +15,7 @@ mod idle;
 mod marks;
 mod membership;
 mod prediction;
+mod read_repair;
 mod vote;
 
 use std::collections::BTreeMap;
@@ -58,6 +60,8 @@ pub struct Writer<M> {
     marking: marks::Marking,
     generations: generation::Generations,
     vote: Option<vote::Vote>,
+    audit: audit::Audit,
+    read_repairs: read_repair::ReadRepairs,
     catch_up: Option<catch_up::CatchUp>,
     /// Whether a guest may have read the primary.
     is_in_use: bool,
@@ -86,6 +90,8 @@ impl<M: Medium> Writer<M> {
             seal: primary.seal(),
             generations: generation::Generations::new(primary.generation()),
             vote: None,
+            audit: audit::Audit::Idle,
+            read_repairs: read_repair::ReadRepairs::default(),
             catch_up: None,
             is_in_use: true,
             primary,
@@ -108,6 +114,7 @@ impl<M: Medium> Writer<M> {
             failure: None,
         };
         writer.set_view(view, None, now);
+        writer.check_for_restore();
         Some(writer)
     }
 
@@ -123,14 +130,14 @@ impl<M: Medium> Writer<M> {
         self.tickets
     }
 
-    /// Whether the caller may write to the primary directly, because there is no other replica. Such writes must have finished
+    /// Whether the caller may write to `ranges` directly, because there is no other replica. Such writes must have finished
     /// before the next call of [`Writer::next_job`].
-    pub fn allow_bypass(&mut self) -> bool {
+    pub fn allow_bypass(&mut self, ranges: &[Range<u64>]) -> bool {
         let is_alone = self.peers.is_empty() && self.failure.is_none();
         if is_alone {
             (self.seal, self.prediction.ticket) = (0, None);
         }
-        is_alone
+        is_alone && self.note_direct_writes(ranges)
     }
 
     /// Whether the next write or flush may start.
@@ -216,6 +223,7 @@ impl<M: Medium> Writer<M> {
         }
         self.seal = 0;
         self.background.cancel_clearing();
+        self.cancel_audit();
         for peer in &mut self.peers {
             peer.disconnect(now, &format!("the primary's disk failed: {error}"), true);
         }
@@ -399,9 +407,12 @@ impl<M: Medium> Writer<M> {
             }
             Response::Pong(RECEIPT) => peer.backlog.receive(now)?,
             Response::Pong(ticket) if is_valid(ticket) => peer.applied = peer.applied.max(ticket),
-            Response::Data(data) if peer.is_reading => {
-                peer.is_reading = false;
-                self.vote.as_mut()?.receive(peer.link, data)?;
+            Response::Data(data) if peer.is_reading => match self.read_repairs.awaited(peer.link) {
+                Some(response) => (*response, peer.is_reading) = (Some(data), false),
+                None => peer.is_reading = self.vote.as_mut()?.receive(peer.link, data)?,
+            },
+            Response::Recalled(digest) if peer.is_reading => {
+                self.vote.as_mut()?.receive_digest(peer.link, digest)?;
             }
             response => {
                 if let Response::Digests(digests) = &response {
@@ -414,6 +425,7 @@ impl<M: Medium> Writer<M> {
     }
 
     fn mirror(&mut self, change: &Change) {
+        self.read_repairs.note_write(&change.range());
         if let Some(vote) = &mut self.vote {
             vote.note_write(&change.range());
         }

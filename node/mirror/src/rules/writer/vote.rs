@@ -1,6 +1,7 @@
 //! Decides which replica is right where a scrub has found a difference (REP-16).
 //!
 //! All replicas are read at the same place in the stream of writes, so a difference between these readings is damage.
+//! A region with a stored digest is read as a whole, and a reading that matches the digest needs no majority (REP-23).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,17 +12,54 @@ use bytes::Bytes;
 use godwit_proto::cluster::VolumeReplica;
 
 use super::{Change, LinkId, Medium, Peer, Request, Stage, Writer};
+use crate::rules::compare::overlap;
+use crate::rules::digests::{EMPTY, NONE, contribution};
 
 #[derive(Debug)]
 pub(super) struct Vote {
     /// The connection whose scrub waits for the result.
     caller: LinkId,
+    /// The difference that it has found, within one region.
+    suspect: Range<u64>,
+    /// What is read.
     range: Range<u64>,
-    primary: Bytes,
-    /// Empty if the replica could not read the range, or has yet to respond.
-    others: BTreeMap<LinkId, Bytes>,
+    primary: Reading,
+    others: BTreeMap<LinkId, Reading>,
     /// The bytes that the guest has written since. A repair would undo that.
     written: Vec<bool>,
+}
+
+#[derive(Debug, Default)]
+struct Reading {
+    /// The replica's stored digest of the region.
+    digest: u64,
+    /// A chunk is empty if the replica could not read it.
+    chunks: Vec<Bytes>,
+}
+
+impl Reading {
+    /// The block at this distance from the start.
+    fn block<M: Medium>(&self, start: usize) -> Option<&[u8]> {
+        let (chunk, block) = (M::CHUNK_BYTES as usize, M::BLOCK_BYTES as usize);
+        self.chunks
+            .get(start / chunk)?
+            .chunks(block)
+            .nth(start % chunk / block)
+    }
+
+    /// Whether this reading of a whole region matches its digest.
+    fn is_intact<M: Medium>(&self, region: &Range<u64>) -> bool {
+        let parts = chunks::<M>(region).zip(&self.chunks);
+        let digest = parts.fold(EMPTY, |sum, (range, data)| {
+            sum ^ contribution::<M>(range.start, data)
+        });
+        digest == self.digest && !self.chunks.iter().any(Bytes::is_empty)
+    }
+}
+
+fn chunks<M: Medium>(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let starts = range.clone().step_by(M::CHUNK_BYTES as usize);
+    starts.map(|start| start..range.end.min(start + M::CHUNK_BYTES))
 }
 
 impl Vote {
@@ -31,11 +69,27 @@ impl Vote {
         self.written[index(range.start)..index(range.end)].fill(true);
     }
 
+    /// Returns whether more data will follow. `None` if the response does not fit.
+    pub(super) fn receive(&mut self, link: LinkId, data: Bytes) -> Option<bool> {
+        let (own, theirs) = (
+            &self.primary.chunks,
+            &mut self.others.get_mut(&link)?.chunks,
+        );
+        let length = own.get(theirs.len())?.len();
+        theirs.push(Some(data).filter(|data| [0, length].contains(&data.len()))?);
+        Some(theirs.len() < own.len())
+    }
+
     /// `None` if the response does not fit.
-    pub(super) fn receive(&mut self, link: LinkId, data: Bytes) -> Option<()> {
-        *self.others.get_mut(&link)? =
-            Some(data).filter(|data| [0, self.primary.len()].contains(&data.len()))?;
+    pub(super) fn receive_digest(&mut self, link: LinkId, digest: u64) -> Option<()> {
+        self.others.get_mut(&link)?.digest = digest;
         Some(())
+    }
+
+    /// Whether all replicas have the same digest. A replica that has missed a write still matches its own.
+    fn has_digest(&self) -> bool {
+        let digest = self.primary.digest;
+        digest != NONE && self.others.values().all(|other| other.digest == digest)
     }
 }
 
@@ -48,6 +102,7 @@ impl<M: Medium> Writer<M> {
             && !self.peers.iter().any(is_awaited)
             && !self.view.is_handover_open
             && self.failure.is_none()
+            && !self.read_repairs.is_active()
     }
 
     /// Begins or finishes a vote. Unlike a job, it blocks the guest during its I/O, but it runs only for suspect blocks.
@@ -55,42 +110,62 @@ impl<M: Medium> Writer<M> {
         if !self.is_vote_due() {
             return;
         }
-        let result = match self.vote.take() {
-            Some(vote) => self.finish_vote(&vote),
-            None => self.begin_vote(),
+        let Some(vote) = self.vote.take() else {
+            return self.begin_vote(now);
         };
-        if let Err(error) = result {
+        if let Err(error) = self.finish_vote(&vote) {
             self.primary_failed(&error, now);
         }
     }
 
-    fn begin_vote(&mut self) -> io::Result<()> {
+    fn begin_vote(&mut self, now: Duration) {
         let mut suspects = self
             .peers
             .iter()
             .filter_map(|peer| Some((peer.link, peer.suspect.clone()?)));
-        let Some((caller, range)) = suspects.next() else {
-            return Ok(());
+        let Some((caller, mut suspect)) = suspects.next() else {
+            return;
         };
-        let primary = self.primary.medium().read(range.clone())?;
+        let region = suspect.start / M::REGION_BYTES;
+        let whole = region * M::REGION_BYTES..self.size().min((region + 1) * M::REGION_BYTES);
+        suspect.end = suspect.end.min(whole.end);
+        let digest = self.primary.digests.of(region);
+        let range = if digest == NONE {
+            suspect.clone()
+        } else {
+            whole
+        };
+        let mut primary = Reading {
+            digest,
+            chunks: Vec::new(),
+        };
+        for chunk in chunks::<M>(&range) {
+            match self.primary.medium().read(chunk.clone()) {
+                Ok(data) => primary.chunks.push(data),
+                Err(error) => return self.read_failed(chunk.start, error, now),
+            }
+        }
         let mut others = BTreeMap::new();
         for peer in self
             .peers
             .iter_mut()
             .filter(|peer| peer.stage >= Stage::Draining && !peer.is_legacy)
         {
-            peer.send(Request::Read(range.clone()));
+            if digest != NONE {
+                peer.send(Request::Recall(region));
+            }
+            chunks::<M>(&range).for_each(|chunk| peer.send(Request::Read(chunk)));
             peer.is_reading = true;
-            others.insert(peer.link, Bytes::new());
+            others.insert(peer.link, Reading::default());
         }
         self.vote = Some(Vote {
             caller,
+            suspect,
+            written: vec![false; (range.end - range.start) as usize],
             range,
-            written: vec![false; primary.len()],
             primary,
             others,
         });
-        Ok(())
     }
 
     fn finish_vote(&mut self, vote: &Vote) -> io::Result<()> {
@@ -110,50 +185,71 @@ impl<M: Medium> Writer<M> {
                 .replica(self.me.replica)
                 .map(|own| (own, &vote.primary)),
         );
+        let intact = readings.iter().find(|(_, reading)| {
+            vote.has_digest() && !self.view.has_dispute() && reading.is_intact::<M>(&vote.range)
+        });
         let (mut repairs, mut conflict_bytes, mut is_primary_damaged) = (Vec::new(), 0, false);
-        for start in (0..vote.primary.len()).step_by(M::BLOCK_BYTES as usize) {
-            let block = start..vote.primary.len().min(start + M::BLOCK_BYTES as usize);
-            let (own, written) = (&vote.primary[block.clone()], &vote.written[block.clone()]);
+        for (index, written) in vote.written.chunks(M::BLOCK_BYTES as usize).enumerate() {
+            let start = index * M::BLOCK_BYTES as usize;
+            let (offset, bytes) = (vote.range.start + start as u64, written.len() as u64);
+            let own = vote.primary.block::<M>(start);
             let versions = readings
                 .iter()
-                .map(|(replica, data)| Some((*replica, data.get(block.clone())?)));
+                .map(|(replica, reading)| Some((*replica, reading.block::<M>(start)?)));
             if versions
                 .clone()
-                .all(|found| found.is_some_and(|(_, data)| data == own))
+                .all(|found| found.map(|(_, data)| data) == own)
                 || !written.contains(&false)
             {
                 continue;
             }
-            let Some(right) = majority(versions.flatten()) else {
-                conflict_bytes += block.len() as u64;
+            // The scrub counts the rest of the region when it gets there.
+            let suspect_bytes =
+                bytes * u64::from(overlap(&vote.suspect, &(offset..offset + bytes)));
+            let proven = intact.and_then(|(_, reading)| reading.block::<M>(start));
+            let Some(right) = proven.or_else(|| majority(versions.flatten())) else {
+                conflict_bytes += suspect_bytes;
                 continue;
             };
-            let offset = vote.range.start + start as u64;
-            let present = self
-                .primary
-                .medium()
-                .read(offset..offset + block.len() as u64)?;
+            let present = self.primary.medium().read(offset..offset + bytes)?;
             let merged =
-                (0..block.len()).map(|at| if written[at] { present[at] } else { right[at] });
+                (0..written.len()).map(|at| if written[at] { present[at] } else { right[at] });
             let repair = Change::Write(offset, merged.collect());
-            if right != own {
+            if Some(right) != own {
                 (self.seal, is_primary_damaged) = (0, true);
                 // In a full pool, for example. The good replicas must then be protected as in any conflict.
                 if self.primary.medium().apply(&repair).is_err() {
-                    conflict_bytes += block.len() as u64;
+                    conflict_bytes += suspect_bytes;
                     continue;
                 }
             }
-            self.background.repaired_bytes += block.len() as u64;
+            self.background.repaired_bytes += bytes;
             repairs.push(repair);
         }
+        let region = vote.range.start / M::REGION_BYTES;
         // The others mark what they are sent. After a power cut, the resync of those marks must not copy the damage to them.
         if is_primary_damaged {
+            self.primary.digests.forget_reading(region);
+            if !vote.has_digest() {
+                self.primary.digests.set(region, NONE);
+            }
             self.primary.medium().sync()?;
         }
         repairs.iter().for_each(|repair| self.mirror(repair));
+        // A repair erases the digest of the other replicas, as any change does.
+        if vote.has_digest() && !repairs.is_empty() {
+            let record = Request::Record(region, vec![self.primary.digests.of(region)]);
+            let voters = self
+                .peers
+                .iter_mut()
+                .filter(|peer| vote.others.contains_key(&peer.link));
+            voters.for_each(|peer| peer.send(record.clone()));
+        }
         self.peers[caller].note_conflict(conflict_bytes);
-        self.peers[caller].suspect = None;
+        self.peers[caller].suspect.take_if(|left| {
+            left.start = vote.suspect.end;
+            left.is_empty()
+        });
         self.advance_pass(caller);
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Samples of replicated volumes.
 
 use godwit_proto::cluster::{
-    DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaProblem, ReplicaServer, Replication,
-    SyncState, VolumeReplica, VolumeWriter, WriterReport,
+    DesiredVolume, DigestCheck, ReplicaChange, ReplicaCommand, ReplicaProblem, ReplicaServer,
+    Replication, SyncState, VolumeReplica, VolumeWriter, WriterReport,
 };
 use godwit_proto::replica_file::DataGeneration;
 
@@ -73,7 +73,25 @@ pub(super) fn records() -> Vec<Sample> {
     found.scrub.barred_term = 16;
     let copy = &mut found.replicas[1];
     (copy.is_discarded, copy.is_disputed, copy.source) = (true, true, Some(1));
+    let digests = Some(DigestCheck {
+        verified_bytes: 17,
+        changed_bytes: 18,
+        unreadable_bytes: 19,
+        first_damage: Some(20),
+    });
+    let mut damaged = volume.clone();
+    let scrub = &mut damaged.replication.as_mut().unwrap().scrub;
+    (scrub.uses_digests, scrub.digests) = (true, digests);
     let changes = [
+        (
+            "damage",
+            report(WriterReport::Scrubbed {
+                count: 8,
+                repaired_bytes: 0,
+                conflict_bytes: 0,
+                digests,
+            }),
+        ),
         ("cancel-scrub", ReplicaChange::CancelScrub),
         ("set-wanted", ReplicaChange::SetWanted(2)),
         ("move-pool", ReplicaChange::MovePool(POOL)),
@@ -119,6 +137,7 @@ pub(super) fn records() -> Vec<Sample> {
                 count: 8,
                 repaired_bytes: bytes,
                 conflict_bytes: 0,
+                digests: None,
             }),
         ),
         ("confirm", ReplicaChange::Confirm(replica, version)),
@@ -138,6 +157,7 @@ pub(super) fn records() -> Vec<Sample> {
                 count: 8,
                 repaired_bytes: 0,
                 conflict_bytes: bytes,
+                digests: None,
             }),
         ),
     ];
@@ -153,6 +173,7 @@ pub(super) fn records() -> Vec<Sample> {
     let mut scrubbing = volume.clone();
     scrubbing.replication.as_mut().unwrap().scrub.found_bytes = Some(bytes);
     let objects = [
+        record("volume-with-damage", damaged),
         record("volume-with-early-conflict", scrubbing),
         record("volume-with-canceled-scrub", canceled),
         record("volume-with-replicas", volume),

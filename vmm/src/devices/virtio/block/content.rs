@@ -83,12 +83,22 @@ impl DiskContent {
     /// The kernel's error, or `give_up` returned true while a replica was awaited.
     pub(crate) fn commit<'a>(
         &self,
-        mut pages: impl Iterator<Item = (u64, &'a [u8])>,
+        pages: impl Iterator<Item = (u64, &'a [u8])>,
         give_up: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        let bypass = self.mirror.as_ref().and_then(|mirror| mirror.bypass());
+        let pages: Vec<_> = pages.collect();
+        let ranges: Vec<_> = pages
+            .iter()
+            .map(|(number, bytes)| number * PAGE..number * PAGE + bytes.len() as u64)
+            .collect();
+        let bypass = self
+            .mirror
+            .as_ref()
+            .and_then(|mirror| mirror.bypass(&ranges));
         let Some(mirror) = self.mirror.as_ref().filter(|_| bypass.is_none()) else {
-            pages.try_for_each(|(number, bytes)| self.write(number, bytes))?;
+            pages
+                .into_iter()
+                .try_for_each(|(number, bytes)| self.write(number, bytes))?;
             return self.sync();
         };
         let give_up = || give_up() || mirror.is_blocked();

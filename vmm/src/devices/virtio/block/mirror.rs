@@ -1,4 +1,4 @@
-//! The interface through which a disk's writes reach its other replicas. Reads always go to the disk's own file.
+//! The interface through which a disk's writes reach its other replicas. Reads go to the disk's own file.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 /// Mirrors a disk. A method with `give_up` may block, and returns `None` without success once that function returns true.
 pub trait DiskMirror: Debug + Send + Sync {
-    /// Allows one write or flush directly on the file, if there is no other replica. The caller keeps the result until that
-    /// has finished.
-    fn bypass(&self) -> Option<Arc<()>>;
+    /// Allows a flush, or changes of `ranges`, directly on the file, if there is no other replica. The caller keeps the result
+    /// until that has finished.
+    fn bypass(&self, ranges: &[Range<u64>]) -> Option<Arc<()>>;
     /// Counts a write to the page cache, mirrored or direct, against the limit for unsynced data (REP-20).
     fn note_write(&self, _range: Range<u64>) {}
     /// How long to wait before the next request, if those writes are ahead of the host's disk.
@@ -43,6 +43,8 @@ pub trait DiskMirror: Debug + Send + Sync {
     ) -> Option<io::Result<()>>;
     /// As [`DiskMirror::write`], for zeros.
     fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>>;
+    /// Repeats a read that has failed, and repairs the file from another replica. Returns the start of `range`, at least one byte.
+    fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>>;
     /// Starts a flush of the other replicas, and returns its ticket. The caller syncs the file.
     fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64>;
     /// Reports that the file was synced for this ticket.

@@ -8,6 +8,7 @@
 
 mod deferred;
 mod mirrored;
+mod reread;
 
 use std::collections::VecDeque;
 use std::io;
@@ -37,6 +38,7 @@ use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
 use crate::fence::{self, Fence};
 use crate::memory::GuestMemory;
+use crate::memory::iovec::Segment;
 
 const KICK: u64 = 0;
 const FINISHED: u64 = 1;
@@ -79,6 +81,8 @@ pub(super) struct Pending {
     bypass: Option<Arc<()>>,
     /// Whether it was announced to the mirror as a sync.
     is_sync: bool,
+    /// The destination of a read that a mirror may have to repeat.
+    buffers: Vec<Segment>,
 }
 
 /// The state that the worker shares with the device.
@@ -249,6 +253,7 @@ impl BlockWorker {
                 std::thread::sleep(Duration::from_millis(1));
             }
             self.answer_finished()?;
+            self.repeat_failed_reads(&|| poller.stop_requested())?;
             // No event announces a request that the kernel rejected or completed only in part, or one
             // that is left in a queue.
             if budget == 0 || self.engine.has_queued() {
@@ -283,6 +288,7 @@ impl BlockWorker {
             ticket: None,
             bypass: None,
             is_sync: false,
+            buffers: Vec::new(),
         };
         let action = match request.action {
             Ok(action) => action,
@@ -313,6 +319,9 @@ impl BlockWorker {
                 pending.kind = Kind::Read;
                 pending.offset = offset;
                 pending.bytes = chain::total_len(&self.chain.writable);
+                if self.shared.mirror.is_some() {
+                    pending.buffers.clone_from(&self.chain.writable);
+                }
                 let alone = self.alone();
                 self.engine
                     .read(offset, &self.chain.writable, alone, pending)

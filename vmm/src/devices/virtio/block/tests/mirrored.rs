@@ -23,7 +23,7 @@ struct Remote {
 }
 
 impl DiskMirror for Remote {
-    fn bypass(&self) -> Option<Arc<()>> {
+    fn bypass(&self, _: &[Range<u64>]) -> Option<Arc<()>> {
         None
     }
     fn prepare_write(&self, range: Range<u64>) -> bool {
@@ -49,6 +49,9 @@ impl DiskMirror for Remote {
     fn zero(&self, range: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
         self.changes.lock().unwrap().push((range, Vec::new()));
         Some(Ok(()))
+    }
+    fn reread(&self, _: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
+        Some(Err(io::ErrorKind::Unsupported.into()))
     }
     fn flush(&self, _: &dyn Fn() -> bool) -> Option<u64> {
         Some(self.tickets.fetch_add(1, SeqCst) + 1)

@@ -42,7 +42,17 @@ impl BlockWorker {
             .mirror
             .as_ref()
             .filter(|_| !matches!(action, Action::Read { .. } | Action::Identify))?;
-        pending.bypass = mirror.bypass();
+        pending.bypass = match action {
+            Action::Write { offset } => {
+                let range = *offset..offset + chain::total_len(&self.chain.readable);
+                mirror.bypass(std::slice::from_ref(&range))
+            }
+            Action::Discard(ranges) | Action::WriteZeroes(ranges) => {
+                let ranges = ranges.iter().map(|one| one.offset..one.offset + one.len);
+                mirror.bypass(&ranges.collect::<Vec<_>>())
+            }
+            Action::Flush | Action::Read { .. } | Action::Identify => mirror.bypass(&[]),
+        };
         let is_bypass = pending.bypass.is_some();
         if is_bypass && (matches!(action, Action::Flush) || self.durable()) {
             pending.begin_sync(&**mirror);
@@ -143,7 +153,11 @@ impl BlockWorker {
         };
         match (&self.shared.mirror, &result, pending.ticket) {
             (Some(mirror), Ok(()), Some(ticket)) => mirror.synced(ticket),
-            (Some(mirror), Err(error), _) if is_disk_fault(error) && mirror.failed(error) => {
+            // `repeat_failed_reads` takes a read from here.
+            (Some(mirror), Err(error), _)
+                if is_disk_fault(error)
+                    && (!pending.buffers.is_empty() || mirror.failed(error)) =>
+            {
                 pending.ticket = NEVER;
             }
             _ => return self.conclude(&pending, result),

@@ -1,0 +1,280 @@
+//! The digests that a replica stores for the regions that have not changed since a scrub (REP-23).
+//!
+//! A change erases its region's digest only in memory. On the disk, the region's mark covers the stale digest, which is erased
+//! before the mark is cleared. So a digest costs a write no sync, and a mark without a write costs no digest.
+
+use std::io;
+use std::ops::Range;
+
+use godwit_proto::replica_file::{DIGEST_STATE_OFFSET, DIGESTS_OFFSET, SECTOR_BYTES};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Medium, Regions};
+
+/// The numbers in a sector, before its checksum.
+const SLOTS: usize = SECTOR_BYTES / 8 - 1;
+/// Stands for a missing digest.
+pub(crate) const NONE: u64 = 0;
+/// The digest of a region of zeros.
+pub(crate) const EMPTY: u64 = u64::MAX;
+
+/// What `data` at `offset` contributes to the digest of its region, by XOR. Zeros contribute nothing, so holes need no reading.
+pub(crate) fn contribution<M: Medium>(offset: u64, data: &[u8]) -> u64 {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    data.chunks(M::BLOCK_BYTES as usize)
+        .zip(offset / M::BLOCK_BYTES..)
+        .filter(|(block, _)| **block != ZEROS[..block.len()])
+        .fold(0, |sum, (block, number)| {
+            let digest = xxh3_64_with_seed(block, 0);
+            let placed = [digest, number].map(u64::to_le_bytes);
+            sum ^ xxh3_64_with_seed(placed.as_flattened(), 0)
+        })
+}
+
+/// Which of the digests on the disk are valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Validity {
+    /// None. Direct writes set no marks, and a process of format version 3 clears marks without erasing digests.
+    Nothing,
+    Unmarked,
+    /// All, because nothing was written since the data had this modification time.
+    All(u64),
+}
+
+/// The digests of one open replica.
+#[derive(Debug)]
+pub(super) struct Digests<M> {
+    medium: M,
+    /// By region. Each is valid, or [`NONE`].
+    table: Vec<u64>,
+    /// What the scrub in progress has read, by region; [`NONE`] where the content has changed since it began.
+    pub(super) readings: Vec<u64>,
+    /// The disk never claims more than this.
+    validity: Validity,
+    /// The regions whose digests differ from the file's, and those that are in the file and not synced.
+    dirty: Regions,
+    staged: Regions,
+}
+
+impl<M: Medium> Digests<M> {
+    /// The caller syncs the metadata before it changes anything.
+    pub(super) fn load(medium: M, marks: &Regions) -> io::Result<Self> {
+        let validity = match read(&medium, DIGEST_STATE_OFFSET) {
+            Some([1, ..]) => Validity::Unmarked,
+            Some([2, modified, ..]) => Validity::All(modified),
+            _ => Validity::Nothing,
+        };
+        let mut digests = Self {
+            medium,
+            table: Vec::new(),
+            readings: Vec::new(),
+            validity,
+            dirty: Regions::default(),
+            staged: Regions::default(),
+        };
+        // After a failed read or sync, the disk may have another state.
+        digests.write_validity(validity)?;
+        if validity != Validity::Nothing {
+            let regions = digests.regions();
+            for first in (0..regions).step_by(SLOTS) {
+                let found = read(&digests.medium, sector_offset(first / SLOTS as u64));
+                if found.is_none() {
+                    // It may be readable again when its digests are stale.
+                    let end = regions.min(first + SLOTS as u64);
+                    digests.dirty.insert(first..end);
+                }
+                digests.table.extend(found.unwrap_or([NONE; SLOTS]));
+            }
+            digests.table.truncate(regions as usize);
+        }
+        if validity == Validity::Unmarked {
+            for region in (0..digests.regions()).filter(|region| marks.contains(*region)) {
+                digests.set(region, NONE);
+            }
+        }
+        Ok(digests)
+    }
+
+    pub(super) fn of(&self, region: u64) -> u64 {
+        self.table.get(region as usize).copied().unwrap_or(NONE)
+    }
+
+    pub(super) fn all(&self) -> &[u64] {
+        &self.table
+    }
+
+    /// Changes a digest in memory.
+    pub(super) fn set(&mut self, region: u64, digest: u64) {
+        if self.of(region) != digest {
+            let index = region as usize;
+            self.table.resize(self.table.len().max(index + 1), NONE);
+            self.table[index] = digest;
+            self.dirty.insert(region..region + 1);
+        }
+    }
+
+    /// Takes the writer's digests from region `first` on.
+    pub(super) fn record(&mut self, first: u64, digests: &[u64]) -> io::Result<()> {
+        for (region, digest) in (first..self.regions()).zip(digests) {
+            self.set(region, *digest);
+        }
+        self.save()
+    }
+
+    pub(super) fn forget_reading(&mut self, region: u64) {
+        if let Some(reading) = self.readings.get_mut(region as usize) {
+            *reading = NONE;
+        }
+    }
+
+    /// Prepares a change of regions that are durably marked before it.
+    pub(super) fn before_change(&mut self, regions: Range<u64>) -> io::Result<()> {
+        if let Validity::All(_) = self.validity {
+            self.restrict(Validity::Unmarked)?;
+        }
+        let known = self.table.len().max(self.readings.len()) as u64;
+        for region in regions.start..regions.end.min(known) {
+            self.set(region, NONE);
+            self.forget_reading(region);
+        }
+        Ok(())
+    }
+
+    /// Prepares a change without a mark. A crash then loses all digests.
+    pub(super) fn before_direct_change(&mut self, regions: Range<u64>) -> io::Result<()> {
+        self.restrict(Validity::Nothing)?;
+        self.before_change(regions)
+    }
+
+    /// Prepares the clearing of all marks except `keep`. Usually the generations since the last write have done the work.
+    pub(super) fn before_clear(&mut self, keep: &Regions) -> io::Result<()> {
+        let is_covered = self.dirty.is_subset(keep) && self.staged.is_subset(keep);
+        match is_covered || self.validity == Validity::Nothing {
+            true => Ok(()),
+            false => self.save(),
+        }
+    }
+
+    /// Writes the changed digests, ahead of a sync of the metadata that is due anyway. [`Self::confirm`] follows that.
+    pub(super) fn stage(&mut self) {
+        if self.validity != Validity::Nothing {
+            // They stay dirty then, and `save` handles the error.
+            drop(self.write_table());
+        }
+    }
+
+    pub(super) fn confirm(&mut self) {
+        self.staged = Regions::default();
+    }
+
+    /// Stores the digests.
+    pub(super) fn save(&mut self) -> io::Result<()> {
+        self.save_as(match self.validity {
+            Validity::Nothing => Validity::Unmarked,
+            known => known,
+        })
+    }
+
+    /// Stores the digests, so that those of marked regions stay valid too. The data that they describe is durable.
+    pub(super) fn seal(&mut self) -> io::Result<()> {
+        self.save_as(Validity::All(self.medium.modified()?))
+    }
+
+    /// Whether no program has written to the data since [`Self::seal`].
+    pub(super) fn is_sealed(&self) -> bool {
+        let modified = self.medium.modified();
+        modified.is_ok_and(|time| self.validity == Validity::All(time))
+    }
+
+    /// Drops all digests, because they may describe other content.
+    pub(super) fn discard(&mut self) -> io::Result<()> {
+        self.dirty.insert(0..self.table.len() as u64);
+        self.table.clear();
+        self.restrict(Validity::Nothing)
+    }
+
+    fn save_as(&mut self, validity: Validity) -> io::Result<()> {
+        if self.table.is_empty() {
+            return self.restrict(Validity::Nothing);
+        }
+        if self.validity == Validity::Nothing {
+            self.dirty.insert(0..self.regions());
+        }
+        let saved = self.write_table().and_then(|()| {
+            if self.staged != Regions::default() {
+                self.medium.sync_metadata()?;
+                self.confirm();
+            }
+            let before = std::mem::replace(&mut self.validity, validity);
+            self.write_validity(validity)?;
+            match before {
+                Validity::Nothing => self.medium.sync_metadata(),
+                _ => Ok(()),
+            }
+        });
+        // In a full pool, for example. A replica works without digests.
+        saved.or_else(|error| {
+            tracing::warn!(%error, "cannot store the digests of a replica; the next scrub will retry");
+            self.restrict(Validity::Nothing)
+        })
+    }
+
+    fn write_table(&mut self) -> io::Result<()> {
+        // A sync that was not confirmed may have failed.
+        self.dirty.union(&self.staged);
+        let slots = SLOTS as u64;
+        for sector in 0..(self.dirty.0.len() as u64 * 8).div_ceil(slots) {
+            let regions = sector * slots..(sector + 1) * slots;
+            if regions.clone().any(|region| self.dirty.contains(region)) {
+                let digests = regions.map(|region| self.of(region));
+                write(&self.medium, sector_offset(sector), digests)?;
+            }
+        }
+        self.staged = std::mem::take(&mut self.dirty);
+        Ok(())
+    }
+
+    fn restrict(&mut self, validity: Validity) -> io::Result<()> {
+        if self.validity != validity {
+            self.write_validity(validity)?;
+            self.medium.sync_metadata()?;
+            self.validity = validity;
+        }
+        Ok(())
+    }
+
+    fn write_validity(&self, validity: Validity) -> io::Result<()> {
+        let numbers = match validity {
+            Validity::Nothing => [0, 0],
+            Validity::Unmarked => [1, 0],
+            Validity::All(modified) => [2, modified],
+        };
+        write(&self.medium, DIGEST_STATE_OFFSET, numbers.into_iter())
+    }
+
+    fn regions(&self) -> u64 {
+        self.medium.size().div_ceil(M::REGION_BYTES)
+    }
+}
+
+const fn sector_offset(sector: u64) -> u64 {
+    DIGESTS_OFFSET + sector * SECTOR_BYTES as u64
+}
+
+/// `None` if the sector is missing or damaged. Damaged metadata must not look like damaged data.
+fn read(medium: &impl Medium, offset: u64) -> Option<[u64; SLOTS]> {
+    let sector = medium.read_sector(offset).ok()?;
+    let number = |slot: usize| u64::from_le_bytes(sector.as_chunks().0[slot]);
+    let is_intact = number(SLOTS) == xxh3_64_with_seed(&sector[..SLOTS * 8], offset);
+    is_intact.then(|| std::array::from_fn(number))
+}
+
+fn write(medium: &impl Medium, offset: u64, numbers: impl Iterator<Item = u64>) -> io::Result<()> {
+    let mut sector = [0; SECTOR_BYTES];
+    let (slots, checksum) = sector.split_at_mut(SLOTS * 8);
+    for (slot, number) in slots.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *slot = number.to_le_bytes();
+    }
+    checksum.copy_from_slice(&xxh3_64_with_seed(slots, offset).to_le_bytes());
+    medium.write_sector(offset, &sector)
+}
