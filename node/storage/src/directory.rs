@@ -233,6 +233,11 @@ impl Directory {
         })
     }
 
+    /// See [`godwit_system::extents::unshare_single_blocks`].
+    pub(crate) fn unshare_single_blocks(&self) -> io::Result<()> {
+        godwit_system::extents::unshare_single_blocks(&self.file)
+    }
+
     /// The other users who can replace files of this directory, if there are any.
     pub(crate) fn other_writers(&self) -> io::Result<Option<String>> {
         Ok(other_writers(&self.file.metadata()?))

@@ -37,6 +37,9 @@ impl Storage {
         let directory = self.open_or_mark_pool(pool, volumes, exists)?;
         if pool.kind == godwit_proto::cluster::PoolKind::Local {
             crate::metadata_reserve::fill(&directory);
+            if let Err(error) = directory.unshare_single_blocks() {
+                tracing::trace!(%error, "cannot set the copy-on-write extent size of a pool");
+            }
         }
         let capacity = directory.capacity().ok().map(|capacity| PoolRoom {
             pool: pool.id.to_string(),

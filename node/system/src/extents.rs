@@ -16,6 +16,7 @@ const FS_IOC_FSGETXATTR: Opcode = opcode::read::<Attributes>(b'X', 31);
 const FS_IOC_FSSETXATTR: Opcode = opcode::write::<Attributes>(b'X', 32);
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 const FS_XFLAG_COWEXTSIZE: u32 = 0x1_0000;
+const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 
 const BATCH_EXTENTS: usize = 256;
 /// Limits a measurement to a few milliseconds.
@@ -74,18 +75,36 @@ pub fn share_range(from: &File, to: &File, range: Range<u64>) -> io::Result<()> 
     Ok(unsafe { ioctl(to, Updater::<FICLONERANGE, _>::new(&mut request)) }?)
 }
 
-/// Makes a write to a shared block allocate only that block. By default, XFS sets 32 aside for several minutes.
+/// Makes a write to a shared block allocate only that block, in the files that are created in `directory` from now on. By default, XFS
+/// sets 32 blocks aside and counts them as used, so a few scattered writes double the size of a file. An existing setting is kept.
 ///
 /// # Errors
-/// The file system has no such setting.
-pub fn unshare_single_blocks(file: &File) -> io::Result<()> {
+/// The file system is XFS without reflinks, or the directory belongs to another user.
+pub fn unshare_single_blocks(directory: &File) -> io::Result<()> {
+    let file_system = rustix::fs::fstatfs(directory)?;
+    if file_system.f_type as u32 != XFS_SUPER_MAGIC {
+        return Ok(());
+    }
     let mut attributes = Attributes::default();
     // SAFETY: the structure has the layout that this request writes, and all values of its fields are valid.
-    unsafe { ioctl(file, Updater::<FS_IOC_FSGETXATTR, _>::new(&mut attributes)) }?;
+    unsafe {
+        ioctl(
+            directory,
+            Updater::<FS_IOC_FSGETXATTR, _>::new(&mut attributes),
+        )
+    }?;
+    if attributes.flags & FS_XFLAG_COWEXTSIZE != 0 {
+        return Ok(());
+    }
     attributes.flags |= FS_XFLAG_COWEXTSIZE;
-    attributes.cow_extent_bytes = rustix::fs::fstatvfs(file)?.f_frsize as u32;
+    attributes.cow_extent_bytes = file_system.f_bsize as u32;
     // SAFETY: the structure has the layout that this request reads.
-    Ok(unsafe { ioctl(file, Updater::<FS_IOC_FSSETXATTR, _>::new(&mut attributes)) }?)
+    Ok(unsafe {
+        ioctl(
+            directory,
+            Updater::<FS_IOC_FSSETXATTR, _>::new(&mut attributes),
+        )
+    }?)
 }
 
 /// The bytes that deleting the file would free. For a very fragmented file, this is extrapolated from its first extents.

@@ -5,8 +5,8 @@ use std::io;
 use std::time::Instant;
 
 use godwit_control_plane::volumes::{ReplicaAction, Seed};
-use godwit_proto::cluster::{ObjectRef, Pool, ReplicaProblem, Volume, VolumeReplica};
-use godwit_system::extents::{share_range, unshare_single_blocks};
+use godwit_proto::cluster::{Pool, ReplicaProblem, Volume, VolumeReplica};
+use godwit_system::extents::share_range;
 use rustix::fs::{SeekFrom, seek};
 
 use super::image_bases;
@@ -59,10 +59,6 @@ impl Storage {
         };
         let to = directory.create_unnamed()?;
         to.set_len(volume.size_bytes)?;
-        if matches!(volume.holder, Some(ObjectRef::Snapshot(_))) {
-            // Nothing writes to it after its resync. Only XFS has and needs this setting.
-            let _ = unshare_single_blocks(&to);
-        }
         let common = from.metadata()?.len().min(volume.size_bytes);
         let (mut offset, end) = (0, common - common % ALIGNMENT_BYTES);
         while offset < end && !should_stop() {
