@@ -128,10 +128,14 @@ impl HotPlugController {
         u128::from(self.pci.occupied()) | ((1 << inner.vcpus) - 1) << 32
     }
 
+    pub(crate) fn has_unread_events(&self) -> bool {
+        let state = self.lock().state;
+        state.inserted | state.removing != 0
+    }
+
     /// Raises the interrupt while there are unread events. It is lost while the guest is booting or being migrated.
     pub(crate) fn remind(&self) {
-        let state = self.lock().state;
-        if state.inserted | state.removing != 0
+        if self.has_unread_events()
             && let Err(error) = self.line.trigger()
         {
             tracing::warn!(%error, "cannot raise the hot plug interrupt");

@@ -67,6 +67,10 @@ impl Watchdog {
         false
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        self.lock().is_running
+    }
+
     pub(crate) fn reset(&self) {
         let mut state = self.lock();
         *state = WatchdogState {

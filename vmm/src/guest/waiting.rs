@@ -7,6 +7,8 @@ use super::hardware::locked;
 use super::{Guest, GuestEvent, Phase};
 
 const TICK: Duration = Duration::from_millis(500);
+/// While the watchdog is stopped and no hot plug event is unread. It counts as one [`TICK`], so a watchdog never fires early.
+const IDLE_TICK: Duration = Duration::from_secs(2);
 
 impl Guest {
     /// Waits for an event; returns `None` at the deadline, or after [`Guest::interrupt`]. After an event the guest is paused.
@@ -30,8 +32,16 @@ impl Guest {
         let optional = &self.machine.optional;
         let kick = || self.machine.vcpus().iter().for_each(|vcpu| vcpu.kick());
         loop {
+            let is_active = optional
+                .hot_plug
+                .iter()
+                .any(|controller| controller.has_unread_events())
+                || optional
+                    .watchdog
+                    .iter()
+                    .any(|(watchdog, _)| watchdog.is_running());
             let tick = (optional.hot_plug.is_some() || optional.watchdog.is_some())
-                .then(|| Instant::now() + TICK);
+                .then(|| Instant::now() + if is_active { TICK } else { IDLE_TICK });
             let tick = tick.filter(|tick| deadline.is_none_or(|deadline| *tick < deadline));
             match self.inbox.wait(tick.or(deadline), kick) {
                 Woken::Event(event) => return Some(event),
