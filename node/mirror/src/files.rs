@@ -53,6 +53,9 @@ struct Guard {
     size: AtomicU64,
     /// The data file's modification time at the last check, unless this process has changed it since.
     modified: Mutex<Option<SystemTime>>,
+    metadata_failures: AtomicU64,
+    /// The last of those. Locked during a sync, because the kernel reports an error to only one of several.
+    metadata_error: Mutex<Option<io::ErrorKind>>,
 }
 
 impl Drop for Guard {
@@ -93,6 +96,8 @@ impl Files {
             files: self.clone(),
             size: AtomicU64::new(0),
             modified: Mutex::default(),
+            metadata_failures: AtomicU64::new(0),
+            metadata_error: Mutex::default(),
         });
         match self.open.metadata.try_lock() {
             Ok(()) => {
@@ -210,7 +215,7 @@ impl Medium for LockedFiles {
             ..self.guard.files.header()?
         };
         self.metadata().write_all_at(&header.encode(), 0)?;
-        self.metadata().sync_data()?;
+        self.sync_metadata()?;
         self.guard.size.store(size, Ordering::Release);
         *locked(&self.guard.modified) = None;
         Ok(())
@@ -305,7 +310,24 @@ impl Medium for LockedFiles {
     }
 
     fn sync_metadata(&self) -> io::Result<()> {
-        self.metadata().sync_data()
+        self.sync_metadata_since(self.metadata_failures())
+    }
+
+    fn metadata_failures(&self) -> u64 {
+        self.guard.metadata_failures.load(Ordering::Acquire)
+    }
+
+    fn sync_metadata_since(&self, failures: u64) -> io::Result<()> {
+        let mut last = locked(&self.guard.metadata_error);
+        if let Some(kind) = *last
+            && self.metadata_failures() != failures
+        {
+            return Err(io::Error::new(kind, "a sync of its metadata has failed"));
+        }
+        self.metadata().sync_data().inspect_err(|error| {
+            *last = Some(error.kind());
+            self.guard.metadata_failures.fetch_add(1, Ordering::AcqRel);
+        })
     }
 
     fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()> {

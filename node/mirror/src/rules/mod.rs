@@ -78,6 +78,14 @@ pub trait Medium: Clone {
     fn modified(&self) -> io::Result<u64>;
     /// Makes the metadata durable.
     fn sync_metadata(&self) -> io::Result<()>;
+    /// The number of those syncs that have failed, if one can take the error of another thread's writes.
+    fn metadata_failures(&self) -> u64 {
+        0
+    }
+    /// As [`Medium::sync_metadata`], but also fails if [`Medium::metadata_failures`] has risen since before the caller's writes.
+    fn sync_metadata_since(&self, _failures: u64) -> io::Result<()> {
+        self.sync_metadata()
+    }
 }
 
 /// What a replica stores beside its data.

@@ -68,7 +68,8 @@ enum Task {
         seed: u64,
         limit: u64,
     },
-    Round(DataGeneration),
+    /// With the number of failed syncs before the generation was written.
+    Round(DataGeneration, u64),
     Audit(Range<u64>),
     Grow {
         added: Range<u64>,
@@ -98,7 +99,10 @@ impl<M: Medium> Job<M> {
                 .compare(&self.primary, *seed, *limit)
                 .map(Outcome::Compared),
             Task::Audit(left) => Finding::read(&self.primary, left).map(Outcome::Audited),
-            Task::Round(_) => self.primary.sync_metadata().map(|()| Outcome::Synced),
+            Task::Round(_, failures) => self
+                .primary
+                .sync_metadata_since(*failures)
+                .map(|()| Outcome::Synced),
             Task::Grow { added } => Extension::prepare(&self.primary, added).map(Outcome::Extended),
         };
         Finished(self, result)
@@ -146,9 +150,13 @@ impl<M: Medium> Writer<M> {
             let job = self.next_comparison(now).map(|task| self.job(task));
             return job.or_else(|| self.next_reading(now));
         }
+        let failures = self.primary.medium().metadata_failures();
         let task = self
             .next_sync(now)
-            .or_else(|| self.begin_round(now).map(Task::Round))
+            .or_else(|| {
+                self.begin_round(now)
+                    .map(|next| Task::Round(next, failures))
+            })
             .or_else(|| self.next_comparison(now));
         task.map(|task| self.job(task))
             .or_else(|| self.next_reading(now))
@@ -185,8 +193,8 @@ impl<M: Medium> Writer<M> {
         }
         let written = self.background.written.take().unwrap_or_default();
         match (result, &job.task) {
-            (Err(error), Task::Round(_)) => self.write_failed(&error, now),
-            (Ok(_), Task::Round(generation)) => {
+            (Err(error), Task::Round(..)) => self.write_failed(&error, now),
+            (Ok(_), Task::Round(generation, _)) => {
                 let turn = now.saturating_sub(self.background.began) * COMPARISON_TURNS;
                 self.background.turn_end = now + turn.min(LONGEST_TURN);
                 self.send_generation(*generation);

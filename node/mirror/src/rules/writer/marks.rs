@@ -42,6 +42,8 @@ struct Written {
 pub struct MarkBatch<M> {
     primary: M,
     term: u64,
+    /// The failed syncs before the marks were written.
+    failures: u64,
 }
 
 impl<M: Medium> MarkBatch<M> {
@@ -50,7 +52,7 @@ impl<M: Medium> MarkBatch<M> {
     /// # Errors
     /// The primary's disk is full or has failed.
     pub fn run(&self) -> io::Result<()> {
-        self.primary.sync_metadata()
+        self.primary.sync_metadata_since(self.failures)
     }
 }
 
@@ -127,6 +129,7 @@ impl<M: Medium> Writer<M> {
                 _ => runs.push(start..end),
             }
         }
+        let failures = self.primary.medium().metadata_failures();
         if let Err(error) = self.primary.stage_marks(runs) {
             self.marks_failed(&error, now);
             return None;
@@ -137,6 +140,7 @@ impl<M: Medium> Writer<M> {
         Some(MarkBatch {
             primary: self.primary.medium().clone(),
             term: self.me.term,
+            failures,
         })
     }
 
