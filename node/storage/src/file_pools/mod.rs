@@ -16,6 +16,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use crate::Storage;
 use crate::directory::Directory;
 use crate::pools::MARKER;
+use crate::volumes::image_of_base;
 
 const SUFFIX: &str = ".xfs";
 const KEPT_SUFFIX: &str = ".kept";
@@ -177,9 +178,12 @@ impl PoolFile {
     /// # Errors
     /// A process still uses the pool, or the directory cannot be changed.
     pub fn release(&self) -> Result<(), CodedError> {
+        let is_image =
+            |entry: &fs::DirEntry| image_of_base(&entry.file_name().to_string_lossy()).is_some();
         let has_only = |directory: &Path, path: &Path| {
             fs::read_dir(directory).is_ok_and(|mut entries| {
-                entries.all(|entry| entry.is_ok_and(|entry| entry.path() == path))
+                entries
+                    .all(|entry| entry.is_ok_and(|entry| entry.path() == path || is_image(&entry)))
             })
         };
         let is_empty = self.mount().is_ok()

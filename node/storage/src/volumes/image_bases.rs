@@ -45,6 +45,11 @@ pub(super) fn open(
     Ok(Some(base))
 }
 
+/// The image that a file of this name is a copy of.
+pub(crate) fn image_of_base(name: &str) -> Option<ImageId> {
+    name.strip_prefix(PREFIX)?.parse().ok()
+}
+
 /// Whether `name` is the copy of an image, and need not be reported. It is deleted if the image or its last volume on `node` is gone.
 pub(super) fn reconcile(
     cluster: &impl StateReader,
@@ -52,7 +57,7 @@ pub(super) fn reconcile(
     pool: &Directory,
     name: &str,
 ) -> bool {
-    let Some(Ok(id)) = name.strip_prefix(PREFIX).map(str::parse::<ImageId>) else {
+    let Some(id) = image_of_base(name) else {
         return false;
     };
     let written = pool

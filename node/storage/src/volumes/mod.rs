@@ -29,6 +29,7 @@ pub use self::create::InitialContent;
 pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;
 pub(crate) use self::growth::Extensions;
+pub(crate) use self::image_bases::image_of_base;
 pub use self::job_files::{JobAccess, VolumeFile};
 pub(crate) use self::reclaims::Reclaims;
 pub use self::seeding::SeededFile;
