@@ -31,11 +31,13 @@ pub enum Seed {
 /// The seeds for a replica of `volume` in `pool` on `node`, the best first.
 #[must_use]
 pub fn seeds(state: &State, volume: &Volume, node: NodeId, pool: PoolId) -> Vec<Seed> {
-    let is_complete = |other: &&Volume| {
+    let versions = chain(state, volume).unwrap_or_default();
+    let is_eligible = |other: &&Volume| {
         replicas_of(other).any(|one| (one.node, one.pool) == (node, pool) && one.is_usable())
+            && (workers_have(volume, other) || versions.iter().any(|one| one.id == other.id))
     };
     let seed = |other: &Volume| Seed::Volume(other.id);
-    let near = relatives(state, volume).into_iter().filter(is_complete);
+    let near = relatives(state, volume).into_iter().filter(is_eligible);
     let mut found: Vec<_> = near.map(seed).collect();
     if let Some(origin) = volume.origin() {
         if let VolumeOrigin::Image(id) = origin
@@ -50,7 +52,7 @@ pub fn seeds(state: &State, volume: &Volume, node: NodeId, pool: PoolId) -> Vec<
             .volumes()
             .filter(|other| other.origin() == Some(origin) && may_share(volume, other));
         let youngest = siblings
-            .filter(is_complete)
+            .filter(is_eligible)
             .max_by_key(|one| one.meta.created);
         found.extend(youngest.map(seed));
     }
@@ -150,6 +152,13 @@ fn may_share(volume: &Volume, other: &Volume) -> bool {
     other.id != volume.id
         && !other.erasing
         && project_name::project(&other.meta.name) == project_name::project(&volume.meta.name)
+}
+
+/// Whether each worker that has `volume` also has `other`. As the writer, it could read the seed from the new replica (WRK-03).
+fn workers_have(volume: &Volume, other: &Volume) -> bool {
+    replicas_of(volume)
+        .filter(|own| own.node.is_worker())
+        .all(|own| replicas_of(other).any(|one| one.node == own.node))
 }
 
 fn is_fresh(state: &State, volume: &Volume) -> bool {

@@ -216,6 +216,9 @@ fn a_volume_starts_from_its_image_or_a_sibling_but_never_from_another_project() 
         seeds_on_second(&cluster, volume(1)),
         [image, Seed::Volume(volume(2))]
     );
+    let mut exposed = cluster.state().volume(volume(1)).unwrap().clone();
+    exposed.replication.as_mut().unwrap().replicas[0].node = node(1).for_worker();
+    assert_eq!(seeds(cluster.state(), &exposed, node(2), pool(1)), [image]);
     let mut foreign = cluster.state().volume(volume(1)).unwrap().clone();
     foreign.meta.name = godwit_proto::cluster::project_name::join("red", "v1");
     assert_eq!(seeds(cluster.state(), &foreign, node(2), pool(1)), [image]);
