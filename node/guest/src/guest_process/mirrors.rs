@@ -7,6 +7,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
@@ -34,6 +35,7 @@ struct MirroredDisk {
     id: String,
     volume: VolumeId,
     mirror: Arc<Mirror>,
+    has_lost_writes: AtomicBool,
     path: PathBuf,
     files: OpenedFiles,
 }
@@ -104,6 +106,7 @@ impl Mirrors {
             id: disk.id.clone(),
             volume: local.volume,
             mirror,
+            has_lost_writes: AtomicBool::new(false),
             path: disk.path.clone().into(),
             files: files.clone(),
         });
@@ -220,10 +223,9 @@ impl Mirrors {
 
     /// Fails if a migration would lose a write error that the guest has yet to get.
     pub(super) fn check_write_errors(&self) -> Result<(), CodedError> {
-        let failed = self
-            .disks()
-            .into_iter()
-            .find(|disk| disk.mirror.writeback().has_error());
+        let failed = self.disks().into_iter().find(|disk| {
+            disk.mirror.writeback().has_error() || disk.has_lost_writes.load(Ordering::Relaxed)
+        });
         failed.map_or(Ok(()), |disk| {
             Err(disk_error(&disk.id, "the host has lost some of its writes")
                 .with_fix("check the host's disk, then run `sync` in the guest or restart the VM"))
@@ -368,6 +370,10 @@ impl DiskMirror for MirroredDisk {
 
     fn end_sync(&self) -> io::Result<()> {
         self.mirror.writeback().end_flush()
+    }
+
+    fn lost_writes(&self) -> Option<&AtomicBool> {
+        Some(&self.has_lost_writes)
     }
 
     fn max_write_bytes(&self) -> u64 {

@@ -71,7 +71,7 @@ impl DiskContent {
             .inspect_err(|error| {
                 if error.kind() != io::ErrorKind::Interrupted {
                     self.disk
-                        .has_lost_writes
+                        .lost_writes(self.mirror.as_deref())
                         .store(true, std::sync::atomic::Ordering::Relaxed);
                 }
             })

@@ -123,7 +123,7 @@ pub(super) struct Disk {
     /// Whether this `Disk` took the lock. Others may share the open file, and with it the lock.
     is_locked: AtomicBool,
     /// Whether a flush for the host has failed. The kernel reports that only once, and the guest must learn of it too.
-    pub(super) has_lost_writes: AtomicBool,
+    has_lost_writes: AtomicBool,
     /// Whether a file server keeps the locks. It may keep them after this host has died. It may also drop them when
     /// this host is unreachable for a while; reads and writes then fail until the file is closed.
     locks_at_server: bool,
@@ -286,6 +286,16 @@ impl Disk {
         disk_ioctl::redirect(&self.file, file)?;
         self.has_left_direct.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Whether the guest has yet to get a write error. A mirror keeps the flag, so that a migration can check it.
+    pub(super) fn lost_writes<'a>(
+        &'a self,
+        mirror: Option<&'a dyn super::DiskMirror>,
+    ) -> &'a AtomicBool {
+        mirror
+            .and_then(super::DiskMirror::lost_writes)
+            .unwrap_or(&self.has_lost_writes)
     }
 
     pub(super) fn file(&self) -> &File {

@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// Mirrors a disk. A method with `give_up` may block, and returns `None` without success once that function returns true.
@@ -26,6 +27,10 @@ pub trait DiskMirror: Debug + Send + Sync {
     /// A background sync has got an error, which the kernel would have reported to this one.
     fn end_sync(&self) -> io::Result<()> {
         Ok(())
+    }
+    /// A flag for the device to keep set while it has a write error that the guest has yet to get.
+    fn lost_writes(&self) -> Option<&AtomicBool> {
+        None
     }
     /// The most bytes for one [`DiskMirror::write`].
     fn max_write_bytes(&self) -> u64;

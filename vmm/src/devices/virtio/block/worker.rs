@@ -432,11 +432,12 @@ impl BlockWorker {
 
     /// Counts and completes a request that was tried.
     fn conclude(&mut self, pending: &Pending, mut result: io::Result<()>) -> io::Result<()> {
-        if pending.kind == Kind::Flush
+        // In write-through mode, the guest sends no flushes.
+        if (pending.kind == Kind::Flush || pending.kind == Kind::Write && self.durable())
             && self
                 .shared
                 .disk
-                .has_lost_writes
+                .lost_writes(self.shared.mirror.as_deref())
                 .swap(false, Ordering::Relaxed)
         {
             result = Err(io::Error::from_raw_os_error(libc::EIO));

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::super::DiskMirror;
@@ -143,8 +144,17 @@ impl BlockWorker {
         mut result: io::Result<()>,
     ) -> io::Result<()> {
         if let Some(mirror) = self.shared.mirror.as_ref().filter(|_| pending.is_sync) {
+            let background = mirror.end_sync();
+            let has_failed = background.is_err() || pending.ticket.is_some() && result.is_err();
+            // Guests ignore the errors of these requests, or fall back to a write.
+            if has_failed && matches!(pending.kind, Kind::Discard | Kind::WriteZeroes) {
+                self.shared
+                    .disk
+                    .lost_writes(Some(&**mirror))
+                    .store(true, Ordering::Relaxed);
+            }
             // Without its code, because a write that lacks space is retried, and the retry would hide the loss.
-            result = mirror.end_sync().map_err(io::Error::other).and(result);
+            result = background.map_err(io::Error::other).and(result);
         }
         // A guest must not be able to cause a failover with an invalid buffer.
         let is_disk_fault = |error: &io::Error| match pending.kind {

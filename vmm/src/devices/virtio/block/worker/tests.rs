@@ -135,7 +135,7 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
     worker
         .shared
         .disk
-        .has_lost_writes
+        .lost_writes(None)
         .store(true, Ordering::Relaxed);
     let status = GuestAddress(0x8000);
     for expected in [Status::IoError, Status::Ok] {
