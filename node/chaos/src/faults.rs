@@ -106,7 +106,10 @@ impl FaultyLab {
             } else {
                 hit = self.lab.processes(node);
                 hit.retain(|process| replicas::is_server_of(process, &volume));
-                require(!hit.is_empty(), || {
+                // The primary of a running VM has no server (REP-27).
+                let mut all = volume.replication.iter().flat_map(|found| &found.replicas);
+                let is_primary = all.any(|one| one.primary && one.node.name == name);
+                require(is_primary || !hit.is_empty(), || {
                     format!("the replica on node {name} has no server")
                 })?;
             }
