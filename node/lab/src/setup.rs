@@ -61,8 +61,6 @@ impl Lab {
             path: path.to_string_lossy().into(),
             rbd_pool: None,
             ceph: None,
-            size_bytes: None,
-            direct_io: false,
         })
     }
 
@@ -141,8 +139,6 @@ impl Lab {
             path: path.to_string_lossy().into(),
             rbd_pool: None,
             ceph: None,
-            size_bytes: None,
-            direct_io: false,
         })
     }
 
@@ -160,8 +156,6 @@ impl Lab {
             path: String::new(),
             rbd_pool: Some(Ceph::POOL.into()),
             ceph: Some(access.map_err(|error| failed("cannot read Ceph's files", &error))?),
-            size_bytes: None,
-            direct_io: false,
         })
     }
 

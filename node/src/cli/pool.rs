@@ -1,7 +1,7 @@
 //! `godwit pool`.
 
 use clap::{Subcommand, ValueEnum};
-use godwit_proto::api::{CreatePool, Pool, PoolKind, SetPool};
+use godwit_proto::api::{CreatePoolWithOptions, Pool, PoolKind, SetPool};
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::{Size, bytes};
@@ -102,7 +102,7 @@ impl Managed for Pool {
                 return set(session, pool, &options, ceph);
             }
         };
-        let request = CreatePool {
+        let request = CreatePoolWithOptions {
             name: name.clone(),
             kind: match kind {
                 Some(KindArg::Shared) => PoolKind::Shared,

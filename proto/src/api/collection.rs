@@ -3,7 +3,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{CreateGuest, CreateNetwork, CreatePool, CreateRule, CreateVolume};
+use super::{
+    CreateGuest, CreateNetwork, CreatePool, CreatePoolWithOptions, CreateRule, CreateVolume,
+};
 use super::{Guest, Image, Migration, Network, Node, Operation, Pool, Rule, Volume};
 
 /// The document of an object that is listed at `/v1/COLLECTION` and shown at `/v1/COLLECTION/NAME`.
@@ -27,6 +29,10 @@ impl CreateRequest for CreateGuest {
 }
 
 impl CreateRequest for CreatePool {
+    type Resource = Pool;
+}
+
+impl CreateRequest for CreatePoolWithOptions {
     type Resource = Pool;
 }
 

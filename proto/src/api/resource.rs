@@ -38,11 +38,38 @@ impl From<PoolKind> for cluster::PoolKind {
     }
 }
 
-/// `POST /v1/pools`: the storage pool to create.
+/// `POST /v1/pools`: the storage pool to create. See also [`CreatePoolWithOptions`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreatePool {
+    /// The name.
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
+    pub name: String,
+    /// Whether the pool is local to each node or shared between nodes.
+    pub kind: PoolKind,
+    /// The absolute path of the pool on every node that can access it. A local pool can use `guest-volumes` instead,
+    /// which is a directory that each node creates in its data directory. An RBD pool has no path.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub path: String,
+    /// For an RBD pool, the name of the pool in Ceph.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rbd_pool: Option<String>,
+    /// For an RBD pool, how nodes connect to Ceph.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<super::CephAccess>,
+}
+
+/// `POST /v1/pools`: the storage pool to create.
+// A field in `CreatePool` would break the programs that construct it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "CreatePool")
+)]
+#[serde(deny_unknown_fields)]
+pub struct CreatePoolWithOptions {
     /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::check_pool_size;
-use godwit_proto::api::{self, CreatePool, PoolKind, SetPool};
+use godwit_proto::api::{self, CreatePoolWithOptions, PoolKind, SetPool};
 use godwit_proto::cluster::{Command, Pool, PoolChange, PoolOptions, ResourceCommand};
 use godwit_proto::codes::ErrorCode::FeatureLevel;
 use godwit_proto::id::PoolId;
@@ -31,7 +31,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 /// The command that creates a pool with options. `None` if the request has none.
 pub(super) fn creation(
     id: PoolId,
-    request: &CreatePool,
+    request: &CreatePoolWithOptions,
 ) -> Result<Option<ResourceCommand>, ApiError> {
     let options = PoolOptions {
         size_bytes: request.size_bytes,

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_network::{BRIDGE, Range};
-use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
+use godwit_proto::api::{self, CreateNetwork, CreatePoolWithOptions, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
     Command, FeatureLevel, Network, Object, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
 };
@@ -155,7 +155,7 @@ async fn create_pool(
     api: Api,
     requester: Requester,
     _: NoQuery,
-    Json(request): Json<CreatePool>,
+    Json(request): Json<CreatePoolWithOptions>,
 ) -> Result<Response, ApiError> {
     let id = PoolId::from_bytes(random::id()?);
     let asked = requester.request(&request);
@@ -217,7 +217,10 @@ async fn create_pool(
 }
 
 /// The marker reveals other spellings of a directory, but only once a node has written it, and only on that node.
-fn check_path_is_free(state: &Scoped<'_>, request: &CreatePool) -> Result<(), CodedError> {
+fn check_path_is_free(
+    state: &Scoped<'_>,
+    request: &CreatePoolWithOptions,
+) -> Result<(), CodedError> {
     let path = std::path::Path::new(&request.path);
     let mut others = state
         .pools()

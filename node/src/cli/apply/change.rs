@@ -3,9 +3,9 @@
 use std::fmt;
 
 use godwit_proto::api::{
-    CreateGuest, CreateNetwork, CreatePool, CreateProject, CreateRule, CreateSecurityGroup,
-    CreateVolume, Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic, SetPool,
-    SetSecurityGroup, SetSize, Tuning,
+    CreateGuest, CreateNetwork, CreatePoolWithOptions, CreateProject, CreateRule,
+    CreateSecurityGroup, CreateVolume, Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic,
+    SetPool, SetSecurityGroup, SetSize, Tuning,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
@@ -41,7 +41,7 @@ pub(super) enum Step {
     CreateSecurityGroup(CreateSecurityGroup),
     SetSecurityGroup(SetSecurityGroup),
     CreateRule(CreateRule),
-    CreatePool(Box<CreatePool>),
+    CreatePool(Box<CreatePoolWithOptions>),
     SetPool(SetPool),
     CreateVolume(Box<CreateVolume>, Placement),
     /// The new size, and the ID of the VM that has the volume.

@@ -1,7 +1,7 @@
 //! Compares a local pool with its description.
 
 use godwit_control_plane::state::check_pool_size;
-use godwit_proto::api::{CreatePool, PoolKind, SetPool};
+use godwit_proto::api::{CreatePoolWithOptions, PoolKind, SetPool};
 use godwit_proto::codes::CodedError;
 
 use super::change::{Change, Step};
@@ -24,7 +24,7 @@ pub(super) fn plan<'a>(
                 "write one of them",
             ));
         }
-        let request = CreatePool {
+        let request = CreatePoolWithOptions {
             name: object.name.clone(),
             kind: PoolKind::Local,
             path: spec.path.clone().unwrap_or_default(),
