@@ -129,7 +129,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
     use std::time::UNIX_EPOCH;
 
-    use godwit_proto::cluster::SyncState;
+    use godwit_proto::cluster::{SyncState, WriterReport};
 
     use super::*;
     use crate::files::Files;
@@ -150,7 +150,14 @@ mod tests {
         let mut subscription = None;
         eventually("the writer is idle", || {
             subscription = subscribe(dir.path()).ok();
-            control::call(dir.path(), &order, None).is_ok_and(|status| status.is_idle)
+            let status = control::call(dir.path(), &order, None).unwrap_or_default();
+            for (_, report) in &status.reports {
+                // On a busy host the replica connects late. A newer view rejects its drop.
+                if matches!(report, WriterReport::Drop { .. }) {
+                    order.replication.version += 1;
+                }
+            }
+            status.is_idle && subscription.is_some()
         });
 
         // No replica confirms this ticket.

@@ -265,7 +265,7 @@ fn optional_direct_io_ends_when_the_size_or_the_file_requires_it() {
     for grows in [false, true] {
         let (files, direct) = (OpenedFiles::default(), file());
         if fcntl_setfl(&direct, OFlags::DIRECT).is_err() {
-            return godwit_testkit::skipped!("{:?} has no direct I/O", dir.path());
+            return godwit_testkit::skipped!("this file system rejects O_DIRECT");
         }
         files.add(&path, Ok(direct));
         let mut disk = Disk::open_unlocked(&config(&path), &files).unwrap();
