@@ -19,6 +19,8 @@ pub(super) struct CopyShare {
     progress_at: Duration,
     /// When the copy falls behind its rate limit. `None` before its first progress.
     behind_at: Option<Duration>,
+    /// The bytes that the guest has added ahead of the copy, and that have not been deducted yet.
+    added: u64,
 }
 
 impl CopyShare {
@@ -31,6 +33,17 @@ impl CopyShare {
         if self.is_enforced(now) {
             self.spent += cost as i64;
         }
+    }
+
+    pub(super) const fn note_added(&mut self, bytes: u64) {
+        self.added += bytes;
+    }
+
+    /// The part of `bytes` that counts toward the rate limit. Otherwise a copy would never catch a guest that writes faster.
+    pub(super) fn limited(&mut self, bytes: u64) -> u64 {
+        let exempt = self.added.min(bytes);
+        self.added -= exempt;
+        bytes - exempt
     }
 
     pub(super) fn admits(&self, now: Duration) -> bool {
@@ -50,6 +63,13 @@ impl CopyShare {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn added_data_is_exempt_from_the_rate_limit_once() {
+        let mut share = CopyShare::default();
+        share.note_added(150);
+        assert_eq!([100; 3].map(|bytes| share.limited(bytes)), [0, 50, 100]);
+    }
 
     #[test]
     fn a_copy_gets_most_of_the_capacity_unless_it_is_rate_limited_or_stuck() {

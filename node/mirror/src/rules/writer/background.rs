@@ -345,6 +345,7 @@ impl<M: Medium> Writer<M> {
         } else {
             found.data_bytes.max(differing)
         };
+        let cost = peer.share.limited(cost);
         peer.next_at = rate.map_or(now, |rate| {
             peer.next_at.max(now.saturating_sub(BURST))
                 + Duration::from_secs_f64(cost as f64 / rate.max(1) as f64)

@@ -127,6 +127,25 @@ impl<M: Medium> Writer<M> {
             || peer.stage == Stage::Resyncing && !peer.share.admits(now)
     }
 
+    /// Before a change is applied: notes a write that fills a hole ahead of a resync, which then has more to copy.
+    pub(super) fn note_added(&mut self, change: &Change) {
+        let Change::Write(offset, data) = change else {
+            return;
+        };
+        let range = change.range();
+        for peer in &mut self.peers {
+            if peer.stage == Stage::Resyncing
+                && peer
+                    .pass
+                    .as_ref()
+                    .is_some_and(|pass| pass.will_cover::<M>(&range))
+                && self.primary.medium().next_data(*offset) >= range.end
+            {
+                peer.share.note_added(data.len() as u64);
+            }
+        }
+    }
+
     /// Accounts for a change by the guest.
     pub(super) fn pace(&mut self, change: &Change, now: Duration) {
         let (cost, is_before_handover) = (cost_of::<M>(change), self.is_before_handover());

@@ -166,6 +166,7 @@ impl<M: Medium> Writer<M> {
         self.seal = 0;
         self.background.note_write(&range, regions);
         self.generations.note_write();
+        self.note_added(change);
         let expects_flush = self.prediction.note_write();
         if let Err(error) = self.primary.medium().apply(change) {
             self.write_failed(&error, now);
