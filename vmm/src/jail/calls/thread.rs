@@ -61,6 +61,7 @@ const DEVICE: &[i64] = &[
     SYS_fsync,
     SYS_fdatasync,
     SYS_fallocate,
+    libc::SYS_lseek,
     libc::SYS_fadvise64,
     SYS_io_uring_enter,
     SYS_epoll_ctl,

@@ -42,7 +42,7 @@ impl TapStatistics {
         Ok(())
     }
 
-    /// Uses `pread`, because the system call filter of a vCPU thread, which may reset the NIC, has no `lseek`.
+    /// Uses `pread`, because a vCPU thread that resets the NIC may read the file too.
     fn read(&self, tap: &str) -> io::Result<[u64; 4]> {
         let (mut text, mut chunk) = (Vec::new(), [0; 4096]);
         while let len @ 1.. = self.file.read_at(&mut chunk, text.len() as u64)? {
