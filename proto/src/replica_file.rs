@@ -75,40 +75,6 @@ impl DataGeneration {
     }
 }
 
-/// A flush in the history of a volume (REP-19). The default means unknown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FlushPoint {
-    /// The writer's term.
-    pub term: u64,
-    /// Rises with each flush of that writer.
-    pub ticket: u64,
-}
-
-impl FlushPoint {
-    /// Its offset in the file.
-    pub const OFFSET: u64 = 512;
-    /// Its encoded size.
-    pub const BYTES: usize = 20;
-
-    /// Encodes it with a checksum.
-    #[must_use]
-    pub fn encode(self) -> Vec<u8> {
-        let mut bytes = [self.term, self.ticket].map(u64::to_le_bytes).concat();
-        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-        bytes
-    }
-
-    /// Decodes the start of `bytes`. A damaged point is unknown.
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Self {
-        let numbers = bytes.as_chunks().0.first_chunk();
-        let [term, ticket] = numbers.map_or([0; 2], |both| both.map(u64::from_le_bytes));
-        Some(Self { term, ticket })
-            .filter(|point| bytes.starts_with(&point.encode()))
-            .unwrap_or_default()
-    }
-}
-
 /// Tells a file from its copies. The inode alone would not: new file systems assign the same numbers.
 #[must_use]
 pub fn file_id(file: &std::fs::Metadata) -> u64 {

@@ -11,16 +11,16 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use godwit_proto::replica_file::{
-    DIGEST_STATE_OFFSET, FlushPoint, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SECTOR_BYTES,
-    file_id,
+    DIGEST_STATE_OFFSET, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SECTOR_BYTES, file_id,
 };
+use godwit_system::write_out;
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
 use crate::control::ReplicaFiles;
 use crate::direct::DirectWrites;
 use crate::locked;
-use crate::rules::{Change, Medium, Metadata, Regions};
+use crate::rules::{Change, FlushRecord, Medium, Metadata, Regions};
 
 /// `RWF_DONTCACHE` (Linux 6.14): a resync or a scrub leaves the page cache as it was.
 const DONT_CACHE: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x80);
@@ -34,6 +34,8 @@ pub(crate) struct Files {
     pub(crate) direct: DirectWrites,
     /// The length of the data file when it was opened, if that exceeded the size in the metadata.
     excess_length: Option<u64>,
+    /// Whether a sync of the data covers metadata that was written out before.
+    is_in_place: bool,
     /// A file lock does not exclude the other users of the same descriptor.
     is_locked: AtomicBool,
     /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
@@ -70,6 +72,7 @@ impl Drop for Guard {
 impl Files {
     pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
         let mut files = Self {
+            is_in_place: write_out::is_covered_by_sync(&open.metadata, &open.data),
             open,
             direct: DirectWrites::default(),
             excess_length: None,
@@ -141,6 +144,13 @@ impl LockedFiles {
             NonZeroU64::new(range.end - range.start),
             Advice::DontNeed,
         );
+    }
+
+    /// Shortens the next [`Medium::write_out_record`].
+    pub(crate) fn start_record(&self) {
+        if self.guard.files.is_in_place {
+            write_out::start(self.metadata(), MARKS_OFFSET);
+        }
     }
 
     /// Invalidates the replica if another program has written to it since the last call, while this process has not.
@@ -277,11 +287,11 @@ impl Medium for LockedFiles {
         let header = self.guard.files.header()?;
         let mut marks = vec![0; header.marks_bytes()];
         self.metadata().read_exact_at(&mut marks, MARKS_OFFSET)?;
-        let mut point = [0; FlushPoint::BYTES];
+        let mut record = [0; FlushRecord::BYTES];
         self.metadata()
-            .read_exact_at(&mut point, FlushPoint::OFFSET)?;
+            .read_exact_at(&mut record, FlushRecord::OFFSET)?;
         Ok(Metadata {
-            flush_point: FlushPoint::decode(&point),
+            flushes: FlushRecord::decode(&record),
             term: header.term,
             seal: header.seal,
             marks: Regions(marks),
@@ -289,9 +299,24 @@ impl Medium for LockedFiles {
         })
     }
 
-    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()> {
+    fn store_record(&self, record: &FlushRecord) -> io::Result<()> {
         self.metadata()
-            .write_all_at(&point.encode(), FlushPoint::OFFSET)
+            .write_all_at(&record.encode(), FlushRecord::OFFSET)
+    }
+
+    fn write_out_record(&self, with_data: bool) -> io::Result<()> {
+        if !self.guard.files.is_in_place {
+            return self.sync_metadata();
+        }
+        if with_data {
+            self.start_record();
+            write_out::start(self.data(), 0);
+        }
+        // This may take the error of a mark.
+        write_out::finish(self.metadata(), MARKS_OFFSET).inspect_err(|error| {
+            self.guard.metadata_failures.fetch_add(1, Ordering::AcqRel);
+            *locked(&self.guard.metadata_error) = Some(error.kind());
+        })
     }
 
     fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]> {
@@ -351,8 +376,8 @@ impl Medium for LockedFiles {
         };
         let mut bytes = header.encode_file(&[]);
         bytes.truncate(DIGEST_STATE_OFFSET as usize);
-        bytes[FlushPoint::OFFSET as usize..][..FlushPoint::BYTES]
-            .copy_from_slice(&metadata.flush_point.encode());
+        bytes[FlushRecord::OFFSET as usize..][..FlushRecord::BYTES]
+            .copy_from_slice(&metadata.flushes.encode());
         self.metadata().write_all_at(&bytes, 0)?;
         if is_durable {
             self.metadata().sync_data()

@@ -195,15 +195,24 @@ fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
                 .unwrap()
                 .unwrap()
         });
-        let mut ahead = Replica::open(new.clone(), 1).unwrap();
-        for request in [
-            Request::Change(Change::Write(8192, "last".into())),
-            Request::Flush(7),
-        ] {
-            ahead.handle(&request).unwrap();
+        let now = Duration::ZERO;
+        let mut alone = order.replication.clone();
+        alone.replicas.truncate(1);
+        for (files, texts) in [(&old, &["once"][..]), (&new, &["once", "last"])] {
+            let replica = Replica::open(files.clone(), 1).unwrap();
+            let mut writer = Writer::new(replica, &alone, [0; 32], 0, 0, now).unwrap();
+            for text in texts {
+                writer
+                    .write(&Change::Write(8192, (*text).into()), now)
+                    .unwrap();
+                let ticket = writer.flush();
+                writer.primary_synced(ticket);
+            }
+            writer.tick(now);
         }
-        let mut ahead = Replica::open(new, 1).unwrap();
-        let (primary, now) = (Replica::open(old.clone(), 1).unwrap(), Duration::ZERO);
+        order.replication.writer.term = 2;
+        let mut ahead = Replica::open(new, 2).unwrap();
+        let primary = Replica::open(old.clone(), 2).unwrap();
         let view = &mut order.replication;
         let mut writer = Writer::new(primary, view, network.certificate(), 0, 0, now).unwrap();
         writer.allow_catch_up();
@@ -239,7 +248,6 @@ fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
             }
         }
         assert_eq!(old.read(8192..8196).unwrap(), "last");
-        assert_eq!(old.load().unwrap().flush_point.ticket, 7);
     }
 }
 

@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use godwit_migration::transport::Tuning;
-use godwit_proto::replica_file::{DataGeneration, FlushPoint};
+use godwit_proto::replica_file::DataGeneration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::files::LockedFiles;
-use crate::rules::{Change, Medium, Regions, Request, Response};
+use crate::rules::{Change, FlushRecord, Medium, Regions, Request, Response};
 
 /// The protocol's name in TLS.
 const PROTOCOL: &[u8] = b"godwit-mirror/2";
 const HEADER_BYTES: usize = 21;
 const GENERATION_BYTES: usize = 24;
-/// The generation and the flush point.
-const AGE_BYTES: usize = GENERATION_BYTES + FlushPoint::BYTES;
+/// The generation and the flush record.
+const AGE_BYTES: usize = GENERATION_BYTES + FlushRecord::BYTES;
 /// This also holds the marks of the largest volume. The generation before them comes on top.
 const MAX_PAYLOAD_BYTES: usize = LockedFiles::CHUNK_BYTES as usize;
 
@@ -43,6 +43,7 @@ const OPENED: u8 = 15;
 const GENERATION: u8 = 16;
 const READ: u8 = 17;
 const WORKING: u8 = 18;
+const FLUSHES: u8 = 19;
 const MARK: u8 = 20;
 const RECORD: u8 = 22;
 const RECALL: u8 = 23;
@@ -207,6 +208,7 @@ impl From<Request> for Frame {
             Request::Repair(Change::Write(offset, data)) => Self::with(REPAIR, offset, data),
             Request::Repair(Change::Zero(range)) => Self::new(REPAIR_ZERO, range.start, range.end),
             Request::Flush(ticket) => Self::new(FLUSH, ticket, 0),
+            Request::Flushes(record) => Self::with(FLUSHES, 0, record.encode()),
             Request::Ping(ticket) => Self::new(PING, ticket, 0),
             Request::Digest { offset, seed } => Self::new(DIGEST, offset, seed),
             Request::Size(size) => Self::new(SIZE, size, 0),
@@ -246,6 +248,7 @@ impl TryFrom<Frame> for Request {
             )),
             REPAIR_ZERO => Self::Repair(Change::Zero(first..second)),
             FLUSH => Self::Flush(first),
+            FLUSHES => Self::Flushes(FlushRecord::decode(&payload)),
             PING => Self::Ping(first),
             DIGEST => Self::Digest {
                 offset: first,
@@ -277,9 +280,9 @@ impl From<Response> for Frame {
                 size,
                 marks,
                 generation: Some(generation),
-                flush_point,
+                flushes,
             } => Self {
-                payload: [encode_generation(generation), flush_point.encode(), marks.0]
+                payload: [encode_generation(generation), flushes.encode(), marks.0]
                     .concat()
                     .into(),
                 ..Self::new(OPENED, seal, size)
@@ -327,13 +330,13 @@ impl TryFrom<Frame> for Response {
                 size: second,
                 marks: Regions(payload.into()),
                 generation: None,
-                flush_point: FlushPoint::default(),
+                flushes: FlushRecord::default(),
             },
             OPENED => Self::Opened {
                 seal: first,
                 size: second,
                 generation: Some(decode_generation(&payload)?),
-                flush_point: FlushPoint::decode(&payload[GENERATION_BYTES..]),
+                flushes: FlushRecord::decode(&payload[GENERATION_BYTES..]),
                 marks: Regions(payload.get(AGE_BYTES..).ok_or_else(invalid)?.into()),
             },
             RECALL => Self::Recalled(first),

@@ -22,3 +22,4 @@ pub mod socket;
 pub mod unix_path;
 pub mod version;
 pub mod wait;
+pub mod write_out;

@@ -198,14 +198,19 @@ impl Mirror {
 
     /// Applies a change to the primary and queues it for the other replicas. `None` if it had to wait until `give_up`.
     pub fn write(&self, change: &Change, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
-        self.wait(give_up, |inner, now| {
+        let (result, flushing) = self.wait(give_up, |inner, now| {
             // A VM may boot from a file that its node has extended before the writer has grown.
             let writer = inner
                 .writable(now)
                 .filter(|writer| change.range().end <= writer.size())?;
             let result = writer.write(change, now);
-            writer.failure().is_none().then_some(result)
-        })
+            let flushing = writer.expects_flush().then(|| writer.primary().clone());
+            writer.failure().is_none().then_some((result, flushing))
+        })?;
+        if let Some(primary) = flushing {
+            primary.start_record();
+        }
+        Some(result)
     }
 
     /// Repeats a failed read up to the end of its first chunk, with a repair (REP-24). `None` if it had to wait until `give_up`.
@@ -226,7 +231,21 @@ impl Mirror {
 
     /// Starts a flush of the other replicas, and returns its ticket. `None` if it had to wait until `give_up`.
     pub fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64> {
-        self.wait(give_up, |inner, now| inner.writable(now).map(Writer::flush))
+        let (ticket, primary) = self.wait(give_up, |inner, now| {
+            let writer = inner.writable(now)?;
+            Some((writer.flush(), writer.primary().clone()))
+        })?;
+        // This overlaps with the other replicas' work, and precedes the caller's sync.
+        if let Err(error) = primary.write_out_record(false) {
+            self.with(|inner, now| {
+                inner
+                    .writer
+                    .as_mut()
+                    .map(|writer| writer.write_failed(&error, now))
+            });
+            self.wake();
+        }
+        Some(ticket)
     }
 
     /// Records that the caller has synced the primary for this flush.

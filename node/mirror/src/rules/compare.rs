@@ -155,6 +155,14 @@ impl Pass {
         });
     }
 
+    /// Skips spans in which neither side has data. The caller excludes writes, or a guest that appends would always stay ahead.
+    pub(super) fn skip_hole<M: Medium>(&mut self, primary: &M) {
+        let is_empty = |span: &mut Span| {
+            span.is_hole() && primary.next_data(span.range.start) >= span.range.end
+        };
+        while self.spans.pop_front_if(is_empty).is_some() {}
+    }
+
     /// Everything before this offset was compared or skipped.
     fn compared(&self) -> u64 {
         self.spans

@@ -4,6 +4,7 @@ mod backlog;
 mod compare;
 pub(crate) mod digests;
 mod dirty;
+mod flush_record;
 mod peer;
 mod regions;
 mod replica;
@@ -17,9 +18,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
-use godwit_proto::replica_file::{DataGeneration, FlushPoint, SECTOR_BYTES};
+use godwit_proto::replica_file::{DataGeneration, SECTOR_BYTES};
 
 pub(crate) use dirty::{Amount, DirtyWindow};
+pub use flush_record::FlushRecord;
 pub use regions::Regions;
 pub use replica::Replica;
 pub use writer::{Finished, Job, MarkBatch, Writer};
@@ -68,8 +70,10 @@ pub trait Medium: Clone {
     fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()>;
     /// Writes the metadata except for the marks.
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
-    /// Writes only the flush point, without a sync.
-    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()>;
+    /// Writes only the flush record, without a sync.
+    fn store_record(&self, record: &FlushRecord) -> io::Result<()>;
+    /// Ensures that the next sync of the data makes the flush record durable too. With `with_data`, the data is written meanwhile.
+    fn write_out_record(&self, with_data: bool) -> io::Result<()>;
     /// Reads a sector of the metadata's digests.
     fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]>;
     /// Writes one, without a sync.
@@ -99,8 +103,8 @@ pub struct Metadata {
     pub marks: Regions,
     /// The age of its content.
     pub generation: DataGeneration,
-    /// A flush that it has finished. After a power cut, this may not be the last one.
-    pub flush_point: FlushPoint,
+    /// Its latest flushes.
+    pub flushes: FlushRecord,
 }
 
 /// A change of a volume's content.
@@ -132,6 +136,8 @@ pub enum Request {
     Repair(Change),
     /// Sync, and respond with this ticket.
     Flush(u64),
+    /// Store this record. The next flush makes it durable.
+    Flushes(FlushRecord),
     /// Respond with this ticket.
     Ping(u64),
     /// Send the digests of the chunk at `offset`.
@@ -210,8 +216,8 @@ pub enum Response {
         marks: Regions,
         /// Its generation. `None` if one end has format version 3, which knows neither generations nor reads.
         generation: Option<DataGeneration>,
-        /// Its flush point.
-        flush_point: FlushPoint,
+        /// Its latest flushes.
+        flushes: FlushRecord,
     },
     /// See [`Request::Read`]. Empty if the range is unreadable.
     Data(Bytes),

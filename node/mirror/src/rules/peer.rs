@@ -81,8 +81,6 @@ pub(super) struct Peer {
     pub(super) is_legacy: bool,
     /// Whether its last resync was stopped, to keep data that only it has.
     pub(super) has_diverged: bool,
-    /// Whether it has finished a later flush than the primary, which has begun to copy from it and has not finished.
-    pub(super) is_ahead: bool,
     /// Whether its admission was proposed for the current version, and may be committed at any time.
     pub(super) is_proposed: bool,
     /// The reason for a drop that is proposed for the current version.
@@ -125,7 +123,6 @@ impl Peer {
             is_reading: false,
             is_legacy: false,
             has_diverged: false,
-            is_ahead: false,
             is_proposed: false,
             dropping: None,
         }

@@ -7,7 +7,7 @@ use godwit_proto::replica_file::DataGeneration;
 
 use super::digests::Digests;
 use super::sparse::SparseChunk;
-use super::{FlushPoint, Medium, Metadata, Regions, Request, Response};
+use super::{FlushRecord, Medium, Metadata, Regions, Request, Response};
 
 /// A sequential writer marks this many more regions at a time, because each new mark costs a sync.
 const MARK_AHEAD: u64 = 3;
@@ -31,8 +31,6 @@ pub struct Replica<M> {
     size: u64,
     /// The end of the last change.
     position: u64,
-    /// Whether a change by the guest has arrived since the last flush.
-    is_changed: bool,
 }
 
 impl<M: Medium> Replica<M> {
@@ -65,7 +63,6 @@ impl<M: Medium> Replica<M> {
             metadata,
             seal,
             position: u64::MAX,
-            is_changed: false,
         })
     }
 
@@ -77,7 +74,7 @@ impl<M: Medium> Replica<M> {
             size: self.size,
             marks: self.metadata.marks.clone(),
             generation: Some(self.metadata.generation),
-            flush_point: self.metadata.flush_point,
+            flushes: self.record().clone(),
         }
     }
 
@@ -90,15 +87,13 @@ impl<M: Medium> Replica<M> {
             Request::Change(change) | Request::Repair(change) => {
                 self.mark(&change.range())?;
                 self.medium.apply(change)?;
-                self.is_changed |= matches!(request, Request::Change(_));
             }
             Request::Flush(ticket) => {
+                self.medium.write_out_record(true)?;
                 self.medium.sync()?;
-                if std::mem::take(&mut self.is_changed) {
-                    self.note_flush(*ticket);
-                }
                 return Ok(Some(Response::Flushed(*ticket)));
             }
+            Request::Flushes(record) => self.set_record(record.clone()),
             Request::Ping(ticket) => return Ok(Some(Response::Pong(*ticket))),
             Request::Digest { offset, seed } => return self.digests(*offset, *seed).map(Some),
             Request::Read(range) => {
@@ -281,22 +276,14 @@ impl<M: Medium> Replica<M> {
         self.medium.store(&self.metadata, false)
     }
 
-    pub(super) const fn flush_point(&self) -> FlushPoint {
-        self.metadata.flush_point
+    pub(super) const fn record(&self) -> &FlushRecord {
+        &self.metadata.flushes
     }
 
-    /// Records that all writes before `ticket` are durable.
-    pub(super) fn note_flush(&mut self, ticket: u64) {
-        self.set_flush_point(FlushPoint {
-            term: self.term(),
-            ticket,
-        });
-    }
-
-    pub(super) fn set_flush_point(&mut self, point: FlushPoint) {
-        self.metadata.flush_point = self.flush_point().max(point);
-        // The flush itself has succeeded. The next generation stores this again, and fails if the disk does.
-        if let Err(error) = self.medium.store_flush_point(self.flush_point()) {
+    pub(super) fn set_record(&mut self, record: FlushRecord) {
+        self.metadata.flushes = record;
+        // The next generation stores this again, and fails if the disk does.
+        if let Err(error) = self.medium.store_record(self.record()) {
             tracing::warn!(%error, "cannot record a flush in a replica's metadata");
         }
     }

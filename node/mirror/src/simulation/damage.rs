@@ -218,7 +218,7 @@ fn restored_by_a_moment(seed: u64, restored: ReplicaId) -> World {
     let mut world = World::with_replicas(seed, 2 + (seed / 2 % 2) as u8);
     world.write_interval = 1;
     let (old, flushes) = (world.disk(restored).clone(), world.events["flush"]);
-    while world.events["flush"] < flushes + 3 {
+    while world.events["flush"] < flushes + 6 {
         world.step();
     }
     (world.write_interval, world.is_damaged) = (u64::MAX, true);
@@ -233,6 +233,52 @@ fn a_replica_that_lacks_only_the_last_flushes_gets_them_back_in_either_role() {
     for seed in 0..SEEDS {
         restored_by_a_moment(seed, 1 + seed % 2).assert_repaired();
     }
+}
+
+#[test]
+fn the_last_flushes_also_come_back_after_a_power_cut_of_all_nodes() {
+    for seed in 0..SEEDS * 2 {
+        let mut world = restored_by_a_moment(seed, 1 + seed % 2);
+        (0..NODES).for_each(|node| world.cut_power(node));
+        world.assert_repaired();
+    }
+}
+
+#[test]
+fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
+    let mut checked = 0;
+    for seed in (0..SEEDS).map(|seed| seed * 4) {
+        let mut world = restored_by_a_moment(seed, 1);
+        let (node, other) = world.disks[&2].clone();
+        world.cut_power(node);
+        world.restore(node);
+        world.nodes[usize::from(node)].is_isolated = true;
+        let newer = other.borrow().durable;
+        world.write_interval = 1;
+        // The evidence must outlast the first writer.
+        for _ in 0..=seed % 3 {
+            world.processes.clear();
+            world.connections.clear();
+            let flushes = world.events["flush"];
+            assert!((0..100_000).any(|_| {
+                world.step();
+                world.events["flush"] > flushes
+            }));
+        }
+        // A VM that has started on the newer replica has lost nothing.
+        if world.primary() == 2 {
+            continue;
+        }
+        checked += 1;
+        world.restore(node);
+        let is_retained = (0..100_000).any(|_| {
+            world.step();
+            let replica = committed(&world.log).replica(2);
+            replica.is_none_or(|replica| replica.is_disputed)
+        });
+        assert!(is_retained && other.borrow().cached == newer, "seed {seed}");
+    }
+    assert!(checked >= SEEDS / 4);
 }
 
 #[test]

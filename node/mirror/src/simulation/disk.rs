@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{SyncState, VolumeReplica};
-use godwit_proto::replica_file::{DataGeneration, FlushPoint, SECTOR_BYTES};
+use godwit_proto::replica_file::{DataGeneration, SECTOR_BYTES};
 
-use crate::rules::{Change, Medium, Metadata, Regions};
+use crate::rules::{Change, FlushRecord, Medium, Metadata, Regions};
 
 /// The largest size: twelve regions, the last of which ends within a block.
 pub(super) const SIZE: usize = 93;
@@ -31,6 +31,8 @@ pub(super) struct Disk {
     pub(super) size: u64,
     pub(super) metadata: Metadata,
     durable_metadata: Metadata,
+    /// Whether the next sync covers the flush record.
+    is_record_sent: bool,
     /// The part of the metadata that has the digests.
     pub(super) sectors: BTreeMap<u64, [u8; SECTOR_BYTES]>,
     durable_sectors: BTreeMap<u64, [u8; SECTOR_BYTES]>,
@@ -52,7 +54,7 @@ impl Disk {
             term: 0,
             seal: 0,
             generation: Default::default(),
-            flush_point: FlushPoint::default(),
+            flushes: FlushRecord::default(),
             marks: Regions::full(size.div_ceil(Open::REGION_BYTES)),
         };
         Self {
@@ -62,6 +64,7 @@ impl Disk {
             durable_length: size,
             size,
             durable_metadata: metadata.clone(),
+            is_record_sent: false,
             metadata,
             sectors: BTreeMap::new(),
             durable_sectors: BTreeMap::new(),
@@ -106,7 +109,7 @@ impl Disk {
         }
         if self.random.one_in(2) {
             (durable.term, durable.seal) = (cached.term, cached.seal);
-            (durable.generation, durable.flush_point) = (cached.generation, cached.flush_point);
+            (durable.generation, durable.flushes) = (cached.generation, cached.flushes.clone());
         }
     }
 
@@ -274,6 +277,9 @@ impl Medium for Open {
             disk.losses += 1;
         }
         (disk.durable, disk.durable_length) = (disk.cached, disk.length);
+        if std::mem::take(&mut disk.is_record_sent) {
+            disk.durable_metadata.flushes = disk.metadata.flushes.clone();
+        }
         match self.reported.replace(disk.losses) == disk.losses {
             true => Ok(()),
             false => Err(io::Error::other("writes were lost")),
@@ -284,8 +290,13 @@ impl Medium for Open {
         Ok(self.disk.borrow().metadata.clone())
     }
 
-    fn store_flush_point(&self, point: FlushPoint) -> io::Result<()> {
-        self.disk.borrow_mut().metadata.flush_point = point;
+    fn store_record(&self, record: &FlushRecord) -> io::Result<()> {
+        self.disk.borrow_mut().metadata.flushes = record.clone();
+        Ok(())
+    }
+
+    fn write_out_record(&self, _: bool) -> io::Result<()> {
+        self.disk.borrow_mut().is_record_sent = true;
         Ok(())
     }
 

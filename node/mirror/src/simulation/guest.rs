@@ -86,7 +86,10 @@ impl World {
             let is_flush =
                 self.random.one_in(16) || guest.requests % (2 + guest.requests / 64 % 5) == 0;
             match is_flush && guest.flushes.len() < 4 {
-                true => guest.flushes.push((writer.flush(), guest.point, false)),
+                true => {
+                    guest.flushes.push((writer.flush(), guest.point, false));
+                    writer.primary().write_out_record(false).unwrap();
+                }
                 false => self.write(guest, writer),
             }
         }

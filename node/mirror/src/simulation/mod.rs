@@ -268,8 +268,7 @@ impl World {
         self.check_digests();
         let view = committed(&self.log);
         assert!(
-            view.replicas.iter().all(|one| !one.is_disputed)
-                || self.events.contains_key("interrupted catch-up"),
+            view.replicas.iter().all(|one| !one.is_disputed),
             "a false alarm"
         );
         for replica in view.in_sync().filter(|replica| replica.is_created) {

@@ -68,9 +68,6 @@ impl World {
         process.size = self.nodes[usize::from(process.node)].size;
         if let Some(writer) = &mut process.writer {
             let term = writer.identity().term;
-            if writer.has_unfinished_catch_up() {
-                self.note("interrupted catch-up");
-            }
             writer.set_size(process.size);
             writer.set_view(&view, self.resync_rate, self.now);
             self.proposals.extend(

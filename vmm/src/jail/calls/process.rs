@@ -45,6 +45,7 @@ const FILES: &[i64] = &[
     SYS_ftruncate,
     SYS_fallocate,
     libc::SYS_fadvise64,
+    libc::SYS_sync_file_range,
     libc::SYS_dup3,
     SYS_fsync,
     SYS_fdatasync,

@@ -63,6 +63,7 @@ const DEVICE: &[i64] = &[
     SYS_fallocate,
     libc::SYS_lseek,
     libc::SYS_fadvise64,
+    libc::SYS_sync_file_range,
     SYS_io_uring_enter,
     SYS_epoll_ctl,
     SYS_epoll_wait,

@@ -215,9 +215,6 @@ impl<M: Medium> Writer<M> {
             }
             (Ok(Outcome::Extended(found)), Task::Grow { added }) => self.grow(added, found, now),
             (Ok(_), task) => {
-                if let (Task::Sync { ticket }, true) = (task, self.is_in_use) {
-                    self.primary.note_flush(*ticket);
-                }
                 if let (Some(clearing), Task::Sync { ticket }) =
                     (&mut self.background.clearing, task)
                 {
@@ -294,6 +291,7 @@ impl<M: Medium> Writer<M> {
             return;
         };
         pass.advance(found.read.end);
+        pass.skip_hole(self.primary.medium());
         let differing: u64 = found
             .repairs
             .iter()
@@ -370,6 +368,7 @@ impl<M: Medium> Writer<M> {
         {
             if !peer.is_legacy {
                 peer.send(Request::Generation(self.generations.current));
+                peer.send(Request::Flushes(self.primary.record().clone()));
             }
             let was_scrub = peer.stage == Stage::Synced;
             peer.is_scrubbed = was_scrub && !pass.is_canceled;

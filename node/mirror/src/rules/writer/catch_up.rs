@@ -1,4 +1,4 @@
-//! Before a guest uses the primary, copies to it from an in-sync replica that has finished a later flush (REP-19).
+//! Before a guest uses the primary, copies to it from an in-sync replica that has started a later flush (REP-19).
 //!
 //! After an ordinary crash either content would do. But a primary that has gone back in time by less than two generations looks
 //! the same, and only the other replica has all flushed writes then.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Response, Stage, Writer};
-use crate::rules::FlushPoint;
+use crate::rules::FlushRecord;
 
 /// How long the source may take to respond.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(30);
@@ -19,7 +19,7 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct CatchUp {
     source: LinkId,
-    point: FlushPoint,
+    record: FlushRecord,
     pass: Pass,
     /// The differing ranges of one chunk. They are read with one request.
     wanted: Vec<Range<u64>>,
@@ -67,19 +67,19 @@ impl<M: Medium> Writer<M> {
                 && !self.peers.iter().any(is_awaited)
     }
 
-    /// Gives the primary to a guest. The source of an unfinished copy is set aside instead of being overwritten.
+    /// Gives the primary to a guest. The source of an unfinished copy connects again, like a late replica.
     pub fn begin_use(&mut self, now: Duration) {
         self.is_in_use = true;
         if let Some(index) = self.catch_up_source() {
-            self.reject_peer(index, super::generation::Age::Ahead, now);
+            self.peers[index].disconnect(now, "it does not respond", false);
         }
         self.catch_up = None;
     }
 
-    /// Whether a copy has begun and has not finished.
-    #[cfg(test)]
-    pub(crate) fn has_unfinished_catch_up(&self) -> bool {
-        self.catch_up.is_none() && self.peers.iter().any(|peer| peer.is_ahead)
+    /// Begins this term after the flushes in `record`.
+    pub(super) fn continue_from(&mut self, mut record: FlushRecord) {
+        record.begin_term(self.me.term);
+        self.primary.set_record(record);
     }
 
     fn catch_up_source(&self) -> Option<usize> {
@@ -90,9 +90,9 @@ impl<M: Medium> Writer<M> {
     }
 
     /// A dispute is left to the user, and a successor relies on the content that it has.
-    pub(super) fn should_catch_up(&self, index: usize, point: FlushPoint) -> bool {
+    pub(super) fn should_catch_up(&self, index: usize, record: &FlushRecord) -> bool {
         !self.is_in_use
-            && point > self.primary.flush_point()
+            && record.started > self.primary.record().started
             && self.peers[index].logged.is_in_sync()
             && !self.view.has_dispute()
             && !self.view.is_handover_open
@@ -101,7 +101,7 @@ impl<M: Medium> Writer<M> {
     pub(super) fn begin_catch_up(
         &mut self,
         index: usize,
-        point: FlushPoint,
+        record: FlushRecord,
         regions: Regions,
         size: u64,
         now: Duration,
@@ -111,11 +111,10 @@ impl<M: Medium> Writer<M> {
             peer.disconnect(now, "it does not respond", false);
         }
         self.background.cancel_clearing();
-        self.peers[index].is_ahead = true;
         self.peers[index].send(Request::Size(size));
         self.catch_up = Some(CatchUp {
             source,
-            point,
+            record,
             pass: Pass::new(regions, size),
             wanted: Vec::new(),
             data: None,
@@ -178,8 +177,7 @@ impl<M: Medium> Writer<M> {
         let is_complete = catch_up.pass.is_finished() && catch_up.wanted.is_empty();
         if is_complete {
             self.primary.medium().sync()?;
-            self.primary.set_flush_point(catch_up.point);
-            peer.is_ahead = false;
+            self.continue_from(catch_up.record.clone());
         }
         Ok(is_complete)
     }

@@ -39,7 +39,7 @@ pub(super) struct Generations {
 pub(super) enum Age {
     Older,
     Newer,
-    /// Newer by a few flushes, which the guest may not have seen complete (REP-19).
+    /// Newer by a few flushes (REP-19).
     Ahead,
 }
 
@@ -91,7 +91,7 @@ impl<M: Medium> Writer<M> {
             }
             Age::Ahead => self.keep_peer(
                 index,
-                "it has later writes than the primary, which could not copy them before the VM started",
+                "it has flushed writes that the primary has lost, and the VM started without them",
                 now,
             ),
             Age::Newer => self.keep_peer(

@@ -87,6 +87,7 @@ impl<M: Medium> Writer<M> {
             }
             self.check_limits(index, now);
         }
+        self.update_record(false);
     }
 
     fn check_limits(&mut self, index: usize, now: Duration) {

@@ -9,6 +9,7 @@ mod background;
 mod catch_up;
 mod equality;
 mod flow;
+mod flushes;
 mod generation;
 mod growth;
 mod idle;
@@ -56,6 +57,7 @@ pub struct Writer<M> {
     synced: u64,
     background: background::Background,
     flow: flow::Flow,
+    flushes: flushes::Flushes,
     growth: growth::Growth,
     marking: marks::Marking,
     generations: generation::Generations,
@@ -108,11 +110,13 @@ impl<M: Medium> Writer<M> {
             synced: tickets,
             background: background::Background::default(),
             flow: flow::Flow::default(),
+            flushes: flushes::Flushes::default(),
             growth: growth::Growth::default(),
             marking: marks::Marking::default(),
             prediction: prediction::Prediction::default(),
             failure: None,
         };
+        writer.continue_from(writer.primary.record().clone());
         writer.set_view(view, None, now);
         writer.check_for_restore();
         Some(writer)
@@ -166,6 +170,7 @@ impl<M: Medium> Writer<M> {
         self.seal = 0;
         self.background.note_write(&range, regions);
         self.generations.note_write();
+        self.flushes.changes += 1;
         self.note_added(change);
         let expects_flush = self.prediction.note_write();
         if let Err(error) = self.primary.medium().apply(change) {
@@ -179,38 +184,6 @@ impl<M: Medium> Writer<M> {
             self.prediction.ticket = Some(self.send_flush());
         }
         Ok(())
-    }
-
-    /// Starts a flush, and returns its ticket. The caller then syncs the primary and calls [`Writer::primary_synced`].
-    pub fn flush(&mut self) -> u64 {
-        self.prediction
-            .note_flush()
-            .unwrap_or_else(|| self.send_flush())
-    }
-
-    fn send_flush(&mut self) -> u64 {
-        self.tickets += 1;
-        self.broadcast(&Request::Flush(self.tickets));
-        self.tickets
-    }
-
-    /// Records that only the other replicas delay this flush.
-    pub fn primary_synced(&mut self, ticket: u64) {
-        if ticket > self.synced {
-            self.synced = ticket;
-            self.primary.note_flush(ticket);
-        }
-    }
-
-    /// The highest ticket that the other replicas have synced (REP-04).
-    #[must_use]
-    pub fn flushed(&self) -> u64 {
-        let required = self.peers.iter().filter(|peer| peer.is_required());
-        let flushed = required
-            .map(|peer| peer.flushed)
-            .min()
-            .unwrap_or(self.tickets);
-        if self.failure.is_some() { 0 } else { flushed }
     }
 
     /// Records that the primary's disk has failed. The guest gets the error only if no other replica can take over.
@@ -358,7 +331,7 @@ impl<M: Medium> Writer<M> {
                 size,
                 mut marks,
                 generation,
-                flush_point,
+                flushes,
             } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
                 let is_clone = seal == JOB_SEAL && self.seal == JOB_SEAL;
@@ -375,11 +348,13 @@ impl<M: Medium> Writer<M> {
                     marks
                 };
                 let own_size = self.primary.size();
-                if regions != Regions::default() && self.should_catch_up(index, flush_point) {
-                    self.begin_catch_up(index, flush_point, regions, size.min(own_size), now);
+                if regions != Regions::default() && self.should_catch_up(index, &flushes) {
+                    self.begin_catch_up(index, flushes, regions, size.min(own_size), now);
                     return Some(());
                 }
-                if self.peers[index].is_ahead {
+                if self.peers[index].logged.sync != SyncState::New
+                    && self.primary.record().lacks_flush_of(&flushes)
+                {
                     self.reject_peer(index, generation::Age::Ahead, now);
                     return Some(());
                 }
@@ -459,7 +434,7 @@ impl<M: Medium> Writer<M> {
     }
 
     /// A VM waits for free space, as it does without replicas.
-    fn write_failed(&mut self, error: &io::Error, now: Duration) {
+    pub(crate) fn write_failed(&mut self, error: &io::Error, now: Duration) {
         if !matches!(
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded

@@ -1,0 +1,124 @@
+//! What a replica stores about the latest flushes of its volume (REP-19).
+
+const GAPS: usize = 4;
+const NUMBERS: usize = 4 + 3 * GAPS;
+
+/// A place in the history of a volume. The default means unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FlushPoint {
+    pub(super) term: u64,
+    /// The number of changes that the writer with this term had made.
+    pub(super) changes: u64,
+}
+
+/// The content has nothing between `after` and the start of `term`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Gap {
+    after: FlushPoint,
+    term: u64,
+}
+
+/// The writer composes it, and every replica stores it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlushRecord {
+    /// The latest flush. It is durable on every in-sync replica before that flush completes.
+    pub(super) started: FlushPoint,
+    /// The latest flush that is known to have completed on all of them.
+    pub(super) completed: FlushPoint,
+    /// Where terms began since all replicas were last compared.
+    gaps: Vec<Gap>,
+}
+
+impl FlushRecord {
+    /// Its offset in the metadata file.
+    pub(crate) const OFFSET: u64 = 512;
+    /// Its encoded size.
+    pub(crate) const BYTES: usize = 8 * (NUMBERS + 1);
+
+    pub(super) fn begin_term(&mut self, term: u64) {
+        let after = self.started;
+        if after == FlushPoint::default() {
+            // The replica is new, or format version 3 has written to it. Either way it lacks nothing that is known.
+            self.started.term = term;
+            return;
+        }
+        self.gaps.pop_if(|last| last.after == after);
+        // The first gaps are those for which a replica is awaited.
+        self.gaps.truncate(GAPS - 1);
+        self.gaps.push(Gap { after, term });
+    }
+
+    /// Whether the content lacks a flush that has completed according to `other`. No crash causes that.
+    pub(super) fn lacks_flush_of(&self, other: &Self) -> bool {
+        let point = other.completed;
+        self.gaps
+            .iter()
+            .any(|gap| gap.after < point && point.term < gap.term)
+    }
+
+    pub(super) fn forget_gaps(&mut self) {
+        self.gaps.clear();
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let points = [self.started, self.completed].map(|point| [point.term, point.changes]);
+        let mut numbers = points.concat();
+        for gap in &self.gaps {
+            numbers.extend([gap.after.term, gap.after.changes, gap.term]);
+        }
+        numbers.resize(NUMBERS, 0);
+        let mut bytes: Vec<_> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
+        bytes.extend(xxhash_rust::xxh3::xxh3_64(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// Decodes the start of `bytes`. A damaged record is unknown.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        let numbers = bytes.as_chunks().0.first_chunk();
+        let numbers = numbers.map_or([0; NUMBERS], |all| all.map(u64::from_le_bytes));
+        let point = |index: usize| FlushPoint {
+            term: numbers[index],
+            changes: numbers[index + 1],
+        };
+        let gaps = (4..NUMBERS).step_by(3).map(|index| Gap {
+            after: point(index),
+            term: numbers[index + 2],
+        });
+        let record = Self {
+            started: point(0),
+            completed: point(2),
+            gaps: gaps.take_while(|gap| gap.term != 0).collect(),
+        };
+        Some(record)
+            .filter(|record| bytes.starts_with(&record.encode()))
+            .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_gap_outlasts_many_terms_and_a_damaged_record_is_unknown() {
+        let mut record = FlushRecord::default();
+        for term in 1..20 {
+            record.begin_term(term);
+            record.started = FlushPoint { term, changes: 5 };
+        }
+        let lacks = |term, changes| {
+            record.lacks_flush_of(&FlushRecord {
+                completed: FlushPoint { term, changes },
+                ..FlushRecord::default()
+            })
+        };
+        assert!(lacks(1, 6) && lacks(18, 6) && !lacks(1, 5) && !lacks(2, 0));
+        let bytes = record.encode();
+        assert_eq!(FlushRecord::decode(&bytes), record);
+        for index in 0..FlushRecord::BYTES {
+            let mut damaged = bytes.clone();
+            damaged[index] ^= 1;
+            assert_eq!(FlushRecord::decode(&damaged), FlushRecord::default());
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Sends flushes to the replicas (REP-04), each with the record that orders them after a crash (REP-19).
+
+use std::collections::VecDeque;
+
+use super::{Medium, Request, Stage, Writer};
+use crate::rules::flush_record::FlushPoint;
+
+#[derive(Debug, Default)]
+pub(super) struct Flushes {
+    /// The number of mirrored changes in this term.
+    pub(super) changes: u64,
+    /// The guest's unfinished flushes, by ticket. Each follows a change, and the disk's queues limit them.
+    pending: VecDeque<(u64, FlushPoint)>,
+}
+
+impl<M: Medium> Writer<M> {
+    /// Starts a flush, and returns its ticket. The caller then calls [`Medium::write_out_record`] on [`Writer::primary`], syncs
+    /// the primary, and calls [`Writer::primary_synced`].
+    pub fn flush(&mut self) -> u64 {
+        let predicted = self.prediction.note_flush();
+        let ticket = predicted.unwrap_or_else(|| self.send_flush());
+        let (point, pending) = (self.primary.record().started, &mut self.flushes.pending);
+        if pending.back().is_none_or(|(_, last)| *last != point) {
+            pending.push_back((ticket, point));
+        }
+        ticket
+    }
+
+    /// The primary's storage.
+    pub const fn primary(&self) -> &M {
+        self.primary.medium()
+    }
+
+    /// Whether the last write has started a flush that the guest has yet to request.
+    pub const fn expects_flush(&self) -> bool {
+        self.prediction.ticket.is_some()
+    }
+
+    /// Records that only the other replicas delay this flush.
+    pub fn primary_synced(&mut self, ticket: u64) {
+        self.synced = self.synced.max(ticket);
+    }
+
+    /// The highest ticket that the other replicas have synced (REP-04).
+    #[must_use]
+    pub fn flushed(&self) -> u64 {
+        let required = self.peers.iter().filter(|peer| peer.is_required());
+        let flushed = required
+            .map(|peer| peer.flushed)
+            .min()
+            .unwrap_or(self.tickets);
+        if self.failure.is_some() { 0 } else { flushed }
+    }
+
+    pub(super) fn send_flush(&mut self) -> u64 {
+        self.update_record(self.is_in_use);
+        self.tickets += 1;
+        self.broadcast(&Request::Flush(self.tickets));
+        self.tickets
+    }
+
+    /// Stores the record on all replicas, if it has changed.
+    pub(super) fn update_record(&mut self, starts_flush: bool) {
+        let mut record = self.primary.record().clone();
+        if starts_flush {
+            record.started = FlushPoint {
+                term: self.me.term,
+                changes: self.flushes.changes,
+            };
+        }
+        let (done, pending) = (self.flushed().min(self.synced), &mut self.flushes.pending);
+        while let Some((_, point)) = pending.pop_front_if(|(ticket, _)| *ticket <= done) {
+            record.completed = point;
+        }
+        if self.peers.iter().all(|peer| peer.stage == Stage::Synced) {
+            record.forget_gaps();
+        }
+        if record == *self.primary.record() {
+            return;
+        }
+        for peer in &mut self.peers {
+            if peer.stage >= Stage::Draining && !peer.is_legacy {
+                peer.send(Request::Flushes(record.clone()));
+            }
+        }
+        self.primary.set_record(record);
+    }
+}
