@@ -173,6 +173,8 @@ impl Subject {
 pub struct Bench {
     /// Whether it shall end in minutes.
     pub quick: bool,
+    /// Overrides the number of runs in `disks`.
+    pub turns: Option<std::num::NonZeroUsize>,
     /// Measure only the parts whose name contains this; all when empty.
     pub only: String,
     /// The program under measurement; this one where there are no guests.
@@ -213,6 +215,7 @@ impl Bench {
             quick,
             only: only.to_owned(),
             godwit,
+            turns: None,
             baseline: None,
             peer: match subject {
                 Subject::HotPlug => Peer::installed(),
@@ -249,6 +252,11 @@ impl Bench {
     /// `quick` repeats, or `full` ones.
     fn repeats(&self, quick: usize, full: usize) -> usize {
         if self.quick { quick } else { full }
+    }
+
+    /// The runs of each contender in `disks`.
+    fn turns(&self, full: usize) -> usize {
+        self.turns.map_or_else(|| self.repeats(1, full), Into::into)
     }
 
     /// The runs of each contender in a comparison that no overall time limit may shorten. Each run has its own timeouts.

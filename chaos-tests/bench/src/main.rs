@@ -1,4 +1,4 @@
-//! `bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]`: see `docs/benchmarks.md`.
+//! `bench SUBJECT [--quick] [--runs N] [--json] [--only PART] [--baseline BINARY]`: see `docs/benchmarks.md`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use godwit_bench::{Bench, Subject, control};
 
 const USAGE: &str = "\
-usage: bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]
+usage: bench SUBJECT [--quick] [--runs N] [--json] [--only PART] [--baseline BINARY]
   --quick     run fewer repetitions; finishes in minutes
+  --runs      the number of runs in `disks`, at full size
   --json      print the results as one JSON document
   --only      run only the parts whose name contains PART
   --baseline  an earlier version's godwit, for `overhead` of `hot-plug`, `authorization` of `control` and `idle` of `disks`
@@ -47,11 +48,18 @@ fn main() -> ExitCode {
         };
     }
     let (mut subject, mut quick, mut json, mut only) = (None, false, false, String::new());
-    let mut baseline = None;
+    let (mut baseline, mut turns) = (None, None);
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match (argument.as_str(), Subject::named(&argument)) {
             ("--quick", _) => quick = true,
+            ("--runs", _) => {
+                turns = arguments.next().and_then(|text| text.parse().ok());
+                if turns.is_none() {
+                    eprintln!("bench: --runs needs a positive number");
+                    return ExitCode::from(USAGE_ERROR);
+                }
+            }
             ("--json", _) => json = true,
             ("--only", _) => only = current_name(&arguments.next().unwrap_or_default()),
             ("--baseline", _) => {
@@ -88,7 +96,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    bench.baseline = baseline;
+    (bench.baseline, bench.turns) = (baseline, turns);
     let document = bench.measure(subject);
     if json {
         match serde_json::to_string_pretty(&document) {

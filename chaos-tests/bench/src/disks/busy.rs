@@ -70,7 +70,7 @@ impl Setup<'_> {
     fn measure(&self, place: &str) -> Result<Vec<Row>, BenchError> {
         let mut idle = Results::default();
         let mut loads = [SEQUENTIAL, RANDOM].map(|load| (load, <[Results; 3]>::default()));
-        for _ in 0..self.bench.repeats(1, 3) {
+        for _ in 0..self.bench.turns(3) {
             self.godwit(1, IDLE, &mut idle)?;
             for ((name, load), [copied, replicated, qemu]) in &mut loads {
                 eprintln!("bench: migrating under {name} writes");
@@ -140,6 +140,7 @@ impl Setup<'_> {
         }
         match vm.migrate() {
             Ok(time) => {
+                eprintln!("bench: Godwit, {replicas} replicas: {time:.1?}");
                 results.seconds.push(time.as_secs_f64());
                 results.downtimes_ms.push(vm.downtime_ms()?);
             }

@@ -137,7 +137,7 @@ impl<'a> Turn<'a> {
 
     fn beside_mirror(self, setup: &str, aim: Aim) -> Result<Row, BenchError> {
         let (mut ours, mut theirs) = (Samples::new(), Samples::new());
-        for _ in 0..self.bench.repeats(1, 5) {
+        for _ in 0..self.bench.turns(5) {
             ours.push(self.godwit(2)?);
             theirs.extend(self.qemu(false)?);
         }
@@ -161,7 +161,7 @@ pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         mut memory,
         mut single,
     ] = [const { Samples::new() }; 6];
-    for _ in 0..bench.repeats(1, 5) {
+    for _ in 0..bench.turns(5) {
         single.push(turn.godwit(1)?);
         ours.push(turn.godwit(2)?);
         unsynced.extend(turn.qemu(false)?);
@@ -211,7 +211,7 @@ pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     };
     let mut sizes = [small, large].map(|turn| (turn, [const { Samples::new() }; 3]));
     let mut theirs = Samples::new();
-    for _ in 0..bench.repeats(1, 5) {
+    for _ in 0..bench.turns(5) {
         for (turn, [ones, twos, ratios]) in &mut sizes {
             let (one, two) = (turn.godwit(1)?, turn.godwit(2)?);
             ones.push(one);
@@ -259,7 +259,7 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         };
         let mut command = Command::new(&program);
         command.args(guest.godwit(bench).get_args());
-        for _ in 0..bench.repeats(1, 5) {
+        for _ in 0..bench.turns(5) {
             let (vm, line) = nodes.benchmark(&format!("data-{replicas}"), replicas, &cmdline)?;
             ours.push(case.result(line)?);
             vm.delete()?;

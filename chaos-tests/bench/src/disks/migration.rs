@@ -36,7 +36,7 @@ pub(super) fn with_copy(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let [mut ours, mut theirs, mut our_rate, mut their_rate] = [const { Samples::new() }; 4];
         let write_rate =
             |from: &str, to: &str| is_busy.then(|| mb_per_second(from, to)).transpose();
-        for _ in 0..bench.repeats(1, 5) {
+        for _ in 0..bench.turns(5) {
             nodes.settle();
             let mut vm = nodes.start("web", Some("data"), cmdline)?;
             let before = vm.last_line(keyword)?;

@@ -60,7 +60,7 @@ pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mib = bench.repeats(512, 10_240) as u64;
     require_space(bench.folder.path(), 2 * mib)?;
     let [mut full, mut snapshot, mut rollback] = <[Costs; 3]>::default();
-    for _ in 0..bench.repeats(1, 3) {
+    for _ in 0..bench.turns(3) {
         let nodes = on_xfs(bench)?;
         let used = || Ok(used_mb(&nodes, "a")? + used_mb(&nodes, "b")?);
         let file = nodes.create_empty("data", TIB_IN_MIB)?;
@@ -89,7 +89,7 @@ pub(super) fn migration(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     // Enough even if the target shares nothing.
     require_space(bench.folder.path(), (SNAPSHOTS + 3) * mib)?;
     let [mut without, mut with] = <[Costs; 2]>::default();
-    for _ in 0..bench.repeats(1, 3) {
+    for _ in 0..bench.turns(3) {
         for (count, costs) in [(0, &mut without), (SNAPSHOTS, &mut with)] {
             let nodes = on_xfs(bench)?;
             let file = nodes.create_volume("data", Shape::large(mib), 1)?;
