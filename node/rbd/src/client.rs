@@ -19,6 +19,7 @@ use crate::{Connection, PoolStatus, attachment, disk_error};
 /// The timeouts of a status request and of one other operation fit into that of an API request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(15);
+const CLONE_TIMEOUT: Duration = Duration::from_secs(120);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// An import may take a minute, plus the time to copy at this rate.
 const MIN_BYTES_PER_SECOND: u64 = 4 << 20;
@@ -70,6 +71,24 @@ impl Client {
         )
     }
 
+    /// Creates a clone of the present content of `source`, or creates nothing and returns the obstacle. After an error,
+    /// [removing](Self::remove) `image` undoes what was done.
+    pub fn clone_image(
+        &self,
+        source: String,
+        image: String,
+        max_ancestors: usize,
+    ) -> Result<Option<String>, CodedError> {
+        self.run(
+            &Operation::CloneImage {
+                source,
+                image,
+                max_ancestors,
+            },
+            CLONE_TIMEOUT,
+        )
+    }
+
     /// The images whose names start with `prefix`.
     pub fn list(&self, prefix: String) -> Result<Vec<String>, CodedError> {
         self.run(&Operation::List { prefix }, METADATA_TIMEOUT)
@@ -80,9 +99,14 @@ impl Client {
         self.run(&Operation::Rename { image, to }, REMOVE_TIMEOUT)
     }
 
-    /// Removes an image, if it exists.
+    /// Removes an image, if it exists. Its clones keep their content.
     pub fn remove(&self, image: String) -> Result<(), CodedError> {
         self.run(&Operation::Remove { image }, REMOVE_TIMEOUT)
+    }
+
+    /// Completes the removal of an image that is no longer listed, if that was interrupted.
+    pub fn finish_removal(&self, image: String) -> Result<(), CodedError> {
+        self.run(&Operation::FinishRemoval { image }, REMOVE_TIMEOUT)
     }
 
     /// Removes a base image. One that still has clones is kept, but can no longer be cloned.

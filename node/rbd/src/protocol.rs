@@ -69,10 +69,18 @@ pub(crate) enum Operation {
         image: String,
         size_bytes: u64,
     },
+    CloneImage {
+        source: String,
+        image: String,
+        max_ancestors: usize,
+    },
     List {
         prefix: String,
     },
     Remove {
+        image: String,
+    },
+    FinishRemoval {
         image: String,
     },
     RemoveBase {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -67,6 +67,56 @@ impl Disk {
     }
 }
 
+fn client_of(ceph: &Ceph, dir: &Path) -> Client {
+    let text = |path: PathBuf| fs::read_to_string(path).unwrap();
+    let Keyring { user, key } = Keyring::parse(&text(ceph.keyring()), None).unwrap();
+    let options = Conf::parse(&text(ceph.conf()), &user).unwrap().options;
+    Client {
+        program: GODWIT.into(),
+        data_dir: dir.into(),
+        connection: Connection {
+            pool: Ceph::POOL.into(),
+            user,
+            key,
+            options,
+        },
+    }
+}
+
+#[test]
+fn rbd_clones_outlive_their_parents_and_leave_nothing_behind() {
+    if !has_ceph() {
+        return;
+    }
+    claim(Load::BUSY);
+    let dir = tempfile::tempdir().unwrap();
+    let ceph = Ceph::start(dir.path()).unwrap();
+    let client = client_of(&ceph, dir.path());
+    let run = |line: &str| ceph.run(line).unwrap();
+    let clone =
+        |source: &str, image: &str| client.clone_image(source.into(), image.into(), 2).unwrap();
+    fs::write(dir.path().join("content"), "data".repeat(1024)).unwrap();
+    run("rbd import content disk");
+    assert_eq!(
+        [clone("disk", "child"), clone("child", "last")],
+        [None, None]
+    );
+    assert!(clone("last", "deep").unwrap().contains("2 ancestors"));
+
+    // The snapshot of a clone that was given up.
+    run("rbd snap create disk@godwit-clone.lost");
+    client.remove("child".into()).unwrap();
+    assert_eq!(run("rbd snap ls disk"), "");
+    client.remove("disk".into()).unwrap();
+    assert_eq!(run("rbd ls"), "last\n");
+    assert_eq!(run("rbd export last -"), "data".repeat(1024));
+
+    client.remove("last".into()).unwrap();
+    assert_eq!(run("rbd trash ls --all"), "");
+    assert_eq!(run("rados -p rbd listomapkeys rbd_info"), "");
+    assert!(!run("rados -p rbd ls").contains("rbd_header"));
+}
+
 #[test]
 fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     if !has_ceph() {
@@ -75,19 +125,7 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let ceph = Ceph::start(dir.path()).unwrap();
-    let text = |path: PathBuf| fs::read_to_string(path).unwrap();
-    let Keyring { user, key } = Keyring::parse(&text(ceph.keyring()), None).unwrap();
-    let options = Conf::parse(&text(ceph.conf()), &user).unwrap().options;
-    let client = Client {
-        program: GODWIT.into(),
-        data_dir: dir.path().into(),
-        connection: Connection {
-            pool: Ceph::POOL.into(),
-            user,
-            key,
-            options,
-        },
-    };
+    let client = client_of(&ceph, dir.path());
     let rejected = |token, reason: &str| {
         let error = Disk::attach(&client, token, |_| ()).err().expect(reason);
         assert!(error.to_string().contains(reason), "{error}");

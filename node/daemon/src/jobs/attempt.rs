@@ -156,6 +156,10 @@ impl Jobs {
                         .await;
                     worker.send(&()).await?;
                 }
+                Report::Question(Question::CloneImage(index)) => {
+                    let obstacle = self.clone_image(job, index, &mut workspace).await?;
+                    worker.send(&obstacle).await?;
+                }
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }

@@ -19,6 +19,7 @@ mod export;
 mod leader;
 mod orders;
 mod protocol;
+mod rbd_clones;
 mod redundancy;
 mod requests;
 mod targets;

@@ -27,7 +27,7 @@ pub(super) struct Workspace {
     pub(super) image: Option<PartialImage>,
 }
 
-fn vanished() -> CodedError {
+pub(super) fn vanished() -> CodedError {
     CodedError::new(
         ErrorCode::NotFound,
         "the VM, snapshot or volume has changed meanwhile",
@@ -155,10 +155,13 @@ impl Jobs {
             .with_state(|state| state.planned_volumes(&job.task));
         self.check_rbd_space(&planned).await?;
         let mut outputs = Vec::new();
-        for (volume, planned) in job.volumes.iter().zip(planned) {
-            let file = self
-                .volume_file(*volume, JobAccess::Create(job.meta.revision), workspace)
-                .await?;
+        for (index, (volume, planned)) in job.volumes.iter().zip(planned).enumerate() {
+            let access = match self.rbd_source(job, index) {
+                // This only names the file, which `clone_image` attaches.
+                Some(_) => JobAccess::Captured,
+                None => JobAccess::Create(job.meta.revision),
+            };
+            let file = self.volume_file(*volume, access, workspace).await?;
             outputs.push(Output {
                 file,
                 data_bytes: planned.data_bytes,
@@ -283,7 +286,7 @@ impl Jobs {
         })
     }
 
-    async fn volume_file(
+    pub(super) async fn volume_file(
         self: &Arc<Self>,
         id: VolumeId,
         access: JobAccess,

@@ -120,6 +120,9 @@ pub(super) enum Question {
     /// The disks are captured, so the other nodes can clone their replicas. The answer has the indexes of the disks for which
     /// one has done so.
     ShareBlocks,
+    /// The disks are captured, so create the RBD image of the output for this one. The answer is `None` if the image is a clone of
+    /// the disk, or else the reason why it is blank.
+    CloneImage(usize),
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }

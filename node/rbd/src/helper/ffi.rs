@@ -16,6 +16,8 @@ use super::fence::Lock;
 const FEATURES: u64 = 61;
 /// `RBD_LOCK_MODE_EXCLUSIVE`.
 const EXCLUSIVE: c_int = 0;
+/// `RBD_SNAP_CREATE_SKIP_QUIESCE`. Otherwise writes would wait for every client that has the image open, even a dead one.
+const SKIP_QUIESCE: u32 = 1;
 /// `LIBRADOS_CMPXATTR_OP_EQ`.
 const EQUAL: u8 = 1;
 /// The attribute of an image's header object that holds the fencing token. Image metadata cannot be used, because
@@ -24,10 +26,21 @@ const TOKEN: Text = c"godwit.token".as_ptr();
 /// With Ceph's default of an hour, a suspended host could wake up and complete its writes.
 const BLOCKLIST_SECONDS: u32 = 365 * 24 * 3600;
 const MAX_METADATA_BYTES: usize = 256 << 10;
-const MAX_REPLY_BYTES: usize = 4096;
+const MAX_REPLY_BYTES: usize = 64 << 10;
+const MAX_WATCHERS: usize = 1024;
 const MAX_LIST_BYTES: usize = 16 << 20;
 
 type Text = *const c_char;
+/// Offsets and lengths.
+type Extents = Vec<(u64, usize)>;
+type OnExtent = extern "C" fn(u64, usize, c_int, &mut Extents) -> c_int;
+type OnProgress = extern "C" fn(u64, u64, *mut c_void) -> c_int;
+type Open = unsafe extern "C" fn(Handle, Text, &mut Handle, Text) -> c_int;
+
+/// `rbd_image_watcher_t`: an address, an ID and a cookie.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Watcher(Text, i64, u64);
 
 #[derive(Clone, Copy)]
 #[repr(transparent)]
@@ -84,15 +97,21 @@ api! {
     rbd_clone(Handle, Text, Text, Handle, Text, u64, &mut c_int) -> c_int;
     rbd_rename(Handle, Text, Text) -> c_int;
     rbd_remove(Handle, Text) -> c_int;
+    rbd_trash_remove(Handle, Text, bool) -> c_int;
     rbd_pool_metadata_list(Handle, Text, u64, *mut u8, &mut usize, *mut u8, &mut usize) -> c_int;
     rbd_metadata_list(Handle, Text, u64, *mut u8, &mut usize, *mut u8, &mut usize) -> c_int;
     rbd_open(Handle, Text, &mut Handle, Text) -> c_int;
+    rbd_open_by_id(Handle, Text, &mut Handle, Text) -> c_int;
     rbd_close(Handle) -> c_int;
     rbd_get_id(Handle, *mut u8, usize) -> c_int;
     rbd_get_features(Handle, &mut u64) -> c_int;
     rbd_get_size(Handle, &mut u64) -> c_int;
     rbd_resize(Handle, u64) -> c_int;
-    rbd_snap_create(Handle, Text) -> c_int;
+    rbd_diff_iterate2(Handle, Text, u64, u64, u8, u8, OnExtent, &mut Extents) -> c_int;
+    rbd_watchers_list(Handle, *mut Watcher, &mut usize) -> c_int;
+    rbd_watchers_list_cleanup(*mut Watcher, usize);
+    rbd_snap_create2(Handle, Text, u32, OnProgress, *mut c_void) -> c_int;
+    rbd_snap_remove_by_id(Handle, u64) -> c_int;
     rbd_snap_remove(Handle, Text) -> c_int;
     rbd_read(Handle, u64, usize, *mut u8) -> isize;
     rbd_write(Handle, u64, usize, *const u8) -> isize;
@@ -266,10 +285,17 @@ impl Pool {
     }
 
     pub(super) fn remove(self, name: &str) -> io::Result<()> {
-        ancestry::check(self, name)?;
+        ancestry::of_name(self, name)?;
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
         check(unsafe { (self.api.rbd_remove)(self.handle, name.as_ptr()) })
+    }
+
+    pub(super) fn remove_from_trash(self, id: &str) -> io::Result<()> {
+        ancestry::of_id(self, id)?;
+        let id = CString::new(id)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rbd_trash_remove)(self.handle, id.as_ptr(), true) })
     }
 
     pub(super) fn metadata(self) -> io::Result<Vec<(String, String)>> {
@@ -288,10 +314,20 @@ impl Pool {
     }
 
     pub(super) fn open(self, name: &str) -> io::Result<Image> {
-        ancestry::check(self, name)?;
+        ancestry::of_name(self, name)?;
+        self.open_with(self.api.rbd_open, name)
+    }
+
+    /// Also opens an image in the trash.
+    pub(super) fn open_by_id(self, id: &str) -> io::Result<Image> {
+        ancestry::of_id(self, id)?;
+        self.open_with(self.api.rbd_open_by_id, id)
+    }
+
+    fn open_with(self, open: Open, name: &str) -> io::Result<Image> {
         let (name, mut handle) = (CString::new(name)?, Handle(null_mut()));
         // SAFETY: the handle is valid, the string is terminated, and the snapshot is optional.
-        check(unsafe { (self.api.rbd_open)(self.handle, name.as_ptr(), &mut handle, null()) })?;
+        check(unsafe { open(self.handle, name.as_ptr(), &mut handle, null()) })?;
         let image = Image {
             pool: self,
             api: self.api,
@@ -327,12 +363,15 @@ impl Image {
         })
     }
 
+    fn size(&self) -> io::Result<u64> {
+        let mut size = 0;
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_get_size)(self.handle, &mut size) }).map(|()| size)
+    }
+
     /// Never shrinks the image.
     pub(super) fn grow(&self, size: u64) -> io::Result<()> {
-        let mut current = 0;
-        // SAFETY: the handle is valid.
-        check(unsafe { (self.api.rbd_get_size)(self.handle, &mut current) })?;
-        if current >= size {
+        if self.size()? >= size {
             return Ok(());
         }
         // SAFETY: the handle is valid.
@@ -340,15 +379,72 @@ impl Image {
     }
 
     pub(super) fn create_snapshot(&self, name: &str) -> io::Result<()> {
+        const extern "C" fn proceed(_: u64, _: u64, _: *mut c_void) -> c_int {
+            0
+        }
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
-        check(unsafe { (self.api.rbd_snap_create)(self.handle, name.as_ptr()) })
+        check(unsafe {
+            (self.api.rbd_snap_create2)(
+                self.handle,
+                name.as_ptr(),
+                SKIP_QUIESCE,
+                proceed,
+                null_mut(),
+            )
+        })
     }
 
     pub(super) fn remove_snapshot(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
         check(unsafe { (self.api.rbd_snap_remove)(self.handle, name.as_ptr()) })
+    }
+
+    pub(super) fn remove_snapshot_by_id(&self, id: u64) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_snap_remove_by_id)(self.handle, id) })
+    }
+
+    /// The objects that the image does not inherit from its parent.
+    pub(super) fn own_objects(&self) -> io::Result<Extents> {
+        extern "C" fn add(offset: u64, length: usize, exists: c_int, all: &mut Extents) -> c_int {
+            all.extend((exists != 0).then_some((offset, length)));
+            0
+        }
+        let (size, mut all) = (self.size()?, Vec::new());
+        // SAFETY: the handle is valid, and the snapshot is optional. librbd makes one callback at a time, with the last argument.
+        check(unsafe {
+            (self.api.rbd_diff_iterate2)(self.handle, null(), 0, size, 0, 1, add, &mut all)
+        })?;
+        Ok(all)
+    }
+
+    /// Evicts a lock owner that has lost its connection. To change a snapshot, librbd would do so too, but only for an hour.
+    pub(super) fn evict_silent_owner(&self) -> io::Result<()> {
+        match self.owner()? {
+            // It may have closed the image meanwhile.
+            Some(owner) if !self.has_watcher(&owner)? && self.owner()?.as_ref() == Some(&owner) => {
+                self.evict(&owner)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn has_watcher(&self, address: &str) -> io::Result<bool> {
+        let (mut all, mut count) = (vec![Watcher(null(), 0, 0); MAX_WATCHERS], MAX_WATCHERS);
+        // SAFETY: there is space for `count` watchers. Each address that is set is terminated, and is read before it is freed.
+        unsafe {
+            check((self.api.rbd_watchers_list)(
+                self.handle,
+                all.as_mut_ptr(),
+                &mut count,
+            ))?;
+            let mut set = all.iter().filter(|one| !one.0.is_null());
+            let found = set.any(|one| CStr::from_ptr(one.0).to_bytes() == address.as_bytes());
+            (self.api.rbd_watchers_list_cleanup)(all.as_mut_ptr(), count);
+            Ok(found)
+        }
     }
 
     pub(super) fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {

@@ -1,4 +1,4 @@
-//! Creates, clones and removes images.
+//! Creates and renames images, and manages the base images of volumes.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -10,7 +10,7 @@ use rustix::fs::{SeekFrom, seek};
 
 use super::connect::check_overrides;
 use super::ffi::{Image, Pool};
-use super::{cannot, fence};
+use super::{cannot, fence, removal};
 
 /// The snapshot of a base image from which volumes are cloned.
 const SNAPSHOT: &str = "base";
@@ -47,7 +47,7 @@ pub(super) fn create(pool: Pool, name: &str, size_bytes: u64) -> Result<Image, C
 
 pub(super) fn check(pool: Pool, name: &str) -> Result<(), CodedError> {
     let locked = fence::acquire(&create(pool, name, CHUNK_BYTES)?, 0, Duration::ZERO);
-    remove(pool, name)?;
+    removal::remove(pool, name)?;
     locked.map_err(cannot("lock RBD image", name))?;
     // Otherwise a missing permission would only show at the first failover. No client has this address,
     // and the entry expires after a second.
@@ -126,10 +126,6 @@ pub(super) fn rename(pool: Pool, name: &str, to: &str) -> Result<(), CodedError>
         .map_err(cannot("rename RBD image", name))
 }
 
-pub(super) fn remove(pool: Pool, name: &str) -> Result<(), CodedError> {
-    ignore(pool.remove(name), &[ErrorKind::NotFound]).map_err(cannot("remove RBD image", name))
-}
-
 /// Ceph keeps a removed snapshot, and with it the image, as long as it has clones.
 pub(super) fn remove_base(pool: Pool, name: &str) -> Result<(), CodedError> {
     let snapshot = pool
@@ -143,7 +139,7 @@ pub(super) fn remove_base(pool: Pool, name: &str) -> Result<(), CodedError> {
     .map_err(cannot("remove RBD image", name))
 }
 
-fn ignore(result: io::Result<()>, kinds: &[ErrorKind]) -> io::Result<()> {
+pub(super) fn ignore(result: io::Result<()>, kinds: &[ErrorKind]) -> io::Result<()> {
     match result {
         Err(error) if kinds.contains(&error.kind()) => Ok(()),
         other => other,

@@ -1,6 +1,8 @@
 //! `godwit rbd-helper`, the only process that runs Ceph's client.
 
 mod ancestry;
+mod class;
+mod clones;
 mod confine;
 mod connect;
 mod fence;
@@ -8,6 +10,8 @@ mod fence;
 mod ffi;
 mod file;
 mod images;
+mod intent;
+mod removal;
 mod volume;
 
 use std::fs::File;
@@ -75,6 +79,14 @@ fn run() -> io::Result<()> {
         Operation::List { prefix } => {
             return respond(images::list(pool, &prefix).map(|names| json!(names)));
         }
+        Operation::CloneImage {
+            source,
+            image,
+            max_ancestors,
+        } => {
+            let cloned = clones::create(pool, &source, &image, max_ancestors);
+            return respond(cloned.map(|obstacle| json!(obstacle)));
+        }
         Operation::Check { image } => images::check(pool, &image),
         Operation::Import { image } => images::import(pool, &image, &input).map(drop),
         Operation::Clone {
@@ -83,7 +95,8 @@ fn run() -> io::Result<()> {
             size_bytes,
         } => images::clone_base(pool, &base, &input, &image, size_bytes),
         Operation::Rename { image, to } => images::rename(pool, &image, &to),
-        Operation::Remove { image } => images::remove(pool, &image),
+        Operation::Remove { image } => removal::remove(pool, &image),
+        Operation::FinishRemoval { image } => removal::finish(pool, &image),
         Operation::RemoveBase { base } => images::remove_base(pool, &base),
         Operation::Attach(options) => match Volume::open(pool, options) {
             Ok(volume) => {

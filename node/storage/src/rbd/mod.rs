@@ -131,6 +131,18 @@ impl Storage {
         self.rbd_client(pool)?.remove_base(name)
     }
 
+    /// Creates the image of `copy` as a clone of that of `source`, or creates nothing and returns the obstacle.
+    pub fn clone_rbd_volume(
+        &self,
+        pool: &Pool,
+        source: VolumeId,
+        copy: VolumeId,
+        max_ancestors: usize,
+    ) -> Result<Option<String>, CodedError> {
+        self.rbd_client(pool)?
+            .clone_image(image_name(source), image_name(copy), max_ancestors)
+    }
+
     pub(crate) fn create_rbd_volume(
         &self,
         pool: &Pool,
@@ -170,7 +182,7 @@ impl Storage {
         path: &Path,
     ) -> Result<Attachment, CodedError> {
         let token = match access {
-            JobAccess::Create(revision) => Some(revision.get()),
+            JobAccess::Create(revision) | JobAccess::Amend(revision) => Some(revision.get()),
             JobAccess::Read | JobAccess::Captured => None,
         };
         let options = AttachOptions {
@@ -180,7 +192,7 @@ impl Storage {
             read_only: token.is_none(),
             // Like a migration's target before the handover, a reader takes no lock, and so fences nobody.
             incoming: token.is_none(),
-            is_blank: token.is_some(),
+            is_blank: matches!(access, JobAccess::Create(_)),
         };
         self.rbd_client(pool)?.attach(options, path)
     }
@@ -217,6 +229,10 @@ impl Storage {
         _: godwit_control_plane::volumes::Permit,
     ) -> Result<(), CodedError> {
         self.rbd_client(pool)?.remove(image_name(volume))
+    }
+
+    pub(crate) fn finish_rbd_removal(&self, pool: &Pool, volume: &str) -> Result<(), CodedError> {
+        self.rbd_client(pool)?.finish_removal(image_name(volume))
     }
 
     fn rbd_client(&self, pool: &Pool) -> Result<Client, CodedError> {

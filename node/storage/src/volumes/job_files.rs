@@ -90,6 +90,8 @@ pub enum JobAccess {
     Read,
     /// It writes the file of a new volume. The revision is the fencing token of an RBD image.
     Create(Revision),
+    /// As [`Self::Create`], for an RBD clone. If that is missing, no blank image takes its place.
+    Amend(Revision),
 }
 
 impl Storage {

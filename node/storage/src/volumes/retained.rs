@@ -182,6 +182,12 @@ impl Storage {
         {
             self.remove_metadata(pool, copy)?;
         }
+        if let Place::Rbd(pool, _) = place {
+            for name in [retained_file(copy), copy.file.to_string()] {
+                self.finish_rbd_removal(pool, &name)
+                    .map_err(io::Error::other)?;
+            }
+        }
         Ok(RetentionChange::Gone)
     }
 
@@ -246,7 +252,7 @@ impl Storage {
         match place {
             Place::Rbd(pool, _) => {
                 let Some(name) = self.find_in(place, copy)? else {
-                    return Ok(None);
+                    return self.finish_deletion(place, copy).map(|_| None);
                 };
                 self.remove_rbd_volume(pool, name, permit)
                     .map(|()| Some(copy.size_bytes))

@@ -232,9 +232,12 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         .cluster
         .create_target(&world.cluster.lab.dir().join("backups"));
     world.run("vm snapshot db before");
+    let children = world.ceph.run(&format!("rbd children {image}")).unwrap();
+    assert_eq!(children.lines().count(), 1, "the snapshot is a clone");
     world.run("backup create db");
     world.run("backup restore db --name old");
     world.run("vm clone db copy --snapshot before");
+    world.run("vm snapshot db before --delete");
     for vm in ["old", "copy"] {
         assert!(
             world.cluster.content(&world.cluster.disk_of(vm))[1 << 20..content.len()]
@@ -242,7 +245,6 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         );
         world.run(&format!("vm delete {vm} --volumes"));
     }
-    world.run("vm snapshot db before --delete");
 
     world.cluster.kill(home);
     world.cluster.start(home);

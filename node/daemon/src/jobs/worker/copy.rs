@@ -51,10 +51,6 @@ pub(super) fn run(
     outputs: &[Output],
     identity: Option<&Identity>,
 ) -> Result<Outcome, JobError> {
-    let volumes = outputs
-        .iter()
-        .map(|output| NewVolume::open(daemon, output))
-        .collect::<Result<Vec<_>, _>>()?;
     let files: Vec<Option<File>> = disks
         .files
         .iter()
@@ -65,17 +61,7 @@ pub(super) fn run(
         .zip(outputs)
         .map(|(file, output)| file.as_ref().filter(|file| can_share(file, &output.file)))
         .collect();
-    let needs = files
-        .iter()
-        .zip(&shared)
-        .zip(&volumes)
-        .filter(|((_, shared), _)| shared.is_none());
-    space::check(
-        daemon,
-        &Vec::from_iter(needs.filter_map(|((file, _), volume)| {
-            Some((&volume.file, space::allocated(file.as_ref()?)))
-        })),
-    )?;
+    check_space(daemon, &files, &shared, outputs)?;
 
     let memory = (outputs.len() > disks.files.len())
         .then(|| tempfile::tempfile_in(&disks.scratch))
@@ -89,6 +75,11 @@ pub(super) fn run(
         daemon.begin_step("saving memory", 0);
     }
     let mut moment = Moment::take(daemon, disks, memory.as_ref())?;
+    let images = clone_images(daemon, disks, &mut moment.result.notes)?;
+    let volumes = outputs
+        .iter()
+        .map(|output| NewVolume::open(daemon, output))
+        .collect::<Result<Vec<_>, _>>()?;
     daemon.send(&Report::Question(Question::ShareBlocks));
     let mut outcome = Outcome {
         result: moment.result.clone(),
@@ -123,7 +114,7 @@ pub(super) fn run(
     // After the last clone, and before a read makes the process forget a block.
     let cloned: Vec<usize> = daemon.receive()?;
     for (index, file) in shared.iter().enumerate() {
-        if (file.is_some() || cloned.contains(&index))
+        if (file.is_some() || cloned.contains(&index) || images.contains(&index))
             && let Some(ranges) = moment.overwritten(index)?
         {
             outcome.overwritten.insert(index, ranges);
@@ -138,10 +129,12 @@ pub(super) fn run(
                 |offset, buffer| read_file(memory, offset, buffer),
                 write,
             )?,
-            (Some(Some(_)), _) => match outcome.overwritten.get(&index) {
-                Some(ranges) => moment.restore(index, ranges, &volume.file)?,
-                None => restore_regions(&mut moment, index, &volume.file)?,
-            },
+            (Some(file), _) if file.is_some() || images.contains(&index) => {
+                match outcome.overwritten.get(&index) {
+                    Some(ranges) => moment.restore(index, ranges, &volume.file)?,
+                    None => restore_regions(&mut moment, index, &volume.file)?,
+                }
+            }
             _ => each_chunk(
                 daemon,
                 size_bytes,
@@ -166,6 +159,46 @@ pub(super) fn run(
         outcome.result.stored_bytes += volume.finish()?;
     }
     Ok(outcome)
+}
+
+/// Checks that the files that share no blocks fit into their pools.
+fn check_space(
+    daemon: &Daemon,
+    files: &[Option<File>],
+    shared: &[Option<&File>],
+    outputs: &[Output],
+) -> Result<(), JobError> {
+    let mut needs = Vec::new();
+    for ((file, shared), output) in files.iter().zip(shared).zip(outputs) {
+        if let (Some(file), None) = (file, shared) {
+            needs.push((output.file.open(false)?, space::allocated(file)));
+        }
+    }
+    space::check(
+        daemon,
+        &Vec::from_iter(needs.iter().map(|(file, bytes)| (file, *bytes))),
+    )
+}
+
+/// Has the daemon create the outputs of the RBD disks. Returns the indexes of those that are clones.
+fn clone_images(
+    daemon: &Daemon,
+    disks: &Disks,
+    notes: &mut Vec<String>,
+) -> Result<Vec<usize>, JobError> {
+    let (mut cloned, mut note) = (Vec::new(), None);
+    for (index, (id, file)) in disks.files.iter().enumerate() {
+        if file.is_rbd {
+            daemon.begin_step("cloning", 0);
+            match daemon.ask::<Option<String>>(Question::CloneImage(index))? {
+                None => cloned.push(index),
+                Some(_) if file.is_blank => {}
+                Some(obstacle) => note = Some(format!("disk {id} was copied, because {obstacle}")),
+            }
+        }
+    }
+    notes.extend(note);
+    Ok(cloned)
 }
 
 /// Whether the file system can share extents between `from` and the new volume, as XFS and Btrfs can.
