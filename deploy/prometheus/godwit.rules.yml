@@ -177,7 +177,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $value }} volumes have damaged data, and no replica has an intact copy.'
-          description: '`godwit volume list` marks them, and `godwit volume show` has the offset. Check the disk, restore the data from a backup, and run `godwit volume scrub` again.'
+          description: '`godwit volume list` marks them, and `godwit volume show` has the offset. Check the disk, restore the data from a backup, and run `godwit volume clear-damage`.'
 
       - alert: GodwitGuestsUnprotected
         expr: max by (cluster) (godwit_guests_unprotected and godwit_raft_has_quorum == 1) > 0

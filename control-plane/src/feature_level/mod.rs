@@ -56,6 +56,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 | WriterReport::Conflict { .. },
             ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
+            ReplicaChange::ClearDamage => (FeatureLevel::OPERATIONS, "clearing a volume's damage"),
             _ => (FeatureLevel::COMMITTED, "replicating a volume"),
         },
         Command::Backup(BackupCommand::StopForRollback { .. }) => {

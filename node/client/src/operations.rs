@@ -188,6 +188,11 @@ impl Client {
         self.action::<Volume, _>(Method::POST, volume, "scrub")
     }
 
+    /// Stops reporting the damage that scrubs have found.
+    pub fn clear_volume_damage(&self, volume: &str) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::POST, volume, "clear-damage")
+    }
+
     /// Deletes the replica on a node.
     pub fn discard_replica(&self, volume: &str, node: &str) -> Call<Written<Volume>> {
         self.action::<Volume, _>(Method::POST, volume, "discard-replica")

@@ -68,6 +68,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add("vms", counts(&status.guests))
         .add("volumes", volumes(status))
         .add("conflicts", conflicts(status))
+        .add("damaged", damaged(status))
         .add("unprotected", unprotected(status))
         .add("migrations", format!("{} in progress", status.migrations))
         .add("failover", node_loss(status));
@@ -108,6 +109,16 @@ fn conflicts(status: &ClusterStatus) -> String {
         [] => String::new(),
         volumes => format!(
             "{}: the replicas differ; remove the damaged one with `godwit volume discard-replica`",
+            first_names(volumes)
+        ),
+    }
+}
+
+fn damaged(status: &ClusterStatus) -> String {
+    match status.damaged_volumes.as_slice() {
+        [] => String::new(),
+        volumes => format!(
+            "{}: a scrub found damage that no replica could repair; see `godwit volume show`",
             first_names(volumes)
         ),
     }

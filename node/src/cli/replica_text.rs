@@ -41,7 +41,17 @@ pub(super) fn summary(found: &Replication) -> String {
 /// Where a scrub has found damage that it could not repair.
 pub(super) fn damage(found: &Replication) -> Option<String> {
     let (size, offset) = (bytes(found.scrub_damaged_bytes), found.scrub_damage_offset?);
-    Some(format!("within {size}, starting at offset {offset}"))
+    let ago = age(found.scrub_damage_found?);
+    Some(format!(
+        "within {size}, starting at offset {offset}, last found {ago} ago"
+    ))
+}
+
+/// What to do about a damaged volume.
+pub(super) fn damage_fix(name: &str) -> String {
+    format!(
+        "check the disk, restore or verify the data, then run `godwit volume clear-damage {name}`"
+    )
 }
 
 /// One replica in one line.
@@ -89,11 +99,12 @@ pub(super) fn facts(volume: &Volume) -> String {
                 bytes(found.scrub_verified_bytes)
             )
         });
+        let damage = damage(found).map(|place| format!("{place}\n{}", damage_fix(&volume.name)));
         facts = facts
             .add("state", summary(found))
             .add("replicas", replicas.join("\n"))
             .add("last scrub", scrub.unwrap_or_default())
-            .add("damage", damage(found).unwrap_or_default());
+            .add("damage", damage.unwrap_or_default());
     }
     facts
         .add(

@@ -12,7 +12,7 @@ use godwit_system::size::bytes;
 
 use super::confirm::Confirm;
 use super::find::Purpose;
-use super::replica_text::{describe, facts, summary};
+use super::replica_text::{damage, damage_fix, describe, facts, summary};
 use super::session::{LOOK_EVERY, Session};
 use super::waiting::{Wait, tell_on_interrupt};
 
@@ -52,6 +52,13 @@ pub(super) enum ReplicaCommand {
         volume: String,
         #[command(flatten)]
         wait: Wait,
+    },
+    /// Stop reporting a volume as damaged, after you have restored or verified its data
+    ///
+    /// This changes no data. The next scrub reports a damaged region again unless it has been written since.
+    ClearDamage {
+        /// Volume name or ID
+        volume: String,
     },
     /// Delete one replica of a volume; the cluster replaces it with a new copy
     DiscardReplica {
@@ -98,6 +105,14 @@ impl ReplicaCommand {
                 move_to(session, &volume, &pool, *wait)
             }
             Self::Scrub { volume, wait } => scrub(session, &find(volume, Purpose::Use)?, *wait),
+            Self::ClearDamage { volume } => {
+                let volume = find(volume, Purpose::End)?;
+                let changed = session.change(client.clear_volume_damage(&volume))?;
+                session.done(
+                    &changed,
+                    &format!("volume {volume} is no longer marked as damaged"),
+                )
+            }
             Self::DiscardReplica {
                 volume,
                 node,
@@ -228,10 +243,14 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
             "find the damaged replica, and remove it with `godwit volume discard-replica`; if it is the primary, migrate the VM to the other replica's node first",
         ));
     }
-    if let Some(place) = finished.and_then(super::replica_text::damage) {
-        let text = format!("volume {name} is damaged {place}, and no replica has an intact copy");
-        return Err(CodedError::new(ErrorCode::Disk, text)
-            .with_fix("check the disk, and restore the volume from a backup"));
+    if let Some((found, place)) = finished.zip(finished.and_then(damage)) {
+        let text = match found.scrub_damage_found == found.scrubbed {
+            true => format!("volume {name} is damaged {place}, and no replica has an intact copy"),
+            false => format!(
+                "volume {name} may still be damaged {place}; this scrub found no new damage, but cannot check data that was written or copied since"
+            ),
+        };
+        return Err(CodedError::new(ErrorCode::Disk, text).with_fix(damage_fix(name)));
     }
     let line = match finished.map(|found| found.scrub_repaired_bytes) {
         None => format!("scrubbing volume {name}"),

@@ -84,6 +84,9 @@ pub struct ClusterStatus {
     /// The volumes whose replicas differ without a majority. A user must discard the damaged replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicting_volumes: Vec<Named>,
+    /// The volumes with damage that no replica could repair, until a user clears it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged_volumes: Vec<Named>,
     /// The number of migrations in progress.
     pub migrations: u64,
     /// Failover capacity (N+1): whether the remaining nodes could host every VM if one node failed.

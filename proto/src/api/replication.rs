@@ -30,12 +30,15 @@ pub struct Replication {
     /// The bytes that matched the digests of an earlier scrub. Regions that were written in between have none.
     #[serde(default)]
     pub scrub_verified_bytes: u64,
-    /// The size of the 16 MiB regions in which a scrub found damage that no replica could repair.
+    /// The size of the 16 MiB regions in which a scrub found damage that no replica could repair. It stays until it is cleared.
     #[serde(default)]
     pub scrub_damaged_bytes: u64,
     /// The offset of the first of those regions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_damage_offset: Option<u64>,
+    /// When a scrub last found that damage. Scrubs cannot check a region once it has been written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_damage_found: Option<Time>,
     /// The replicas. There are more than `wanted` while one is being replaced.
     pub replicas: Vec<Replica>,
 }

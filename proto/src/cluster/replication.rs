@@ -54,6 +54,10 @@ pub struct Replication {
     #[rkyv(with = Required<{ field::name("repl.unconfirmed") }, 4>)]
     #[serde(default)]
     pub unconfirmed: Vec<ReplicaId>,
+    /// What scrubs have found and could not repair, until a user clears it (REP-28).
+    #[rkyv(with = Required<{ field::name("repl.damage") }, 4>)]
+    #[serde(skip)]
+    pub damage: Option<VolumeDamage>,
 }
 
 /// One copy of a volume.
@@ -214,6 +218,17 @@ impl DigestCheck {
     }
 }
 
+/// Damage that no replica could repair.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeDamage {
+    /// The size of the damaged regions. Of several findings, it is the largest.
+    pub bytes: u64,
+    /// The offset of the first damaged region.
+    pub offset: u64,
+    /// When a scrub last found any.
+    pub found: Timestamp,
+}
+
 /// Changes the replicas of a volume. Requires feature level 3.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaCommand {
@@ -257,6 +272,8 @@ pub enum ReplicaChange {
     Confirm(ReplicaId, u64),
     /// Stop the scrub. Requires feature level 4.
     CancelScrub,
+    /// Forget the damage that scrubs have found. Requires feature level 4.
+    ClearDamage,
 }
 
 /// What a writer proposes.
@@ -368,6 +385,7 @@ impl Replication {
             origin: None,
             generation: DataGeneration::default(),
             unconfirmed: Vec::new(),
+            damage: None,
         }
     }
 
@@ -433,6 +451,16 @@ impl Replication {
             .filter(|replica| replica.is_disputed)
             .count()
             > 1
+    }
+
+    /// Adds a finding to the earlier ones, which it may overlap.
+    pub fn add_damage(&mut self, new: VolumeDamage) {
+        let known = self.damage.unwrap_or(new);
+        self.damage = Some(VolumeDamage {
+            bytes: known.bytes.max(new.bytes),
+            offset: known.offset.min(new.offset),
+            found: known.found.max(new.found),
+        });
     }
 
     /// Whether the current writer may scrub.
@@ -503,6 +531,12 @@ impl Volume {
     #[must_use]
     pub fn origin(&self) -> Option<VolumeOrigin> {
         self.replication.as_ref()?.origin
+    }
+
+    /// The damage that a user has yet to clear.
+    #[must_use]
+    pub fn damage(&self) -> Option<VolumeDamage> {
+        self.replication.as_ref()?.damage
     }
 
     /// The replicas, unless the volume is [plain](Replication::is_plain).

@@ -79,6 +79,7 @@ impl State {
                 ReplicaChange::MovePool(_)
                 | ReplicaChange::Scrub
                 | ReplicaChange::CancelScrub
+                | ReplicaChange::ClearDamage
                 | ReplicaChange::Add(_)
                 | ReplicaChange::Retire(_) => author.needs(THIS, Operator, None),
                 _ => author.needs(THIS, Admin, None),

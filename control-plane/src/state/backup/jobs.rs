@@ -329,7 +329,9 @@ impl State {
             ..result.clone()
         };
         result.notes.extend(self.replica_warnings(&job));
+        let damage = self.inherited_damage(&job);
         let message = self.apply_result(context, &job, sizes, image, &mut result)?;
+        self.mark_damaged(context, damage);
         (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);
         let subject = job
             .task

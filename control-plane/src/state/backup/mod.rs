@@ -15,6 +15,7 @@
 
 mod boot_tests;
 mod clones;
+mod damage;
 mod jobs;
 mod origins;
 mod redundancy;

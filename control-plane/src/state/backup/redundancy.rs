@@ -88,7 +88,7 @@ impl State {
 
     /// What the user of a job that succeeds should know about replicas.
     pub(super) fn replica_warnings(&self, job: &Job) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.damage_warning(job));
         let mut read = self.volumes_read_by(&job.task).into_iter();
         if let Some(volume) =
             read.find(|volume| volume.mirrored().is_some_and(Replication::has_dispute))

@@ -332,10 +332,11 @@ fn scrub_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
         Some(canceled(
             "the scrub ended before it had compared the replicas",
         ))
-    } else if let (0, bytes @ 1..) = (
-        scrub.conflict_bytes,
-        scrub.digests.unwrap_or_default().damaged_bytes(),
-    ) {
+    } else if let Some(damage) = volume
+        .damage()
+        .filter(|damage| scrub.finished == Some(damage.found))
+    {
+        let bytes = damage.bytes;
         let message = format!("the volume has damage within {bytes} bytes, and no intact copy");
         Some(Err(CodedError::new(ErrorCode::Disk, message).with_fix(
             "check the disk, and restore the volume from a backup",

@@ -1,5 +1,6 @@
 //! Commands that change the replicas of a volume (`docs/spec/replication.md`).
 
+mod damage;
 mod reports;
 
 use std::net::SocketAddr;
@@ -207,6 +208,7 @@ impl Edit<'_> {
             ReplicaChange::Recover(id) => self.recover(*id)?,
             ReplicaChange::Scrub => self.request_scrub()?,
             ReplicaChange::CancelScrub => self.cancel_scrub()?,
+            ReplicaChange::ClearDamage => self.clear_damage()?,
             ReplicaChange::Add(node) => {
                 self.add(*node)?;
                 self.event = Some(format!("adding a replica on {}", self.state.name_of(*node)));

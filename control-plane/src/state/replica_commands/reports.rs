@@ -1,7 +1,7 @@
 //! Applies what the writer of a volume reports.
 
 use godwit_proto::cluster::{
-    DigestCheck, ReplicaId, Replication, Scrub, SyncState, VolumeReplica, WriterReport,
+    ReplicaId, Replication, Scrub, SyncState, VolumeReplica, WriterReport,
 };
 
 use super::{CANNOT_SCRUB, CHECK_NODE, Edit, RENEW_PROCESS, RESOLVE_DISPUTE, Refusal, check};
@@ -132,17 +132,6 @@ impl Edit<'_> {
         let scrub = &mut self.replication.scrub;
         (scrub.is_requested, scrub.uses_digests) = (true, has_digests);
         Ok(())
-    }
-
-    /// REP-23.
-    fn record_digest_check(&mut self, check: DigestCheck) {
-        self.replication.scrub.digests = Some(check);
-        if let Some(offset) = check.first_damage {
-            self.event = Some(format!(
-                "a scrub found damage within {} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the volume from a backup",
-                check.damaged_bytes()
-            ));
-        }
     }
 
     /// REP-16.

@@ -8,6 +8,7 @@ mod certificates;
 mod changing;
 mod clones;
 mod cluster;
+mod damage;
 mod forced_removal;
 mod growth;
 mod guest_control;

@@ -194,6 +194,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/rules"
             | "/v1/volumes/{volume}/move"
             | "/v1/volumes/{volume}/scrub"
+            | "/v1/volumes/{volume}/clear-damage"
             | "/v1/backup-targets/{backup-target}/verify"
             | "/v1/backup-targets/{backup-target}/prune",
         ) => Cluster(Operator),

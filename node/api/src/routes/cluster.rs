@@ -103,7 +103,11 @@ pub(in super::super) async fn status(api: Api) -> Response {
             volumes: count(volumes.iter().map(|found| found.state.name())),
             resync_percent: volumes.iter().filter_map(Replication::resync_percent).min(),
             unprotected: unprotected.map(|id| view::named_guest(state, id)).collect(),
-            conflicting_volumes: conflicting_volumes(state),
+            conflicting_volumes: volumes_with(
+                state,
+                godwit_proto::cluster::Replication::has_dispute,
+            ),
+            damaged_volumes: volumes_with(state, |found| found.damage.is_some()),
             migrations: state
                 .visible::<Migration>()
                 .filter(|migration| !migration.phase.is_finished())
@@ -210,15 +214,13 @@ async fn written(api: &Api, applied: Applied) -> Response {
     api.written(StatusCode::OK, applied, view).await
 }
 
-fn conflicting_volumes(state: &Scoped<'_>) -> Vec<Named> {
+fn volumes_with(
+    state: &Scoped<'_>,
+    has: fn(&godwit_proto::cluster::Replication) -> bool,
+) -> Vec<Named> {
     state
         .visible::<Volume>()
-        .filter(|volume| {
-            !volume.erasing
-                && volume
-                    .mirrored()
-                    .is_some_and(godwit_proto::cluster::Replication::has_dispute)
-        })
+        .filter(|volume| !volume.erasing && volume.replication.as_deref().is_some_and(has))
         .map(|volume| view::named_volume(state, volume.id))
         .collect()
 }

@@ -42,6 +42,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[Unschedulable])
         .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Checks a volume for damage, and repairs it from an intact replica."))
         .note("The scrub is complete when `replication.scrubbing` is false and `replication.scrubs` has increased.")
+        .post("/v1/volumes/{volume}/clear-damage", clear_damage, about("clearVolumeDamage", "Stops reporting the damage that scrubs have found."))
+        .note("This changes no data. The next scrub reports a damaged region again unless it has been written since.")
         .post("/v1/volumes/{volume}/discard-replica", discard, about("discardReplica", "Deletes a replica other than the primary."))
         .note("The nodes of the other replicas must confirm their copies first. If the volume then has too few replicas, a new one is added.")
         .fails(&[NodeNotReady])
@@ -93,6 +95,19 @@ async fn scrub(
 ) -> Result<Response, ApiError> {
     change(&api, &requester.request(&()), &name, |_, _| {
         Ok(ReplicaChange::Scrub)
+    })
+    .await
+}
+
+async fn clear_damage(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    change(&api, &requester.request(&()), &name, |_, _| {
+        Ok(ReplicaChange::ClearDamage)
     })
     .await
 }

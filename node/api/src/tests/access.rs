@@ -146,6 +146,7 @@ cluster operator POST   /v1/rules {"name":"new","guests":{"c":"d"},"rule":{"affi
 cluster operator DELETE /v1/rules/hidden-rule
 cluster operator POST   /v1/volumes/red%2Fdata/move {"pool":"local"}
 cluster operator POST   /v1/volumes/red%2Fdata/scrub
+cluster operator POST   /v1/volumes/red%2Fdata/clear-damage
 cluster operator POST   /v1/backup-targets/offsite/verify
 cluster operator POST   /v1/backup-targets/offsite/prune
 cluster admin    POST   /v1/volumes/red%2Fdata/discard-replica {"node":"b"}

@@ -9,7 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 27] = [
+const WITHOUT: [&str; 28] = [
     "/identities/{}/revoke",
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
@@ -32,6 +32,7 @@ const WITHOUT: [&str; 27] = [
     "/rolls/{}/abort",
     "/nodes/{}/uncordon",
     "/volumes/{}/scrub",
+    "/volumes/{}/clear-damage",
     "/cluster/leave",
     "/cluster/ca/replace",
     "/cluster/ca/finish",

@@ -37,8 +37,9 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         scrub_repaired_bytes: found.scrub.repaired_bytes,
         scrub_conflict_bytes: found.scrub.conflict_bytes,
         scrub_verified_bytes: digests.verified_bytes,
-        scrub_damaged_bytes: digests.damaged_bytes(),
-        scrub_damage_offset: digests.first_damage,
+        scrub_damaged_bytes: found.damage.map_or(0, |damage| damage.bytes),
+        scrub_damage_offset: found.damage.map(|damage| damage.offset),
+        scrub_damage_found: found.damage.map(|damage| damage.found.into()),
         replicas: replicas.collect(),
     };
     if document.in_sync_nodes() < found.wanted.into() {

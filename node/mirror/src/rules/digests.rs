@@ -49,6 +49,8 @@ pub(super) struct Digests<M> {
     table: Vec<u64>,
     /// What the scrub in progress has read, by region; [`NONE`] where the content has changed since it began.
     pub(super) readings: Vec<u64>,
+    /// The regions whose complete readings have failed their digests. A write erases both, but may leave the damage.
+    pub(super) mismatches: Regions,
     /// The disk never claims more than this.
     validity: Validity,
     /// The regions whose digests differ from the file's, and those that are in the file and not synced.
@@ -68,6 +70,7 @@ impl<M: Medium> Digests<M> {
             medium,
             table: Vec::new(),
             readings: Vec::new(),
+            mismatches: Regions::default(),
             validity,
             dirty: Regions::default(),
             staged: Regions::default(),

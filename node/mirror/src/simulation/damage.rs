@@ -344,6 +344,33 @@ fn bit_rot_in_a_single_replica_is_reported_also_after_it_was_copied() {
 }
 
 #[test]
+fn a_write_during_a_scrub_does_not_hide_what_it_has_found() {
+    let mut world = World::singles().next().unwrap();
+    world.scrub();
+    world.rot(world.primary());
+    world.change(ReplicaChange::Scrub);
+    let (view, now) = (committed(&world.log).clone(), world.now);
+    let mut writers = world
+        .processes
+        .iter_mut()
+        .filter_map(|one| one.writer.as_mut());
+    let writer = writers
+        .find(|writer| writer.identity().term == view.writer.term)
+        .unwrap();
+    writer.set_view(&view, None, now);
+    // The last job follows the readings.
+    while let Some(job) = writer.next_job(now) {
+        writer.finish_job(job.run(), now);
+        if writer.next_job_at().is_none() {
+            assert!(writer.allow_bypass(std::slice::from_ref(&(0..INITIAL_SIZE))));
+        }
+    }
+    assert!(writer.reports(now).iter().any(|report| {
+        matches!(report, WriterReport::Scrubbed { digests: Some(check), .. } if check.changed_bytes > 0)
+    }));
+}
+
+#[test]
 fn direct_writes_restores_and_older_processes_raise_no_alarm() {
     for mut world in World::singles() {
         for round in 0..12 {

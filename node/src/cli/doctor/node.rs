@@ -196,6 +196,7 @@ mod tests {
             resync_percent: None,
             unprotected: Vec::new(),
             conflicting_volumes: Vec::new(),
+            damaged_volumes: Vec::new(),
             name: "lab".into(),
             node: Named {
                 id: "1".into(),

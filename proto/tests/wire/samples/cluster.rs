@@ -28,6 +28,7 @@ mod backups;
 mod certificates;
 mod commands;
 mod controls;
+mod damage;
 mod growth;
 mod migration_resize;
 mod operation_records;
@@ -68,6 +69,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(rebalancing::records());
     samples.extend(migration_resize::records());
     samples.extend(origins::records());
+    samples.extend(damage::records());
     samples.extend(replicas::records());
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{DigestCheck, Scrub, SyncState};
 
-use super::{Change, Medium, Peer, Replica, Request, Stage, Writer};
+use super::{Change, Medium, Peer, Regions, Replica, Request, Stage, Writer};
 use crate::rules::digests::{EMPTY, NONE, contribution};
 use crate::rules::sparse::SparseChunk;
 
@@ -106,6 +106,7 @@ impl<M: Medium> Writer<M> {
         }
 
         (self.audit, self.primary.digests.readings) = (Audit::Idle, Vec::new());
+        self.primary.digests.mismatches = Regions::default();
     }
 
     /// Begins the audit if it is due. No direct write is in flight, and no job.
@@ -154,11 +155,14 @@ impl<M: Medium> Writer<M> {
 
     pub(super) fn take_finding(&mut self, finding: Finding, now: Duration) {
         let Audit::Reading {
-            offset, next_at, ..
+            offset,
+            end,
+            next_at,
         } = &mut self.audit
         else {
             return;
         };
+        let first = *offset / M::REGION_BYTES;
         match finding {
             Finding::Hole(end) => *offset = end,
             Finding::Chunk(sum, read_bytes) => {
@@ -173,7 +177,24 @@ impl<M: Medium> Writer<M> {
                         + Duration::from_secs_f64(read_bytes as f64 / rate.max(1) as f64)
                 });
             }
-            Finding::End => self.audit = Audit::Comparing,
+            Finding::End => {
+                self.audit = Audit::Comparing;
+                return;
+            }
+        }
+        // With other replicas, the comparison repairs or reports the region.
+        if self.peers.is_empty() {
+            let complete = match *offset < *end {
+                true => *offset / M::REGION_BYTES,
+                false => end.div_ceil(M::REGION_BYTES),
+            };
+            let digests = &mut self.primary.digests;
+            for region in first..complete {
+                let (reading, stored) = (digests.readings[region as usize], digests.of(region));
+                if stored != NONE && ![NONE, UNREADABLE, stored].contains(&reading) {
+                    digests.mismatches.insert(region..region + 1);
+                }
+            }
         }
     }
 
@@ -255,6 +276,7 @@ impl<M: Medium> Writer<M> {
             let offset = region * M::REGION_BYTES;
             let bytes = M::REGION_BYTES.min(size - offset);
             match (reading, digests.of(region)) {
+                _ if digests.mismatches.contains(region) => check.changed_bytes += bytes,
                 (UNREADABLE, _) if is_alone => check.unreadable_bytes += bytes,
                 // The comparison has read it since.
                 (NONE | UNREADABLE, _) => {}

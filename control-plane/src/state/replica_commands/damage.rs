@@ -1,0 +1,36 @@
+//! Keeps what a scrub could not repair until a user clears it (REP-28).
+//!
+//! One write erases the digest of a whole region, so a later scrub that finds nothing is no evidence of a repair.
+
+use godwit_proto::cluster::{DigestCheck, VolumeDamage};
+
+use super::{Edit, Refusal};
+
+impl Edit<'_> {
+    pub(super) fn record_digest_check(&mut self, check: DigestCheck) {
+        self.replication.scrub.digests = Some(check);
+        if let (Some(offset), bytes @ 1..) = (check.first_damage, check.damaged_bytes()) {
+            let found = self.now;
+            self.replication.add_damage(VolumeDamage {
+                bytes,
+                offset,
+                found,
+            });
+            self.event = Some(format!(
+                "a scrub found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
+            ));
+        }
+    }
+
+    pub(super) fn clear_damage(&mut self) -> Result<(), Refusal> {
+        let damage = self.replication.damage.take();
+        self.event = damage.map(|VolumeDamage { bytes, offset, .. }| {
+            format!("cleared the report of damage within {bytes} bytes, first at offset {offset}")
+        });
+        self.require(
+            damage.is_some(),
+            "is not marked as damaged",
+            "`godwit cluster status` lists the damaged volumes",
+        )
+    }
+}

@@ -1,0 +1,73 @@
+//! Damage that a scrub has found stays visible (REP-28).
+
+use godwit_proto::cluster::{DigestCheck, ObservedState, ReplicaChange, VmSnapshot, WriterReport};
+
+use super::redundancy::rollback;
+use super::replicated::Cluster;
+
+impl Cluster {
+    /// Finishes the requested scrub of a volume.
+    pub(crate) fn end_scrub(&mut self, number: u8, first_damage: Option<u64>) {
+        let report = WriterReport::Scrubbed {
+            count: self.of(number).scrub.count,
+            repaired_bytes: 0,
+            conflict_bytes: 0,
+            digests: Some(DigestCheck {
+                changed_bytes: first_damage.map_or(0, |_| 512),
+                first_damage,
+                ..DigestCheck::default()
+            }),
+        };
+        self.report(number, report).unwrap();
+    }
+
+    fn scrub_finding(&mut self, first_damage: Option<u64>) {
+        self.change(1, ReplicaChange::Scrub).unwrap();
+        self.end_scrub(1, first_damage);
+    }
+
+    fn disk_damage(&self) -> Option<u64> {
+        let disk = self.state().volume(self.vm().template.volumes[0].volume);
+        disk.unwrap().damage().map(|damage| damage.offset)
+    }
+}
+
+#[test]
+fn damage_stays_until_it_is_cleared() {
+    let mut cluster = Cluster::running(3);
+    for finding in [Some(512), None, Some(1024), None] {
+        cluster.scrub_finding(finding);
+        assert_eq!(cluster.disk_damage(), Some(512));
+    }
+    cluster.change(1, ReplicaChange::ClearDamage).unwrap();
+    cluster.change(1, ReplicaChange::ClearDamage).unwrap_err();
+    for finding in [None, Some(1024)] {
+        cluster.scrub_finding(finding);
+        assert_eq!(cluster.disk_damage(), finding);
+    }
+}
+
+#[test]
+fn a_rollback_has_the_damage_of_its_snapshot_and_of_the_old_disk() {
+    for is_in_snapshot in [false, true] {
+        let mut cluster = Cluster::running(3);
+        cluster.scrub_finding(is_in_snapshot.then_some(512));
+        let snapshot = cluster.snapshot();
+        cluster.settle();
+        let notes = &cluster
+            .state()
+            .object::<VmSnapshot>(snapshot)
+            .unwrap()
+            .result
+            .notes;
+        assert_eq!(notes.concat().contains("damaged"), is_in_snapshot);
+        match is_in_snapshot {
+            true => cluster.change(1, ReplicaChange::ClearDamage).unwrap(),
+            false => cluster.scrub_finding(Some(512)),
+        }
+        let job = cluster.begin(rollback(snapshot)).unwrap();
+        cluster.observe(ObservedState::Stopped).unwrap();
+        cluster.finish(job).unwrap();
+        assert_eq!(cluster.disk_damage(), Some(512));
+    }
+}
