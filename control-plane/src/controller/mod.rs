@@ -31,6 +31,7 @@ mod patience;
 mod rebalance;
 mod replicas;
 mod restarts;
+mod scrubs;
 #[cfg(test)]
 mod tests;
 

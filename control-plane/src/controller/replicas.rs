@@ -11,10 +11,11 @@ use godwit_proto::cluster::{
     Scheduling, Volume, VolumeBlocker, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, VolumeId};
+use godwit_proto::id::VolumeId;
 
 use super::Controller;
 use super::in_flight::Subject;
+use super::scrubs::ScrubTimers;
 use crate::plan::{self, ReplicaFacts, ReplicaPlan, replica_fault};
 use crate::scheduler::Space;
 use crate::state::{State, truncate_error};
@@ -38,8 +39,7 @@ pub(super) struct Repairs {
     postponed: BTreeMap<VolumeId, Duration>,
     /// The end and the length of the pause after each volume's last discard.
     discards: BTreeMap<VolumeId, (Duration, Duration)>,
-    /// By volume, number of scrubs and end of the last one: a time on this leader's clock, and the age of the last scrub at that time.
-    scrub_ages: BTreeMap<(VolumeId, u64, u64), (Duration, Duration)>,
+    pub(super) scrubs: ScrubTimers,
     blocked: BTreeMap<VolumeId, CodedError>,
     /// When the next timer expires.
     pub(super) wake_at: Option<Duration>,
@@ -67,7 +67,7 @@ impl Controller {
             !matches!(one.change, ReplicaChange::Discard(_))
                 || self.repairs.may_discard(now, one.volume)
         });
-        changes.extend(self.repairs.scrubs(now, state));
+        changes.extend(self.repairs.due_scrubs(now, state));
         for change in changes {
             self.propose(
                 Subject::Volume(change.volume),
@@ -154,7 +154,7 @@ impl Repairs {
     }
 
     /// Whether `deadline` has passed. If not, the controller wakes up then.
-    fn has_passed(&mut self, now: Duration, deadline: Duration) -> bool {
+    pub(super) fn has_passed(&mut self, now: Duration, deadline: Duration) -> bool {
         if now < deadline {
             self.wake_at = Some(self.wake_at.map_or(deadline, |at| at.min(deadline)));
         }
@@ -214,57 +214,6 @@ impl Repairs {
             self.discards.insert(volume, (now + pause, pause));
         }
         is_due
-    }
-
-    /// The scrubs to start, the most overdue first. Each node takes part in one at a time.
-    fn scrubs(&mut self, now: Duration, state: &State) -> Vec<ReplicaCommand> {
-        let before = take(&mut self.scrub_ages);
-        let interval = Duration::from_secs(state.settings().replication.scrub_interval_s.into());
-        let (mut busy, mut due) = (BTreeSet::<NodeId>::new(), Vec::new());
-        for (volume, replication) in mirrored(state) {
-            let working = replication
-                .in_sync()
-                .filter(|replica| state.is_replica_working(replica));
-            let is_possible = match working.count() {
-                0 => false,
-                // Without a VM, no writer opens a single replica before the scrub.
-                1 => state.has_level_4() && replication.is_single(),
-                _ => state.is_primary_working(replication),
-            };
-            if interval.is_zero() || !replication.can_scrub() || !is_possible {
-                continue;
-            }
-            if replication.scrub.is_requested {
-                busy.extend(volume.current_nodes());
-                continue;
-            }
-            // The age starts from the log's time, or frequent elections would postpone scrubs forever.
-            let last = replication.scrub.canceled.or(replication.scrub.finished);
-            let last = last.unwrap_or(volume.meta.created);
-            let age =
-                Duration::from_millis(state.now().as_millis().saturating_sub(last.as_millis()));
-            let key = (volume.id, replication.scrub.count, last.as_millis());
-            let (seen, age) = before.get(&key).copied().unwrap_or((now, age));
-            self.scrub_ages.insert(key, (seen, age));
-            let guest = volume.attached.and_then(|guest| state.guest(guest));
-            if self.has_passed(now, seen + interval.saturating_sub(age))
-                && guest.is_none_or(|guest| state.migration_of(guest).is_none())
-            {
-                due.push((last, volume));
-            }
-        }
-        due.sort_by_key(|(last, _)| *last);
-        let mut commands = Vec::new();
-        for (_, volume) in due {
-            if volume.current_nodes().all(|node| !busy.contains(&node)) {
-                busy.extend(volume.current_nodes());
-                commands.push(ReplicaCommand {
-                    volume: volume.id,
-                    change: ReplicaChange::Scrub,
-                });
-            }
-        }
-        commands
     }
 }
 

@@ -128,6 +128,12 @@ pub fn check_replica(
                 found.next_multiple_of(512)
             ),
         ),
+        _ if is_alone => problem(
+            true,
+            &format!(
+                "is missing or incomplete; mount the pool's file system, or restore the file; to fill the missing part with zeros instead, run `truncate -s {size} FILE` on that path"
+            ),
+        ),
         _ => problem(
             true,
             "is missing or incomplete; mount the pool's file system, or restore the file",

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    Command, DigestCheck, FailoverPolicy, FeatureLevel, MigrationCommand, ObservedState,
-    ReplicaChange, WriterReport,
+    Command, FailoverPolicy, FeatureLevel, MigrationCommand, ObservedState, ReplicaChange,
+    ResourceCommand, VolumeContent, WriterReport,
 };
 use godwit_proto::migrate::TimeoutAction;
 
@@ -239,34 +239,62 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
 }
 
 #[test]
-fn a_single_replica_is_scrubbed_regularly_after_the_first_request() {
+fn single_replicas_get_their_first_scrubs_with_pauses_from_level_4_on() {
+    const HOUR: u64 = 3600;
     let mut released = Cluster::at_level(3, FeatureLevel::COMMITTED);
     released.create_volume(1, &[1]);
     released.change(1, ReplicaChange::Scrub).unwrap_err();
+    let mut leader = Leader::of(&released);
+    (0..3).for_each(|_| leader.run(&mut released, 7 * DAY));
+    assert!(released.of(1).is_plain());
 
     let mut cluster = Cluster::new(3);
-    cluster.create_volume(1, &[1]);
-    cluster.change(1, ReplicaChange::Scrub).unwrap();
-    cluster.sync();
-    assert!(cluster.of(1).scrub.uses_digests && !cluster.of(1).is_plain());
-    let digests = Some(DigestCheck {
-        changed_bytes: 512,
-        first_damage: Some(0),
-        ..DigestCheck::default()
-    });
-    let report = WriterReport::Scrubbed {
-        count: 0,
-        repaired_bytes: 0,
-        conflict_bytes: 0,
-        digests,
+    for number in 1..=3 {
+        let create = ResourceCommand::CreateVolume {
+            id: volume(number),
+            name: format!("v{number}"),
+            pool: pool(1),
+            node: Some(node(1)),
+            size_bytes: 1 << 30,
+            content: Some(VolumeContent {
+                is_blank: number == 3,
+            }),
+            replicas: 1,
+            image: None,
+        };
+        cluster.apply(Command::Resource(create)).unwrap();
+    }
+    let mut leader = Leader::of(&cluster);
+    let mut after = |cluster: &mut Cluster, seconds| {
+        leader.run(cluster, 0);
+        leader.run(cluster, seconds);
+        [1, 2, 3].map(|number| cluster.of(number).scrub.is_requested)
     };
-    cluster.report(1, report).unwrap();
+    assert_eq!(after(&mut cluster, 7 * DAY), [false; 3]);
+    for number in [1, 2] {
+        assert_eq!(after(&mut cluster, HOUR - 1), [false; 3]);
+        for seconds in [1, DAY] {
+            assert_eq!(
+                after(&mut cluster, seconds),
+                [number == 1, number == 2, false]
+            );
+            cluster.sync();
+        }
+        cluster.end_scrub(number, None);
+    }
+    assert_eq!(after(&mut cluster, DAY), [false; 3]);
+    assert_eq!(after(&mut cluster, 5 * DAY), [true, false, false]);
+}
+
+#[test]
+fn a_scrub_that_cannot_begin_does_not_block_its_node() {
+    let mut cluster = Cluster::running(3);
+    cluster.create_volume(2, &[1]);
+    cluster.change(2, ReplicaChange::Scrub).unwrap();
     let mut leader = Leader::of(&cluster);
     leader.run(&mut cluster, 0);
-    assert!(!cluster.of(1).scrub.is_requested);
     leader.run(&mut cluster, 7 * DAY);
-    let scrub = cluster.of(1).scrub;
-    assert_eq!((scrub.is_requested, scrub.digests), (true, digests));
+    assert!(cluster.of(1).scrub.is_requested);
 }
 
 #[test]
