@@ -48,9 +48,15 @@ pub(super) fn damage(found: &Replication) -> Option<String> {
 }
 
 /// What to do about a damaged volume.
-pub(super) fn damage_fix(name: &str) -> String {
+pub(super) fn damage_fix(volume: &Volume) -> String {
+    // A resync sets an intact replica aside if the primary fails its digest.
+    let hint = match volume.retained.is_empty() {
+        true => "",
+        false => "; a copy in `godwit volume retained list` may be intact",
+    };
     format!(
-        "check the disk, restore or verify the data, then run `godwit volume clear-damage {name}`"
+        "check the disk, restore or verify the data, then run `godwit volume clear-damage {}`{hint}",
+        volume.name
     )
 }
 
@@ -99,7 +105,7 @@ pub(super) fn facts(volume: &Volume) -> String {
                 bytes(found.scrub_verified_bytes)
             )
         });
-        let damage = damage(found).map(|place| format!("{place}\n{}", damage_fix(&volume.name)));
+        let damage = damage(found).map(|place| format!("{place}\n{}", damage_fix(volume)));
         facts = facts
             .add("state", summary(found))
             .add("replicas", replicas.join("\n"))

@@ -250,7 +250,7 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
                 "volume {name} may still be damaged {place}; this scrub found no new damage, but cannot check data that was written or copied since"
             ),
         };
-        return Err(CodedError::new(ErrorCode::Disk, text).with_fix(damage_fix(name)));
+        return Err(CodedError::new(ErrorCode::Disk, text).with_fix(damage_fix(&volume)));
     }
     let line = match finished.map(|found| found.scrub_repaired_bytes) {
         None => format!("scrubbing volume {name}"),
