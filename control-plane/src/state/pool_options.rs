@@ -30,13 +30,16 @@ fn check_size(size_bytes: u64) -> Result<(), Refusal> {
 
 impl State {
     /// Whether a volume or a replica is in `pool` on `node`. The node must not replace a missing pool file then (POOL-01).
+    /// Volumes that are being deleted do not count, because their deletion waits for the pool.
     #[must_use]
     pub fn has_volumes_in(&self, node: NodeId, pool: PoolId) -> bool {
-        self.volumes_on(node).any(|volume| {
-            let mut replicas = volume.replication.iter().flat_map(|found| &found.replicas);
-            (volume.node, volume.pool) == (Some(node), pool)
-                || replicas.any(|replica| (replica.node, replica.pool) == (node, pool))
-        })
+        self.volumes_on(node)
+            .filter(|volume| !volume.erasing)
+            .any(|volume| {
+                let mut replicas = volume.replication.iter().flat_map(|found| &found.replicas);
+                (volume.node, volume.pool) == (Some(node), pool)
+                    || replicas.any(|replica| (replica.node, replica.pool) == (node, pool))
+            })
     }
 
     pub(super) fn change_pool(

@@ -3,7 +3,7 @@
 use godwit_proto::cluster::{Command, PoolChange, PoolOptions, PoolStatus, ResourceCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::replicated::{Cluster, node, pool};
+use super::replicated::{Cluster, node, pool, volume};
 
 fn change(number: u8, change: PoolChange) -> Command {
     Command::Resource(ResourceCommand::ChangePool(pool(number), Box::new(change)))
@@ -68,6 +68,20 @@ fn a_pool_never_shrinks_but_a_failed_growth_can_be_taken_back() {
         }))
         .unwrap();
     assert_eq!(cluster.state().node(node(1)).unwrap().pool_reports, []);
+}
+
+#[test]
+fn deleting_its_volumes_lets_a_lost_pool_file_be_replaced() {
+    let mut cluster = Cluster::new(1);
+    cluster.create_volume(1, &[1]);
+    assert!(cluster.state().has_volumes_in(node(1), pool(1)));
+    cluster
+        .apply(Command::Resource(ResourceCommand::EraseVolume {
+            id: volume(1),
+        }))
+        .unwrap();
+    assert!(cluster.state().volume(volume(1)).is_some());
+    assert!(!cluster.state().has_volumes_in(node(1), pool(1)));
 }
 
 #[test]

@@ -35,7 +35,10 @@ pub(crate) async fn start(
     };
     let mut mounting = spawn_blocking(move || {
         for pool in storage.scan_pool_files() {
-            if let Err(error) = storage.pool_file(pool).mount() {
+            let file = storage.pool_file(pool);
+            if file.exists()
+                && let Err(error) = file.mount()
+            {
                 tracing::warn!(%error, %pool, "cannot mount a pool; retrying");
             }
         }
@@ -96,8 +99,7 @@ impl LocalPools {
     }
 
     fn reconcile(&mut self) {
-        let files = self.storage.scan_pool_files();
-        for &pool in &files {
+        for pool in self.storage.scan_pool_files() {
             let is_deleted = || self.log.with_state(|state| state.pool(pool).is_none());
             if is_deleted()
                 && self.catch_up()
@@ -113,8 +115,7 @@ impl LocalPools {
         for (pool, reported, _) in wanted {
             let mut status = reported.clone();
             if let Some(size) = pool.options.size_bytes {
-                let Some(outcome) = self.provide(&pool, size, &reported, files.contains(&pool.id))
-                else {
+                let Some(outcome) = self.provide(&pool, size, &reported) else {
                     continue;
                 };
                 status.size_bytes = outcome.as_ref().ok().copied().or(reported.size_bytes);
@@ -133,9 +134,9 @@ impl LocalPools {
         pool: &Pool,
         size: u64,
         reported: &PoolStatus,
-        exists: bool,
     ) -> Option<Result<u64, CodedError>> {
         let file = self.storage.pool_file(pool.id);
+        let exists = file.exists();
         let is_settled = exists && reported.size_bytes >= Some(size);
         if is_settled && reported.error.is_none() && self.probed.contains_key(&pool.id) {
             return file.mount().map(|_| reported.size_bytes).transpose();

@@ -57,7 +57,13 @@ impl Pools {
                     .filter(|replica| replica.node == self.me)
                     .map(|replica| replica.pool);
                 for pool in own.chain((volume.node == Some(self.me)).then_some(volume.pool)) {
-                    used.entry(pool).or_default().push(volume.id);
+                    // A lost pool file is replaced in spite of such a volume, whose deletion needs the pool (POOL-01).
+                    let is_file = state
+                        .pool(pool)
+                        .is_some_and(|pool| pool.options.size_bytes.is_some());
+                    if !(is_file && volume.erasing) {
+                        used.entry(pool).or_default().push(volume.id);
+                    }
                 }
             }
             let pools = state.pools();

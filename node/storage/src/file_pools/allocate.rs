@@ -11,7 +11,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{CHECK_DISK, SUFFIX, failed, name_with};
+use super::{CHECK_DISK, SUFFIX, crash_point, failed, name_with};
 use crate::directory::Directory;
 use crate::pool_space::{BLOCK_BYTES, reserve_bytes};
 
@@ -37,14 +37,16 @@ pub(super) fn create(
         .mode(0o600)
         .open(&path);
     let file = file.map_err(failed("create", &path, CHECK_DISK))?;
+    crash_point();
     let created = mkfs(&["-V"], &file).and_then(|()| {
         extend(directory, &file, size_bytes)?;
         // With a descriptor instead of a name, a process that outlives this daemon cannot format the next daemon's file.
         let options = format!("-q -K -m reflink=1 -b size={XFS_BLOCK_BYTES} -s size=4096 -i maxpct={INODE_PERCENT} /proc/self/fd/0");
         mkfs(&Vec::from_iter(options.split(' ')), &file)?;
-        file.sync_all()
+        crash_point();
+        file.sync_all().inspect(|()| crash_point())
             .and_then(|()| directory.rename_no_replace(&partial, &name_with(mount_point, SUFFIX)))
-            .and_then(|()| directory.sync())
+.inspect(|()| crash_point()).and_then(|()| directory.sync())
             .map_err(failed("complete", &path, CHECK_DISK))
     });
     if created.is_err() {
@@ -64,8 +66,12 @@ pub(super) fn extend(
         let fix = "choose a smaller size; the file system must support preallocation and files of that size";
         failed("allocate a file in", directory.path(), fix)(error)
     };
-    let found = file.metadata().map_err(unusable)?;
-    let (length, allocated) = (found.len(), found.blocks() * BLOCK_BYTES);
+    let length = file.metadata().map_err(unusable)?.len();
+    // An interrupted growth may have left blocks past the end, or a length that is not durable.
+    file.set_len(length)
+        .and_then(|()| file.sync_all())
+        .map_err(unusable)?;
+    let allocated = file.metadata().map_err(unusable)?.blocks() * BLOCK_BYTES;
     let size = size_bytes.max(length);
     // A copy of the file may be sparse.
     let start = if allocated < length { 0 } else { length };
@@ -91,9 +97,12 @@ pub(super) fn extend(
         file.set_len(length).map_err(unusable)?;
         return Err(unusable(error.into()));
     }
+    crash_point();
     file.set_len(size)
+        .inspect(|()| crash_point())
         .and_then(|()| file.sync_all())
         .map_err(unusable)?;
+    crash_point();
     Ok(size)
 }
 

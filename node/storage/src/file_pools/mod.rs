@@ -1,7 +1,10 @@
 //! File-backed pools: an XFS in `pool-files/ID.xfs`, mounted on `pool-files/ID` (`docs/spec/pools.md`).
 
 mod allocate;
+#[cfg(test)]
+mod crash_tests;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -11,7 +14,8 @@ use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::PoolId;
 use godwit_system::loop_device::LoopDevice;
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use rustix::io::Errno;
+use rustix::mount::{FsOpenFlags, MountFlags, UnmountFlags, fsopen, mount, unmount};
 
 use crate::Storage;
 use crate::directory::Directory;
@@ -45,8 +49,8 @@ impl Storage {
         }
     }
 
-    /// The pools that have a file on this node. Deletes what an interrupted creation has left.
-    pub fn scan_pool_files(&self) -> Vec<PoolId> {
+    /// The pools that have a file or a mount point on this node. Deletes what an interrupted creation has left.
+    pub fn scan_pool_files(&self) -> BTreeSet<PoolId> {
         for (path, _) in self.pool_files_ending(allocate::PARTIAL_SUFFIX) {
             if let Err(error) = fs::remove_file(&path) {
                 self.allowed
@@ -54,6 +58,7 @@ impl Storage {
             }
         }
         self.pool_files_ending(SUFFIX)
+            .chain(self.pool_files_ending(""))
             .map(|(_, pool)| pool)
             .collect()
     }
@@ -84,23 +89,73 @@ impl Storage {
 }
 
 impl PoolFile {
+    /// False only if the file is known to be missing.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        !fs::symlink_metadata(&self.file)
+            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
     /// Creates the file, which must be missing (POOL-01). `has_volumes` is whether the log has data in it.
     ///
     /// # Errors
     /// The file should exist, or root, loop devices, `mkfs.xfs` or space is lacking.
     pub fn create(&self, size_bytes: u64, has_volumes: bool) -> Result<(), CodedError> {
-        if has_volumes || self.mounted_device()?.is_some() {
+        if self.mounted_device()?.is_some() {
+            let text = format!(
+                "{} was deleted or moved while mounted; its data will be lost at the next reboot",
+                self.file.display()
+            );
+            return Err(CodedError::new(ErrorCode::Disk, text).with_fix(
+                "rename it back, or move this node's volumes and replicas out of the pool and then unmount it",
+            ));
+        }
+        if has_volumes {
             let text = format!(
                 "{} is missing, but the pool is in use on this node",
                 self.file.display()
             );
             return Err(CodedError::new(ErrorCode::Disk, text).with_fix(
-                "mount its disk or restore the file; a new one is created only when the node has no volumes in the pool",
+                "mount its disk or restore the file; if it is lost, discard this node's replicas in the pool and delete its \
+                 other volumes there",
             ));
         }
         check_host()?;
         create_dir(&self.directory)?;
-        allocate::create(&self.open_directory()?, &self.mount_point, size_bytes)
+        let directory = self.open_directory()?;
+        create_dir(&self.mount_point)?;
+        self.check_mountable()?;
+        allocate::create(&directory, &self.mount_point, size_bytes)
+    }
+
+    /// A file that this host cannot mount would take its space even after the pool's deletion (POOL-05).
+    fn check_mountable(&self) -> Result<(), CodedError> {
+        if let Err(error @ (Errno::PERM | Errno::NODEV)) =
+            fsopen("xfs", FsOpenFlags::FSOPEN_CLOEXEC)
+        {
+            return Err(self.cannot_mount(error));
+        }
+        let empty = tempfile::tempfile_in(&self.directory).map_err(failed(
+            "create a file in",
+            &self.directory,
+            CHECK_DISK,
+        ))?;
+        LoopDevice::attach(&empty)
+            .and_then(|device| device.disable_discards())
+            .map_err(failed("set up a loop device for", &self.file, NEEDS_LOOP))
+    }
+
+    fn cannot_mount(&self, error: Errno) -> CodedError {
+        let fix = match error {
+            Errno::PERM | Errno::ACCESS => {
+                "give the daemon CAP_SYS_ADMIN on the host, and allow it to mount file systems"
+            }
+            Errno::NODEV => "load the kernel module `xfs`",
+            _ => {
+                "read the kernel log; repair a damaged file with `xfs_repair -f` while the daemon is stopped"
+            }
+        };
+        failed("mount", &self.file, fix)(error)
     }
 
     /// Mounts the file unless it is mounted (POOL-02).
@@ -122,6 +177,12 @@ impl PoolFile {
                 // A device that this process cannot see still holds the lock.
                 let fix = "stop the process or detach the loop device that uses it";
                 file.try_lock().map_err(failed("lock", &self.file, fix))?;
+                // The previous daemon may have died before the name was durable, and a partial file would be deleted.
+                self.open_directory()?.sync().map_err(failed(
+                    "sync",
+                    &self.directory,
+                    CHECK_DISK,
+                ))?;
                 LoopDevice::attach(&file).map_err(attaching)?
             }
         };
@@ -143,10 +204,9 @@ impl PoolFile {
                     | MountFlags::NODEV
                     | MountFlags::NOEXEC
                     | MountFlags::NOSUID;
-                let fix = "check that the kernel has XFS, and read its log; repair a damaged file with `xfs_repair -f` while \
-                           the daemon is stopped";
                 mount(device.path(), &self.mount_point, "xfs", flags, c"")
-                    .map_err(failed("mount", &self.file, fix))?;
+                    .map_err(|error| self.cannot_mount(error))?;
+                crash_point();
             }
         }
         create_dir(&self.volumes)?;
@@ -186,28 +246,50 @@ impl PoolFile {
                     .all(|entry| entry.is_ok_and(|entry| entry.path() == path || is_image(&entry)))
             })
         };
+        // A file system that has shut down is readable only after a new mount.
+        if self.has_shut_down() {
+            self.unmount()?;
+        }
         let is_empty = self.mount().is_ok()
             && has_only(&self.mount_point, &self.volumes)
             && has_only(&self.volumes, &self.volumes.join(MARKER));
         if self.mounted_device()?.is_some() {
-            let fix = "stop the processes that use it";
-            unmount(&self.mount_point, UnmountFlags::NOFOLLOW).map_err(failed(
-                "unmount",
-                &self.mount_point,
-                fix,
-            ))?;
+            self.unmount()?;
         }
         let directory = self.open_directory()?;
         let name = name_with(&self.mount_point, SUFFIX);
         let released = match is_empty {
+            _ if !self.exists() => Ok(()),
             true => directory.remove(&name),
             false => directory.rename_no_replace(&name, &name_with(&self.mount_point, KEPT_SUFFIX)),
         };
         released.map_err(failed("remove", &self.file, CHECK_DISK))?;
-        // These fail unless the directories are empty.
-        let _ = fs::remove_dir(&self.mount_point);
+        crash_point();
+        if let Err(error) = fs::remove_dir(&self.mount_point)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let fix = "unmount it on the host, which frees the pool's space, and move any files out of it";
+            return Err(failed("remove", &self.mount_point, fix)(error));
+        }
+        // This fails unless the directory is empty.
         let _ = fs::remove_dir(&self.directory);
         Ok(())
+    }
+
+    fn unmount(&self) -> Result<(), CodedError> {
+        let fix = "stop the processes that use it";
+        unmount(&self.mount_point, UnmountFlags::NOFOLLOW).map_err(failed(
+            "unmount",
+            &self.mount_point,
+            fix,
+        ))?;
+        crash_point();
+        Ok(())
+    }
+
+    /// XFS then fails even `stat`.
+    fn has_shut_down(&self) -> bool {
+        rustix::fs::lstat(&self.mount_point).err() == Some(Errno::IO)
     }
 
     fn open_directory(&self) -> Result<Directory, CodedError> {
@@ -224,6 +306,16 @@ impl PoolFile {
     }
 
     fn mounted_device(&self) -> Result<Option<u64>, CodedError> {
+        // It is not mounted again automatically, because more writes could add to the damage.
+        if self.has_shut_down() {
+            let text = format!(
+                "the file system on {} has shut down after an I/O error or corruption",
+                self.mount_point.display()
+            );
+            return Err(CodedError::new(ErrorCode::Disk, text).with_fix(
+                "fix the cause that the kernel log shows, stop the pool's VMs on this node, and unmount it; the daemon mounts it again",
+            ));
+        }
         let device = |path| fs::symlink_metadata(path).map(|found| found.dev());
         match device(&self.mount_point).and_then(|inner| Ok((inner, device(&self.directory)?))) {
             Ok((inner, outer)) => Ok((inner != outer).then_some(inner)),
@@ -231,6 +323,12 @@ impl PoolFile {
             Err(error) => Err(failed("access", &self.mount_point, CHECK_DISK)(error)),
         }
     }
+}
+
+/// Follows each change on the disk. Tests interrupt the work here.
+fn crash_point() {
+    #[cfg(test)]
+    crash_tests::crash_if_due();
 }
 
 fn check_host() -> Result<(), CodedError> {
@@ -262,6 +360,7 @@ fn create_dir(path: &Path) -> Result<(), CodedError> {
     match fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         created => created
+            .inspect(|()| crash_point())
             .and_then(|()| File::open(path.join(".."))?.sync_all())
             .map_err(failed("create", path, CHECK_DISK)),
     }
@@ -322,7 +421,7 @@ mod tests {
             .directory
             .join(format!("{POOL}{}", allocate::PARTIAL_SUFFIX));
         fs::write(&partial, "").unwrap();
-        assert_eq!(storage.scan_pool_files(), [POOL]);
+        assert_eq!(storage.scan_pool_files(), BTreeSet::from([POOL]));
         assert!(!partial.exists());
         file.grow(1 << 30).unwrap_err();
         file.release().unwrap();
