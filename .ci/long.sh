@@ -178,6 +178,9 @@ replay_scenario() {
     if grep -q disk=rbd "$2"; then
         apt_install ceph-mon ceph-osd ceph-common
     fi
+    if grep -q '^file-system' "$2"; then
+        apt_install xfsprogs
+    fi
     run_chaos "$1" replay "$2"
 }
 

@@ -212,7 +212,11 @@ fn read_block(file: &File, offset: u64) -> io::Result<Block> {
 }
 
 fn data_file(target: &FaultyLab, node: &str, volume: &Volume) -> PathBuf {
-    target.lab.dir().join(node).join(replicas::file(volume))
+    target
+        .lab
+        .dir()
+        .join(node)
+        .join(replicas::file(&target.lab, volume))
 }
 
 #[allow(clippy::needless_pass_by_value)]

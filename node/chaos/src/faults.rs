@@ -102,7 +102,10 @@ impl FaultyLab {
                 format!("the VM has no replica on node {name}")
             })?;
             if fault.kind == FaultKind::FailReplica {
-                failing = Some((key(&workload.id(self, vm)?), replicas::file(&volume)));
+                failing = Some((
+                    key(&workload.id(self, vm)?),
+                    replicas::file(&self.lab, &volume),
+                ));
             } else {
                 hit = self.lab.processes(node);
                 hit.retain(|process| replicas::is_server_of(process, &volume));

@@ -26,6 +26,7 @@ mod maintenance;
 pub mod observer;
 mod operations;
 mod orphans;
+mod pool_files;
 mod preflight;
 mod probe;
 mod project;

@@ -24,7 +24,7 @@ use crate::scenario::{
     Step, unthrottle,
 };
 use crate::workload::{Failure, Target, Workload, require, retry};
-use crate::{echo, orphans, preflight};
+use crate::{echo, orphans, pool_files, preflight};
 
 /// How to run a throwaway cluster.
 #[derive(Clone, Debug)]
@@ -271,6 +271,9 @@ impl Run {
         } else {
             lab.form()?;
         }
+        if self.file_system == FileSystem::PoolFile {
+            lab.use_pool_files()?;
+        }
         lab.create_shared_pool()?;
         self.workload.copies.directory = lab.dir().join("backups");
         if plan.needs_ceph() {
@@ -309,10 +312,13 @@ impl Run {
             } => {
                 faults.retain(|kind| can_inject(lab, self.file_system, *kind));
                 let deadline = Instant::now() + duration;
-                let steps: Box<dyn Iterator<Item = Step>> = match all_operations {
+                let mut steps: Box<dyn Iterator<Item = Step>> = match all_operations {
                     true => Box::new(AllOperations::new(seed, nodes, vms, faults)),
                     false => Box::new(Generator::new(seed, nodes, vms, faults)),
                 };
+                if self.file_system == FileSystem::PoolFile {
+                    steps = Box::new(pool_files::interleave(steps));
+                }
                 Box::new(
                     unthrottle(steps, unthrottled).take_while(move |_| Instant::now() < deadline),
                 )
@@ -353,6 +359,10 @@ impl Run {
             }
             Action::UpgradeCluster => workload.step(target, step, Kind::Operation, |_, t| {
                 self.binaries.upgrade(t)
+            }),
+            Action::Pool(change, node) => workload.step(target, step, Kind::Operation, |w, t| {
+                let node = w.resolve(t, node)?;
+                pool_files::perform(t, *change, &node)
             }),
             Action::Heal => target.heal(),
             Action::Check => self.check(),
@@ -429,6 +439,13 @@ impl Run {
             .check_replicas(&mut self.target, self.timeout)?;
         self.workload
             .check_spares(&mut self.target, self.timeout, false)?;
+        if recovered.is_some() && self.file_system == FileSystem::PoolFile {
+            let complete = retry(&mut self.target, self.timeout, |target| {
+                pool_files::check(target)
+            });
+            self.workload
+                .judge(complete, Check::Recovery, self.timeout)?;
+        }
         if recovered.is_none() || !self.workload.with_nics {
             return Ok(());
         }

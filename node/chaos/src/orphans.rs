@@ -17,9 +17,9 @@ use crate::{host, replicas};
 pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> {
     let mut found = stray_files(&lab.dir().join(SHARED_POOL), None, volumes);
     for (index, (name, dir)) in lab.names().iter().zip(lab.data_dirs()).enumerate() {
-        for pool in ["guest-volumes", SECOND_POOL] {
+        for pool in ["default", SECOND_POOL].map(|name| lab.pool_dir(name)) {
             let mut here = volumes.to_vec();
-            here.retain(|volume| replicas::file(volume).starts_with(pool));
+            here.retain(|volume| replicas::file(lab, volume).starts_with(pool));
             found.extend(stray_files(&dir.join(pool), Some(name), &here));
         }
         let here = vms.iter().filter(|vm| host(vm) == *name);

@@ -1,10 +1,10 @@
 //! The steps and checks for replicated volumes.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use godwit_lab::SECOND_POOL;
+use godwit_lab::Lab;
 use godwit_lab::processes::{Process, Role};
 use godwit_proto::api::{
     Configure, Disk, Failover, Guest, Named, Replica, ReplicaState, ReplicationState, Snapshot,
@@ -145,7 +145,8 @@ impl Workload {
         {
             let (first, second) = (&primary.name, &replica.node.name);
             let compare = |flushed| {
-                let open = |node| File::open(target.lab.dir().join(node).join(file(&volume)));
+                let open =
+                    |node| File::open(target.lab.dir().join(node).join(file(&target.lab, &volume)));
                 let found = open(first)
                     .and_then(|one| replica_files::difference(&[one, open(second)?], flushed));
                 let nodes = format!("in-sync replicas of {} on {first} and {second}", disk.id);
@@ -241,12 +242,8 @@ pub(crate) fn is_server_of(process: &Process, volume: &Volume) -> bool {
 }
 
 /// The data file of a replica, relative to its node's directory.
-pub(crate) fn file(volume: &Volume) -> PathBuf {
-    let pool = match volume.pool.name.as_str() {
-        SECOND_POOL => SECOND_POOL,
-        _ => "guest-volumes",
-    };
-    Path::new(pool).join(volume.file_name())
+pub(crate) fn file(lab: &Lab, volume: &Volume) -> PathBuf {
+    lab.pool_dir(&volume.pool.name).join(volume.file_name())
 }
 
 fn all(volume: &Volume) -> impl DoubleEndedIterator<Item = &Replica> {

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_proto::cluster::Pool;
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags};
 use rustix::mount::{UnmountFlags, unmount};
 
@@ -86,6 +87,13 @@ impl Disk {
     pub fn fail(&mut self) -> io::Result<()> {
         if self.powered && !self.failed {
             self.set_stalled(false)?;
+            // The file system in a pool file has a separate cache, which would still serve reads and accept writes.
+            let pools = fs::read_dir(self.dir.join(Pool::FILES_DIR));
+            for entry in pools.into_iter().flatten().flatten() {
+                if let Ok(pool) = LoopMount::open(&entry.path()) {
+                    pool.shut_down()?;
+                }
+            }
             LoopMount::open(&self.dir)?.shut_down()?;
             self.failed = true;
         }

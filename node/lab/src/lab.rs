@@ -52,6 +52,8 @@ pub struct Lab {
     pub(crate) ceph: Option<Ceph>,
     claim: Option<Claim>,
     pub(crate) has_second_pool: bool,
+    /// The directory of the pool `default`, in each node's.
+    pub(crate) default_pool: PathBuf,
     /// Why the nodes have no [`Disk`], if faults were requested.
     pub no_disks: Option<String>,
     /// Why migration traffic bypasses network faults, if faults were requested.
@@ -104,6 +106,7 @@ impl Lab {
             ceph: None,
             claim: Some(claim),
             has_second_pool: false,
+            default_pool: godwit_proto::cluster::Pool::IN_DATA_DIR.into(),
             no_disks: None,
             no_router: None,
         };

@@ -32,7 +32,7 @@ pub use lab::{Lab, api, sleep};
 pub use options::{Host, Options, Place};
 pub use port::ReservedPort;
 pub use s3::S3Server;
-pub use setup::{RBD_POOL, SECOND_POOL, SHARED_POOL};
+pub use setup::{RBD_POOL, SECOND_POOL, SHARED_POOL, file_pool};
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {
     CodedError::new(ErrorCode::Other, format!("{what}: {error}"))

@@ -4,10 +4,11 @@ use std::fs;
 use std::io::Write;
 use std::ops::Range;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use godwit_proto::api::{ClusterStatus, CreatePool, Pool, PoolKind};
+use godwit_proto::api::{ClusterStatus, CreatePool, CreatePoolWithOptions, Pool, PoolKind};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::CodedError;
 use godwit_system::unix_path;
@@ -23,6 +24,21 @@ pub const RBD_POOL: &str = "ceph";
 /// A node tests its Ceph permissions before it creates an RBD pool.
 const CREATE_POOL_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_VOTERS: usize = 5;
+const POOL_FILE_BYTES: u64 = 2 << 30;
+
+/// The request for a file-backed pool.
+#[must_use]
+pub fn file_pool(name: &str, size_bytes: u64) -> CreatePoolWithOptions {
+    CreatePoolWithOptions {
+        name: name.into(),
+        kind: PoolKind::Local,
+        path: String::new(),
+        rbd_pool: None,
+        ceph: None,
+        size_bytes: Some(size_bytes),
+        direct_io: false,
+    }
+}
 
 impl Lab {
     /// Creates and starts all nodes. Returns the cluster's status once all are ready, and as many vote as can.
@@ -62,6 +78,49 @@ impl Lab {
             rbd_pool: None,
             ceph: None,
         })
+    }
+
+    /// Replaces the unused pool `default` with a file-backed one, and waits until all nodes have it.
+    ///
+    /// # Errors
+    /// A node has no [`Disk`](crate::Disk), with which its mounts would be removed, or cannot set up the file.
+    pub fn use_pool_files(&mut self) -> Result<(), CodedError> {
+        let count = self.nodes.len();
+        if (0..count).any(|index| self.disk(index).is_none()) {
+            let why = self
+                .no_disks
+                .as_deref()
+                .unwrap_or("the nodes have no disks");
+            return Err(failed("cannot use pool files", &why)
+                .with_fix("run as root, on a host with loop devices"));
+        }
+        self.default_pool = self
+            .until("the pool files are mounted", |lab| {
+                let pools = lab.api(0).list::<Pool>().wait()?.items;
+                let Some(pool) = pools.into_iter().find(|pool| pool.size_bytes.is_some()) else {
+                    lab.api(0)
+                        .create(&file_pool("default", POOL_FILE_BYTES))
+                        .wait()?;
+                    return Ok(None);
+                };
+                Ok(
+                    match pool.status.into_iter().find_map(|status| status.failure) {
+                        Some(failure) => Some(Err(CodedError::from(failure))),
+                        None => (pool.nodes.len() == count).then_some(Ok(pool.path)),
+                    },
+                )
+            })??
+            .into();
+        Ok(())
+    }
+
+    /// The directory of a local pool, relative to a node's.
+    #[must_use]
+    pub fn pool_dir(&self, name: &str) -> &Path {
+        match name {
+            SECOND_POOL => Path::new(SECOND_POOL),
+            _ => &self.default_pool,
+        }
     }
 
     /// Creates and starts a node that was added after [`Self::form`], and waits as that does.

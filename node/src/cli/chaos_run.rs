@@ -73,7 +73,7 @@ pub(super) struct Run {
         conflicts_with = "cluster"
     )]
     unthrottled: u16,
-    /// File system of the nodes: ext4, xfs (snapshots and clones share blocks) or mixed; the last two require root
+    /// File system of the nodes: ext4, xfs (snapshots and clones share blocks), mixed or pool-file; all but ext4 require root
     #[arg(long, value_name = "TYPE", default_value_t, conflicts_with = "cluster")]
     file_system: FileSystem,
     #[command(flatten)]

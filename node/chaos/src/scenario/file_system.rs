@@ -15,19 +15,22 @@ pub enum FileSystem {
     Xfs,
     /// The nodes alternate between XFS and ext4.
     Mixed,
+    /// The nodes are on ext4, and the default pool is an XFS in a file.
+    PoolFile,
 }
 
 impl FileSystem {
-    const NAMES: [(&str, Self); 3] = [
+    const NAMES: [(&str, Self); 4] = [
         ("ext4", Self::Ext4),
         ("xfs", Self::Xfs),
         ("mixed", Self::Mixed),
+        ("pool-file", Self::PoolFile),
     ];
 
     pub(crate) fn xfs_nodes(self) -> Vec<String> {
         let names = NODE_NAMES.into_iter().map(String::from);
         match self {
-            Self::Ext4 => Vec::new(),
+            Self::Ext4 | Self::PoolFile => Vec::new(),
             Self::Xfs => names.collect(),
             Self::Mixed => names.step_by(2).collect(),
         }

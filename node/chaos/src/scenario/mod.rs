@@ -90,6 +90,7 @@ pub(crate) enum Action {
     Operation(Operation),
     Fault(Fault),
     Replica(ReplicaStep),
+    Pool(PoolStep, NodeRef),
     Wait(Duration),
     WaitWrites { vm: String, node: Option<NodeRef> },
     WaitReplicas { vm: String, state: ReplicationState },
@@ -357,6 +358,14 @@ pub(crate) enum ReplicaStepKind {
     /// Returns the files to their saved state.
     Revert,
     Discard,
+}
+
+/// A change of the file-backed pools.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PoolStep {
+    Create,
+    Grow,
+    Delete,
 }
 
 /// A kind of fault.

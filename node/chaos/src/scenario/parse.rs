@@ -14,15 +14,15 @@ use godwit_system::size::Size;
 
 use super::{
     Action, CopyKind, DiskKind, Fault, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
-    NodeRef, Operation, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step, Transfer,
-    VERSION,
+    NodeRef, Operation, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step,
+    Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
     clone, restore-backup, verify-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
-    upgrade-cluster, cancel-operation, restore-retained, \
+    upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
@@ -118,6 +118,11 @@ impl FromStr for Scenario {
                     let step = known.step(&words).map_err(error)?;
                     if let Action::Operation(Operation::Create { vm, .. }) = &step.action {
                         vms.insert(vm.clone());
+                    }
+                    if matches!(step.action, Action::Pool(..))
+                        && file_system != FileSystem::PoolFile
+                    {
+                        return Err(error("this step requires `file-system pool-file`".into()));
                     }
                     steps.push(Step { line, ..step });
                 }
@@ -316,6 +321,9 @@ impl Known<'_> {
             "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
             "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
             "discard-replica" => self.replica_step(ReplicaStepKind::Discard, &mut args)?,
+            "create-pool" => Action::Pool(PoolStep::Create, self.node(args.subject("a node")?)?),
+            "grow-pool" => Action::Pool(PoolStep::Grow, self.node(args.subject("a node")?)?),
+            "delete-pool" => Action::Pool(PoolStep::Delete, self.node(args.subject("a node")?)?),
             "roll" => Action::Roll,
             "upgrade-cluster" => Action::UpgradeCluster,
             "heal" => Action::Heal,
