@@ -386,3 +386,6 @@ impl Medium for LockedFiles {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

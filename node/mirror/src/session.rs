@@ -210,6 +210,8 @@ impl DiskThread {
                 self.writeback.settle()?;
             }
             Request::Seal | Request::Size(_) => self.writeback.settle()?,
+            // The response would confirm a handover to this replica.
+            Request::Ping(_) if self.writeback.has_error() => self.writeback.settle()?,
             _ => {}
         }
         if let Some(response) = replica.handle(request)? {
@@ -264,5 +266,44 @@ impl DiskThread {
     fn respond(&self, response: Response) {
         // After the connection has ended, the queue may still have a seal.
         let _ = self.responses.blocking_send(response);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_confirms_nothing_after_a_failed_background_sync() {
+        for request in [
+            Request::Flush(1),
+            Request::Ping(1),
+            Request::Size(512),
+            Request::Seal,
+        ] {
+            let files = Files::new(crate::tests::files(2).0)
+                .try_lock()
+                .unwrap()
+                .unwrap();
+            let mut replica = Replica::open(files.clone(), 1).unwrap();
+            let (responses, outbox) = channel(1);
+            let disk = DiskThread {
+                files,
+                responses,
+                writeback: Arc::default(),
+                repaired: Arc::default(),
+                receipts: VecDeque::new(),
+            };
+            disk.writeback
+                .start(|| Err(io::Error::other("lost")))
+                .unwrap();
+            disk.writeback.note_write(&(0..1 << 30));
+            crate::tests::eventually("the sync fails", || disk.writeback.has_error());
+            assert_eq!(
+                disk.apply(&mut replica, &request).unwrap_err().to_string(),
+                "lost"
+            );
+            assert!(outbox.is_empty());
+        }
     }
 }

@@ -6,11 +6,15 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::locked;
 use crate::rules::{Amount, DirtyWindow};
+
+/// The longest suspension. A handover usually follows within milliseconds, but more rounds of memory may come first.
+const SUSPENSION: Duration = Duration::from_secs(10);
 
 /// The background syncs of one file. There are none, and no delays by them, before [`Writeback::start`].
 #[derive(Debug)]
@@ -21,6 +25,7 @@ struct Shared {
     state: Mutex<State>,
     changed: Condvar,
     created: Instant,
+    has_lost_writes: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -28,6 +33,9 @@ struct State {
     window: DirtyWindow,
     has_thread: bool,
     is_syncing: bool,
+    /// The syncs that callers are running.
+    flushes: usize,
+    suspended_until: Option<Instant>,
     error: Option<io::Error>,
 }
 
@@ -37,6 +45,7 @@ impl Default for Writeback {
             state: Mutex::default(),
             changed: Condvar::new(),
             created: Instant::now(),
+            has_lost_writes: AtomicBool::new(false),
         }))
     }
 }
@@ -71,24 +80,66 @@ impl Writeback {
 
     /// Announces a sync by the caller. No background sync begins until [`Writeback::end_flush`].
     pub fn begin_flush(&self) {
-        self.state().window.begin_sync(self.0.created.elapsed());
+        let mut state = self.state();
+        state.window.begin_sync(self.0.created.elapsed());
+        state.flushes += 1;
     }
 
     /// Ends the caller's sync, after a background sync that began before it.
     ///
     /// # Errors
-    /// A background sync has failed, so the caller's has too.
+    /// A background sync has failed, so the caller's has too. This sets [`Writeback::lost_writes`].
     pub fn end_flush(&self) -> io::Result<()> {
         let mut state = self.0.wait_while(|state| state.is_syncing);
         state.window.end_sync(self.0.created.elapsed());
+        state.flushes -= 1;
+        if state.suspended_until.is_some() {
+            self.0.changed.notify_all();
+        }
         self.0.sync_if_due(&mut state);
-        state.error.take().map_or(Ok(()), Err)
+        state.error.take().map_or(Ok(()), |error| {
+            // Under the lock, so that `has_error` is never false in between.
+            self.lost_writes().store(true, Ordering::Relaxed);
+            Err(error)
+        })
     }
 
-    /// Whether a background sync has failed, and no flush has reported that yet.
+    /// A flag that the device clears when it reports an error to the guest.
+    #[must_use]
+    pub fn lost_writes(&self) -> &AtomicBool {
+        &self.0.has_lost_writes
+    }
+
+    /// Whether a sync has failed, and the guest has yet to get that error.
     #[must_use]
     pub fn has_error(&self) -> bool {
-        self.state().error.is_some()
+        let state = self.state();
+        state.error.is_some() || self.lost_writes().load(Ordering::Relaxed)
+    }
+
+    /// Begins no background sync for a while, or until [`Writeback::resume`]. Returns whether the last one has ended.
+    #[must_use]
+    pub fn suspend(&self) -> bool {
+        let mut state = self.state();
+        state.suspended_until = Some(Instant::now() + SUSPENSION);
+        !state.is_syncing
+    }
+
+    /// As [`Writeback::suspend`], but waits for all syncs, including the callers'. Returns whether they have ended in time.
+    #[must_use]
+    pub fn quiesce(&self, timeout: Duration) -> bool {
+        let mut state = self.state();
+        state.suspended_until = Some(Instant::now() + SUSPENSION);
+        let is_busy = |state: &mut State| state.is_syncing || state.flushes > 0;
+        let waited = self.0.changed.wait_timeout_while(state, timeout, is_busy);
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+
+    /// Ends a suspension.
+    pub fn resume(&self) {
+        let mut state = self.state();
+        state.suspended_until = None;
+        self.0.sync_if_due(&mut state);
     }
 
     /// Waits for the background syncs, and returns their error. None begins before the next write.
@@ -152,7 +203,12 @@ impl Shared {
     }
 
     fn sync_if_due(&self, state: &mut State) {
-        if state.has_thread && state.window.is_sync_due() {
+        if state.has_thread
+            && state.window.is_sync_due()
+            && state
+                .suspended_until
+                .is_none_or(|end| end <= Instant::now())
+        {
             state.window.begin_sync(self.created.elapsed());
             state.is_syncing = true;
             self.changed.notify_all();
@@ -191,5 +247,22 @@ mod tests {
         assert_eq!(writeback.delay(), None);
         writeback.begin_flush();
         writeback.end_flush().unwrap();
+    }
+
+    #[test]
+    fn a_suspension_ends_on_request_or_by_itself() {
+        let expire = |writeback: &Writeback| {
+            writeback.state().suspended_until = Some(Instant::now());
+            writeback.note_write(&(0..512));
+        };
+        for end in [Writeback::resume, expire] {
+            let writeback = Writeback::default();
+            writeback.start(|| Err(io::Error::other("synced"))).unwrap();
+            assert!(writeback.suspend());
+            writeback.note_write(&(0..1 << 30));
+            writeback.settle().unwrap();
+            end(&writeback);
+            writeback.settle().unwrap_err();
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Connects the local disks of a cluster's VM to their replicas.
 
+mod sync_errors;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
@@ -7,7 +9,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
@@ -35,7 +37,6 @@ struct MirroredDisk {
     id: String,
     volume: VolumeId,
     mirror: Arc<Mirror>,
-    has_lost_writes: AtomicBool,
     path: PathBuf,
     files: OpenedFiles,
 }
@@ -106,7 +107,6 @@ impl Mirrors {
             id: disk.id.clone(),
             volume: local.volume,
             mirror,
-            has_lost_writes: AtomicBool::new(false),
             path: disk.path.clone().into(),
             files: files.clone(),
         });
@@ -221,17 +221,6 @@ impl Mirrors {
         })
     }
 
-    /// Fails if a migration would lose a write error that the guest has yet to get.
-    pub(super) fn check_write_errors(&self) -> Result<(), CodedError> {
-        let failed = self.disks().into_iter().find(|disk| {
-            disk.mirror.writeback().has_error() || disk.has_lost_writes.load(Ordering::Relaxed)
-        });
-        failed.map_or(Ok(()), |disk| {
-            Err(disk_error(&disk.id, "the host has lost some of its writes")
-                .with_fix("check the host's disk, then run `sync` in the guest or restart the VM"))
-        })
-    }
-
     pub(super) fn cancel_handover(&self) {
         self.disks()
             .iter()
@@ -257,7 +246,6 @@ impl Mirrors {
                 ));
             }
         }
-        self.check_write_errors()?;
         Ok(result)
     }
 
@@ -373,7 +361,7 @@ impl DiskMirror for MirroredDisk {
     }
 
     fn lost_writes(&self) -> Option<&AtomicBool> {
-        Some(&self.has_lost_writes)
+        Some(self.mirror.writeback().lost_writes())
     }
 
     fn max_write_bytes(&self) -> u64 {

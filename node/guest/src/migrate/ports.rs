@@ -131,17 +131,23 @@ pub struct GuestPort {
     disks: Option<Arc<Disks>>,
     /// The disks that migrate as replicas.
     mirrors: Mirrors,
+    /// At the source: all local disks, however they migrate.
+    local_disks: Mirrors,
 }
 
 impl GuestPort {
+    /// How long a paused VM waits for a sync of its disks, before the migration fails.
+    const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
     /// The port for `guest`, which runs here and leaves.
-    pub fn leaving(guest: Arc<Guest>, holder: Arc<Holder>) -> Self {
+    pub fn leaving(guest: Arc<Guest>, holder: Arc<Holder>, local_disks: Mirrors) -> Self {
         Self {
             guest,
             holder,
             arrives: false,
             marks_handover: false,
             mirrors: Mirrors::default(),
+            local_disks,
             disks: None,
         }
     }
@@ -154,6 +160,7 @@ impl GuestPort {
             arrives: true,
             marks_handover: false,
             mirrors: Mirrors::default(),
+            local_disks: Mirrors::default(),
             disks,
         }
     }
@@ -179,7 +186,8 @@ impl GuestPort {
 
 impl ports::Pausable for GuestPort {
     fn prepare_pause(&self, budget: Duration) -> Result<(), CodedError> {
-        self.mirrors.prepare_handover(budget)
+        self.mirrors.prepare_handover(budget)?;
+        self.local_disks.suspend_syncs()
     }
 
     fn pause(&self) -> Result<(), PortError> {
@@ -210,7 +218,9 @@ impl ports::Pausable for GuestPort {
     }
 
     fn save(&self) -> Result<Vec<u8>, PortError> {
-        Ok(self.mirrors.confirm_handover(|| self.guest.save())??)
+        let state = self.mirrors.confirm_handover(|| self.guest.save())??;
+        self.local_disks.finish_syncs(Self::SYNC_TIMEOUT)?;
+        Ok(state)
     }
 
     fn restore(&self, state: &[u8]) -> Result<(), PortError> {

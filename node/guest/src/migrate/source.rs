@@ -49,6 +49,8 @@ pub struct Leaver {
     pub holder: Arc<Holder>,
     /// The local disks, if they migrate as replicas.
     pub mirrors: Option<Mirrors>,
+    /// All local disks.
+    pub local_disks: Mirrors,
 }
 
 /// Moves `guest` to the target of `request`, and returns the receipt. If the guest came from there, as
@@ -267,7 +269,8 @@ impl Plan {
                     shares.try_for_each(|(index, &share)| Ok(throttled.throttle(index, share)?))
                 }),
                 guest: Arc::new(
-                    GuestPort::leaving(guest, leaver.holder).with_mirrors(leaver.mirrors),
+                    GuestPort::leaving(guest, leaver.holder, leaver.local_disks)
+                        .with_mirrors(leaver.mirrors),
                 ),
             },
             offer,

@@ -180,6 +180,7 @@ impl Mirror {
 
     /// Returns the guest to its full speed after a migration that has failed.
     pub fn cancel_handover(&self) {
+        self.writeback.resume();
         self.with(|inner, _| inner.writer.as_mut().map(Writer::cancel_handover));
     }
 

@@ -259,6 +259,7 @@ impl GuestSlot {
             id,
             holder: self.holder().clone(),
             mirrors: id.and_then(|_| self.replicated_disks(request.terms.mode)),
+            local_disks: self.options.mirrors.clone(),
         }
     }
 

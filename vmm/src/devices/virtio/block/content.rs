@@ -68,13 +68,6 @@ impl DiskContent {
     /// The kernel's error, or `give_up` returned true while a replica was awaited.
     pub fn flush(&self, give_up: &dyn Fn() -> bool) -> io::Result<()> {
         self.commit(std::iter::empty(), give_up)
-            .inspect_err(|error| {
-                if error.kind() != io::ErrorKind::Interrupted {
-                    self.disk
-                        .lost_writes(self.mirror.as_deref())
-                        .store(true, std::sync::atomic::Ordering::Relaxed);
-                }
-            })
     }
 
     /// Writes single pages for the guest, and returns when they are durable on all replicas.
@@ -87,6 +80,7 @@ impl DiskContent {
         give_up: &dyn Fn() -> bool,
     ) -> io::Result<()> {
         let pages: Vec<_> = pages.collect();
+        let is_for_host = pages.is_empty();
         let ranges: Vec<_> = pages
             .iter()
             .map(|(number, bytes)| number * PAGE..number * PAGE + bytes.len() as u64)
@@ -99,7 +93,7 @@ impl DiskContent {
             pages
                 .into_iter()
                 .try_for_each(|(number, bytes)| self.write(number, bytes))?;
-            return self.sync();
+            return self.sync_file(is_for_host);
         };
         let give_up = || give_up() || mirror.is_blocked();
         for (number, bytes) in pages {
@@ -112,7 +106,7 @@ impl DiskContent {
                 .ok_or(io::ErrorKind::Interrupted)??;
         }
         let ticket = mirror.flush(&give_up).ok_or(io::ErrorKind::Interrupted)?;
-        self.sync().or_else(|error| {
+        self.sync_file(is_for_host).or_else(|error| {
             if mirror.failed(&error) {
                 Ok(())
             } else {
@@ -229,11 +223,23 @@ impl DiskContent {
     /// # Errors
     /// The kernel's error.
     pub fn sync(&self) -> io::Result<()> {
-        let Some(mirror) = &self.mirror else {
-            return self.disk.sync();
-        };
-        mirror.begin_sync();
-        self.disk.sync().and(mirror.end_sync())
+        self.sync_file(false)
+    }
+
+    /// With `keeps_error`, the guest's next flush fails too.
+    fn sync_file(&self, keeps_error: bool) -> io::Result<()> {
+        let mirror = self.mirror.as_deref();
+        if let Some(mirror) = mirror {
+            mirror.begin_sync();
+        }
+        let result = self.disk.sync();
+        // Before the sync ends, because a handover waits only for that.
+        if keeps_error && result.is_err() {
+            self.disk
+                .lost_writes(mirror)
+                .store(true, std::sync::atomic::Ordering::Relaxed);
+        }
+        result.and(mirror.map_or(Ok(()), super::DiskMirror::end_sync))
     }
 
     /// Appends a byte to the file, past the end of the disk. The next flush makes the new length durable.

@@ -24,7 +24,8 @@ pub trait DiskMirror: Debug + Send + Sync {
     /// Reports that a sync of the file has ended.
     ///
     /// # Errors
-    /// A background sync has got an error, which the kernel would have reported to this one.
+    /// A background sync has got an error, which the kernel would have reported to this one. The mirror has then set
+    /// [`DiskMirror::lost_writes`].
     fn end_sync(&self) -> io::Result<()> {
         Ok(())
     }

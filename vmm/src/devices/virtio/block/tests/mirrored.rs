@@ -20,21 +20,29 @@ struct Remote {
     flushed: AtomicU64,
     event: OwnedFd,
     background_error: Mutex<Option<io::Error>>,
+    has_lost_writes: AtomicBool,
+    /// Whether there is no other replica.
+    is_alone: AtomicBool,
+    /// What the other replica can read. A repair waits until this is set.
+    content: Mutex<Option<Vec<u8>>>,
+    rereads: AtomicU64,
+    failures: AtomicU64,
 }
 
 impl DiskMirror for Remote {
     fn bypass(&self, _: &[Range<u64>]) -> Option<Arc<()>> {
-        None
+        self.is_alone.load(SeqCst).then(Arc::default)
     }
     fn prepare_write(&self, range: Range<u64>) -> bool {
         range.end <= self.prepared.load(SeqCst)
     }
     fn end_sync(&self) -> io::Result<()> {
-        self.background_error
-            .lock()
-            .unwrap()
-            .take()
-            .map_or(Ok(()), Err)
+        let error = self.background_error.lock().unwrap().take();
+        self.has_lost_writes.fetch_or(error.is_some(), SeqCst);
+        error.map_or(Ok(()), Err)
+    }
+    fn lost_writes(&self) -> Option<&AtomicBool> {
+        Some(&self.has_lost_writes)
     }
     fn max_write_bytes(&self) -> u64 {
         1024
@@ -50,8 +58,13 @@ impl DiskMirror for Remote {
         self.changes.lock().unwrap().push((range, Vec::new()));
         Some(Ok(()))
     }
-    fn reread(&self, _: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
-        Some(Err(io::ErrorKind::Unsupported.into()))
+    fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
+        self.rereads.fetch_add(1, SeqCst);
+        let content = || self.content.lock().unwrap().clone();
+        eventually("the repair ends", || content().is_some() || give_up());
+        let piece = range.start as usize..range.end.min(range.start + 1024) as usize;
+        let data = content()?.get(piece).map(Vec::from);
+        Some(data.ok_or_else(|| io::Error::other("unreadable")))
     }
     fn flush(&self, _: &dyn Fn() -> bool) -> Option<u64> {
         Some(self.tickets.fetch_add(1, SeqCst) + 1)
@@ -66,6 +79,7 @@ impl DiskMirror for Remote {
         self.event.as_fd()
     }
     fn failed(&self, _: &io::Error) -> bool {
+        self.failures.fetch_add(1, SeqCst);
         false
     }
     fn is_blocked(&self) -> bool {
@@ -83,6 +97,11 @@ fn mirrored(mode: Mode) -> (Rig, Arc<Remote>) {
         flushed: 0.into(),
         event,
         background_error: Mutex::default(),
+        has_lost_writes: false.into(),
+        is_alone: false.into(),
+        content: Mutex::default(),
+        rereads: 0.into(),
+        failures: 0.into(),
     });
     let mut rig = Rig::new(mode);
     let queues = rig.device.quiesce();
@@ -193,4 +212,99 @@ fn flushes_that_wait_for_the_replicas_return_to_their_own_queues() {
     eventually("one event completes all", || {
         rings.iter().map(TestRing::used_index).eq(0..3)
     });
+}
+
+#[test]
+fn without_flushes_a_sync_error_fails_the_next_write_also_after_a_discard() {
+    let features = MODE.features & !bit(VIRTIO_BLK_F_FLUSH);
+    for is_alone in [false, true] {
+        let (mut rig, remote) = mirrored(Mode { features, ..MODE });
+        remote.is_alone.store(is_alone, SeqCst);
+        remote.flushed.store(100, SeqCst);
+        for before in [
+            None,
+            Some(VIRTIO_BLK_T_DISCARD),
+            Some(VIRTIO_BLK_T_WRITE_ZEROES),
+        ] {
+            // A write that lacks space itself would be retried.
+            *remote.background_error.lock().unwrap() =
+                Some(io::Error::from_raw_os_error(libc::ENOSPC));
+            if let Some(kind) = before {
+                let list = ranges(&rig, &[(8, 8, 0)]);
+                assert_eq!(rig.request(kind, 0, &[list]).0, VIRTIO_BLK_S_IOERR);
+            }
+            assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_IOERR, "{before:?}");
+            assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK);
+        }
+    }
+}
+
+fn use_file(rig: &Rig, path: impl AsRef<std::path::Path>) {
+    rig.device.claim().release().unwrap();
+    rig.device
+        .content()
+        .replace_file(&File::open(path).unwrap())
+        .unwrap();
+}
+
+#[test]
+fn the_guest_gets_the_error_that_a_flush_for_the_host_has_taken() {
+    let (mut rig, remote) = mirrored(Mode {
+        ring: false,
+        ..MODE
+    });
+    remote.flushed.store(100, SeqCst);
+    for is_background in [true, false] {
+        if is_background {
+            *remote.background_error.lock().unwrap() = Some(io::Error::other("lost"));
+        } else {
+            // This device cannot be synced.
+            use_file(&rig, "/dev/null");
+        }
+        rig.device.content().flush(&|| false).unwrap_err();
+        assert!(remote.has_lost_writes.load(SeqCst));
+        use_file(&rig, &rig.path);
+        for expected in [VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK] {
+            assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, expected);
+        }
+    }
+}
+
+#[test]
+fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
+    let (mut rig, remote) = mirrored(Mode {
+        ring: false,
+        ..MODE
+    });
+    // The lowest addresses are not mapped, so reading them fails with EIO, as a bad sector does.
+    use_file(&rig, "/proc/self/mem");
+    rig.header(HEADER, VIRTIO_BLK_T_IN, 1);
+    rig.memory.write_obj(0xffu8, GuestAddress(STATUS)).unwrap();
+    let head = rig.ring.post(&[
+        readable(HEADER, 16),
+        writable(DATA + 1024, 1536),
+        writable(DATA, 1024),
+        writable(STATUS, 1),
+    ]);
+    rig.ring.kick();
+    eventually("the repair begins", || remote.rereads.load(SeqCst) > 0);
+    let queues = rig.device.quiesce();
+    assert!(rig.ring.pop_used().is_none());
+
+    let content = Vec::from_iter((0..=250).cycle().take(3072));
+    *remote.content.lock().unwrap() = Some(content.clone());
+    rig.activate(queues);
+    assert_eq!(rig.ring.wait_used(), (head, 2561));
+    let status: u8 = rig.memory.read_obj(GuestAddress(STATUS)).unwrap();
+    assert_eq!(u32::from(status), VIRTIO_BLK_S_OK);
+    let mut seen = vec![0; 2560];
+    rig.memory
+        .read_slice(&mut seen, GuestAddress(DATA))
+        .unwrap();
+    assert_eq!(seen, [&content[2048..], &content[512..2048]].concat());
+    assert_eq!(remote.failures.load(SeqCst), 0);
+
+    // No replica has the second half of this.
+    assert_eq!(rig.read(4, 2048).0, VIRTIO_BLK_S_IOERR);
+    assert_eq!(remote.failures.load(SeqCst), 1);
 }

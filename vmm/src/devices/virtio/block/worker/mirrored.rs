@@ -145,7 +145,7 @@ impl BlockWorker {
     ) -> io::Result<()> {
         if let Some(mirror) = self.shared.mirror.as_ref().filter(|_| pending.is_sync) {
             let background = mirror.end_sync();
-            let has_failed = background.is_err() || pending.ticket.is_some() && result.is_err();
+            let has_failed = pending.ticket.is_some() && result.is_err();
             // Guests ignore the errors of these requests, or fall back to a write.
             if has_failed && matches!(pending.kind, Kind::Discard | Kind::WriteZeroes) {
                 self.shared
