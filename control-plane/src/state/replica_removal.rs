@@ -59,6 +59,18 @@ impl State {
             .retain(|replica| self.node(replica.node).is_some());
     }
 
+    /// Removes the replicas that may still have blocks of their seeds, which the next writer must not read (REP-25).
+    pub(super) fn remove_seeded(&self, replication: &mut Replication) {
+        while self.has_level_4()
+            && let Some(id) = replication
+                .replicas
+                .iter()
+                .find_map(|one| (one.sync == SyncState::New).then_some(one.id))
+        {
+            remove(replication, id, false);
+        }
+    }
+
     /// Whether a removal is waiting only for nodes that are up.
     pub(crate) fn awaits_confirmation(&self, replication: &Replication) -> bool {
         let mut awaited = replication

@@ -188,6 +188,9 @@ impl State {
         }
         if !replication.is_plain() {
             follow_owner(&mut replication, owner);
+            if crate::volumes::exposes_seeds(&volume, &replication) {
+                self.remove_seeded(&mut replication);
+            }
             drop_lost(&mut replication, context.now);
             retire_after_migration(&mut replication, target);
             super::replica_removal::inherit_disputes(&mut replication);

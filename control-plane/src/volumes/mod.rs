@@ -39,5 +39,7 @@ pub use prepare::{VolumeError, before_arrival, before_boot, before_departure, ch
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_copied_replica, check_replica};
 pub use seeds::{Seed, seeds, shares_blocks};
-pub(crate) use seeds::{close_seed, later_versions, relatives, replicas_of};
+pub(crate) use seeds::{
+    close_seed, exposes_seeds, is_needed_as_base, later_versions, relatives, replicas_of,
+};
 pub use tracking::BackupPoint;

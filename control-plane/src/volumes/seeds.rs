@@ -1,11 +1,12 @@
 //! Chooses the local file whose blocks a new replica starts with (REP-25).
 //!
-//! The resync compares all blocks of a new replica, so a poor choice costs only space and traffic.
+//! The resync compares all blocks of a new replica, so a poor choice costs only space and traffic. But the writer can read
+//! the seed, or have the replica admitted with the seed's content. So a seed has nothing that the writer may not read.
 
 use std::cmp::Reverse;
 
 use godwit_proto::cluster::{
-    Job, ObjectRef, VmSnapshot, Volume, VolumeOrigin, VolumeReplica, project_name,
+    Job, ObjectRef, Replication, VmSnapshot, Volume, VolumeOrigin, VolumeReplica, project_name,
 };
 use godwit_proto::id::{ImageId, NodeId, PoolId, VolumeId};
 
@@ -13,6 +14,8 @@ use crate::state::State;
 
 /// For this many milliseconds, a volume is assumed to be nearly equal to its origin.
 const FRESH_MS: u64 = 600_000;
+/// How many clones of clones are followed back to their image.
+const MAX_ANCESTORS: usize = 8;
 
 /// A file that probably has most of a volume's blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,32 +34,42 @@ pub enum Seed {
 /// The seeds for a replica of `volume` in `pool` on `node`, the best first.
 #[must_use]
 pub fn seeds(state: &State, volume: &Volume, node: NodeId, pool: PoolId) -> Vec<Seed> {
-    let versions = chain(state, volume).unwrap_or_default();
     let is_eligible = |other: &&Volume| {
         replicas_of(other).any(|one| (one.node, one.pool) == (node, pool) && one.is_usable())
-            && (workers_have(volume, other) || versions.iter().any(|one| one.id == other.id))
+            && volume.node.is_some_and(|writer| may_read(writer, other))
     };
-    let seed = |other: &Volume| Seed::Volume(other.id);
     let near = relatives(state, volume).into_iter().filter(is_eligible);
-    let mut found: Vec<_> = near.map(seed).collect();
-    if let Some(origin) = volume.origin() {
-        if let VolumeOrigin::Image(id) = origin
-            && state.image(id).is_some()
-        {
-            // A migration must not wait for an image.
-            let may_fetch =
-                is_fresh(state, volume) && replicas_of(volume).all(|one| one.replaces.is_none());
-            found.push(Seed::Image { id, may_fetch });
-        }
-        let siblings = state
-            .volumes()
-            .filter(|other| other.origin() == Some(origin) && may_share(volume, other));
-        let youngest = siblings
-            .filter(is_eligible)
-            .max_by_key(|one| one.meta.created);
-        found.extend(youngest.map(seed));
-    }
-    found
+    let image = image_of(state, volume).map(|id| Seed::Image {
+        id,
+        // A migration must not wait for an image.
+        may_fetch: volume.origin() == Some(VolumeOrigin::Image(id))
+            && is_fresh(state, volume)
+            && replicas_of(volume).all(|one| one.replaces.is_none()),
+    });
+    near.map(|other| Seed::Volume(other.id))
+        .chain(image)
+        .collect()
+}
+
+/// Whether the next state of `volume` gives it a writer that its seeds were not chosen for.
+pub(crate) fn exposes_seeds(volume: &Volume, next: &Replication) -> bool {
+    is_closed_to_vms(volume)
+        && next
+            .primary()
+            .is_some_and(|one| one.node.is_worker() && Some(one.node) != volume.node)
+}
+
+/// Whether a worker needs this replica of a snapshot's disk to send the next older one as a difference.
+pub(crate) fn is_needed_as_base(state: &State, volume: &Volume, replica: &VolumeReplica) -> bool {
+    replica.node.is_worker()
+        && replica.is_in_sync()
+        && is_closed_to_vms(volume)
+        && replicas_of(volume)
+            .any(|one| one.id != replica.id && shares_blocks(state, one.node, one.pool))
+        && chain(state, volume).is_some_and(|all| {
+            all.windows(2)
+                .any(|pair| pair[0].id == volume.id && pair[1].node == Some(replica.node))
+        })
 }
 
 /// Whether `node` has reported that the files in `pool` can share blocks.
@@ -70,7 +83,7 @@ pub fn shares_blocks(state: &State, node: NodeId, pool: PoolId) -> bool {
 /// The volume on `node` that a new replica can be expected to share most of its blocks with.
 pub(crate) fn close_seed(state: &State, volume: &Volume, node: NodeId) -> Option<VolumeId> {
     let pool = volume.replication.as_ref()?.pool;
-    if !shares_blocks(state, node, pool) || volume.holder.is_none() && !is_fresh(state, volume) {
+    if !shares_blocks(state, node, pool) {
         return None;
     }
     match seeds(state, volume, node, pool).first()? {
@@ -79,9 +92,12 @@ pub(crate) fn close_seed(state: &State, volume: &Volume, node: NodeId) -> Option
     }
 }
 
-/// The other versions of the volume and of its source, the nearest first.
+/// The other versions of the volume and of its source, the nearest first. A volume that a VM can use has none.
 pub(crate) fn relatives<'a>(state: &'a State, volume: &'a Volume) -> Vec<&'a Volume> {
     let mut found = Vec::new();
+    if !is_closed_to_vms(volume) {
+        return found;
+    }
     for center in [volume].into_iter().chain(source_of(state, volume)) {
         let chain = chain(state, center).unwrap_or_else(|| vec![center]);
         let own = chain
@@ -147,18 +163,34 @@ fn source_of<'a>(state: &'a State, volume: &Volume) -> Option<&'a Volume> {
     }
 }
 
-/// A VM's process can read its new replicas, and it may be compromised.
+/// The image that the volume was created from, or the disk that it is a clone of.
+fn image_of<'a>(state: &'a State, volume: &'a Volume) -> Option<ImageId> {
+    let ancestors = std::iter::successors(Some(volume), |one| source_of(state, one));
+    ancestors
+        .take(MAX_ANCESTORS)
+        .find_map(|one| match one.origin()? {
+            VolumeOrigin::Image(id) => state.image(id).map(|_| id),
+            VolumeOrigin::Volume(_) => None,
+        })
+}
+
+/// Whether the writer is always a server. A VM's process may be compromised, and must not even read its own snapshots.
+const fn is_closed_to_vms(volume: &Volume) -> bool {
+    matches!(
+        volume.holder,
+        Some(ObjectRef::Snapshot(_) | ObjectRef::Job(_))
+    )
+}
+
 fn may_share(volume: &Volume, other: &Volume) -> bool {
     other.id != volume.id
         && !other.erasing
         && project_name::project(&other.meta.name) == project_name::project(&volume.meta.name)
 }
 
-/// Whether each worker that has `volume` also has `other`. As the writer, it could read the seed from the new replica (WRK-03).
-fn workers_have(volume: &Volume, other: &Volume) -> bool {
-    replicas_of(volume)
-        .filter(|own| own.node.is_worker())
-        .all(|own| replicas_of(other).any(|one| one.node == own.node))
+/// A worker may read only what it has (WRK-03).
+fn may_read(node: NodeId, volume: &Volume) -> bool {
+    !node.is_worker() || replicas_of(volume).any(|one| one.node == node && one.is_in_sync())
 }
 
 fn is_fresh(state: &State, volume: &Volume) -> bool {

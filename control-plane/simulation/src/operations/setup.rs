@@ -5,8 +5,8 @@ use std::rc::Rc;
 use godwit_control_plane::workload::{Random, Size, Workload};
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FeatureLevel, GuestCommand,
-    GuestTemplate, Labels, NewGuest, NodeCommand, NodeReport, PoolKind, RaiseLevel, ReplicaChange,
-    ResourceCommand, TargetAccess, VolumeAttachment, VolumeContent,
+    GuestTemplate, Labels, NewGuest, NodeCommand, NodeReport, PoolChange, PoolKind, PoolStatus,
+    RaiseLevel, ReplicaChange, ResourceCommand, TargetAccess, VolumeAttachment, VolumeContent,
 };
 use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
@@ -98,6 +98,17 @@ impl World {
                 ]
                 .map(Command::Node),
             );
+            // Clones then wait for their replicas, and snapshots follow in order.
+            if level >= FeatureLevel::OPERATIONS && seed % 4 == 3 {
+                let status = PoolStatus {
+                    shares_blocks: true,
+                    ..PoolStatus::default()
+                };
+                let report = Box::new(PoolChange::Report(node, status));
+                commands.push(Command::Resource(ResourceCommand::ChangePool(
+                    POOLS[0], report,
+                )));
+            }
         }
         for command in commands {
             workload.apply(command).unwrap();

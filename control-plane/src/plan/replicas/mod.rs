@@ -19,7 +19,7 @@ use godwit_proto::id::{NodeId, VolumeId};
 
 use crate::scheduler::{LocalVolume, Purpose, Space};
 use crate::state::State;
-use crate::volumes::{later_versions, replicas_of, shares_blocks};
+use crate::volumes::{is_needed_as_base, later_versions, replicas_of, shares_blocks};
 use selection::Load;
 
 /// The most full copies that repairs run from or to one node at a time.
@@ -255,6 +255,9 @@ impl Planner<'_> {
                 // This includes replicas that are already retiring: only a command makes the state check them again.
                 let extra =
                     removable.find(|replica| selected.iter().all(|kept| kept.id != replica.id));
+                let extra = extra.filter(|one| {
+                    !(self.is_vacated(group, one.node) && is_needed_as_base(state, volume, one))
+                });
                 surplus.extend(extra.map(|replica| (volume, replica.id)));
             }
         }

@@ -1,4 +1,4 @@
-//! Which nodes clone their own replica for a snapshot or a rollback, instead of receiving a copy (BAK-21).
+//! Which nodes clone their own replica for a job, instead of receiving a copy (BAK-21).
 
 use godwit_proto::cluster::{Job, ReplicaServer, Replication, Volume, VolumeReplica};
 use godwit_proto::id::{NodeId, VolumeId};
@@ -26,6 +26,11 @@ pub struct ClonePlan {
     server: Option<ReplicaServer>,
 }
 
+impl ClonePlan {
+    /// No cloud-init disk is larger. The job's node writes a new VM's identity into its own copy of one.
+    pub const MAX_CLOUD_INIT_BYTES: u64 = 32 << 20;
+}
+
 impl State {
     /// The clones that can give the volumes of a running job their replicas.
     #[must_use]
@@ -37,6 +42,11 @@ impl State {
         let plans = self.counterparts(job).filter_map(|(copy, own)| {
             let disk = job.volumes.iter().position(|id| *id == copy.id)?;
             let (source, own) = (*sources.get(disk)?, own.mirrored()?);
+            if job.task.new_guest().is_some()
+                && source.size_bytes <= ClonePlan::MAX_CLOUD_INIT_BYTES
+            {
+                return None;
+            }
             let found = undisturbed(source)?;
             let needs_report = job.source.as_ref().is_some_and(|read| {
                 let attachment = read.template.volumes.get(disk);

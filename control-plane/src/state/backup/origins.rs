@@ -1,4 +1,4 @@
-//! Records what the disks of a clone were copied from, so that their replicas can share blocks with that (REP-25).
+//! Records what the disks of a clone were copied from, so that their replicas can share blocks with its image (REP-25).
 
 use godwit_proto::cluster::{Job, Object, VolumeOrigin};
 

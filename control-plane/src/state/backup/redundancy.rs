@@ -9,6 +9,7 @@ use godwit_proto::id::{JobId, NodeId, VolumeId};
 
 use super::jobs::check_size;
 use crate::state::{Context, Refusal, State};
+use crate::volumes::shares_blocks;
 
 /// Long enough for a replica to reconnect, but not for a full copy.
 const STOPPED_VM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,12 +137,24 @@ impl State {
                 .iter()
                 .find(|disk| Some(&disk.id) == id)
                 .or(disks.first())?;
-            self.volume(*copy).zip(self.volume(own.volume))
+            // A clone waits for its replicas only to share blocks with its source, which it cannot do later (REP-25).
+            let is_awaited = |copy: &&Volume| {
+                !matches!(job.task, Task::Clone { .. })
+                    || job
+                        .node
+                        .is_some_and(|node| shares_blocks(self, node, copy.pool))
+            };
+            self.volume(*copy)
+                .filter(is_awaited)
+                .zip(self.volume(own.volume))
         })
     }
 }
 
-/// A clone or a restore is a new VM, which gets its replicas afterwards like any other.
+/// A restore is a new VM, which gets its replicas afterwards like any other.
 const fn is_replicated(task: &Task) -> bool {
-    matches!(task, Task::Snapshot { .. } | Task::Rollback { .. })
+    matches!(
+        task,
+        Task::Snapshot { .. } | Task::Rollback { .. } | Task::Clone { .. }
+    )
 }

@@ -159,6 +159,13 @@ impl State {
         for (index, ((id, size_bytes), name)) in
             job.volumes.iter().zip(sizes).zip(names).enumerate()
         {
+            if holder.is_none()
+                && job.is_written
+                && let Some(mut found) = self.volume(*id).and_then(Volume::mirrored).cloned()
+            {
+                self.remove_seeded(&mut found);
+                self.put_replication(context, *id, found);
+            }
             let Some(volume) = self.volume(*id).cloned() else {
                 continue;
             };

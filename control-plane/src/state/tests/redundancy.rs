@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     /// One round of the leader.
-    fn lead(&mut self) {
+    pub(super) fn lead(&mut self) {
         let failovers = plan::fail_over(self.state());
         let releases = plan::releases(self.state(), &failovers)
             .map(|guest| GuestCommand::Release { guest: guest.id });

@@ -2,18 +2,20 @@
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, FeatureLevel, ImageCommand, PoolChange, PoolStatus, ReplicaChange,
-    ReplicaCommand, ReplicaProblem, ResourceCommand, Task, WriterReport,
+    BackupCommand, Command, FailoverPolicy, ImageCommand, NodeCommand, PoolChange, PoolStatus,
+    ReplicaChange, ReplicaCommand, ReplicaProblem, Replication, ResourceCommand, Task,
+    WriterReport,
 };
-use godwit_proto::id::{ImageId, VolumeId};
+use godwit_proto::id::{ImageId, JobId, NodeId, VolumeId};
 
 use super::replicated::{Cluster, VM, node, pool, volume};
 use crate::plan::{self, ReplicaFacts};
 use crate::scheduler::Space;
 use crate::volumes::{Seed, seeds};
 
-/// A VM on node 1 with ten snapshots, which all want a second replica. Returns the versions of its disk, the newest first.
-fn with_snapshots(shares_blocks: bool) -> (Cluster, Vec<VolumeId>) {
+const GIB: u64 = 1 << 30;
+
+fn cluster(shares_blocks: bool) -> Cluster {
     let mut cluster = Cluster::new(3);
     for number in 1..=3 {
         let status = PoolStatus {
@@ -29,7 +31,43 @@ fn with_snapshots(shares_blocks: bool) -> (Cluster, Vec<VolumeId>) {
             .unwrap();
     }
     cluster.failover = FailoverPolicy::Never;
-    cluster.create_volume(1, &[1]);
+    cluster
+}
+
+fn add_worker(cluster: &mut Cluster) -> NodeId {
+    let node = node(4).for_worker();
+    cluster.join(4, |report| report.id = node);
+    cluster
+        .apply(Command::Node(NodeCommand::GrantLease { node }))
+        .unwrap();
+    node
+}
+
+fn create(cluster: &mut Cluster, number: u8, on: NodeId, size_bytes: u64, image: Option<ImageId>) {
+    let create = ResourceCommand::CreateVolume {
+        id: volume(number),
+        name: format!("v{number}"),
+        pool: pool(1),
+        node: Some(on),
+        size_bytes,
+        content: None,
+        replicas: 1,
+        image,
+    };
+    cluster.apply(Command::Resource(create)).unwrap();
+}
+
+/// A VM on node 1 with ten snapshots, which all want a second replica.
+fn with_snapshots(shares_blocks: bool) -> (Cluster, Vec<VolumeId>) {
+    let mut cluster = cluster(shares_blocks);
+    let chain = create_chain(&mut cluster, node(1));
+    cluster.change(1, ReplicaChange::SetWanted(2)).unwrap();
+    (cluster, chain)
+}
+
+/// Returns the versions of a new VM's disk, the newest first.
+fn create_chain(cluster: &mut Cluster, on: NodeId) -> Vec<VolumeId> {
+    create(cluster, 1, on, GIB, None);
     cluster.create_vm(&[1]);
     let mut chain = vec![volume(1)];
     for number in 0..10 {
@@ -43,8 +81,32 @@ fn with_snapshots(shares_blocks: bool) -> (Cluster, Vec<VolumeId>) {
         chain.insert(1, cluster.job(job).volumes[0]);
         cluster.finish(job).unwrap();
     }
-    cluster.change(1, ReplicaChange::SetWanted(2)).unwrap();
-    (cluster, chain)
+    chain
+}
+
+fn replication(cluster: &Cluster, id: VolumeId) -> &Replication {
+    cluster
+        .state()
+        .volume(id)
+        .unwrap()
+        .replication
+        .as_ref()
+        .unwrap()
+}
+
+fn begin_clone(cluster: &mut Cluster) -> (JobId, VolumeId) {
+    let mut new = Box::new(cluster.workload.guest());
+    new.template = cluster.vm().template.clone();
+    new.template.networks.clear();
+    new.template.slots = Default::default();
+    let job = cluster
+        .begin(Task::Clone {
+            guest: VM,
+            snapshot: None,
+            new,
+        })
+        .unwrap();
+    (job, cluster.job(job).volumes[0])
 }
 
 /// One round of the planner, which must add replicas only on node 2. Returns their volumes.
@@ -155,35 +217,35 @@ fn a_snapshot_does_not_wait_for_a_copy_that_fails() {
 }
 
 #[test]
-fn a_clone_starts_from_its_source_from_level_4_on() {
-    for level in [FeatureLevel::COMMITTED, FeatureLevel::SUPPORTED] {
-        let mut cluster = Cluster::at_level(3, level);
+fn a_clone_shares_its_source_only_before_a_vm_can_use_it() {
+    for shares_blocks in [true, false] {
+        let mut cluster = cluster(shares_blocks);
         cluster.create_volume(1, &[1, 2]);
-        cluster.create_vm(&[1]);
-        let mut new = Box::new(cluster.workload.guest());
-        new.template = cluster.vm().template.clone();
-        new.template.networks.clear();
-        new.template.slots = Default::default();
-        let job = cluster
-            .begin(Task::Clone {
-                guest: VM,
-                snapshot: None,
-                new,
-            })
-            .unwrap();
-        let copy = cluster.job(job).volumes[0];
+        create(&mut cluster, 2, node(1), 1 << 20, None);
+        cluster.change(2, ReplicaChange::SetWanted(2)).unwrap();
+        cluster.change(2, ReplicaChange::Add(node(2))).unwrap();
+        cluster.sync();
+        cluster.create_vm(&[1, 2]);
+        let (job, copy) = begin_clone(&mut cluster);
+        // The small disk may get a new cloud-init identity.
+        let plans = cluster.state().clone_plans(cluster.job(job));
+        assert_eq!(
+            Vec::from_iter(plans.iter().map(|one| one.copy)),
+            shares_blocks.then_some(copy).as_slice()
+        );
+        assert_eq!(seeds_on_second(&cluster, copy), [Seed::Volume(volume(1))]);
         cluster.finish(job).unwrap();
-        let expected = cluster
-            .state()
-            .has_level_4()
-            .then_some(Seed::Volume(volume(1)));
-        assert_eq!(seeds_on_second(&cluster, copy), expected.as_slice());
+        assert_eq!(
+            replication(&cluster, copy).on(node(2)).is_some(),
+            shares_blocks
+        );
+        assert_eq!(seeds_on_second(&cluster, copy), []);
     }
 }
 
 #[test]
-fn a_volume_starts_from_its_image_or_a_sibling_but_never_from_another_project() {
-    let (mut cluster, id) = (Cluster::new(2), ImageId::from_bytes([1; 16]));
+fn the_disk_of_a_vm_starts_only_from_its_image() {
+    let (mut cluster, id) = (cluster(true), ImageId::from_bytes([1; 16]));
     cluster
         .apply(Command::Image(ImageCommand::Create {
             id,
@@ -195,31 +257,89 @@ fn a_volume_starts_from_its_image_or_a_sibling_but_never_from_another_project() 
         }))
         .unwrap();
     for number in [1, 2] {
-        cluster
-            .apply(Command::Resource(ResourceCommand::CreateVolume {
-                id: volume(number),
-                name: format!("v{number}"),
-                pool: pool(1),
-                node: Some(node(number)),
-                size_bytes: 512,
-                content: None,
-                replicas: 1,
-                image: Some(id),
-            }))
-            .unwrap();
+        create(&mut cluster, number, node(2), GIB, Some(id));
     }
-    let image = Seed::Image {
-        id,
-        may_fetch: true,
-    };
-    assert_eq!(
-        seeds_on_second(&cluster, volume(1)),
-        [image, Seed::Volume(volume(2))]
+    cluster.create_vm(&[1]);
+    cluster.snapshot();
+    let (job, copy) = begin_clone(&mut cluster);
+    cluster.finish(job).unwrap();
+    for (disk, may_fetch) in [(volume(1), true), (copy, false)] {
+        assert_eq!(
+            seeds_on_second(&cluster, disk),
+            [Seed::Image { id, may_fetch }]
+        );
+    }
+}
+
+#[test]
+fn a_worker_sends_its_snapshots_as_differences_only_from_what_it_has() {
+    let mut cluster = cluster(true);
+    let worker = add_worker(&mut cluster);
+    let chain = create_chain(&mut cluster, worker);
+    cluster.migrate(2).unwrap();
+    cluster.sync();
+    cluster.sync();
+    assert_eq!(cluster.layout(1), "2*");
+    for (index, &id) in chain.iter().enumerate().skip(1) {
+        for _ in 0..3 {
+            cluster.lead();
+            cluster.confirm();
+        }
+        let newer = (index > 1).then_some(Seed::Volume(chain[index - 1]));
+        assert_eq!(seeds_on_second(&cluster, id), newer.as_slice());
+        admit(&mut cluster, id);
+        cluster.lead();
+        let term = replication(&cluster, id).writer.term;
+        change(
+            &mut cluster,
+            id,
+            ReplicaChange::Report(term, WriterReport::Opened(2)),
+        );
+    }
+    cluster.settle();
+    assert!(
+        chain
+            .iter()
+            .all(|id| replication(&cluster, *id).on(worker).is_none())
     );
-    let mut exposed = cluster.state().volume(volume(1)).unwrap().clone();
-    exposed.replication.as_mut().unwrap().replicas[0].node = node(1).for_worker();
-    assert_eq!(seeds(cluster.state(), &exposed, node(2), pool(1)), [image]);
-    let mut foreign = cluster.state().volume(volume(1)).unwrap().clone();
-    foreign.meta.name = godwit_proto::cluster::project_name::join("red", "v1");
-    assert_eq!(seeds(cluster.state(), &foreign, node(2), pool(1)), [image]);
+}
+
+#[test]
+fn a_seeded_replica_is_removed_when_a_worker_becomes_its_writer() {
+    for is_worker in [true, false] {
+        let (mut cluster, chain) = with_snapshots(true);
+        let next = if is_worker {
+            add_worker(&mut cluster)
+        } else {
+            node(3)
+        };
+        change(&mut cluster, chain[1], ReplicaChange::Add(next));
+        admit(&mut cluster, chain[1]);
+        change(&mut cluster, chain[1], ReplicaChange::Add(node(2)));
+        change(&mut cluster, chain[1], ReplicaChange::Promote(2));
+        assert_eq!(
+            replication(&cluster, chain[1]).on(node(2)).is_none(),
+            is_worker
+        );
+    }
+}
+
+#[test]
+fn a_seeded_replica_is_removed_when_a_vm_gets_its_volume() {
+    let mut cluster = cluster(true);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_vm(&[1]);
+    let (job, copy) = begin_clone(&mut cluster);
+    cluster.replicate(job).unwrap();
+    change(&mut cluster, copy, ReplicaChange::Add(node(2)));
+    cluster.drop_replica(1, 2).unwrap();
+    let finish = BackupCommand::FinishJob {
+        job,
+        attempt: 1,
+        sizes: vec![GIB],
+        result: Box::default(),
+    };
+    cluster.apply(Command::Backup(finish)).unwrap();
+    let found = replication(&cluster, copy);
+    assert_eq!((found.replicas.len(), found.removed.len()), (1, 1));
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use godwit_backup::Chunk;
+use godwit_control_plane::state::ClonePlan;
 use godwit_storage::VolumeFile;
 use godwit_storage::live_clone::{CANNOT_SHARE, can_clone_into, replace_range, share_data};
 
@@ -18,8 +19,6 @@ use crate::jobs::protocol::{
 };
 
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
-/// No cloud-init seed is larger.
-const MAX_SEED_BYTES: u64 = 32 << 20;
 
 /// Passes the chunks that have data to `write`, and returns how many bytes those are.
 pub(super) fn each_chunk(
@@ -142,7 +141,7 @@ pub(super) fn run(
                 write,
             )?,
         };
-        if let Some(identity) = identity.filter(|_| size_bytes <= MAX_SEED_BYTES) {
+        if let Some(identity) = identity.filter(|_| size_bytes <= ClonePlan::MAX_CLOUD_INIT_BYTES) {
             let mut content = vec![0; size_bytes as usize];
             volume.file.read_exact_at(&mut content, 0)?;
             if godwit_image::change_seed_identity(

@@ -8,6 +8,7 @@ use godwit_control_plane::volumes::{ReplicaAction, Seed, seeds, shares_blocks};
 use godwit_proto::cluster::{
     ObjectRef, Pool, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeReplica,
 };
+use godwit_proto::id::NodeId;
 use godwit_storage::SeededFile;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -98,10 +99,17 @@ fn clone_best(
         TIME_LIMIT
     };
     let deadline = Instant::now() + limit;
-    for seed in node
-        .log
-        .with_state(|state| seeds(state, volume, node.me, pool.id))
-    {
+    let eligible = || {
+        node.log
+            .with_state(|state| seeds(state, volume, node.me, pool.id))
+    };
+    // A worker that has lost its replica of the seed meanwhile must not get the later writes.
+    let is_still_eligible = |seed| {
+        matches!(seed, Seed::Image { .. })
+            || !volume.node.is_some_and(NodeId::is_worker)
+            || runtime.block_on(node.log.linearize()).is_ok() && eligible().contains(&seed)
+    };
+    for seed in eligible() {
         if let Seed::Image {
             id,
             may_fetch: true,
@@ -125,8 +133,7 @@ fn clone_best(
         }
         let should_stop = || result.is_closed() || Instant::now() >= deadline;
         match node.storage.clone_seed(pool, volume, seed, &should_stop) {
-            Ok(None) => {}
-            Ok(Some(file)) => {
+            Ok(Some(file)) if is_still_eligible(seed) => {
                 let is_partial = should_stop();
                 tracing::info!(
                     volume = name,
@@ -138,6 +145,7 @@ fn clone_best(
                 let _ = result.send(file);
                 return;
             }
+            Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, volume = name, ?seed, "a new replica cannot share blocks with a relative");
             }
