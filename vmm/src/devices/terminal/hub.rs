@@ -37,6 +37,8 @@ const CHUNK: usize = 256;
 const LINE_WAIT: Duration = Duration::from_millis(2);
 /// The output that ends this wait even without a newline, bytes.
 const LINE_BYTES: usize = 256;
+/// The output that wakes a hub without clients, bytes. Less stays in the outbox until a client connects.
+const UNWATCHED_BYTES: usize = 1 << 10;
 
 const WAKE: u64 = 0;
 const LISTENER: u64 = 1;
@@ -58,6 +60,8 @@ struct Waiting {
     clients: Vec<UnixStream>,
     /// Whether `output` has a newline or [`LINE_BYTES`].
     has_line: bool,
+    /// Whether the hub had no client when it last emptied the outbox.
+    is_unwatched: bool,
 }
 
 impl Outbox {
@@ -106,17 +110,23 @@ impl HubSink {
 impl Sink for HubSink {
     fn write(&mut self, bytes: &[u8]) {
         let mut waiting = self.0.waiting();
-        let idle = waiting.output.is_empty();
+        let before = waiting.output.len();
         let lost = append(&mut waiting.output, bytes, OUTBOX);
         let completes_line =
             !waiting.has_line && (waiting.output.len() >= LINE_BYTES || bytes.contains(&b'\n'));
         waiting.has_line |= completes_line;
+        let threshold = if waiting.is_unwatched {
+            UNWATCHED_BYTES
+        } else {
+            1
+        };
+        let wakes = before < threshold && waiting.output.len() >= threshold;
         drop(waiting);
         if completes_line {
             self.0.line_complete.notify_one();
         }
         self.0.lost.fetch_add(lost, Ordering::Relaxed);
-        if idle {
+        if wakes {
             self.0.wake();
         }
     }
@@ -242,11 +252,15 @@ impl Clients {
     /// Distributes the output in the outbox, and admits the clients that were attached. Returns whether the output was
     /// only part of a line.
     fn take_outbox(&mut self, poller: &mut Poller) -> bool {
+        let mut waiting = self.outbox.waiting();
         let Waiting {
             output,
             clients,
             has_line,
-        } = std::mem::take(&mut *self.outbox.waiting());
+            ..
+        } = std::mem::take(&mut *waiting);
+        waiting.is_unwatched = self.clients.is_empty() && clients.is_empty();
+        drop(waiting);
         let (front, back) = output.as_slices();
         for bytes in [front, back] {
             for client in &mut self.clients {
@@ -387,7 +401,11 @@ impl Handler for Clients {
                     self.take_outbox(poller);
                 }
             }
-            LISTENER => self.accept(poller),
+            LISTENER => {
+                self.accept(poller);
+                // The first client gets what has stayed in the outbox.
+                self.take_outbox(poller);
+            }
             SPACE => {
                 if !self.held.is_empty() && self.deliver() {
                     self.each_client(|client, poller| poller.unpause(client.token), poller);
@@ -430,6 +448,28 @@ mod tests {
         let mut got = vec![0; bytes.len()];
         client.read_exact(&mut got).unwrap();
         assert_eq!(got, bytes);
+    }
+
+    #[test]
+    fn output_that_woke_nobody_reaches_the_first_client() {
+        for is_attached in [false, true] {
+            let mut sink = HubSink::new().unwrap();
+            sink.0.waiting().is_unwatched = true;
+            sink.write(b"early\n");
+            assert!(sink.0.wake.read().is_err());
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("console");
+            let hub = Hub::spawn(&sink, Some(UnixListener::bind(&path).unwrap()), None).unwrap();
+            let mut first = if is_attached {
+                client(&hub)
+            } else {
+                UnixStream::connect(&path).unwrap()
+            };
+            first.set_read_timeout(Some(PATIENCE)).unwrap();
+            expect(&mut first, b"early\n");
+            sink.write(b"$");
+            expect(&mut first, b"$");
+        }
     }
 
     #[test]
