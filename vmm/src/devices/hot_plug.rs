@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use godwit_proto::state::hot_plug::HotPlugState;
 
 use super::pci::PciRoot;
+use super::tick_request::TickRequest;
 use crate::bus::BusDevice;
 use crate::interrupt::IrqLine;
 
@@ -57,14 +58,21 @@ struct Inner {
 pub(crate) struct HotPlugController {
     pci: Arc<PciRoot>,
     line: Arc<dyn IrqLine>,
+    ticks: Arc<TickRequest>,
     inner: Mutex<Inner>,
 }
 
 impl HotPlugController {
-    pub(crate) fn new(pci: Arc<PciRoot>, line: Arc<dyn IrqLine>, vcpus: u32) -> Arc<Self> {
+    pub(crate) fn new(
+        pci: Arc<PciRoot>,
+        line: Arc<dyn IrqLine>,
+        ticks: Arc<TickRequest>,
+        vcpus: u32,
+    ) -> Arc<Self> {
         Arc::new(Self {
             pci,
             line,
+            ticks,
             inner: Mutex::new(Inner {
                 state: HotPlugState::default(),
                 vcpus,
@@ -86,6 +94,7 @@ impl HotPlugController {
         forget(&mut inner.state, item.bit());
         inner.state.inserted |= item.bit();
         drop(inner);
+        self.ticks.raise();
         self.remind();
     }
 
@@ -95,6 +104,7 @@ impl HotPlugController {
         inner.state.requested |= item.bit();
         inner.state.removing |= item.bit() & !inner.state.ejected;
         drop(inner);
+        self.ticks.raise();
         self.remind();
     }
 
@@ -169,6 +179,10 @@ impl HotPlugController {
             ejected: saved.ejected & requested,
         };
         slots(inner.state.ejected).for_each(|slot| self.pci.eject(slot));
+        drop(inner);
+        if self.has_unread_events() {
+            self.ticks.raise();
+        }
     }
 
     fn eject(&self, mask: u128) {
@@ -180,6 +194,9 @@ impl HotPlugController {
         inner.state.ejected |= mask & !canceled;
         inner.state.inserted |= canceled;
         slots(canceled).for_each(|slot| self.pci.set_hidden(slot, false));
+        if canceled != 0 {
+            self.ticks.raise();
+        }
     }
 }
 

@@ -6,5 +6,6 @@ pub(crate) mod pci;
 pub(crate) mod power;
 pub mod serial;
 pub mod terminal;
+pub(crate) mod tick_request;
 pub mod virtio;
 pub(crate) mod watchdog;

@@ -3,11 +3,12 @@
 //! The watchdog counts only time in which the guest runs at full speed, so that no pause or migration makes it fire.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use godwit_proto::state::power::WatchdogState;
 
+use super::tick_request::TickRequest;
 use crate::bus::BusDevice;
 
 /// The 32-bit registers: 1 while it runs; the timeout in seconds; the seconds left, renewed by any write; 1 if it caused the
@@ -45,9 +46,17 @@ impl Unreported {
 pub(crate) struct Watchdog {
     state: Mutex<WatchdogState>,
     pub(crate) resets: Unreported,
+    ticks: Arc<TickRequest>,
 }
 
 impl Watchdog {
+    pub(crate) fn new(ticks: Arc<TickRequest>) -> Self {
+        Self {
+            ticks,
+            ..Self::default()
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, WatchdogState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -86,6 +95,9 @@ impl Watchdog {
     /// Restores a saved state, which is untrusted; every value is possible.
     pub(crate) fn restore(&self, state: &WatchdogState) {
         *self.lock() = *state;
+        if state.is_running {
+            self.ticks.raise();
+        }
     }
 }
 
@@ -119,7 +131,10 @@ impl BusDevice for Watchdog {
         };
         let mut state = self.lock();
         match offset as u16 {
-            RUNNING => state.is_running = value & 1 == 1,
+            RUNNING => {
+                state.is_running = value & 1 == 1;
+                self.ticks.raise();
+            }
             TIMEOUT => state.timeout_s = value,
             LEFT => {}
             FIRED => return state.has_fired = false,
@@ -153,6 +168,21 @@ impl BusDevice for PanicPort {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_or_a_restore_requests_ticks_once() {
+        let (wake, woken) = std::sync::mpsc::channel();
+        let ticks = Arc::new(TickRequest::new(move || wake.send(()).unwrap()));
+        let watchdog = Watchdog::new(ticks.clone());
+        ticks.arm();
+        for value in [1_u32, 0, 1] {
+            watchdog.write(RUNNING.into(), &value.to_le_bytes());
+        }
+        assert_eq!(woken.try_iter().count(), 1);
+        ticks.arm();
+        Watchdog::new(ticks).restore(&watchdog.save());
+        assert_eq!(woken.try_iter().count(), 1);
+    }
 
     #[test]
     fn a_read_may_have_any_length() {

@@ -32,6 +32,8 @@ pub(super) enum Signal {
     Memory(Failure),
     /// A device has stalled the vCPUs.
     Stalled,
+    /// A device needs the periodic tick.
+    TicksNeeded,
     Interrupt,
 }
 
@@ -50,6 +52,7 @@ impl Signals {
 pub(super) enum Woken {
     Event(GuestEvent),
     Deadline,
+    TicksNeeded,
     Interrupted,
 }
 
@@ -85,6 +88,7 @@ impl Inbox {
                     stalled();
                     continue;
                 }
+                Ok(Signal::TicksNeeded) => return Woken::TicksNeeded,
                 Ok(Signal::Interrupt) | Err(RecvTimeoutError::Disconnected) => {
                     return Woken::Interrupted;
                 }

@@ -184,7 +184,7 @@ impl Hardware {
         super::bios::add_devices(firmware.as_deref(), &ram, &interrupts, &mut pio)?;
         let variables = builder.variables(&mut handles)?;
         drop(builder);
-        let optional = OptionalDevices::new(&config, &pci, &interrupts, &mut pio)?;
+        let optional = OptionalDevices::new(&config, &pci, &interrupts, signals.clone(), &mut pio)?;
         let flash = match platform {
             Platform::Direct | Platform::CloudHv | Platform::Bios => None,
             Platform::Q35 => {

@@ -441,6 +441,8 @@ impl Guest {
         self.ram().resume_huge_pages();
         self.machine.reset()?;
         self.inbox.clear();
+        // A request for ticks may have been among the signals.
+        self.machine.optional.ticks.arm();
         *self.phase() = Phase::Created;
         self.resume_in_turn()
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::error::GuestError;
+use super::event::{Signal, Signals};
 use crate::boot::acpi::{self, AcpiError};
 use crate::boot::{self, smbios};
 use crate::bus::Bus;
@@ -10,6 +11,7 @@ use crate::config::GuestConfig;
 use crate::devices::firmware::ConfigItems;
 use crate::devices::hot_plug::{BANK_BYTES, BANKS, HotPlugController};
 use crate::devices::pci::PciRoot;
+use crate::devices::tick_request::TickRequest;
 use crate::devices::watchdog::{self, PanicPort, Watchdog};
 use crate::memory::GuestRam;
 use crate::memory::layout::{HOT_PLUG_IRQ, HOT_PLUG_PORT, PANIC_PORT, WATCHDOG_PORT};
@@ -19,6 +21,7 @@ use crate::processor::Interrupts;
 pub(super) struct OptionalDevices {
     pub(super) hot_plug: Option<Arc<HotPlugController>>,
     pub(super) watchdog: Option<(Arc<Watchdog>, Arc<PanicPort>)>,
+    pub(super) ticks: Arc<TickRequest>,
 }
 
 impl OptionalDevices {
@@ -26,12 +29,21 @@ impl OptionalDevices {
         config: &GuestConfig,
         pci: &Arc<PciRoot>,
         interrupts: &Interrupts,
+        signals: Signals,
         pio: &mut Bus,
     ) -> Result<Self, GuestError> {
-        let mut devices = Self::default();
+        let ticks = Arc::new(TickRequest::new(move || signals.send(Signal::TicksNeeded)));
+        let mut devices = Self {
+            ticks: ticks.clone(),
+            ..Self::default()
+        };
         if config.max_vcpus.is_some() {
-            let controller =
-                HotPlugController::new(pci.clone(), interrupts.line(HOT_PLUG_IRQ)?, config.vcpus);
+            let controller = HotPlugController::new(
+                pci.clone(),
+                interrupts.line(HOT_PLUG_IRQ)?,
+                ticks.clone(),
+                config.vcpus,
+            );
             pio.insert(
                 HOT_PLUG_PORT.into(),
                 (BANKS * BANK_BYTES).into(),
@@ -40,12 +52,23 @@ impl OptionalDevices {
             devices.hot_plug = Some(controller);
         }
         if config.has_watchdog {
-            let (timer, port) = (Arc::<Watchdog>::default(), Arc::<PanicPort>::default());
+            let (timer, port) = (Arc::new(Watchdog::new(ticks)), Arc::<PanicPort>::default());
             pio.insert(WATCHDOG_PORT.into(), watchdog::PORTS, timer.clone())?;
             pio.insert(PANIC_PORT.into(), 1, port.clone())?;
             devices.watchdog = Some((timer, port));
         }
         Ok(devices)
+    }
+
+    /// Whether the watchdog runs, or a hot plug event is unread.
+    pub(super) fn needs_ticks(&self) -> bool {
+        self.hot_plug
+            .iter()
+            .any(|controller| controller.has_unread_events())
+            || self
+                .watchdog
+                .iter()
+                .any(|(watchdog, _)| watchdog.is_running())
     }
 
     /// A mask without the vCPUs that the guest has ejected.

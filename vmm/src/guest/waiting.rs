@@ -7,8 +7,6 @@ use super::hardware::locked;
 use super::{Guest, GuestEvent, Phase};
 
 const TICK: Duration = Duration::from_millis(500);
-/// While the watchdog is stopped and no hot plug event is unread. It counts as one [`TICK`], so a watchdog never fires early.
-const IDLE_TICK: Duration = Duration::from_secs(2);
 
 impl Guest {
     /// Waits for an event; returns `None` at the deadline, or after [`Guest::interrupt`]. After an event the guest is paused.
@@ -31,21 +29,20 @@ impl Guest {
     fn next_event(&self, deadline: Option<Instant>) -> Option<GuestEvent> {
         let optional = &self.machine.optional;
         let kick = || self.machine.vcpus().iter().for_each(|vcpu| vcpu.kick());
+        let mut tick_at = None;
         loop {
-            let is_active = optional
-                .hot_plug
-                .iter()
-                .any(|controller| controller.has_unread_events())
-                || optional
-                    .watchdog
-                    .iter()
-                    .any(|(watchdog, _)| watchdog.is_running());
-            let tick = (optional.hot_plug.is_some() || optional.watchdog.is_some())
-                .then(|| Instant::now() + if is_active { TICK } else { IDLE_TICK });
-            let tick = tick.filter(|tick| deadline.is_none_or(|deadline| *tick < deadline));
+            if tick_at.is_none() {
+                optional.ticks.arm();
+                tick_at = optional.needs_ticks().then(|| Instant::now() + TICK);
+            }
+            let tick = tick_at.filter(|tick| deadline.is_none_or(|deadline| *tick < deadline));
             match self.inbox.wait(tick.or(deadline), kick) {
                 Woken::Event(event) => return Some(event),
-                Woken::Deadline if tick.is_some() => {}
+                Woken::TicksNeeded => {
+                    tick_at = tick_at.or_else(|| Some(Instant::now() + TICK));
+                    continue;
+                }
+                Woken::Deadline if tick.is_some() => tick_at = None,
                 Woken::Deadline | Woken::Interrupted => return None,
             }
             if !self.is_running() || self.fence().is_stalled() || self.fence().is_closed() {
