@@ -84,6 +84,7 @@ mod door;
 mod error;
 mod framed;
 mod identity;
+mod idle_timer;
 mod large;
 mod link;
 mod meter;

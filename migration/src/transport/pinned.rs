@@ -3,11 +3,13 @@
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
+use std::time::Duration;
 
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, Endpoint, ServerConfig};
 use rustls::pki_types::CertificateDer;
 
 use super::config::{Carries, provider};
+use super::idle_timer::IdleRuntime;
 use super::verify::PinnedTarget;
 use super::{Fingerprint, Identity, Tuning, socket};
 
@@ -17,11 +19,7 @@ use super::{Fingerprint, Identity, Tuning, socket};
 /// The socket cannot be configured.
 pub fn listen(socket: UdpSocket, identity: &Identity, tuning: &Tuning) -> io::Result<Endpoint> {
     let server = tuning.server(identity).map_err(io::Error::other)?;
-    socket::serve(
-        socket::wrap(socket, tuning, None)?,
-        tuning.endpoint().map_err(io::Error::other)?,
-        Some(server),
-    )
+    endpoint(socket, tuning, Some(server), Duration::ZERO)
 }
 
 /// Connects to the server that has the certificate `server`.
@@ -34,12 +32,18 @@ pub async fn connect(
     identity: &Identity,
     tuning: &Tuning,
 ) -> io::Result<Connection> {
+    // Even with its slack, this end's keep-alive precedes that of the server, which then needs to send none.
+    let keep_alive = tuning.keep_alive * 13 / 15;
+    let tuning = &Tuning {
+        keep_alive,
+        ..tuning.clone()
+    };
     let pin = Arc::new(PinnedTarget::new(provider(), server));
     let config = tuning
         .client(identity, pin, &Carries::Messages, &Arc::default())
         .map_err(io::Error::other)?;
-    let endpoint = socket::endpoint(address, tuning, None).map_err(io::Error::other)?;
-    Ok(endpoint
+    let socket = UdpSocket::bind(socket::any_address_for(address))?;
+    Ok(endpoint(socket, tuning, None, keep_alive / 8)?
         .connect_with(config, address, Identity::NAME)
         .map_err(io::Error::other)?
         .await?)
@@ -53,4 +57,20 @@ pub fn peer(connection: &Connection) -> Option<Fingerprint> {
         .downcast::<Vec<CertificateDer<'static>>>()
         .ok()?;
     Some(Fingerprint::of(chain.first()?))
+}
+
+fn endpoint(
+    socket: UdpSocket,
+    tuning: &Tuning,
+    server: Option<ServerConfig>,
+    slack: Duration,
+) -> io::Result<Endpoint> {
+    // The pauses between retransmissions double, so neither they nor the wait for a dead peer's timeout are longer.
+    let distant = tuning.dead_after / 2;
+    Endpoint::new_with_abstract_socket(
+        tuning.endpoint().map_err(io::Error::other)?,
+        server,
+        socket::wrap(socket, tuning, None)?,
+        Arc::new(IdleRuntime { distant, slack }),
+    )
 }
