@@ -51,6 +51,8 @@ pub(crate) fn add_subscriber(stream: UnixStream) -> io::Result<()> {
 
 /// Wakes the daemon, which subscribes again when it finds the process idle.
 pub(crate) fn notify() {
+    #[cfg(test)]
+    tests::HAS_NOTIFIED.set(true);
     for stream in locked(&SUBSCRIBERS).iter() {
         // The jail lets every thread call `write`. It fails if the daemon has left, or has unread bytes.
         let _ = rustix::io::write(stream, &[0]);
@@ -125,6 +127,7 @@ impl Drop for SessionChecks {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::io::Read;
     use std::os::unix::net::UnixListener;
     use std::time::UNIX_EPOCH;
@@ -136,6 +139,11 @@ mod tests {
     use crate::rules::Medium;
     use crate::tests::{eventually, files, server};
     use crate::{Mirror, Start, control};
+
+    thread_local! {
+        /// A subscription alone proves nothing: the test's server and the mirrors of other tests signal it too.
+        pub(super) static HAS_NOTIFIED: Cell<bool> = const { Cell::new(false) };
+    }
 
     #[test]
     fn an_idle_writer_wakes_the_daemon_when_a_flush_is_pending() {
@@ -160,8 +168,10 @@ mod tests {
             status.is_idle && subscription.is_some()
         });
 
+        HAS_NOTIFIED.set(false);
         // No replica confirms this ticket.
         mirror.primary_synced(u64::MAX);
+        assert!(HAS_NOTIFIED.get());
         assert!(!mirror.handle(order, None).is_idle);
         let mut subscription = subscription.unwrap();
         eventually("the daemon is woken", || {
