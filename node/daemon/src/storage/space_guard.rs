@@ -76,9 +76,15 @@ impl SpaceGuard {
 
     /// Aborts migrations to this node that no longer fit, the newest first, as long as the daemon runs.
     pub(crate) async fn watch_arrivals(self: Arc<Self>) {
+        // The revision at which nothing was arriving.
+        let mut idle_at = None;
         loop {
             next_poll(CHECK_INTERVAL).await;
-            if self.log.with_state(|state| self.arriving(state).is_empty()) {
+            idle_at = self.log.with_state(|state| {
+                let revision = state.revision();
+                (idle_at == Some(revision) || self.arriving(state).is_empty()).then_some(revision)
+            });
+            if idle_at.is_some() {
                 continue;
             }
             let space = self.measure_arrivals().await;

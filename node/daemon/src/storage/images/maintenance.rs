@@ -25,6 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause of an image doubles up to this while it does not fit, because
 /// each attempt may write until only the reserve is left.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_mins(10);
+/// How often unused files are looked for while the state does not change.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// How many nodes keep each image, so that it outlives its home.
 const COPIES: usize = 2;
 
@@ -32,12 +34,18 @@ impl Images {
     /// Removes files that nothing needs, as long as the daemon runs.
     pub(crate) async fn run_gc(self: Arc<Self>) {
         let mut tasks = PoolTasks::default();
+        let (mut scanned, mut rescan_at) = (Revision::new(0), Instant::now());
         loop {
             next_poll(POLL_INTERVAL).await;
             tasks.reap();
             for (pool, volumes) in self.abandoned_volumes() {
                 tasks.start(pool, self.clone().discard_volumes(volumes));
             }
+            let (revision, now) = (self.replica.with_state(State::revision), Instant::now());
+            if revision == scanned && now < rescan_at {
+                continue;
+            }
+            (scanned, rescan_at) = (revision, now + RESCAN_INTERVAL);
             if let Err(error) = self.delete_unused().await {
                 tracing::warn!(%error, "cannot remove unused disk image files; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;

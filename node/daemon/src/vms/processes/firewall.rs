@@ -13,9 +13,10 @@ use godwit_proto::id::{GuestId, Revision};
 use godwit_raft::Replica;
 use rustix::io::Errno;
 use tokio::task::block_in_place;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep_until;
 
 use super::{Guests, ProcessKey, net};
+use crate::host::poll::next_poll;
 use crate::network::policies::{Policies, has_projects};
 use crate::vms::agent::AgentLoop;
 
@@ -156,9 +157,13 @@ pub(crate) fn run(
                     guests.refresh_firewall(&agent, &replica);
                 }
             });
-            sleep(PAUSE).await;
-            if let Ok(Err(_)) = timeout(RETRY, changes.changed()).await {
-                return;
+            let next_look = tokio::time::Instant::now() + PAUSE;
+            tokio::select! {
+                () = next_poll(RETRY) => {}
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+            if tokio::time::Instant::now() < next_look {
+                sleep_until(next_look).await;
             }
         }
     }

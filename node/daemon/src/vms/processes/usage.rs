@@ -1,6 +1,7 @@
 //! The resources that guests use on this node.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 use std::time::{Duration, Instant};
 
 use godwit_proto::api::GuestUsage;
@@ -88,7 +89,13 @@ const LATELY: Duration = Duration::from_secs(3);
 
 /// Returns the CPU time of a process, including threads that have ended.
 pub(super) fn processor_time(pid: i32) -> Option<Duration> {
-    parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    // One read returns the first fields. Reading the whole file would take seven system calls.
+    let mut stat = [0; 512];
+    let length = File::open(format!("/proc/{pid}/stat"))
+        .ok()?
+        .read(&mut stat)
+        .ok()?;
+    parse(&String::from_utf8_lossy(&stat[..length]))
 }
 
 /// See proc_pid_stat(5): `utime` and `stime` are fields 14 and 15.
