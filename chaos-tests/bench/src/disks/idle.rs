@@ -1,4 +1,4 @@
-//! What idle HA VMs with a replicated disk each cost on three nodes, in turns with the binary of `--baseline`.
+//! What idle HA VMs with a replicated disk each cost on three nodes, against the binary of `--baseline`.
 
 use std::fs;
 use std::path::Path;
@@ -14,6 +14,10 @@ use super::cluster::Nodes;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 const CPU: &str = "% of a core";
+/// Outlasts the marks of a new replica, because the work that follows a start is not idle cost.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// The longest interval of the checks of an idle volume, so that every sample covers the same periodic work.
+const PERIOD: Duration = Duration::from_secs(10);
 const FIGURES: [(&str, &str, Aim); 6] = [
     ("CPU time", CPU, Aim::AtMostOfPeer(0.25)),
     ("CPU time of daemons", CPU, Aim::Nothing),
@@ -27,20 +31,15 @@ const FIGURES: [(&str, &str, Aim); 6] = [
     ),
 ];
 
+type Figures = [Samples; FIGURES.len()];
+
 pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let count = bench.repeats(12, 90);
-    let [mut ours, mut theirs] = <[[Samples; FIGURES.len()]; 2]>::default();
-    for _ in 0..bench.repeats(1, 3) {
-        for (program, all) in [
-            (Some(&bench.godwit), &mut ours),
-            (bench.baseline.as_ref(), &mut theirs),
-        ] {
-            let Some(program) = program else { continue };
-            for (samples, value) in all.iter_mut().zip(turn(bench, program, count)?) {
-                samples.push(value);
-            }
-        }
-    }
+    let ours = turn(bench, &bench.godwit, count)?;
+    let theirs = match &bench.baseline {
+        Some(program) => turn(bench, program, count)?,
+        None => Figures::default(),
+    };
     let rows = FIGURES
         .into_iter()
         .enumerate()
@@ -56,7 +55,8 @@ pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     Ok(rows.collect())
 }
 
-fn turn(bench: &Bench, program: &Path, count: usize) -> Result<[f64; FIGURES.len()], BenchError> {
+/// Starts one cluster, and takes all samples from it.
+fn turn(bench: &Bench, program: &Path, count: usize) -> Result<Figures, BenchError> {
     let nodes = Nodes::with(bench, |options| {
         options.program = program.into();
         options.nodes = NODES.map(Into::into).into();
@@ -68,20 +68,36 @@ fn turn(bench: &Bench, program: &Path, count: usize) -> Result<[f64; FIGURES.len
             "volume create d{index} --size 10G --node {node} --replicas 2"
         ))?;
         nodes.run(&format!(
-            "vm create v{index} --node {node} --disk d{index} {options}"
+            "vm create v{index} --node {node} --disk d{index} {options} --detach"
         ))?;
     }
+    nodes.until("all VMs run", || {
+        let list = nodes.run("vm list").ok()?;
+        let running = list["items"]
+            .as_array()?
+            .iter()
+            .filter(|vm| vm["state"] == "running");
+        (running.count() == count).then_some(())
+    })?;
     nodes.until_volumes("all volumes are in sync", |_| true)?;
-    // The work that follows a start is not idle cost.
-    sleep(Duration::from_secs(bench.repeats(10, 30) as u64));
+    sleep(if bench.quick { PERIOD } else { SETTLE_TIME });
 
-    let all = processes::below(&nodes.0.directory);
+    let (all, mut figures) = (processes::below(&nodes.0.directory), Figures::default());
+    for _ in 0..bench.repeats(1, 3) {
+        for (samples, value) in figures.iter_mut().zip(sample(&all)?) {
+            samples.push(value);
+        }
+    }
+    Ok(figures)
+}
+
+fn sample(all: &[Process]) -> Result<[f64; FIGURES.len()], BenchError> {
     let read = |figure: fn(&Process) -> Option<f64>| {
         let values = all.iter().map(figure).collect::<Option<Vec<_>>>();
         values.ok_or_else(|| failed("measure a process")(std::io::Error::other("it has exited")))
     };
     let (started, before) = (Instant::now(), read(cpu_seconds)?);
-    sleep(Duration::from_secs(bench.repeats(10, 30) as u64));
+    sleep(PERIOD);
     let (time, after, memory) = (started.elapsed(), read(cpu_seconds)?, read(pss_mib)?);
     let sum = |values: &[f64], role: Option<Role>| -> f64 {
         let chosen = all
