@@ -18,6 +18,9 @@ const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const LO_FLAGS_DIRECT_IO: u32 = 16;
 /// From `xfs/xfs_fs.h`.
 const XFS_IOC_FSGROWFSDATA: libc::Ioctl = 0x4010_586e;
+/// From linux/fs.h.
+const FS_IOC_SETFSLABEL: libc::Ioctl = 0x4100_9432;
+const FSLABEL_MAX: usize = 256;
 
 const CONTROL: &str = "/dev/loop-control";
 /// Discards stay disabled after a device is detached, so the low numbers are left to other programs.
@@ -156,10 +159,22 @@ impl LoopDevice {
 
         // SAFETY: the request has no argument.
         check(unsafe { libc::ioctl(self.device.as_raw_fd(), LOOP_SET_CAPACITY, 0) })?;
+        // The previous growth may have been interrupted.
+        write_superblock(root)?;
         let growth = Growth(blocks, inode_percent);
         // SAFETY: the kernel reads one `xfs_growfs_data`, whose layout `Growth` has.
-        check(unsafe { libc::ioctl(root.as_raw_fd(), XFS_IOC_FSGROWFSDATA, &raw const growth) })
+        check(unsafe { libc::ioctl(root.as_raw_fd(), XFS_IOC_FSGROWFSDATA, &raw const growth) })?;
+        write_superblock(root)
     }
+}
+
+/// XFS only journals its new size. If a later transaction supersedes that record, recovery meets blocks past the old end first,
+/// and the mount fails. Setting the label writes the superblock in place. `syncfs` does not, and a freeze would stall the VMs.
+fn write_superblock(root: &File) -> io::Result<()> {
+    let mut label = [0_u8; FSLABEL_MAX];
+    label[..6].copy_from_slice(b"godwit");
+    // SAFETY: the kernel reads at most `FSLABEL_MAX` bytes.
+    check(unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SETFSLABEL, label.as_ptr()) })
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

@@ -221,6 +221,19 @@ fn a_growth_is_completed_or_taken_back_after_a_crash_at_every_step() {
 }
 
 #[test]
+fn a_pool_can_be_mounted_after_several_growths_and_a_power_cut() {
+    let Some(host) = Host::new() else { return };
+    host.provide(SMALL);
+    host.write();
+    // Empties the journal.
+    host.pool.unmount().unwrap();
+    for mib in [544, 576, 608, 640] {
+        host.provide(mib << 20);
+    }
+    host.verify(640 << 20);
+}
+
+#[test]
 fn the_deletion_of_a_pool_file_survives_a_crash_at_every_step() {
     at_every_point(|host, point, crash| {
         host.provide(SMALL);
