@@ -53,7 +53,8 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 WriterReport::Generation(..)
                 | WriterReport::Diverged(_)
                 | WriterReport::CannotScrub
-                | WriterReport::Conflict { .. },
+                | WriterReport::Conflict { .. }
+                | WriterReport::Damage { .. },
             ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
             ReplicaChange::CancelScrub => (FeatureLevel::OPERATIONS, "canceling a scrub"),
             ReplicaChange::ClearDamage => (FeatureLevel::OPERATIONS, "clearing a volume's damage"),

@@ -188,6 +188,7 @@ impl State {
             size_bytes: volume.size_bytes,
             reason: reason.unwrap_or(RetentionReason::Stale),
             phase: reason.map_or(RetentionPhase::Deleting, |_| RetentionPhase::Kept),
+            damage: volume.damage(),
         };
         if copy.node.is_some_and(|node| self.node(node).is_none()) {
             return;
@@ -238,9 +239,12 @@ impl State {
             attached: None,
             erasing: false,
             content: Some(VolumeContent { is_blank: false }),
-            replication: copy
-                .node
-                .map(|node| Box::new(Replication::new(node, copy.pool, 1, context.now))),
+            replication: copy.node.map(|node| {
+                Box::new(Replication {
+                    damage: copy.damage,
+                    ..Replication::new(node, copy.pool, 1, context.now)
+                })
+            }),
             holder: Some(ObjectRef::RetainedCopy(copy.id)),
             inherited_id: None,
         };

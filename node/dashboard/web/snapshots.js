@@ -64,6 +64,7 @@ function row(guest, snapshot) {
   return h('tr', { key: snapshot.id },
     h('th', { scope: 'row' }, name), h('td', {}, age(snapshot.created)),
     h('td', {}, consistency(snapshot.consistency),
+      snapshot.damaged ? h('small', { class: 'bad' }, 'Damaged: a scrub found data that it could not repair') : null,
       disabled ? h('small', { class: 'bad' }, 'Unavailable: no node that is up can read it') : snapshot.degraded ? h('small', { class: 'warn' }, 'Degraded: too few replicas') : null),
     h('td', { class: 'n' }, bytes(snapshot.stored_bytes)),
     h('td', {}, mayOperate(guest) && h('div', { class: 'buttons' },

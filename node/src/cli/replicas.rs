@@ -252,6 +252,13 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
         };
         return Err(CodedError::new(ErrorCode::Disk, text).with_fix(damage_fix(&volume)));
     }
+    if let Some(found) = finished.filter(|found| found.scrub_digests_unsaved) {
+        let line = format!(
+            "scrubbed volume {name} and repaired {}, but could not store digests for the next scrub; check the pool's free space, and scrub again",
+            bytes(found.scrub_repaired_bytes)
+        );
+        return session.done(&volume, &line);
+    }
     let line = match finished.map(|found| found.scrub_repaired_bytes) {
         None => format!("scrubbing volume {name}"),
         Some(0) if let Some(found) = finished.filter(|found| found.replicas.len() == 1) => format!(

@@ -154,6 +154,9 @@ pub struct Snapshot {
     pub nodes: Vec<Named>,
     /// Whether it has fewer working replicas than it should.
     pub degraded: bool,
+    /// Whether one of its volumes is marked as damaged.
+    #[serde(default)]
+    pub damaged: bool,
 }
 
 /// `POST /v1/guests/{guest}/snapshots`: the snapshot to take.

@@ -30,6 +30,9 @@ pub struct Replication {
     /// The bytes that matched the digests of an earlier scrub. Regions that were written in between have none.
     #[serde(default)]
     pub scrub_verified_bytes: u64,
+    /// Whether the last scrub could not store the primary's digests, for example in a full pool.
+    #[serde(default)]
+    pub scrub_digests_unsaved: bool,
     /// The size of the 16 MiB regions in which a scrub found damage that no replica could repair. It stays until it is cleared.
     #[serde(default)]
     pub scrub_damaged_bytes: u64,

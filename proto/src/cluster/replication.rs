@@ -193,6 +193,10 @@ pub struct Scrub {
     #[rkyv(with = Required<{ field::name("scrub.digests") }, 4>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digests: Option<DigestCheck>,
+    /// The damaged bytes that an unfinished scrub has reported.
+    #[rkyv(with = Required<{ field::name("scrub.damaged") }, 4>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_bytes: Option<u64>,
 }
 
 /// The result of checking a volume against its stored digests, after any repairs. It counts whole regions.
@@ -208,6 +212,10 @@ pub struct DigestCheck {
     pub unreadable_bytes: u64,
     /// The offset of the first damaged region.
     pub first_damage: Option<u64>,
+    /// Whether the primary could not store its digests, and has them only in memory.
+    #[rkyv(with = Required<{ field::name("digests.unsaved") }, 4>)]
+    #[serde(default)]
+    pub is_unsaved: bool,
 }
 
 impl DigestCheck {
@@ -336,6 +344,15 @@ pub enum WriterReport {
         /// The number of scrubs before it.
         count: u64,
         /// See [`Scrub::found_bytes`].
+        bytes: u64,
+    },
+    /// An unfinished scrub has found damage in a volume's only replica. Requires feature level 4.
+    Damage {
+        /// The number of scrubs before it.
+        count: u64,
+        /// See [`VolumeDamage::offset`].
+        offset: u64,
+        /// See [`Scrub::damaged_bytes`].
         bytes: u64,
     },
 }

@@ -2,8 +2,9 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{FeatureLevel, Meta, Object, ObjectRef, ReplicaId, limits};
+use super::{FeatureLevel, Meta, Object, ObjectRef, ReplicaId, VolumeDamage, limits};
 use crate::api::{self, RetentionReason};
+use crate::field::{self, Required};
 use crate::id::{NodeId, PoolId, RetainedCopyId, Timestamp, VolumeId};
 use crate::record;
 use crate::record::Kind;
@@ -33,6 +34,9 @@ pub struct RetainedCopy {
     pub reason: RetentionReason,
     /// What its node should do with it.
     pub phase: RetentionPhase,
+    /// The damage that its volume was marked with (REP-28).
+    #[rkyv(with = Required<{ field::name("retained.damage") }, 4>)]
+    pub damage: Option<VolumeDamage>,
 }
 record!(RetainedCopy, Kind::RetainedCopy, version = 1);
 

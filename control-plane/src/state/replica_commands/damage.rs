@@ -10,16 +10,42 @@ impl Edit<'_> {
     pub(super) fn record_digest_check(&mut self, check: DigestCheck) {
         self.replication.scrub.digests = Some(check);
         if let (Some(offset), bytes @ 1..) = (check.first_damage, check.damaged_bytes()) {
-            let found = self.now;
-            self.replication.add_damage(VolumeDamage {
-                bytes,
-                offset,
-                found,
-            });
-            self.event = Some(format!(
-                "a scrub found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
-            ));
+            self.record_damage(offset, bytes);
         }
+        if check.is_unsaved {
+            let text = "the scrub could not store its digests; check the pool's free space, and scrub again";
+            self.event = Some(
+                self.event
+                    .take()
+                    .map_or_else(|| text.into(), |first| format!("{first}; {text}")),
+            );
+        }
+    }
+
+    /// The report may arrive after the scrub was canceled.
+    pub(super) fn note_damage(
+        &mut self,
+        count: u64,
+        offset: u64,
+        bytes: u64,
+    ) -> Result<(), Refusal> {
+        let scrub = self.replication.scrub;
+        self.require_current(count == scrub.count && bytes > scrub.damaged_bytes.unwrap_or(0))?;
+        self.replication.scrub.damaged_bytes = Some(bytes);
+        self.record_damage(offset, bytes);
+        Ok(())
+    }
+
+    fn record_damage(&mut self, offset: u64, bytes: u64) {
+        let found = self.now;
+        self.replication.add_damage(VolumeDamage {
+            bytes,
+            offset,
+            found,
+        });
+        self.event = Some(format!(
+            "a scrub found damage within {bytes} bytes, first at offset {offset}, and no replica has an intact copy; check the disk, and restore the data from a backup"
+        ));
     }
 
     pub(super) fn clear_damage(&mut self) -> Result<(), Refusal> {

@@ -88,6 +88,11 @@ impl Edit<'_> {
                 }
             }
             &WriterReport::Conflict { count, bytes } => self.note_conflict(count, bytes)?,
+            &WriterReport::Damage {
+                count,
+                offset,
+                bytes,
+            } => self.note_damage(count, offset, bytes)?,
             WriterReport::Generation(version, generation) => {
                 self.require_current(
                     *version == self.replication.version
@@ -102,17 +107,20 @@ impl Edit<'_> {
                 ) = (false, term);
                 self.fail_scrub(format!("it {CANNOT_SCRUB}"), RENEW_PROCESS);
             }
-            WriterReport::Diverged(id) => {
-                let is_stale = self.replica(*id)?.sync == SyncState::Stale;
-                self.require_current(is_stale)?;
-                let replica = self.replica(*id)?;
-                (replica.is_disputed, replica.is_discarded) = (true, true);
-                self.note(
-                    *id,
-                    "has data that the primary lacks; see `godwit volume retained list`",
-                );
-            }
+            WriterReport::Diverged(id) => self.note_divergence(*id)?,
         }
+        Ok(())
+    }
+
+    fn note_divergence(&mut self, id: ReplicaId) -> Result<(), Refusal> {
+        let is_stale = self.replica(id)?.sync == SyncState::Stale;
+        self.require_current(is_stale)?;
+        let replica = self.replica(id)?;
+        (replica.is_disputed, replica.is_discarded) = (true, true);
+        self.note(
+            id,
+            "has data that the primary lacks; see `godwit volume retained list`",
+        );
         Ok(())
     }
 
@@ -131,6 +139,7 @@ impl Edit<'_> {
         }
         let scrub = &mut self.replication.scrub;
         (scrub.is_requested, scrub.uses_digests) = (true, has_digests);
+        scrub.damaged_bytes = None;
         Ok(())
     }
 
@@ -180,6 +189,7 @@ impl Edit<'_> {
             found_bytes: None,
             uses_digests: false,
             digests: self.replication.scrub.digests,
+            damaged_bytes: None,
         };
         let replicas = &mut self.replication.replicas;
         let are_equal = conflict_bytes == 0 && replicas.iter().all(VolumeReplica::is_in_sync);

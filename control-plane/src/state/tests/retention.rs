@@ -296,3 +296,16 @@ fn a_memory_snapshot_of_another_cpu_vendor_is_rejected_before_the_stop() {
     let refusal = cluster.begin(task).unwrap_err().to_string();
     assert!(refusal.contains("--no-start"), "{refusal}");
 }
+
+#[test]
+fn a_restored_volume_has_the_damage_of_its_retained_copy() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, ReplicaChange::Scrub).unwrap();
+    cluster.end_scrub(1, Some(512));
+    cluster.complete_rollback();
+    let copy = cluster.kept().remove(0);
+    let restore = RetentionChange::Restore(volume(9), "old".into());
+    cluster.change_copy(&copy, restore).unwrap();
+    let damage = cluster.state().volume(volume(9)).unwrap().damage();
+    assert_eq!(damage.unwrap().offset, 512);
+}

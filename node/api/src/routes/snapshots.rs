@@ -64,6 +64,7 @@ impl Collection for VmSnapshot {
                 .map(|node| named_node(state, node.id))
                 .collect(),
             degraded: volumes.iter().any(is_degraded),
+            damaged: volumes.iter().any(|volume| volume.damage().is_some()),
         }
     }
 }

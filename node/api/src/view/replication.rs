@@ -37,6 +37,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         scrub_repaired_bytes: found.scrub.repaired_bytes,
         scrub_conflict_bytes: found.scrub.conflict_bytes,
         scrub_verified_bytes: digests.verified_bytes,
+        scrub_digests_unsaved: digests.is_unsaved,
         scrub_damaged_bytes: found.damage.map_or(0, |damage| damage.bytes),
         scrub_damage_offset: found.damage.map(|damage| damage.offset),
         scrub_damage_found: found.damage.map(|damage| damage.found.into()),

@@ -189,6 +189,11 @@ impl<M: Medium> Digests<M> {
         modified.is_ok_and(|time| self.validity == Validity::All(time))
     }
 
+    /// Whether there are digests, but none on the disk.
+    pub(super) fn is_unsaved(&self) -> bool {
+        self.validity == Validity::Nothing && !self.table.is_empty()
+    }
+
     /// Drops all digests, because they may describe other content.
     pub(super) fn discard(&mut self) -> io::Result<()> {
         self.dirty.insert(0..self.table.len() as u64);

@@ -371,6 +371,50 @@ fn a_write_during_a_scrub_does_not_hide_what_it_has_found() {
 }
 
 #[test]
+fn a_canceled_scrub_reports_the_damage_that_it_has_found() {
+    let mut world = World::singles().next().unwrap();
+    world.scrub();
+    world.rot(world.primary());
+    world.change(ReplicaChange::Scrub);
+    let (view, now) = (committed(&world.log).clone(), world.now);
+    world.change(ReplicaChange::CancelScrub);
+    let mut writers = world
+        .processes
+        .iter_mut()
+        .filter_map(|one| one.writer.as_mut());
+    let writer = writers
+        .find(|writer| writer.identity().term == view.writer.term)
+        .unwrap();
+    writer.set_view(&view, None, now);
+    while let Some(job) = writer.next_job(now) {
+        writer.finish_job(job.run(), now);
+    }
+    writer.set_view(committed(&world.log), None, now);
+    (0..2000).for_each(|_| world.step());
+    assert_eq!(committed(&world.log).scrub.count, view.scrub.count);
+    assert!(committed(&world.log).damage.is_some());
+    world.change(ReplicaChange::ClearDamage);
+    (0..2000).for_each(|_| world.step());
+    assert_eq!(committed(&world.log).damage, None);
+}
+
+#[test]
+fn a_scrub_in_a_full_pool_reports_that_its_digests_are_not_stored() {
+    let mut unsaved = 0;
+    for mut world in World::singles() {
+        world.write_for(300);
+        world.disk(world.primary()).fault = Some(std::io::ErrorKind::StorageFull);
+        world.change(ReplicaChange::Scrub);
+        (0..3000).for_each(|_| world.step());
+        unsaved += u32::from(world.digest_check().is_unsaved);
+        world.disk(world.primary()).fault = None;
+        world.settle();
+        assert!(!world.scrub().is_unsaved);
+    }
+    assert!(unsaved > 0);
+}
+
+#[test]
 fn direct_writes_restores_and_older_processes_raise_no_alarm() {
     for mut world in World::singles() {
         for round in 0..12 {

@@ -227,11 +227,14 @@ fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
     session.write(serde_json::json!(page), |page: &Page<Snapshot>| {
         let mut table = Table::new(&["VM", "SNAPSHOT", "AGE", "SIZE", "CONSISTENCY", "NODES"]);
         for snapshot in &page.items {
-            let nodes = match (names(&snapshot.nodes, ","), snapshot.degraded) {
+            let mut nodes = match (names(&snapshot.nodes, ","), snapshot.degraded) {
                 (nodes, _) if nodes.is_empty() => "(unavailable)".into(),
                 (nodes, true) => format!("{nodes} (degraded)"),
                 (nodes, false) => nodes,
             };
+            if snapshot.damaged {
+                nodes.push_str(" (damaged)");
+            }
             let name = snapshot
                 .name
                 .split_once('.')

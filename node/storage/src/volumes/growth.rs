@@ -36,7 +36,19 @@ impl Extensions {
         let lock = self.lock_of(volume.id);
         let mut size = locked(&lock);
         *size = volume.size_bytes.max(*size);
-        extend(&pool.open_existing(&volume.id.to_string())?, *size)
+        let data = pool.open_existing(&volume.id.to_string())?;
+        let metadata = pool.open_existing(&replicas::metadata_name(volume.id));
+        // A process that has the lock watches the modification time, and records it when it closes the replica.
+        let Some(metadata) = metadata.ok().filter(|file| file.try_lock().is_ok()) else {
+            return extend(&data, *size);
+        };
+        // A new time would look like a restore from a backup, which costs a single replica its digests (REP-23).
+        let modified = data.metadata()?.modified()?;
+        extend(&data, *size)?;
+        if let Err(error) = data.set_modified(modified) {
+            tracing::warn!(%error, volume = %volume.id, "cannot keep the modification time of a replica; it may lose its digests");
+        }
+        metadata.unlock()
     }
 
     /// It is held while a file's length changes, which would otherwise truncate the file after a concurrent extension.
@@ -252,11 +264,14 @@ mod tests {
         let adopted = storage.check_replica(&pool, &volume(512), &replica);
         assert_eq!(adopted, Ok(ReplicaAction::Adopt));
         replica.is_created = true;
+        let modified = std::time::UNIX_EPOCH;
+        File::open(&file).unwrap().set_modified(modified).unwrap();
 
         for size_bytes in [1024, 512] {
             let checked = storage.check_replica(&pool, &volume(size_bytes), &replica);
             assert_eq!(checked, Ok(ReplicaAction::Use));
             assert_eq!(fs::read(&file).unwrap(), [[7; 512], [0; 512]].concat());
+            assert_eq!(fs::metadata(&file).unwrap().modified().unwrap(), modified);
         }
 
         fs::write(&file, [7; 100]).unwrap();

@@ -359,6 +359,7 @@ mod tests {
                 size_bytes: 8192,
                 reason: RetentionReason::Rollback,
                 phase,
+                damage: None,
             }];
             let [old, retained, metadata, new] = [
                 file.to_string(),
@@ -476,6 +477,7 @@ mod tests {
             size_bytes: 3,
             reason: RetentionReason::Rollback,
             phase: RetentionPhase::Kept,
+            damage: None,
         };
         let settle = |copy: RetainedCopy| {
             let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
@@ -534,6 +536,7 @@ mod tests {
                 size_bytes: 4,
                 reason: RetentionReason::Stale,
                 phase,
+                damage: None,
             };
             let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
             assert_eq!(reports.remove(0).unwrap(), report);

@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
-use godwit_proto::cluster::{DigestCheck, Scrub, SyncState};
+use godwit_proto::cluster::{DigestCheck, Scrub, SyncState, WriterReport};
 
 use super::{Change, Medium, Peer, Regions, Replica, Request, Stage, Writer};
 use crate::rules::digests::{EMPTY, NONE, contribution};
@@ -89,12 +89,17 @@ impl<M: Medium> Writer<M> {
 
     /// Takes the log's next state of the scrub.
     pub(super) fn follow_scrub(&mut self, scrub: Scrub) {
-        // A reported conflict does not begin another scrub.
+        // A reported finding does not begin another scrub.
         let same = Scrub {
             found_bytes: scrub.found_bytes,
+            damaged_bytes: scrub.damaged_bytes,
             ..self.view.scrub
         };
         if scrub != same {
+            // What a canceled scrub has found is still reported.
+            if scrub.is_requested || scrub.count != same.count {
+                self.early_damage = None;
+            }
             self.cancel_audit();
         }
     }
@@ -114,6 +119,7 @@ impl<M: Medium> Writer<M> {
         let is_scrubbing = |peer: &Peer| peer.stage == Stage::Synced && peer.pass.is_some();
         if self.is_audit_due() && !self.peers.iter().any(is_scrubbing) {
             self.cancel_audit();
+            self.early_damage = None;
             self.primary.digests.readings = vec![EMPTY; self.primary.regions() as usize];
             self.audit = Audit::Reading {
                 offset: 0,
@@ -193,9 +199,24 @@ impl<M: Medium> Writer<M> {
                 let (reading, stored) = (digests.readings[region as usize], digests.of(region));
                 if stored != NONE && ![NONE, UNREADABLE, stored].contains(&reading) {
                     digests.mismatches.insert(region..region + 1);
+                    let start = region * M::REGION_BYTES;
+                    let (_, bytes) = self.early_damage.get_or_insert((start, 0));
+                    *bytes += M::REGION_BYTES.min(*end - start);
                 }
             }
         }
+    }
+
+    /// As with a conflict, the log learns of damage immediately, and again whenever the amount has doubled (REP-28).
+    pub(super) fn report_damage(&self) -> Option<WriterReport> {
+        let (offset, bytes) = self.early_damage?;
+        let scrub = &self.view.scrub;
+        let is_news = bytes / 2 >= scrub.damaged_bytes.unwrap_or(0);
+        (is_news && !self.is_scrub_finished()).then_some(WriterReport::Damage {
+            count: scrub.count,
+            offset,
+            bytes,
+        })
     }
 
     /// Whether the scrub can be reported.
@@ -294,6 +315,7 @@ impl<M: Medium> Writer<M> {
         } else {
             digests.save()
         };
+        check.is_unsaved = saved.is_err() || digests.is_unsaved();
         self.audit = Audit::Done(Some(check));
         if let Err(error) = saved {
             self.write_failed(&error, now);

@@ -235,6 +235,7 @@ impl<M: Medium> Writer<M> {
             }
         }
         reports.extend(self.report_conflict());
+        reports.extend(self.report_damage());
         if self.is_scrub_finished() {
             reports.push(WriterReport::Scrubbed {
                 count: view.scrub.count,

@@ -63,6 +63,8 @@ pub struct Writer<M> {
     generations: generation::Generations,
     vote: Option<vote::Vote>,
     audit: audit::Audit,
+    /// The first offset and the size of the damage that an unfinished scrub has found in a single replica.
+    early_damage: Option<(u64, u64)>,
     read_repairs: read_repair::ReadRepairs,
     catch_up: Option<catch_up::CatchUp>,
     /// Whether a guest may have read the primary.
@@ -93,6 +95,7 @@ impl<M: Medium> Writer<M> {
             generations: generation::Generations::new(primary.generation()),
             vote: None,
             audit: audit::Audit::Idle,
+            early_damage: None,
             read_repairs: read_repair::ReadRepairs::default(),
             catch_up: None,
             is_in_use: true,

@@ -78,6 +78,7 @@ pub(super) fn records() -> Vec<Sample> {
         changed_bytes: 18,
         unreadable_bytes: 19,
         first_damage: Some(20),
+        is_unsaved: false,
     });
     let mut damaged = volume.clone();
     let scrub = &mut damaged.replication.as_mut().unwrap().scrub;
@@ -150,6 +151,14 @@ pub(super) fn records() -> Vec<Sample> {
             report(WriterReport::Conflict { count: 8, bytes }),
         ),
         ("cannot-scrub", report(WriterReport::CannotScrub)),
+        (
+            "early-damage",
+            report(WriterReport::Damage {
+                count: 1,
+                offset: 2,
+                bytes: 3,
+            }),
+        ),
         ("diverged", report(WriterReport::Diverged(replica))),
         (
             "conflict",

@@ -22,6 +22,7 @@ pub(super) fn records() -> Vec<Sample> {
         size_bytes: 1 << 30,
         reason: RetentionReason::Disputed,
         phase: RetentionPhase::Restoring(VOLUME),
+        damage: None,
     };
     let change = |change| ResourceCommand::ChangeRetained(COPY, Box::new(change));
     let stop = BackupCommand::StopForRollback {
