@@ -13,7 +13,7 @@ use bytes::Bytes;
 use godwit_proto::replica_file::{
     DIGEST_STATE_OFFSET, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SECTOR_BYTES, file_id,
 };
-use godwit_system::write_out;
+use godwit_system::{extents, write_out};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
@@ -36,6 +36,8 @@ pub(crate) struct Files {
     excess_length: Option<u64>,
     /// Whether a sync of the data covers metadata that was written out before.
     is_in_place: bool,
+    /// Whether the flush record was written to a block that a copy of the file shares. That moves the block, which needs a sync.
+    has_moved_record: AtomicBool,
     /// A file lock does not exclude the other users of the same descriptor.
     is_locked: AtomicBool,
     /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
@@ -76,6 +78,7 @@ impl Files {
             open,
             direct: DirectWrites::default(),
             excess_length: None,
+            has_moved_record: AtomicBool::new(false),
             is_locked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         };
@@ -301,11 +304,17 @@ impl Medium for LockedFiles {
 
     fn store_record(&self, record: &FlushRecord) -> io::Result<()> {
         self.metadata()
-            .write_all_at(&record.encode(), FlushRecord::OFFSET)
+            .write_all_at(&record.encode(), FlushRecord::OFFSET)?;
+        let files = &self.guard.files;
+        if files.is_in_place && extents::may_share_first_block(self.metadata()) {
+            files.has_moved_record.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     fn write_out_record(&self, with_data: bool) -> io::Result<()> {
-        if !self.guard.files.is_in_place {
+        let files = &self.guard.files;
+        if !files.is_in_place || files.has_moved_record.swap(false, Ordering::AcqRel) {
             return self.sync_metadata();
         }
         if with_data {

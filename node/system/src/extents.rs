@@ -115,20 +115,10 @@ pub fn exclusive_bytes(file: &File) -> io::Result<u64> {
     let allocated = file.metadata()?.blocks().saturating_mul(512);
     let (mut start, mut seen, mut exclusive) = (0, 0_u128, 0_u128);
     for _ in 0..MAX_BATCHES {
-        let mut map = Map {
-            start,
-            length: u64::MAX - start,
-            flags: 0,
-            mapped: 0,
-            capacity: BATCH_EXTENTS as u32,
-            reserved: 0,
-            extents: [Extent::default(); BATCH_EXTENTS],
-        };
-        // SAFETY: the structure has the layout of `struct fiemap`, followed by as many extents as `capacity` allows the kernel to write.
-        if unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, _>::new(&mut map)) }.is_err() {
-            // Without a map, all blocks count as exclusive.
+        // Without a map, all blocks count as exclusive.
+        let Ok(map) = map(file, start, u64::MAX - start) else {
             break;
-        }
+        };
         for extent in map.extents.iter().take(map.mapped as usize) {
             seen += u128::from(extent.length);
             if extent.flags & FIEMAP_EXTENT_SHARED == 0 {
@@ -142,6 +132,27 @@ pub fn exclusive_bytes(file: &File) -> io::Result<u64> {
     }
     let scaled = exclusive.saturating_mul(allocated.into()).checked_div(seen);
     Ok(scaled.map_or(allocated, |bytes| bytes as u64))
+}
+
+/// Whether the first block may also belong to another file.
+#[must_use]
+pub fn may_share_first_block(file: &File) -> bool {
+    !map(file, 0, 1).is_ok_and(|map| map.extents[0].flags & FIEMAP_EXTENT_SHARED == 0)
+}
+
+fn map(file: &File, start: u64, length: u64) -> io::Result<Map> {
+    let mut map = Map {
+        start,
+        length,
+        flags: 0,
+        mapped: 0,
+        capacity: BATCH_EXTENTS as u32,
+        reserved: 0,
+        extents: [Extent::default(); BATCH_EXTENTS],
+    };
+    // SAFETY: the structure has the layout of `struct fiemap`, followed by as many extents as `capacity` allows the kernel to write.
+    unsafe { ioctl(file, Updater::<FS_IOC_FIEMAP, _>::new(&mut map)) }?;
+    Ok(map)
 }
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
-/// The magic numbers of ext4 and XFS, which overwrite a block without any change of their own structures.
+/// The magic numbers of ext4 and XFS, which overwrite an unshared block without any change of their own structures.
 const IN_PLACE: [u32; 2] = [0xef53, 0x5846_5342];
 
-/// Whether overwritten blocks of `file` are durable after [`finish`] and a sync of `other`.
+/// Whether overwritten, unshared blocks of `file` are durable after [`finish`] and a sync of `other`.
 #[must_use]
 pub fn is_covered_by_sync(file: &File, other: &File) -> bool {
     matches!((file.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())

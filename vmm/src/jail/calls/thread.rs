@@ -79,7 +79,8 @@ const DEVICE: &[i64] = &[
 ];
 
 /// The ioctls of devices on disks, taps and sockets (`vmm/src/kvm/{disk,tap}_ioctl.rs`).
-const DEVICE_IOCTLS: [u32; 4] = [
+const DEVICE_IOCTLS: [u32; 5] = [
+    0xc020_660b, // FS_IOC_FIEMAP
     0x1277,      // BLKDISCARD
     0x127f,      // BLKZEROOUT
     0x4004_54d9, // TUNSETQUEUE
