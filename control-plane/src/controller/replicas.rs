@@ -123,6 +123,7 @@ impl Repairs {
         let ReplicaPlan {
             mut commands,
             mut blocked,
+            followers,
         } = plan::replicas(state, space.unwrap_or(&Space::default()), &facts);
         let is_add = |command: &ReplicaCommand| matches!(command.change, ReplicaChange::Add(_));
         let added: BTreeSet<_> = commands
@@ -148,9 +149,15 @@ impl Repairs {
             );
             self.unmeasured = added;
         }
-        self.blocked = blocked;
+        let mut merged = ReplicaPlan {
+            commands,
+            blocked,
+            followers,
+        };
+        merged.block_followers(state);
+        self.blocked = merged.blocked;
         self.wake_at = self.postponed.values().copied().chain(self.wake_at).min();
-        commands
+        merged.commands
     }
 
     /// Whether `deadline` has passed. If not, the controller wakes up then.

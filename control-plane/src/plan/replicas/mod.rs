@@ -15,7 +15,7 @@ use godwit_proto::cluster::{
     Replication, RunIntent, SyncState, VmSnapshot, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, VolumeId};
+use godwit_proto::id::{GuestId, NodeId, VolumeId};
 
 use crate::scheduler::{LocalVolume, Purpose, Space};
 use crate::state::State;
@@ -45,6 +45,26 @@ pub struct ReplicaPlan {
     pub commands: Vec<ReplicaCommand>,
     /// The volumes that cannot get their replicas in sync on the selected nodes, with the reason.
     pub blocked: BTreeMap<VolumeId, CodedError>,
+    /// The volumes of snapshots that can leave a drained node only after the disks of this VM.
+    pub followers: BTreeMap<VolumeId, GuestId>,
+}
+
+impl ReplicaPlan {
+    /// Gives each follower the reason why a disk of its VM is blocked, if one is.
+    pub(crate) fn block_followers(&mut self, state: &State) {
+        for (follower, guest) in &self.followers {
+            let cause = state.guest(*guest).and_then(|guest| {
+                state
+                    .replicated_volumes(guest)
+                    .find_map(|(disk, _)| self.blocked.get(&disk.id).cloned())
+            });
+            if let Some(cause) = cause {
+                self.blocked
+                    .entry(*follower)
+                    .or_insert_with(|| cause.causing("the disks of its VM must move first"));
+            }
+        }
+    }
 }
 
 type Member<'a> = (&'a Volume, &'a Replication);
@@ -168,6 +188,7 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
             planner.reconcile(group);
         }
     }
+    planner.plan.block_followers(state);
     planner.plan
 }
 
@@ -323,6 +344,7 @@ impl Planner<'_> {
         later_versions(self.state, volume).any(|later| {
             let primary = later.mirrored().and_then(Replication::primary);
             self.queued.contains(&later.id)
+                || self.may_be_drained_to(later, node)
                 || primary.is_some_and(|one| self.state.is_replica_working(one))
                     && replicas_of(later).any(|one| {
                         (one.node, one.sync) == (node, SyncState::New)
@@ -331,6 +353,32 @@ impl Planner<'_> {
                                 || now.saturating_sub(one.since.as_millis()) < SEED_WAIT_MS)
                     })
         })
+    }
+
+    /// Whether a drain has yet to replace a replica of `volume`, possibly on `node`. A volume is not planned while its VM
+    /// migrates, and a migration has its own time limit.
+    fn may_be_drained_to(&self, volume: &Volume, node: NodeId) -> bool {
+        let state = self.state;
+        let Some(drain) = replicas_of(volume).find_map(|one| state.drain_moving_replicas(one.node))
+        else {
+            return false;
+        };
+        if self.plan.blocked.contains_key(&volume.id)
+            || replicas_of(volume).any(|one| one.node == node)
+        {
+            return false;
+        }
+        let guest = volume.attached.and_then(|guest| state.guest(guest));
+        let staying = replicas_of(volume)
+            .filter(|one| state.drain_moving_replicas(one.node).is_none())
+            .count();
+        let wanted = volume.replication.as_ref().map_or(1, |found| found.wanted);
+        let waited_ms = state
+            .now()
+            .as_millis()
+            .saturating_sub(drain.meta.created.as_millis());
+        guest.is_some_and(|guest| state.migration_of(guest).is_some())
+            || staying < usize::from(wanted) && waited_ms < SEED_WAIT_MS
     }
 
     fn change(&mut self, volume: &Volume, change: ReplicaChange) {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    FailoverPolicy, Node, ObjectRef, OperationState, Replication, SyncState, Volume,
+    FailoverPolicy, Node, ObjectRef, OperationState, Replication, SyncState, VmSnapshot, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
@@ -200,9 +200,7 @@ impl Planner<'_> {
         let mut nodes = Vec::new();
         while nodes.len() < wanted {
             let Some(best) = ranks.iter().min().map(|rank| rank.node) else {
-                self.plan
-                    .blocked
-                    .insert(volume.id, no_node(member, &rejected));
+                self.record_no_node(group, member, &rejected);
                 break;
             };
             nodes.push(best);
@@ -212,6 +210,31 @@ impl Planner<'_> {
             }
         }
         nodes
+    }
+
+    /// A snapshot may only go where its VM's disks are, so it has no candidate until those have left a drained node.
+    fn record_no_node(
+        &mut self,
+        group: &Group<'_>,
+        member: Member<'_>,
+        rejected: &[(&Node, Rejection)],
+    ) {
+        let (state, (volume, _)) = (self.state, member);
+        if rejected.is_empty()
+            && group
+                .homes
+                .iter()
+                .flatten()
+                .any(|home| self.is_vacated(group, *home))
+            && let Some(ObjectRef::Snapshot(id)) = volume.holder
+            && let Some(snapshot) = state.object::<VmSnapshot>(id)
+        {
+            self.plan.followers.insert(volume.id, snapshot.guest);
+        } else {
+            self.plan
+                .blocked
+                .insert(volume.id, no_node(member, rejected));
+        }
     }
 
     fn rank(

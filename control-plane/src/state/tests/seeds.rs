@@ -216,6 +216,45 @@ fn a_snapshot_does_not_wait_for_a_copy_that_fails() {
     );
 }
 
+/// A running VM and its snapshots on nodes 1 and 3.
+fn running_with_snapshots() -> (Cluster, Vec<VolumeId>) {
+    let (mut cluster, chain) = with_snapshots(true);
+    for &id in &chain {
+        change(&mut cluster, id, ReplicaChange::Add(node(3)));
+        admit(&mut cluster, id);
+    }
+    cluster.sync();
+    cluster.start(1).unwrap();
+    cluster.sync();
+    (cluster, chain)
+}
+
+#[test]
+fn in_a_drain_snapshots_wait_for_the_disk_of_a_migrating_vm() {
+    let (mut cluster, _) = running_with_snapshots();
+    cluster.drain(1, true).unwrap();
+    cluster.migrate(3).unwrap();
+    assert!(cluster.is_migrating());
+    // The first round only moves the snapshots' primaries.
+    cluster.lead();
+    cluster.lead();
+    assert_eq!(cluster.state().volumes_on(node(2)).count(), 0);
+}
+
+#[test]
+fn in_a_drain_snapshots_are_blocked_only_by_what_blocks_their_disk() {
+    let (mut cluster, chain) = running_with_snapshots();
+    cluster.drain(3, true).unwrap();
+    let blocked =
+        |space: &Space| plan::replicas(cluster.state(), space, &ReplicaFacts::default()).blocked;
+    assert!(blocked(&Space::default()).is_empty());
+    let errors = blocked(&tight_space(&cluster));
+    for id in &chain {
+        let fix = errors[id].fix.as_deref().unwrap();
+        assert!(fix.starts_with("free 1 MiB in pool"), "{fix}");
+    }
+}
+
 #[test]
 fn a_clone_shares_its_source_only_before_a_vm_can_use_it() {
     for shares_blocks in [true, false] {
