@@ -74,6 +74,7 @@ impl Jobs {
                     disks: self.disks_of(job, workspace).await?,
                     outputs,
                     identity,
+                    is_rollback: matches!(job.task, Task::Rollback { .. }),
                 }
             }
             Task::Backup {

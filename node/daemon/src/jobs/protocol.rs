@@ -40,6 +40,8 @@ pub(super) enum Order {
         disks: Disks,
         outputs: Vec<Output>,
         identity: Option<Identity>,
+        /// Whether the outputs replace the disks of a VM, which may free space.
+        is_rollback: bool,
     },
     /// Write the disk with this index to standard output.
     Export(Disks, usize),

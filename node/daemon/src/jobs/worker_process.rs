@@ -1,5 +1,6 @@
 //! Starts a worker process and talks to it.
 
+use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -58,10 +59,21 @@ impl Worker {
         self.child.as_mut()?.stdout.take().map(OwnedFd::from)
     }
 
+    /// Succeeds if the worker has exited, so that [`Self::receive`] can tell why.
     pub(super) async fn send(&mut self, message: &impl Serialize) -> Result<(), CodedError> {
         let mut line = serde_json::to_vec(message).map_err(other_error)?;
         line.push(b'\n');
-        self.control.write_all(&line).await.map_err(other_error)
+        match self.control.write_all(&line).await {
+            Err(error)
+                if !matches!(
+                    error.kind(),
+                    ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+                ) =>
+            {
+                Err(other_error(error))
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn receive(&mut self) -> Result<Report, JobError> {

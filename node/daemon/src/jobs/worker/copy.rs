@@ -19,6 +19,8 @@ use crate::jobs::protocol::{
 };
 
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
+/// The nominal size of a copy that shares blocks. It makes the VM's overwrites take space, so it must not begin in the reserve.
+const CLONE_BYTES: u64 = 1 << 20;
 
 /// Passes the chunks that have data to `write`, and returns how many bytes those are.
 pub(super) fn each_chunk(
@@ -49,6 +51,7 @@ pub(super) fn run(
     disks: &Disks,
     outputs: &[Output],
     identity: Option<&Identity>,
+    is_rollback: bool,
 ) -> Result<Outcome, JobError> {
     let files: Vec<Option<File>> = disks
         .files
@@ -60,7 +63,7 @@ pub(super) fn run(
         .zip(outputs)
         .map(|(file, output)| file.as_ref().filter(|file| can_share(file, &output.file)))
         .collect();
-    check_space(daemon, &files, &shared, outputs)?;
+    check_space(daemon, &files, &shared, outputs, is_rollback)?;
 
     let memory = (outputs.len() > disks.files.len())
         .then(|| tempfile::tempfile_in(&disks.scratch))
@@ -160,18 +163,22 @@ pub(super) fn run(
     Ok(outcome)
 }
 
-/// Checks that the files that share no blocks fit into their pools.
+/// Checks that the copies fit into their pools.
 fn check_space(
     daemon: &Daemon,
     files: &[Option<File>],
     shared: &[Option<&File>],
     outputs: &[Output],
+    is_rollback: bool,
 ) -> Result<(), JobError> {
     let mut needs = Vec::new();
     for ((file, shared), output) in files.iter().zip(shared).zip(outputs) {
-        if let (Some(file), None) = (file, shared) {
-            needs.push((output.file.open(false)?, space::allocated(file)));
-        }
+        let bytes = match (file, shared) {
+            (Some(file), None) => space::allocated(file),
+            (_, Some(_)) if !is_rollback => CLONE_BYTES,
+            _ => continue,
+        };
+        needs.push((output.file.open(false)?, bytes));
     }
     space::check(
         daemon,

@@ -90,7 +90,14 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             disks,
             outputs,
             identity,
-        } => json!(copy::run(daemon, &disks, &outputs, identity.as_ref())?),
+            is_rollback,
+        } => json!(copy::run(
+            daemon,
+            &disks,
+            &outputs,
+            identity.as_ref(),
+            is_rollback
+        )?),
         Order::Export(disks, index) => json!(copy::export(daemon, &disks, index)?),
         Order::Template(disks, index, file) => json!(template::run(daemon, &disks, index, file)?),
     })

@@ -50,13 +50,13 @@ pub(super) fn check(daemon: &Daemon, needs: &[(&File, u64)]) -> Result<(), JobEr
         }
         if let Some((free, reserve)) = shortage() {
             let text = format!(
-                "the copy needs {}, but its pool has {} free, of which {} is reserved for running VMs",
+                "the copy needs {}, but its pool has {} free, and {} is reserved for running VMs",
                 bytes(needed),
                 bytes(free),
                 bytes(reserve)
             );
             return Err(CodedError::new(ErrorCode::Disk, text)
-                .with_fix("free up space, or use another pool or node")
+                .with_fix("free up space, for example by deleting snapshots, grow the pool, or use another pool or node")
                 .into());
         }
     }
