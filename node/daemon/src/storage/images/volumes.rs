@@ -23,6 +23,17 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 const GROW_TIME: Duration = Duration::from_secs(600);
 
 impl Images {
+    /// Names the node of a failed request. A node that has just gone down counts as ready until its lease expires.
+    fn no_response(&self, node: NodeId, error: CodedError) -> CodedError {
+        let name = self
+            .replica
+            .with_state(|state| state.node(node).map(|found| found.meta.name.clone()));
+        let name = name.unwrap_or_else(|| node.to_string());
+        error.causing(format!("node {name} does not respond, and may have just gone down")).with_fix(format!(
+            "check that node {name} is running and reachable over UDP, or try again once `godwit node list` shows that it is down"
+        ))
+    }
+
     /// Has `node` make the file of a volume. Returns the size of the file.
     pub(super) async fn make_volume(
         self: &Arc<Self>,
@@ -35,7 +46,7 @@ impl Images {
         let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::MakeVolume(Box::new(volume));
         let answer = self.peers.call(&peer, &request, MAKE_TIME).await;
-        match answer.map_err(|error| error.coded())? {
+        match answer.map_err(|error| self.no_response(node, error.coded()))? {
             PeerResponse::Text(Some(size)) => size.parse().map_err(|_| wrong_answer()),
             PeerResponse::Error(error) => Err(error),
             _ => Err(wrong_answer()),
@@ -55,7 +66,7 @@ impl Images {
         let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::SettleVolume { volume, created };
         let answer = self.peers.call(&peer, &request, SETTLE_TIME).await;
-        match answer.map_err(|error| error.coded())? {
+        match answer.map_err(|error| self.no_response(node, error.coded()))? {
             PeerResponse::Error(error) => Err(error),
             _ => Ok(()),
         }
@@ -74,7 +85,7 @@ impl Images {
         let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::Data(Box::new(DataRequest::PrepareGrowth(volume, size_bytes)));
         let answer = self.peers.call(&peer, &request, GROW_TIME).await;
-        match answer.map_err(|error| error.coded())? {
+        match answer.map_err(|error| self.no_response(node, error.coded()))? {
             PeerResponse::Text(Some(_)) => Ok(()),
             PeerResponse::Error(error) => Err(error),
             _ => Err(wrong_answer()),
