@@ -6,17 +6,14 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use godwit_lab::Place;
-
 use super::super::migrate::End;
 use super::super::nodes::SHORT;
 use super::super::{Aim, Bench, BenchError, Row, Samples, chain};
-use super::cluster::Nodes;
+use super::cluster::{Nodes, TMPFS};
 use super::qemu::{MIRROR, Mirror};
 use super::sustained::{RANDOM, SEQUENTIAL};
 use super::{IDLE, Shape, require_space, single};
 
-const TMPFS: &str = "/dev/shm";
 /// The default of `vm migrate`.
 const DOWNTIME_LIMIT_MS: f64 = 300.0;
 
@@ -127,7 +124,7 @@ impl Setup<'_> {
         cmdline: &str,
         results: &mut Results,
     ) -> Result<(), BenchError> {
-        let nodes = self.nodes()?;
+        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
         nodes.create_volume("data", Shape::full(self.mib), replicas)?;
         self.prepare(&nodes)?;
         let mut vm = nodes.start("writer", Some("data"), cmdline)?;
@@ -150,7 +147,7 @@ impl Setup<'_> {
     }
 
     fn qemu(&self, cmdline: &str, results: &mut Results) -> Result<(), BenchError> {
-        let nodes = self.nodes()?;
+        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
         let Some(mirror) = Mirror::new(self.bench, &nodes, Shape::full(self.mib), &[End::Source])?
         else {
             return Ok(());
@@ -167,14 +164,6 @@ impl Setup<'_> {
             Err(error) => results.fail(&error),
         }
         Ok(())
-    }
-
-    fn nodes(&self) -> Result<Nodes, BenchError> {
-        Nodes::with(self.bench, |options| {
-            if self.is_in_memory {
-                options.place = Place::Below(TMPFS.into());
-            }
-        })
     }
 
     fn prepare(&self, nodes: &Nodes) -> Result<(), BenchError> {

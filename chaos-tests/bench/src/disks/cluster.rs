@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use godwit_chaos_tests::nested::external;
-use godwit_lab::Options;
+use godwit_lab::{Options, Place};
 use godwit_proto::api::{ReplicationState, Volume};
 use serde_json::Value;
 
@@ -19,6 +19,7 @@ use super::{IDLE, MEMORY_MIB, Shape, fill};
 const POLL: Duration = Duration::from_millis(100);
 /// In a replica's metadata file (`docs/spec/replication.md`).
 const MARKS_OFFSET: usize = 4096;
+pub(super) const TMPFS: &str = "/dev/shm";
 pub(super) const MIGRATION_TIMEOUT_S: u64 = 180;
 
 /// Nodes `a` and `b`, without a limit on resyncs.
@@ -27,6 +28,14 @@ pub(super) struct Nodes(pub(super) Cluster);
 impl Nodes {
     pub(super) fn new(bench: &Bench) -> Result<Self, BenchError> {
         Self::with(bench, |_| {})
+    }
+
+    pub(super) fn placed(bench: &Bench, is_in_memory: bool) -> Result<Self, BenchError> {
+        Self::with(bench, |options| {
+            if is_in_memory {
+                options.place = Place::Below(TMPFS.into());
+            }
+        })
     }
 
     pub(super) fn with(

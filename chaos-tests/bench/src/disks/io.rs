@@ -97,6 +97,7 @@ struct Turn<'a> {
     case: &'a Case,
     shape: Shape,
     is_link_limited: bool,
+    is_in_memory: bool,
 }
 
 impl<'a> Turn<'a> {
@@ -106,6 +107,7 @@ impl<'a> Turn<'a> {
             case,
             shape: LARGE,
             is_link_limited: false,
+            is_in_memory: false,
         }
     }
 
@@ -128,7 +130,7 @@ impl<'a> Turn<'a> {
     fn nodes(self) -> Result<Nodes, BenchError> {
         // Two seconds of sequential writes on two replicas.
         require_space(self.bench.folder.path(), 4096)?;
-        let nodes = Nodes::new(self.bench)?;
+        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
         if self.is_link_limited {
             nodes.limit_link()?;
         }
@@ -230,7 +232,14 @@ pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         row("128 MiB", &small_two, Aim::Nothing).beside("1 replica", &small_one),
         row("1 TiB", &two, Aim::Nothing).beside("1 replica", &one),
         Row::new(what, "ratio", &ratio, Aim::AtLeastOfPeer(0.7)).beside("128 MiB", &small_ratio),
-        row("1 TiB", &two, Aim::AtLeastOfPeer(2.0)).beside(MIRROR, &theirs),
+        row("1 TiB", &two, Aim::AtLeastOfPeer(2.0))
+            .beside(MIRROR, &theirs)
+            .note("QEMU leaves these writes in the page cache"),
+        Turn {
+            is_in_memory: true,
+            ..large
+        }
+        .beside_mirror("1 TiB in memory, 2 replicas", Aim::AtLeastOfPeer(2.0))?,
     ])
 }
 
