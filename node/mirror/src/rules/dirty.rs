@@ -14,7 +14,8 @@ const RESERVE: f64 = 2.0;
 const INITIAL: Amount = Amount::new(8 << 20, 256);
 /// A smaller window would not make a busy disk respond sooner.
 const SMALLEST: Amount = Amount::new(4 << 20, 128);
-const LARGEST: Amount = Amount::new(256 << 20, 32 << 10);
+/// A disk can slow down at any moment, such as an SSD whose cache is full. It must then sync its backlog before it counts as hung.
+const LARGEST: Amount = Amount::new(24 << 20, 8 << 10);
 /// The longest delay that is returned, because the sync may end at any time.
 const RECHECK: Duration = Duration::from_millis(2);
 
