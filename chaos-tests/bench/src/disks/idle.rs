@@ -9,10 +9,13 @@ use godwit_lab::processes::{self, Process, Role};
 use rustix::process::Pid;
 
 use super::super::hosts::failed;
+use super::super::nodes::LONG;
 use super::super::{Aim, Bench, BenchError, Row, Samples};
 use super::cluster::Nodes;
 
 const NODES: [&str; 3] = ["a", "b", "c"];
+/// By default the built-in guest polls the hot plug controller, where other guests wait for its interrupt.
+const CMDLINE: &str = "heartbeat=5000 hot-plug=off";
 const CPU: &str = "% of a core";
 /// Outlasts the marks of a new replica, because the work that follows a start is not idle cost.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
@@ -62,14 +65,17 @@ fn turn(bench: &Bench, program: &Path, count: usize) -> Result<Figures, BenchErr
         options.nodes = NODES.map(Into::into).into();
     })?;
     nodes.run("cluster settings --cpu-overcommit 64")?;
-    let options = "--memory 32M --huge-pages none --failover restart --cmdline heartbeat=5000";
+    let options = "--memory 32M --huge-pages none --failover restart";
     for (index, node) in (0..count).zip(NODES.iter().cycle()) {
         nodes.run(&format!(
             "volume create d{index} --size 10G --node {node} --replicas 2"
         ))?;
-        nodes.run(&format!(
-            "vm create v{index} --node {node} --disk d{index} {options} --detach"
-        ))?;
+        let line = format!(
+            "vm create v{index} --node {node} --disk d{index} {options} --detach --cmdline"
+        );
+        nodes
+            .0
+            .godwit(&Vec::from_iter(line.split(' ').chain([CMDLINE])), LONG)?;
     }
     nodes.until("all VMs run", || {
         let list = nodes.run("vm list").ok()?;
