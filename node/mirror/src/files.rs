@@ -60,6 +60,8 @@ struct Guard {
     metadata_failures: AtomicU64,
     /// The last of those. Locked during a sync, because the kernel reports an error to only one of several.
     metadata_error: Mutex<Option<io::ErrorKind>>,
+    /// Locked while the flush record is written out, which can take a sync's error too. A flush must not wait for a sync.
+    writing_record: Mutex<()>,
 }
 
 impl Drop for Guard {
@@ -104,6 +106,7 @@ impl Files {
             modified: Mutex::default(),
             metadata_failures: AtomicU64::new(0),
             metadata_error: Mutex::default(),
+            writing_record: Mutex::default(),
         });
         match self.open.metadata.try_lock() {
             Ok(()) => {
@@ -314,17 +317,18 @@ impl Medium for LockedFiles {
 
     fn write_out_record(&self, with_data: bool) -> io::Result<()> {
         let files = &self.guard.files;
-        if !files.is_in_place || files.has_moved_record.swap(false, Ordering::AcqRel) {
-            return self.sync_metadata();
+        if !files.is_in_place || files.has_moved_record.load(Ordering::Acquire) {
+            self.sync_metadata()?;
+            files.has_moved_record.store(false, Ordering::Release);
+            return Ok(());
         }
         if with_data {
             self.start_record();
             write_out::start(self.data(), 0);
         }
-        // This may take the error of a mark.
-        write_out::finish(self.metadata(), MARKS_OFFSET).inspect_err(|error| {
+        let _writing = locked(&self.guard.writing_record);
+        write_out::finish(self.metadata(), MARKS_OFFSET).inspect_err(|_| {
             self.guard.metadata_failures.fetch_add(1, Ordering::AcqRel);
-            *locked(&self.guard.metadata_error) = Some(error.kind());
         })
     }
 
@@ -353,15 +357,16 @@ impl Medium for LockedFiles {
 
     fn sync_metadata_since(&self, failures: u64) -> io::Result<()> {
         let mut last = locked(&self.guard.metadata_error);
-        if let Some(kind) = *last
-            && self.metadata_failures() != failures
-        {
-            return Err(io::Error::new(kind, "a sync of its metadata has failed"));
-        }
         self.metadata().sync_data().inspect_err(|error| {
             *last = Some(error.kind());
             self.guard.metadata_failures.fetch_add(1, Ordering::AcqRel);
-        })
+        })?;
+        drop(locked(&self.guard.writing_record));
+        if self.metadata_failures() != failures {
+            let kind = last.unwrap_or(io::ErrorKind::Other);
+            return Err(io::Error::new(kind, "a sync of its metadata has failed"));
+        }
+        Ok(())
     }
 
     fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()> {

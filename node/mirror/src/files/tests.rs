@@ -16,11 +16,15 @@ fn a_metadata_sync_fails_if_another_has_taken_the_error_of_its_writes() {
         .try_lock()
         .unwrap()
         .unwrap();
-    let before = files.metadata_failures();
-    // This device cannot be synced.
-    let healthy = replace_metadata(&mut files, File::open("/dev/null").unwrap());
-    files.sync_metadata().unwrap_err();
-    replace_metadata(&mut files, healthy);
-    files.sync_metadata().unwrap();
-    files.sync_metadata_since(before).unwrap_err();
+    for other in [LockedFiles::sync_metadata, |files: &LockedFiles| {
+        files.write_out_record(false)
+    }] {
+        let before = files.metadata_failures();
+        // This device cannot be synced.
+        let healthy = replace_metadata(&mut files, File::open("/dev/null").unwrap());
+        other(&files).unwrap_err();
+        replace_metadata(&mut files, healthy);
+        files.sync_metadata().unwrap();
+        files.sync_metadata_since(before).unwrap_err();
+    }
 }

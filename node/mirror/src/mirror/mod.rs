@@ -238,6 +238,7 @@ impl Mirror {
         })?;
         // This overlaps with the other replicas' work, and precedes the caller's sync.
         if let Err(error) = primary.write_out_record(false) {
+            tracing::warn!(%error, "cannot record a flush on the primary replica");
             self.with(|inner, now| {
                 inner
                     .writer
