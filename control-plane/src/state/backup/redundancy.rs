@@ -1,4 +1,4 @@
-//! A snapshot or a rollback succeeds only when its volumes survive what the VM's disks survive (BAK-20).
+//! A snapshot, a rollback or a block-sharing clone succeeds only when its volumes survive what the VM's disks survive (BAK-20).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Waits until the volumes of a snapshot or a rollback have their replicas (BAK-20).
+//! Waits until the volumes of a snapshot, a rollback or a block-sharing clone have their replicas (BAK-20).
 
 use std::time::{Duration, Instant};
 

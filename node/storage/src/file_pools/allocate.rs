@@ -38,15 +38,19 @@ pub(super) fn create(
         .open(&path);
     let file = file.map_err(failed("create", &path, CHECK_DISK))?;
     crash_point();
+    // With a descriptor instead of a name, a process that outlives this daemon cannot format the next daemon's file.
+    let options = format!(
+        "-q -K -m reflink=1 -b size={XFS_BLOCK_BYTES} -s size=4096 -i maxpct={INODE_PERCENT} /proc/self/fd/0"
+    );
     let created = mkfs(&["-V"], &file).and_then(|()| {
         extend(directory, &file, size_bytes)?;
-        // With a descriptor instead of a name, a process that outlives this daemon cannot format the next daemon's file.
-        let options = format!("-q -K -m reflink=1 -b size={XFS_BLOCK_BYTES} -s size=4096 -i maxpct={INODE_PERCENT} /proc/self/fd/0");
         mkfs(&Vec::from_iter(options.split(' ')), &file)?;
         crash_point();
-        file.sync_all().inspect(|()| crash_point())
+        file.sync_all()
+            .inspect(|()| crash_point())
             .and_then(|()| directory.rename_no_replace(&partial, &name_with(mount_point, SUFFIX)))
-.inspect(|()| crash_point()).and_then(|()| directory.sync())
+            .inspect(|()| crash_point())
+            .and_then(|()| directory.sync())
             .map_err(failed("complete", &path, CHECK_DISK))
     });
     if created.is_err() {
