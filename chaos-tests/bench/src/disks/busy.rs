@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::super::migrate::End;
 use super::super::nodes::SHORT;
 use super::super::{Aim, Bench, BenchError, Row, Samples, chain};
-use super::cluster::{Nodes, TMPFS};
+use super::cluster::{Nodes, Storage, TMPFS};
 use super::qemu::{MIRROR, Mirror};
 use super::sustained::{RANDOM, SEQUENTIAL};
 use super::{IDLE, Shape, require_space, single};
@@ -24,7 +24,7 @@ pub(super) fn on_fast_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     Setup {
         bench,
         mib,
-        is_in_memory: true,
+        storage: Storage::Memory,
     }
     .measure("in memory, 1 Gb/s")
 }
@@ -36,7 +36,7 @@ pub(super) fn on_saturated_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> 
     Setup {
         bench,
         mib,
-        is_in_memory: false,
+        storage: Storage::Host,
     }
     .measure("on a saturated disk")
 }
@@ -44,7 +44,7 @@ pub(super) fn on_saturated_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> 
 struct Setup<'a> {
     bench: &'a Bench,
     mib: u64,
-    is_in_memory: bool,
+    storage: Storage,
 }
 
 /// The migrations of one contender under one load.
@@ -124,7 +124,7 @@ impl Setup<'_> {
         cmdline: &str,
         results: &mut Results,
     ) -> Result<(), BenchError> {
-        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
+        let nodes = Nodes::on(self.bench, self.storage)?;
         nodes.create_volume("data", Shape::full(self.mib), replicas)?;
         self.prepare(&nodes)?;
         let mut vm = nodes.start("writer", Some("data"), cmdline)?;
@@ -147,7 +147,7 @@ impl Setup<'_> {
     }
 
     fn qemu(&self, cmdline: &str, results: &mut Results) -> Result<(), BenchError> {
-        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
+        let nodes = Nodes::on(self.bench, self.storage)?;
         let Some(mirror) = Mirror::new(self.bench, &nodes, Shape::full(self.mib), &[End::Source])?
         else {
             return Ok(());
@@ -168,7 +168,7 @@ impl Setup<'_> {
 
     fn prepare(&self, nodes: &Nodes) -> Result<(), BenchError> {
         nodes.settle();
-        if self.is_in_memory {
+        if self.storage == Storage::Memory {
             nodes.limit_link()?;
         }
         Ok(())
@@ -176,7 +176,7 @@ impl Setup<'_> {
 
     /// Lets the guest build up unsynced data.
     fn warm_up(&self) {
-        let is_short = self.is_in_memory || self.bench.quick;
+        let is_short = self.storage == Storage::Memory || self.bench.quick;
         sleep(Duration::from_secs(if is_short { 1 } else { 8 }));
     }
 }

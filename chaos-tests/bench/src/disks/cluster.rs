@@ -22,6 +22,15 @@ const MARKS_OFFSET: usize = 4096;
 pub(super) const TMPFS: &str = "/dev/shm";
 pub(super) const MIGRATION_TIMEOUT_S: u64 = 180;
 
+/// Where the nodes keep their files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    Host,
+    Memory,
+    /// A loop device for each node.
+    Xfs,
+}
+
 /// Nodes `a` and `b`, without a limit on resyncs.
 pub(super) struct Nodes(pub(super) Cluster);
 
@@ -30,11 +39,11 @@ impl Nodes {
         Self::with(bench, |_| {})
     }
 
-    pub(super) fn placed(bench: &Bench, is_in_memory: bool) -> Result<Self, BenchError> {
-        Self::with(bench, |options| {
-            if is_in_memory {
-                options.place = Place::Below(TMPFS.into());
-            }
+    pub(super) fn on(bench: &Bench, storage: Storage) -> Result<Self, BenchError> {
+        Self::with(bench, |options| match storage {
+            Storage::Host => {}
+            Storage::Memory => options.place = Place::Below(TMPFS.into()),
+            Storage::Xfs => options.xfs_nodes = options.nodes.clone(),
         })
     }
 

@@ -8,7 +8,7 @@ use super::super::nodes::SHORT;
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, image};
 use super::ceph::{Ceph, Store};
-use super::cluster::Nodes;
+use super::cluster::{Nodes, Storage};
 use super::qemu::{MIRROR, Mirror};
 use super::{IDLE, MEMORY_MIB, Shape, require_space};
 
@@ -97,7 +97,7 @@ struct Turn<'a> {
     case: &'a Case,
     shape: Shape,
     is_link_limited: bool,
-    is_in_memory: bool,
+    storage: Storage,
 }
 
 impl<'a> Turn<'a> {
@@ -107,7 +107,7 @@ impl<'a> Turn<'a> {
             case,
             shape: LARGE,
             is_link_limited: false,
-            is_in_memory: false,
+            storage: Storage::Host,
         }
     }
 
@@ -130,7 +130,7 @@ impl<'a> Turn<'a> {
     fn nodes(self) -> Result<Nodes, BenchError> {
         // Two seconds of sequential writes on two replicas.
         require_space(self.bench.folder.path(), 4096)?;
-        let nodes = Nodes::placed(self.bench, self.is_in_memory)?;
+        let nodes = Nodes::on(self.bench, self.storage)?;
         if self.is_link_limited {
             nodes.limit_link()?;
         }
@@ -235,12 +235,22 @@ pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         row("1 TiB", &two, Aim::AtLeastOfPeer(2.0))
             .beside(MIRROR, &theirs)
             .note("QEMU leaves these writes in the page cache"),
-        Turn {
-            is_in_memory: true,
-            ..large
-        }
-        .beside_mirror("1 TiB in memory, 2 replicas", Aim::AtLeastOfPeer(2.0))?,
     ])
+}
+
+/// Scattered writes without the cost of ext4's block allocator.
+pub(super) fn file_systems(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let rows = [(Storage::Xfs, "on XFS"), (Storage::Memory, "in memory")].map(|(storage, name)| {
+        let turn = Turn {
+            storage,
+            ..Turn::new(bench, &RANDOM_WRITE)
+        };
+        turn.beside_mirror(
+            &format!("1 TiB {name}, 2 replicas"),
+            Aim::AtLeastOfPeer(2.0),
+        )
+    });
+    rows.into_iter().collect()
 }
 
 /// I/O that stays on one node, against `godwit run` on a plain file. `GODWIT_RELEASED` selects another version for that.

@@ -23,7 +23,7 @@ use super::{Bench, BenchError, Document, Row, Samples};
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
-const PARTS: [Part; 15] = [
+const PARTS: [Part; 16] = [
     ("flush", io::flush),
     ("writes", io::writes),
     ("link", io::link),
@@ -36,6 +36,7 @@ const PARTS: [Part; 15] = [
     ("busy fast", busy::on_fast_disks),
     ("busy saturated", busy::on_saturated_disks),
     ("scaling", io::scaling),
+    ("file systems", io::file_systems),
     ("snapshot", snapshots::cost),
     ("history", snapshots::migration),
     ("idle", idle::cost),

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::super::hosts::failed;
 use super::super::{Aim, Bench, BenchError, Row, Samples};
-use super::cluster::Nodes;
+use super::cluster::{Nodes, Storage};
 use super::{IDLE, Shape, TIB_IN_MIB, fill, require_space};
 
 const FIGURES: [(&str, &str); 3] = [("time", "s"), ("space", "MB"), ("network traffic", "MB")];
@@ -61,7 +61,7 @@ pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     require_space(bench.folder.path(), 2 * mib)?;
     let [mut full, mut snapshot, mut rollback] = <[Costs; 3]>::default();
     for _ in 0..bench.turns(3) {
-        let nodes = on_xfs(bench)?;
+        let nodes = Nodes::on(bench, Storage::Xfs)?;
         let used = || Ok(used_mb(&nodes, "a")? + used_mb(&nodes, "b")?);
         let file = nodes.create_empty("data", TIB_IN_MIB)?;
         full.add(&nodes, used, || {
@@ -91,7 +91,7 @@ pub(super) fn migration(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let [mut without, mut with] = <[Costs; 2]>::default();
     for _ in 0..bench.turns(3) {
         for (count, costs) in [(0, &mut without), (SNAPSHOTS, &mut with)] {
-            let nodes = on_xfs(bench)?;
+            let nodes = Nodes::on(bench, Storage::Xfs)?;
             let file = nodes.create_volume("data", Shape::large(mib), 1)?;
             let mut vm = nodes.start("db", Some("data"), IDLE)?;
             nodes.run("vm stop --force db")?;
@@ -129,10 +129,6 @@ fn change(path: &Path, mib: u64, round: u64) -> io::Result<()> {
         file.write_all_at(&page, offset)?;
     }
     file.sync_all()
-}
-
-fn on_xfs(bench: &Bench) -> Result<Nodes, BenchError> {
-    Nodes::with(bench, |options| options.xfs_nodes = options.nodes.clone())
 }
 
 fn used_mb(nodes: &Nodes, node: &str) -> Result<f64, BenchError> {
