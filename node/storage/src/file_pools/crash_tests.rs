@@ -234,6 +234,26 @@ fn a_pool_can_be_mounted_after_several_growths_and_a_power_cut() {
 }
 
 #[test]
+fn a_growth_that_is_only_in_the_journal_is_recovered() {
+    let Some(host) = Host::new() else { return };
+    host.provide(SMALL);
+    // Empties the journal.
+    host.pool.unmount().unwrap();
+    let device = host.pool.mount().unwrap().path();
+    allocate::extend(
+        &host.pool.open_directory().unwrap(),
+        &host.pool.open().unwrap(),
+        LARGE,
+    )
+    .unwrap();
+    host.shell(&format!("losetup -c {}", device.display()));
+    // Directories go to the new groups. Like a new label, `-m` then journals the superblock again, but does not write it.
+    host.shell("cd $POOL; xfs_growfs -d .; mkdir $(seq 9); rmdir $(seq 9); xfs_growfs -m 6 .");
+    host.write();
+    host.verify(LARGE);
+}
+
+#[test]
 fn the_deletion_of_a_pool_file_survives_a_crash_at_every_step() {
     at_every_point(|host, point, crash| {
         host.provide(SMALL);

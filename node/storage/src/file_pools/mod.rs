@@ -3,6 +3,7 @@
 mod allocate;
 #[cfg(test)]
 mod crash_tests;
+mod superblock;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -161,7 +162,7 @@ impl PoolFile {
     /// Mounts the file unless it is mounted (POOL-02).
     ///
     /// # Errors
-    /// The file or its file system cannot be used. Neither is repaired or replaced.
+    /// The file or its file system cannot be used. Neither is replaced, and only an interrupted growth is repaired.
     pub fn mount(&self) -> Result<LoopDevice, CodedError> {
         check_host()?;
         let file = self.open()?;
@@ -204,8 +205,16 @@ impl PoolFile {
                     | MountFlags::NODEV
                     | MountFlags::NOEXEC
                     | MountFlags::NOSUID;
-                mount(device.path(), &self.mount_point, "xfs", flags, c"")
-                    .map_err(|error| self.cannot_mount(error))?;
+                let attempt = || mount(device.path(), &self.mount_point, "xfs", flags, c"");
+                let mut mounted = attempt();
+                if mounted == Err(Errno::UCLEAN)
+                    && superblock::complete_growth(&file, &device.path())
+                        .map_err(failed("recover", &self.file, CHECK_DISK))?
+                {
+                    tracing::info!(file = %self.file.display(), "completed the interrupted growth of a pool");
+                    mounted = attempt();
+                }
+                mounted.map_err(|error| self.cannot_mount(error))?;
                 crash_point();
             }
         }
