@@ -36,7 +36,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Checks that this host can attach images. Only the monitors are contacted, because a placement group that is
+    /// Checks that this host can attach images. Only the monitors must respond, because a placement group that is
     /// down must not make the whole pool unavailable.
     pub fn status(&self) -> Result<PoolStatus, CodedError> {
         attachment::mount()?;
@@ -92,6 +92,16 @@ impl Client {
     /// The images whose names start with `prefix`.
     pub fn list(&self, prefix: String) -> Result<Vec<String>, CodedError> {
         self.run(&Operation::List { prefix }, METADATA_TIMEOUT)
+    }
+
+    /// Sets or removes a key in the pool's metadata.
+    pub fn mark(&self, key: String, is_set: bool) -> Result<(), CodedError> {
+        self.run(&Operation::Mark { key, is_set }, CLONE_TIMEOUT)
+    }
+
+    /// The first [marks](Self::mark) that start with `prefix`, without it.
+    pub fn marks(&self, prefix: String) -> Result<Vec<String>, CodedError> {
+        self.run(&Operation::ListMarks { prefix }, METADATA_TIMEOUT)
     }
 
     /// Renames an image.

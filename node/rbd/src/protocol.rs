@@ -32,6 +32,8 @@ pub struct Connection {
 pub struct PoolStatus {
     /// The ID of the Ceph cluster.
     pub fsid: String,
+    /// The Ceph pool that gets the data of new images, and that the figures describe. `None` if it is unknown.
+    pub data_pool: Option<String>,
     /// The stored bytes, or 0 if Ceph has no statistics.
     pub used_bytes: u64,
     /// The bytes that still fit, or 0 if Ceph has no statistics.
@@ -76,6 +78,13 @@ pub(crate) enum Operation {
     },
     List {
         prefix: String,
+    },
+    ListMarks {
+        prefix: String,
+    },
+    Mark {
+        key: String,
+        is_set: bool,
     },
     Remove {
         image: String,

@@ -103,6 +103,33 @@ fn rbd_clones_outlive_their_parents_and_leave_nothing_behind() {
     );
     assert!(clone("last", "deep").unwrap().contains("2 ancestors"));
 
+    // A crash after each step of a clone.
+    let id = run("rados -p rbd get rbd_id.last -");
+    let intent = format!(
+        "rados -p rbd setomapval rbd_info metadata_cleanup.cut {}",
+        &id[4..]
+    );
+    let steps = [
+        &intent,
+        "rbd snap create last@godwit-clone.cut",
+        "rbd clone --rbd-default-clone-format 2 last@godwit-clone.cut cut",
+        "rbd snap rm last@godwit-clone.cut",
+    ];
+    for count in 1..=steps.len() {
+        for step in &steps[..count] {
+            run(step);
+        }
+        client.remove("cut".into()).unwrap();
+        assert_eq!(run("rbd snap ls --all last"), "", "after {count} steps");
+    }
+
+    for (is_set, expected) in [(true, "1"), (false, "")] {
+        for key in ["a.1", "b.2"] {
+            client.mark(key.into(), is_set).unwrap();
+        }
+        assert_eq!(client.marks("a.".into()).unwrap().concat(), expected);
+    }
+
     // The snapshot of a clone that was given up.
     run("rbd snap create disk@godwit-clone.lost");
     client.remove("child".into()).unwrap();
@@ -115,6 +142,16 @@ fn rbd_clones_outlive_their_parents_and_leave_nothing_behind() {
     assert_eq!(run("rbd trash ls --all"), "");
     assert_eq!(run("rados -p rbd listomapkeys rbd_info"), "");
     assert!(!run("rados -p rbd ls").contains("rbd_header"));
+
+    let data_pool = || client.status().unwrap().data_pool;
+    for (scope, name) in [
+        ("ceph config set client", "central"),
+        ("rbd config pool set rbd", "own"),
+    ] {
+        run(&format!("{scope} rbd_default_data_pool {name}"));
+        // It is unknown while the OSD is slow.
+        assert_eq!((0..30).find_map(|_| data_pool()).unwrap(), name);
+    }
 }
 
 #[test]

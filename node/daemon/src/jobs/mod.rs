@@ -20,6 +20,7 @@ mod leader;
 mod orders;
 mod protocol;
 mod rbd_clones;
+mod rbd_outputs;
 mod redundancy;
 mod requests;
 mod targets;

@@ -307,10 +307,16 @@ impl Jobs {
             self.storage.clone(),
             workspace.dir.path().to_owned(),
         );
-        let (file, attachment) =
+        let (file, attachment) = if pool.rbd.is_some() && matches!(access, JobAccess::Create(_)) {
+            self.create_rbd_output(pool, id, move |storage, pool| {
+                storage.volume_file(pool, &volume, access, &dir)
+            })
+            .await?
+        } else {
             spawn_blocking(move || storage.volume_file(&pool, &volume, access, &dir))
                 .await
-                .map_err(other_error)??;
+                .map_err(other_error)??
+        };
         workspace.attachments.extend(attachment);
         Ok(file)
     }

@@ -1,14 +1,15 @@
-//! The tasks for Ceph RBD pools: fetch their keys, probe them, and remove unused base images and keys.
+//! The tasks for Ceph RBD pools: fetch their keys, probe them, and remove unused images and keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::volumes::{Evidence, Verdict, judge};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::CephAccess;
 use godwit_proto::cluster::{Node, Pool, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, PoolId};
+use godwit_proto::id::{NodeId, PoolId, VolumeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_rbd::Key;
 use godwit_storage::Storage;
@@ -25,6 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+/// How long the image of an abandoned output may still appear. Far longer than the timeout of its creation.
+const PENDING_TIMEOUT: Duration = Duration::from_secs(3600);
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -52,7 +55,7 @@ impl RbdPools {
             });
             for id in current.difference(&known) {
                 tasks.spawn(self.clone().probe(*id));
-                tasks.spawn(self.clone().collect_bases(*id));
+                tasks.spawn(self.clone().collect_images(*id));
             }
             known = current;
             while tasks.try_join_next().is_some() {}
@@ -198,8 +201,9 @@ impl RbdPools {
         stored
     }
 
-    /// On the first ready node with access: removes unused bases after an image, a volume or the pool was deleted.
-    async fn collect_bases(self: Arc<Self>, id: PoolId) {
+    /// On the first ready node with access: removes unused RBD images after an image, a volume or the pool was deleted.
+    async fn collect_images(self: Arc<Self>, id: PoolId) {
+        let mut abandoned = BTreeMap::new();
         let (mut responsible, mut counts, mut next) =
             (None, (0, 0), Instant::now() + CLEANUP_INTERVAL);
         while let Some(pool) = self.pool(id) {
@@ -213,6 +217,7 @@ impl RbdPools {
             if let Some(pool) = &responsible
                 && (current.0 < counts.0 || current.1 < counts.1 || Instant::now() >= next)
             {
+                self.remove_abandoned(pool, &mut abandoned).await;
                 self.remove_unused_bases(pool).await;
                 next = Instant::now() + CLEANUP_INTERVAL;
             }
@@ -220,7 +225,54 @@ impl RbdPools {
             next_poll(POLL_INTERVAL).await;
         }
         if let Some(pool) = &responsible {
+            self.remove_abandoned(pool, &mut abandoned).await;
             self.remove_unused_bases(pool).await;
+        }
+    }
+
+    /// Removes the pending images whose volumes are gone (BAK-24). `found` has when this node first saw each.
+    async fn remove_abandoned(&self, pool: &Pool, found: &mut BTreeMap<VolumeId, Instant>) {
+        let remove = async {
+            let listed = pool.clone();
+            let pending = blocking(&self.storage, move |storage| {
+                storage.pending_rbd_volumes(&listed)
+            })
+            .await?;
+            found.retain(|id, _| pending.contains(id));
+            let mut result = Ok(());
+            for id in pending {
+                self.log.linearize().await?;
+                let verdict = self
+                    .log
+                    .with_state(|state| judge(Evidence::NeverCreated(state, id)));
+                let Verdict::Erase(permit) = verdict else {
+                    continue;
+                };
+                if !found.contains_key(&id) {
+                    tracing::info!(volume = %id, pool = pool.meta.name, "removing any RBD image that a failed job has left");
+                }
+                let (pool, age) = (
+                    pool.clone(),
+                    found.entry(id).or_insert_with(Instant::now).elapsed(),
+                );
+                let removed = blocking(&self.storage, move |storage| {
+                    // Since the first listing, the job may have succeeded, and a user may have kept the image of its volume.
+                    if storage.pending_rbd_volumes(&pool)?.contains(&id) {
+                        storage
+                            .discard_volume(&pool, id, permit)
+                            .map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))?;
+                    }
+                    if age >= PENDING_TIMEOUT {
+                        storage.set_rbd_pending(&pool, id, false)?;
+                    }
+                    Ok(())
+                });
+                result = result.and(removed.await);
+            }
+            result
+        };
+        if let Err(error) = remove.await {
+            tracing::warn!(%error, pool = pool.meta.name, "cannot remove the RBD images of failed jobs");
         }
     }
 
@@ -274,7 +326,7 @@ impl RbdPools {
 }
 
 /// Runs work that waits for Ceph. It has a dedicated thread, which does not delay the daemon's shutdown.
-async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     storage: &Arc<Storage>,
     work: impl FnOnce(&Storage) -> Result<T, CodedError> + Send + 'static,
 ) -> Result<T, CodedError> {

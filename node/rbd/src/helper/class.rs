@@ -17,6 +17,8 @@ const MOVING: u8 = 1;
 const TRASH: &str = "rbd_trash";
 /// The object with the pool's metadata.
 const INFO: &str = "rbd_info";
+/// So many entries fit into a reply.
+const MAX_KEYS: u64 = 128;
 
 pub(super) struct Snapshot {
     pub(super) id: u64,
@@ -88,6 +90,20 @@ pub(super) fn metadata(pool: Pool, key: &str) -> io::Result<Option<String>> {
     query(pool, INFO, c"metadata_get", &encode(key))?
         .map(|reply| Reply(&reply).string())
         .transpose()
+}
+
+/// The first keys that start with `prefix`, without it.
+pub(super) fn metadata_keys(pool: Pool, prefix: &str) -> io::Result<Vec<String>> {
+    let input = [encode(prefix), MAX_KEYS.to_le_bytes().into()].concat();
+    let Some(reply) = query(pool, INFO, c"metadata_list", &input)? else {
+        return Ok(Vec::new());
+    };
+    let (mut reply, mut keys) = (Reply(&reply), Vec::new());
+    for _ in 0..reply.number()? {
+        keys.extend(reply.string()?.strip_prefix(prefix).map(String::from));
+        let _value = reply.counted()?;
+    }
+    Ok(keys)
 }
 
 pub(super) fn set_metadata(pool: Pool, key: &str, value: &str) -> io::Result<()> {

@@ -1,16 +1,22 @@
 //! Connects to Ceph with options that the cluster cannot change.
 
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
-use super::cannot;
 use super::ffi::{Api, Cluster, Pool};
+use super::{cannot, class};
 use crate::config::ALLOWED;
 use crate::{Connection, PoolStatus, disk_error};
 
 pub(super) const LIBRARY: &str = "librbd.so.1";
 /// No file can exist below this path.
 const NOWHERE: &str = "/dev/null";
+const BLOCKLIST_EXPIRY: &str = "rbd_blocklist_expire_seconds";
+const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Options that are set locally take precedence over the monitors' central configuration.
 const PINNED: &[(&str, &str)] = &[
@@ -41,8 +47,9 @@ const PINNED: &[(&str, &str)] = &[
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "0"),
     ("rbd_blocklist_on_break_lock", "true"),
-    // With any other value, librbd 16 cannot break a lock (EINVAL). `Lock::evict` sets the expiry instead.
-    ("rbd_blocklist_expire_seconds", "0"),
+    // librbd breaks the lock of a silent owner whenever it needs it. With this value, version 16 fails to do so (EINVAL)
+    // instead of blocklisting the owner for only an hour. `Lock::evict` works with every version.
+    (BLOCKLIST_EXPIRY, "31536000"),
     ("rbd_default_clone_format", "2"),
 ];
 
@@ -96,11 +103,12 @@ pub(super) fn status(pool: Pool, name: &str) -> Result<PoolStatus, CodedError> {
         .command(r#"{"prefix":"df","format":"json"}"#)
         .unwrap_or_default();
     let report: Value = serde_json::from_slice(&report).unwrap_or_default();
+    let name = data_pool(pool, name);
     let found = report["pools"]
         .as_array()
         .into_iter()
         .flatten()
-        .find(|found| found["name"] == name);
+        .find(|found| name.as_deref().is_some_and(|name| found["name"] == name));
     let bytes = |field: &str| {
         found
             .and_then(|found| found["stats"][field].as_u64())
@@ -113,6 +121,22 @@ pub(super) fn status(pool: Pool, name: &str) -> Result<PoolStatus, CodedError> {
             .map_err(cannot("identify", "the Ceph cluster"))?,
         used_bytes: bytes("stored"),
         free_bytes: bytes("max_avail"),
+        data_pool: name,
+    })
+}
+
+/// The pool that gets the data of new images in the pool `name`. `None` if that cannot be read in time.
+fn data_pool(pool: Pool, name: &str) -> Option<String> {
+    // An OSD has the override, and a placement group that is down must not make the pool unavailable.
+    let (sender, result) = mpsc::channel();
+    let read = move || drop(sender.send(class::metadata(pool, "conf_rbd_default_data_pool")));
+    thread::Builder::new().spawn(read).ok()?;
+    let overridden = result.recv_timeout(OVERRIDE_TIMEOUT).ok()?.ok()?;
+    let chosen = overridden.or_else(|| pool.cluster.get(c"rbd_default_data_pool").ok())?;
+    Some(if chosen.is_empty() {
+        name.into()
+    } else {
+        chosen
     })
 }
 
@@ -127,6 +151,8 @@ pub(super) fn check_overrides(
         };
         let name = name.replace([' ', '-'], "_");
         let differs = match PINNED.iter().find(|(pinned, _)| *pinned == name) {
+            // Earlier releases accept this value, and their VMs must still start.
+            Some(&(BLOCKLIST_EXPIRY, _)) if value == "0" => false,
             Some((_, pinned)) => pinned != value,
             None => name.starts_with("rbd_persistent_cache_"),
         };
@@ -163,6 +189,12 @@ mod tests {
     fn a_missing_library_names_the_package() {
         let error = load("librbd-absent.so.1").err().unwrap();
         assert!(error.fix.unwrap().contains("install librbd1"));
+    }
+
+    #[test]
+    fn librbd_blocklists_for_as_long_as_an_eviction() {
+        let seconds = crate::helper::ffi::BLOCKLIST_SECONDS.to_string();
+        assert!(PINNED.contains(&(BLOCKLIST_EXPIRY, &seconds)));
     }
 
     #[test]

@@ -24,7 +24,9 @@ const EQUAL: u8 = 1;
 /// changing it requires the lock.
 const TOKEN: Text = c"godwit.token".as_ptr();
 /// With Ceph's default of an hour, a suspended host could wake up and complete its writes.
-const BLOCKLIST_SECONDS: u32 = 365 * 24 * 3600;
+pub(super) const BLOCKLIST_SECONDS: u32 = 365 * 24 * 3600;
+/// `RBD_LOCK_NAME`.
+const LOCK: Text = c"rbd_lock".as_ptr();
 const MAX_METADATA_BYTES: usize = 256 << 10;
 const MAX_REPLY_BYTES: usize = 64 << 10;
 const MAX_WATCHERS: usize = 1024;
@@ -77,6 +79,7 @@ macro_rules! api {
 api! {
     rados_create(&mut Handle, Text) -> c_int;
     rados_conf_set(Handle, Text, Text) -> c_int;
+    rados_conf_get(Handle, Text, *mut u8, usize) -> c_int;
     rados_connect(Handle) -> c_int;
     rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
     rados_mon_command(Handle, &Text, usize, Text, usize, &mut *mut u8, &mut usize, *mut *mut u8, *mut usize) -> c_int;
@@ -84,6 +87,12 @@ api! {
     rados_ioctx_create(Handle, Text, &mut Handle) -> c_int;
     rados_ioctx_create2(Handle, i64, &mut Handle) -> c_int;
     rados_ioctx_set_namespace(Handle, Text);
+    rados_set_pool_full_try(Handle);
+    rados_wait_for_latest_osdmap(Handle) -> c_int;
+    rados_list_lockers(
+        Handle, Text, Text, &mut c_int, *mut u8, &mut usize, *mut u8, &mut usize, *mut u8, &mut usize, *mut u8, &mut usize
+    ) -> isize;
+    rados_break_lock(Handle, Text, Text, *const u8, *const u8) -> c_int;
     rados_exec(Handle, Text, Text, Text, *const u8, usize, *mut u8, usize) -> c_int;
     rados_getxattr(Handle, Text, Text, *mut u8, usize) -> c_int;
     rados_create_write_op() -> Handle;
@@ -121,7 +130,6 @@ api! {
     rbd_lock_release(Handle) -> c_int;
     rbd_lock_get_owners(Handle, &mut c_int, &mut Text, &mut usize) -> c_int;
     rbd_lock_get_owners_cleanup(&mut Text, usize);
-    rbd_lock_break(Handle, c_int, Text) -> c_int;
 }
 
 #[derive(Clone, Copy)]
@@ -142,6 +150,15 @@ impl Cluster {
         let (name, value) = (CString::new(name)?, CString::new(value)?);
         // SAFETY: the handle is valid, and the strings are terminated.
         check(unsafe { (self.api.rados_conf_set)(self.handle, name.as_ptr(), value.as_ptr()) })
+    }
+
+    pub(super) fn get(self, name: &CStr) -> io::Result<String> {
+        let mut value = [0; 4096];
+        // SAFETY: the handle is valid, the string is terminated, and the length is the buffer's.
+        check(unsafe {
+            (self.api.rados_conf_get)(self.handle, name.as_ptr(), value.as_mut_ptr(), value.len())
+        })?;
+        Ok(strings(&value).next().unwrap_or_default())
     }
 
     pub(super) fn connect(self) -> io::Result<()> {
@@ -222,6 +239,12 @@ pub(super) struct Pool {
 }
 
 impl Pool {
+    /// From now on, a full pool executes the writes that need no space and rejects the others. Otherwise all of them wait.
+    pub(super) fn try_when_full(self) {
+        // SAFETY: the handle is valid.
+        unsafe { (self.api.rados_set_pool_full_try)(self.handle) };
+    }
+
     /// Calls a method of the `rbd` object class, and returns its output.
     pub(super) fn call(self, object: &str, method: &CStr, input: &[u8]) -> io::Result<Vec<u8>> {
         let (object, mut output) = (CString::new(object)?, vec![0; MAX_REPLY_BYTES]);
@@ -420,7 +443,7 @@ impl Image {
         Ok(all)
     }
 
-    /// Evicts a lock owner that has lost its connection. To change a snapshot, librbd would do so too, but only for an hour.
+    /// Evicts a lock owner that has lost its connection. librbd 16 cannot, with the expiry that is pinned.
     pub(super) fn evict_silent_owner(&self) -> io::Result<()> {
         match self.owner()? {
             // It may have closed the image meanwhile.
@@ -538,19 +561,56 @@ impl Lock for Image {
     }
 
     fn evict(&self, owner: &str) -> io::Result<()> {
-        // This must come first: Ceph keeps the expiry of an existing entry, and librbd adds one for an hour.
-        self.pool.cluster.blocklist(owner, BLOCKLIST_SECONDS)?;
-        let address = CString::new(owner)?;
-        // SAFETY: the handle is valid, and the string is terminated.
-        let code = unsafe { (self.api.rbd_lock_break)(self.handle, EXCLUSIVE, address.as_ptr()) };
-        succeeded(code, &[libc::ENOENT, libc::EBUSY, libc::EAGAIN]).map(drop)
+        let (api, pool, header) = (self.api, self.pool, self.header()?);
+        pool.cluster.blocklist(owner, BLOCKLIST_SECONDS)?;
+        // An OSD then learns of the entry before it serves this client.
+        // SAFETY: the handle is valid.
+        check(unsafe { (api.rados_wait_for_latest_osdmap)(pool.cluster.handle) })?;
+        let [mut tag, mut client, mut cookie, mut address] = [[0; 256]; 4];
+        // SAFETY: the handle is valid, the strings are terminated, and the lengths are the buffers'.
+        check(unsafe {
+            (api.rados_list_lockers)(
+                pool.handle,
+                header.as_ptr(),
+                LOCK,
+                &mut 0,
+                tag.as_mut_ptr(),
+                &mut tag.len(),
+                client.as_mut_ptr(),
+                &mut client.len(),
+                cookie.as_mut_ptr(),
+                &mut cookie.len(),
+                address.as_mut_ptr(),
+                &mut address.len(),
+            )
+        } as c_int)?;
+        // Unlike librbd, librados may begin an address with its protocol, such as `v1:`.
+        let address = strings(&address).next().unwrap_or_default();
+        if address != owner && address.split_once(':').map(|(_, rest)| rest) != Some(owner) {
+            return Ok(());
+        }
+        // SAFETY: the handle is valid, and the strings are terminated, the last two by librados.
+        let code = unsafe {
+            (api.rados_break_lock)(
+                pool.handle,
+                header.as_ptr(),
+                LOCK,
+                client.as_ptr(),
+                cookie.as_ptr(),
+            )
+        };
+        succeeded(code, &[libc::ENOENT]).map(drop)
     }
 
     /// After this call, librbd neither hands the lock to a client that requests it, nor takes it to serve a write.
     fn try_lock(&self) -> io::Result<bool> {
         // SAFETY: the handle is valid.
         let code = unsafe { (self.api.rbd_lock_acquire)(self.handle, EXCLUSIVE) };
-        succeeded(code, &[libc::EROFS, libc::EBUSY, libc::EAGAIN])
+        // EINVAL: librbd 16 has met a silent owner.
+        succeeded(
+            code,
+            &[libc::EROFS, libc::EBUSY, libc::EAGAIN, libc::EINVAL],
+        )
     }
 
     fn unlock(&self) -> io::Result<()> {

@@ -122,15 +122,19 @@ pub(super) fn list(pool: Pool, prefix: &str) -> Result<Vec<String>, CodedError> 
 }
 
 pub(super) fn rename(pool: Pool, name: &str, to: &str) -> Result<(), CodedError> {
+    // A rename that waited for space would hold up the deletions behind it.
+    pool.try_when_full();
     pool.rename(name, to)
         .map_err(cannot("rename RBD image", name))
 }
 
 /// Ceph keeps a removed snapshot, and with it the image, as long as it has clones.
 pub(super) fn remove_base(pool: Pool, name: &str) -> Result<(), CodedError> {
-    let snapshot = pool
-        .open(name)
-        .and_then(|image| image.remove_snapshot(SNAPSHOT));
+    pool.try_when_full();
+    let snapshot = pool.open(name).and_then(|image| {
+        image.evict_silent_owner()?;
+        image.remove_snapshot(SNAPSHOT)
+    });
     let removed = ignore(snapshot, &[ErrorKind::NotFound]).and_then(|()| pool.remove(name));
     ignore(
         removed,

@@ -87,6 +87,19 @@ fn run() -> io::Result<()> {
             let cloned = clones::create(pool, &source, &image, max_ancestors);
             return respond(cloned.map(|obstacle| json!(obstacle)));
         }
+        Operation::ListMarks { prefix } => {
+            let marks = class::metadata_keys(pool, &prefix)
+                .map_err(cannot("read", "the RBD pool's metadata"));
+            return respond(marks.map(|marks| json!(marks)));
+        }
+        Operation::Mark { key, is_set } => {
+            pool.try_when_full();
+            let written = match is_set {
+                true => class::set_metadata(pool, &key, ""),
+                false => class::remove_metadata(pool, &key),
+            };
+            written.map_err(cannot("write", "the RBD pool's metadata"))
+        }
         Operation::Check { image } => images::check(pool, &image),
         Operation::Import { image } => images::import(pool, &image, &input).map(drop),
         Operation::Clone {
@@ -164,6 +177,7 @@ fn cannot(action: &str, name: &str) -> impl Fn(io::Error) -> CodedError + use<> 
                 "give the Ceph user the capabilities mon 'profile rbd' and osd 'profile rbd pool=POOL'"
             }
             Some(libc::ENOENT) => "check that it exists in Ceph",
+            Some(libc::ENOSPC | libc::EDQUOT) => "free up space in Ceph, or raise the pool's quota",
             Some(libc::EBUSY) => "close the clients that `rbd status` lists",
             Some(libc::ENOTEMPTY) => "remove its snapshots with `rbd snap purge`",
             Some(libc::ENOSYS) => {

@@ -20,12 +20,14 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An image with clones stays in Ceph's trash until the last of them is removed.
 pub(super) fn remove(pool: Pool, name: &str) -> Result<(), CodedError> {
+    pool.try_when_full();
     unlink(pool, name).map_err(cannot("remove RBD image", name))?;
     finish(pool, name)
 }
 
 /// Completes a removal that has taken away the image's name. Removes no image that has one.
 pub(super) fn finish(pool: Pool, name: &str) -> Result<(), CodedError> {
+    pool.try_when_full();
     let run = || -> io::Result<()> {
         for id in intent::read(pool, name)? {
             finish_move(pool, &id, name)?;
@@ -49,7 +51,7 @@ fn unlink(pool: Pool, name: &str) -> io::Result<()> {
     // librbd will need the lock of the nearest ancestor that stays.
     for id in chain.iter().skip(1) {
         if class::removed(pool, id)?.is_none() {
-            ignore(open(pool, id).map(drop), &[ErrorKind::NotFound])?;
+            free_lock(pool, id)?;
             break;
         }
     }
@@ -57,10 +59,18 @@ fn unlink(pool: Pool, name: &str) -> io::Result<()> {
         let mut unfinished = class::snapshots(pool, id)?;
         unfinished.retain(|snapshot| snapshot.name.starts_with(SNAPSHOT_PREFIX));
         remove_snapshots(pool, id, &unfinished)?;
+        free_lock(pool, id)?;
     }
     pool.cluster
         .set("rbd_move_parent_to_trash_on_remove", "true")?;
-    ignore(pool.remove(name), &[ErrorKind::NotFound])
+    ignore(pool.remove(name), &[ErrorKind::NotFound])?;
+    // librbd also reports a missing image if it has failed to add one to the trash.
+    match class::image_id(pool, name)? {
+        Some(_) => Err(io::Error::other(
+            "Ceph cannot move it to the trash; the pool may be full",
+        )),
+        None => Ok(()),
+    }
 }
 
 fn finish_move(pool: Pool, id: &str, name: &str) -> io::Result<()> {
@@ -88,7 +98,7 @@ fn collect(pool: Pool, id: &str, name: &str) -> io::Result<()> {
     let removed = class::removed(pool, id)?.filter(|removed| !removed.is_moving);
     remove_snapshots(pool, id, &unused)?;
     match removed {
-        Some(_) if !is_needed => pool.remove_from_trash(id),
+        Some(_) if !is_needed => free_lock(pool, id).and_then(|()| pool.remove_from_trash(id)),
         Some(removed) if removed.name == name => discard_content(&open(pool, id)?),
         _ => Ok(()),
     }
@@ -118,6 +128,14 @@ fn discard_content(image: &Image) -> io::Result<()> {
             .into_iter()
             .try_for_each(|thread| thread.join().expect("a discard does not panic"))
     })
+}
+
+fn free_lock(pool: Pool, id: &str) -> io::Result<()> {
+    // The latter is for an image without the exclusive-lock feature.
+    ignore(
+        open(pool, id).map(drop),
+        &[ErrorKind::NotFound, ErrorKind::InvalidInput],
+    )
 }
 
 fn open(pool: Pool, id: &str) -> io::Result<Image> {

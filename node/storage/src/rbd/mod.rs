@@ -143,6 +143,23 @@ impl Storage {
             .clone_image(image_name(source), image_name(copy), max_ancestors)
     }
 
+    /// Records in Ceph whether a job is creating the image of `volume` (BAK-24).
+    pub fn set_rbd_pending(
+        &self,
+        pool: &Pool,
+        volume: VolumeId,
+        is_pending: bool,
+    ) -> Result<(), CodedError> {
+        self.rbd_client(pool)?
+            .mark(format!("{}{volume}", pending_prefix(pool)), is_pending)
+    }
+
+    /// The volumes that are [pending](Self::set_rbd_pending).
+    pub fn pending_rbd_volumes(&self, pool: &Pool) -> Result<Vec<VolumeId>, CodedError> {
+        let marks = self.rbd_client(pool)?.marks(pending_prefix(pool))?;
+        Ok(marks.iter().filter_map(|id| id.parse().ok()).collect())
+    }
+
     pub(crate) fn create_rbd_volume(
         &self,
         pool: &Pool,
@@ -290,6 +307,11 @@ fn image_name(volume: impl Display) -> String {
 /// Contains the pool's ID, because several clusters may use one Ceph pool.
 fn base_prefix(pool: &Pool) -> String {
     format!("godwit-base-{}-", pool.id)
+}
+
+/// As [`base_prefix`]. It sorts before `conf`, where each listing of the pool's overrides begins.
+fn pending_prefix(pool: &Pool) -> String {
+    format!("building.{}.", pool.id)
 }
 
 /// Keeps the secrets of a seed off this node's disk.
