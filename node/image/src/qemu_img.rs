@@ -68,12 +68,13 @@ pub(crate) fn convert(
         Err(error) => return Err(ImageError::Read(error)),
     };
     let status = loop {
-        if let Some(status) = child.0.try_wait().map_err(ImageError::Read)? {
-            break status;
-        }
+        let status = child.0.try_wait().map_err(ImageError::Read)?;
         let written = target.metadata().map_or(0, |found| found.blocks() * 512);
         if let ControlFlow::Break(()) = progress(written.min(size), size) {
             return Err(ImageError::Cancelled);
+        }
+        if let Some(status) = status {
+            break status;
         }
         std::thread::sleep(PERIOD);
     };
