@@ -52,6 +52,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
                 _,
                 WriterReport::Generation(..)
                 | WriterReport::Diverged(_)
+                | WriterReport::UnconfirmedFlush(_)
                 | WriterReport::CannotScrub
                 | WriterReport::Conflict { .. }
                 | WriterReport::Damage { .. },

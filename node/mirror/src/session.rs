@@ -197,7 +197,7 @@ impl DiskThread {
                 Ok((Request::Seal, _)) => return self.apply(&mut replica, &Request::Seal),
                 Ok((request, _space)) => self.apply(&mut replica, &request)?,
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Err(RecvTimeoutError::Disconnected) => return replica.disconnect(),
             }
         }
     }

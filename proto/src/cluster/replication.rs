@@ -355,6 +355,8 @@ pub enum WriterReport {
         /// See [`Scrub::damaged_bytes`].
         bytes: u64,
     },
+    /// A resync would overwrite a flush that may have completed. Requires feature level 4.
+    UnconfirmedFlush(ReplicaId),
 }
 
 /// A volume of which a node has a replica, in the node's desired state.

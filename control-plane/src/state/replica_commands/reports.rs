@@ -107,20 +107,22 @@ impl Edit<'_> {
                 ) = (false, term);
                 self.fail_scrub(format!("it {CANNOT_SCRUB}"), RENEW_PROCESS);
             }
-            WriterReport::Diverged(id) => self.note_divergence(*id)?,
+            WriterReport::Diverged(id) => {
+                self.set_aside(*id, "has data that the primary lacks")?;
+                self.replica(*id)?.is_disputed = true;
+            }
+            WriterReport::UnconfirmedFlush(id) => {
+                self.set_aside(*id, "has an unconfirmed flush that the primary lacks")?;
+            }
         }
         Ok(())
     }
 
-    fn note_divergence(&mut self, id: ReplicaId) -> Result<(), Refusal> {
+    fn set_aside(&mut self, id: ReplicaId, reason: &str) -> Result<(), Refusal> {
         let is_stale = self.replica(id)?.sync == SyncState::Stale;
         self.require_current(is_stale)?;
-        let replica = self.replica(id)?;
-        (replica.is_disputed, replica.is_discarded) = (true, true);
-        self.note(
-            id,
-            "has data that the primary lacks; see `godwit volume retained list`",
-        );
+        self.replica(id)?.is_discarded = true;
+        self.note(id, &format!("{reason}; see `godwit volume retained list`"));
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! What a replica stores about the latest flushes of its volume (REP-19).
 
 const GAPS: usize = 4;
-const NUMBERS: usize = 4 + 3 * GAPS;
+const NUMBERS: usize = 5 + 4 * GAPS;
 
 /// A place in the history of a volume. The default means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,6 +16,14 @@ pub(super) struct FlushPoint {
 struct Gap {
     after: FlushPoint,
     term: u64,
+    /// [`FlushRecord::connection`] at `after`.
+    connection: u64,
+}
+
+impl Gap {
+    fn contains(&self, point: FlushPoint) -> bool {
+        self.after < point && point.term < self.term
+    }
 }
 
 /// The writer composes it, and every replica stores it.
@@ -25,6 +33,9 @@ pub struct FlushRecord {
     pub(super) started: FlushPoint,
     /// The latest flush that is known to have completed on all of them.
     pub(super) completed: FlushPoint,
+    /// Odd if this replica's server has seen its connection end with `started` as the last flush. The writer's number is even, and
+    /// passes that one before the replica confirms another flush.
+    connection: u64,
     /// Where terms began since all replicas were last compared.
     gaps: Vec<Gap>,
 }
@@ -36,24 +47,56 @@ impl FlushRecord {
     pub(crate) const BYTES: usize = 8 * (NUMBERS + 1);
 
     pub(super) fn begin_term(&mut self, term: u64) {
-        let after = self.started;
+        let (after, connection) = (self.started, self.connection);
+        self.connection = connection.saturating_add(1) & !1;
         if after == FlushPoint::default() {
             // The replica is new, or format version 3 has written to it. Either way it lacks nothing that is known.
             self.started.term = term;
             return;
         }
-        self.gaps.pop_if(|last| last.after == after);
+        let same = self.gaps.pop_if(|last| last.after == after);
+        let connection = same.map_or(connection, |gap| gap.connection);
         // The first gaps are those for which a replica is awaited.
         self.gaps.truncate(GAPS - 1);
-        self.gaps.push(Gap { after, term });
+        self.gaps.push(Gap {
+            after,
+            term,
+            connection,
+        });
     }
 
     /// Whether the content lacks a flush that has completed according to `other`. No crash causes that.
     pub(super) fn lacks_flush_of(&self, other: &Self) -> bool {
-        let point = other.completed;
-        self.gaps
-            .iter()
-            .any(|gap| gap.after < point && point.term < gap.term)
+        self.gaps.iter().any(|gap| gap.contains(other.completed))
+    }
+
+    /// Whether the content lacks a flush that `other` has started, and nothing proves that it never completed.
+    pub(super) fn may_lack_flush_of(&self, other: &Self) -> bool {
+        let never_arrived = |gap: &Gap| {
+            gap.connection % 2 == 1
+                && other.connection <= gap.connection
+                && other.started.term == gap.after.term
+        };
+        let mut gaps = self.gaps.iter();
+        gaps.any(|gap| gap.contains(other.started) && !never_arrived(gap))
+    }
+
+    /// Whether this has started a later flush, or has finished the one that `other` has only started.
+    pub(super) fn is_ahead_of(&self, other: &Self) -> bool {
+        let progress = |record: &Self| (record.started, record.completed == record.started);
+        progress(self) > progress(other)
+    }
+
+    pub(super) const fn end_connection(&mut self) {
+        self.connection |= 1;
+    }
+
+    /// The writer's record once `other` has connected again, if that differs.
+    pub(super) fn reconnected(&self, other: &Self) -> Option<Self> {
+        (other.connection > self.connection).then(|| Self {
+            connection: other.connection.saturating_add(1) & !1,
+            ..self.clone()
+        })
     }
 
     pub(super) fn forget_gaps(&mut self) {
@@ -63,8 +106,9 @@ impl FlushRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let points = [self.started, self.completed].map(|point| [point.term, point.changes]);
         let mut numbers = points.concat();
+        numbers.push(self.connection);
         for gap in &self.gaps {
-            numbers.extend([gap.after.term, gap.after.changes, gap.term]);
+            numbers.extend([gap.after.term, gap.after.changes, gap.term, gap.connection]);
         }
         numbers.resize(NUMBERS, 0);
         let mut bytes: Vec<_> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -80,13 +124,15 @@ impl FlushRecord {
             term: numbers[index],
             changes: numbers[index + 1],
         };
-        let gaps = (4..NUMBERS).step_by(3).map(|index| Gap {
+        let gaps = (5..NUMBERS).step_by(4).map(|index| Gap {
             after: point(index),
             term: numbers[index + 2],
+            connection: numbers[index + 3],
         });
         let record = Self {
             started: point(0),
             completed: point(2),
+            connection: numbers[4],
             gaps: gaps.take_while(|gap| gap.term != 0).collect(),
         };
         Some(record)
@@ -98,6 +144,24 @@ impl FlushRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_connection_proves_nothing_about_the_next_one() {
+        let mut writer = FlushRecord::default();
+        writer.begin_term(1);
+        let (mut crashed, mut disconnected) = (writer.clone(), writer.clone());
+        disconnected.end_connection();
+        writer.started.changes = 1;
+        let reconnected = writer.reconnected(&disconnected).unwrap();
+        for term in [2, 3] {
+            crashed.begin_term(term);
+            disconnected.begin_term(term);
+            assert!(crashed.may_lack_flush_of(&writer));
+            assert!(!disconnected.may_lack_flush_of(&writer));
+            assert!(disconnected.may_lack_flush_of(&reconnected));
+        }
+        assert_eq!(FlushRecord::decode(&disconnected.encode()), disconnected);
+    }
 
     #[test]
     fn the_first_gap_outlasts_many_terms_and_a_damaged_record_is_unknown() {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use godwit_proto::cluster::VolumeReplica;
+use godwit_proto::cluster::{VolumeReplica, WriterReport};
 
 use super::backlog::Backlog;
 use super::compare::Pass;
@@ -79,8 +79,8 @@ pub(super) struct Peer {
     pub(super) is_reading: bool,
     /// Whether its server has format version 3.
     pub(super) is_legacy: bool,
-    /// Whether its last resync was stopped, to keep data that only it has.
-    pub(super) has_diverged: bool,
+    /// What to report if its last resync was stopped, to keep data that only it has.
+    pub(super) divergence: Option<WriterReport>,
     /// Whether its admission was proposed for the current version, and may be committed at any time.
     pub(super) is_proposed: bool,
     /// The reason for a drop that is proposed for the current version.
@@ -122,7 +122,7 @@ impl Peer {
             unreported_bytes: 0,
             is_reading: false,
             is_legacy: false,
-            has_diverged: false,
+            divergence: None,
             is_proposed: false,
             dropping: None,
         }

@@ -31,6 +31,8 @@ pub struct Replica<M> {
     size: u64,
     /// The end of the last change.
     position: u64,
+    /// Whether this connection has brought the replica up to date.
+    is_following: bool,
 }
 
 impl<M: Medium> Replica<M> {
@@ -63,6 +65,7 @@ impl<M: Medium> Replica<M> {
             metadata,
             seal,
             position: u64::MAX,
+            is_following: false,
         })
     }
 
@@ -93,7 +96,10 @@ impl<M: Medium> Replica<M> {
                 self.medium.sync()?;
                 return Ok(Some(Response::Flushed(*ticket)));
             }
-            Request::Flushes(record) => self.set_record(record.clone()),
+            Request::Flushes(record) => {
+                self.is_following = true;
+                self.set_record(record.clone());
+            }
             Request::Ping(ticket) => return Ok(Some(Response::Pong(*ticket))),
             Request::Digest { offset, seed } => return self.digests(*offset, *seed).map(Some),
             Request::Read(range) => {
@@ -156,6 +162,20 @@ impl<M: Medium> Replica<M> {
             }
         }
         Ok(None)
+    }
+
+    /// Ends a connection that has broken without a seal. A server that outlives its writer knows that no further flush has arrived
+    /// (REP-19), and which of the marked regions were not written (REP-23).
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn disconnect(mut self) -> io::Result<()> {
+        if !self.is_following {
+            return Ok(());
+        }
+        self.metadata.flushes.end_connection();
+        self.medium.store_record(self.record())?;
+        self.digests.seal()
     }
 
     /// Durably marks the regions of `range` (REP-06), and returns them.

@@ -3,7 +3,7 @@
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
-use godwit_proto::cluster::{DigestCheck, ReplicaChange, ReplicaId, WriterReport};
+use godwit_proto::cluster::{DigestCheck, ReplicaChange, ReplicaId, VolumeReplica, WriterReport};
 
 use super::cluster::committed;
 use super::disk::{Disk, INITIAL_SIZE, Open};
@@ -279,6 +279,96 @@ fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
         assert!(is_retained && other.borrow().cached == newer, "seed {seed}");
     }
     assert!(checked >= SEEDS / 4);
+}
+
+/// Loses the primary's node until the VM runs on the other replica, and returns the old primary once it has been checked.
+fn fail_over(world: &mut World) -> Option<VolumeReplica> {
+    let old = world.primary();
+    let node = world.disks[&old].0;
+    world.cut_power(node);
+    world.write_interval = u64::MAX;
+    let has_booted = |world: &World| world.processes.iter().any(|one| one.guest.is_some());
+    (0..20_000).find(|_| {
+        world.step();
+        has_booted(world)
+    })?;
+    world.restore(node);
+    (0..100_000).find_map(|_| {
+        world.step();
+        let view = committed(&world.log);
+        let is_checked = |one: &&VolumeReplica| {
+            one.is_discarded || one.is_in_sync() && one.term == view.writer.term
+        };
+        view.replica(old).filter(is_checked).cloned()
+    })
+}
+
+#[test]
+fn a_final_flush_that_only_a_late_replica_has_is_retained() {
+    let mut checked = 0;
+    for seed in 0..SEEDS * 2 {
+        let mut world = World::with_replicas(seed, 2);
+        let restored = 3 - world.primary();
+        let (old, newer) = (
+            world.disk(restored).clone(),
+            world.disks[&world.primary()].1.clone(),
+        );
+        (world.write_interval, world.is_damaged) = (1, true);
+        // Ends with the first flush of new data, whose place begins the record.
+        let (mut flushes, mut is_new) = (world.events["flush"], false);
+        while !is_new {
+            world.step();
+            is_new = world.events["flush"] > flushes
+                && newer.borrow().metadata.flushes.encode()[..16]
+                    != old.metadata.flushes.encode()[..16];
+            flushes = world.events["flush"];
+        }
+        world.processes.clear();
+        world.connections.clear();
+        *world.disk(restored) = old;
+        newer.borrow_mut().cut_power();
+        let flushed = newer.borrow().durable;
+        if let Some(replica) = fail_over(&mut world) {
+            assert!(replica.is_discarded, "seed {seed}");
+            assert_eq!(newer.borrow().durable, flushed);
+            checked += u64::from(!replica.is_disputed);
+        }
+    }
+    assert!(checked > 0);
+}
+
+#[test]
+fn a_flush_that_a_partition_has_stopped_costs_no_full_copy() {
+    let mut checked = 0;
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        let node = usize::from(world.disks[&world.primary()].0);
+        (world.write_interval, world.nodes[node].is_isolated) = (1, true);
+        (0..500).for_each(|_| world.step());
+        if let Some(replica) = fail_over(&mut world) {
+            assert!(!replica.is_discarded, "seed {seed}");
+            checked += 1;
+        }
+    }
+    assert!(checked > 0);
+}
+
+#[test]
+fn a_failover_keeps_the_digests_of_marked_regions_that_were_not_written() {
+    let mut checked = 0;
+    for seed in 0..SEEDS {
+        let mut world = World::with_replicas(seed, 2);
+        // As after a new copy.
+        let survivor = 3 - world.primary();
+        world.disk(survivor).metadata.marks.0.fill(0xff);
+        world.rot(survivor);
+        let intact = world.disk(3 - survivor).durable;
+        if let Some(replica) = fail_over(&mut world) {
+            assert_eq!(world.disk(replica.id).cached, intact, "seed {seed}");
+            checked += u64::from(replica.is_disputed);
+        }
+    }
+    assert!(checked > 0);
 }
 
 #[test]

@@ -28,6 +28,12 @@ impl Connection {
         }
     }
 
+    /// The server notices that the writer is gone.
+    fn time_out(&mut self) {
+        drop(self.replica.take().map(Replica::disconnect));
+        self.close();
+    }
+
     fn serve(&mut self, server: &Process) -> std::io::Result<()> {
         if let Some(replica) = &mut self.replica {
             // The server waits for its daemon to extend the file.
@@ -96,7 +102,7 @@ impl World {
                     .any(|node| self.nodes[usize::from(*node)].is_isolated) =>
             {
                 if self.random.one_in(100) {
-                    connection.close();
+                    connection.time_out();
                 }
                 if !connection.is_broken {
                     return true;
@@ -129,6 +135,9 @@ impl World {
             }
             return true;
         }
-        !connection.is_broken && !self.random.one_in(12)
+        if !connection.is_broken && self.random.one_in(12) {
+            connection.time_out();
+        }
+        !connection.is_broken
     }
 }

@@ -92,7 +92,7 @@ impl<M: Medium> Writer<M> {
     /// A dispute is left to the user, and a successor relies on the content that it has.
     pub(super) fn should_catch_up(&self, index: usize, record: &FlushRecord) -> bool {
         !self.is_in_use
-            && record.started > self.primary.record().started
+            && record.is_ahead_of(self.primary.record())
             && self.peers[index].logged.is_in_sync()
             && !self.view.has_dispute()
             && !self.view.is_handover_open

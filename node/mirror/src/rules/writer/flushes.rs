@@ -1,9 +1,12 @@
 //! Sends flushes to the replicas (REP-04), each with the record that orders them after a crash (REP-19).
 
 use std::collections::VecDeque;
+use std::time::Duration;
+
+use godwit_proto::cluster::{SyncState, WriterReport};
 
 use super::{Medium, Request, Stage, Writer};
-use crate::rules::flush_record::FlushPoint;
+use crate::rules::flush_record::{FlushPoint, FlushRecord};
 
 #[derive(Debug, Default)]
 pub(super) struct Flushes {
@@ -57,6 +60,44 @@ impl<M: Medium> Writer<M> {
         self.tickets += 1;
         self.broadcast(&Request::Flush(self.tickets));
         self.tickets
+    }
+
+    /// Whether a replica that has connected with the record `found` may be resynced. If not, it is disconnected.
+    pub(super) fn check_flushes(
+        &mut self,
+        index: usize,
+        found: &FlushRecord,
+        now: Duration,
+    ) -> bool {
+        let (own, logged) = (self.primary.record().clone(), &self.peers[index].logged);
+        let (id, is_new) = (logged.id, logged.sync == SyncState::New);
+        if !is_new && own.lacks_flush_of(found) {
+            let reason =
+                "it has flushed writes that the primary has lost, and the VM started without them";
+            self.keep_peer(index, reason, now);
+            return false;
+        }
+        // The log has generations from feature level 4 on. Below it, no replica can be retained.
+        if !is_new && self.view.generation.lineage != 0 && own.may_lack_flush_of(found) {
+            self.fail_peer(
+                index,
+                "it has an unconfirmed flush that the primary lacks",
+                now,
+            );
+            self.peers[index].divergence = Some(WriterReport::UnconfirmedFlush(id));
+            return false;
+        }
+        let Some(record) = own.reconnected(found) else {
+            return true;
+        };
+        self.primary.set_record(record);
+        // A later flush makes the record durable by itself.
+        if !self.flushes.pending.is_empty()
+            && let Err(error) = self.primary.medium().sync_metadata()
+        {
+            self.write_failed(&error, now);
+        }
+        self.peers[index].stage == Stage::Opening
     }
 
     /// Stores the record on all replicas, if it has changed.

@@ -39,8 +39,6 @@ pub(super) struct Generations {
 pub(super) enum Age {
     Older,
     Newer,
-    /// Newer by a few flushes (REP-19).
-    Ahead,
 }
 
 impl Generations {
@@ -89,11 +87,6 @@ impl<M: Medium> Writer<M> {
                 self.failure = Some(reason.into());
                 self.primary_failed(&io::Error::other(reason), now);
             }
-            Age::Ahead => self.keep_peer(
-                index,
-                "it has flushed writes that the primary has lost, and the VM started without them",
-                now,
-            ),
             Age::Newer => self.keep_peer(
                 index,
                 "it has newer data than the primary, whose files were rolled back",
@@ -105,7 +98,8 @@ impl<M: Medium> Writer<M> {
     /// Stops a resync that would destroy the only copy of some data. The log then has that replica set aside.
     pub(super) fn keep_peer(&mut self, index: usize, reason: &str, now: Duration) {
         self.fail_peer(index, reason, now);
-        self.peers[index].has_diverged = true;
+        let peer = &mut self.peers[index];
+        peer.divergence = Some(WriterReport::Diverged(peer.logged.id));
     }
 
     /// Whether all replicas can store a generation.

@@ -212,8 +212,8 @@ impl<M: Medium> Writer<M> {
                 if peer.stage > Stage::Opening && peer.logged.term < me.term {
                     reports.push(WriterReport::Opened(replica));
                 }
-            } else if peer.has_diverged && !peer.logged.is_discarded {
-                reports.push(WriterReport::Diverged(replica));
+            } else if peer.divergence.is_some() && !peer.logged.is_discarded {
+                reports.extend(peer.divergence.clone());
             } else if peer.stage == Stage::Synced && may_admit {
                 peer.is_proposed = true;
                 reports.push(WriterReport::Admit {

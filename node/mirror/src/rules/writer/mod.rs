@@ -355,17 +355,14 @@ impl<M: Medium> Writer<M> {
                     self.begin_catch_up(index, flushes, regions, size.min(own_size), now);
                     return Some(());
                 }
-                if self.peers[index].logged.sync != SyncState::New
-                    && self.primary.record().lacks_flush_of(&flushes)
-                {
-                    self.reject_peer(index, generation::Age::Ahead, now);
+                if !self.check_flushes(index, &flushes, now) {
                     return Some(());
                 }
                 let peer = &mut self.peers[index];
                 if size < own_size {
                     regions.insert(Replica::<M>::regions_of(&(size..own_size)));
                 }
-                (peer.is_legacy, peer.has_diverged) = (generation.is_none(), false);
+                (peer.is_legacy, peer.divergence) = (generation.is_none(), None);
                 peer.send(Request::Size(own_size));
                 peer.pass = Some(Pass::new(regions, own_size));
                 (peer.stage, peer.resync_bytes) = (Stage::Resyncing, 0);

@@ -159,6 +159,10 @@ pub(super) fn records() -> Vec<Sample> {
                 bytes: 3,
             }),
         ),
+        (
+            "unconfirmed-flush",
+            report(WriterReport::UnconfirmedFlush(replica)),
+        ),
         ("diverged", report(WriterReport::Diverged(replica))),
         (
             "conflict",
