@@ -87,7 +87,7 @@ use index::Index;
 use journal::Journal;
 use table::{AnyTable, Table};
 
-pub use access::denied;
+pub use access::{OidcClaims, denied};
 pub use admission::TIME_TO_JOIN;
 pub use backup::{ClonePlan, JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;

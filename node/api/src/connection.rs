@@ -1,11 +1,12 @@
 //! The connection of a request, as its route sees it.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use godwit_proto::cluster::OidcUser;
+use godwit_control_plane::state::OidcClaims;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::sync::watch;
 
@@ -25,6 +26,16 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// The browser at `address`, whose request this caller has forwarded as a trusted proxy.
+    #[must_use]
+    pub fn forwarding_for(&self, address: IpAddr) -> Self {
+        Self {
+            name: format!("address {}", super::tls::network_of(address)),
+            source: format!("{address} via {}", self.source),
+            proof: Proof::Nothing,
+        }
+    }
+
     /// A caller that has reached a socket which needs no credential.
     pub(super) fn trusted(name: impl Into<String>, source: impl Into<String>) -> Self {
         Self {
@@ -47,7 +58,7 @@ pub enum Proof {
     /// It has the certificate of an identity, with this SHA-256.
     Certificate([u8; 32]),
     /// It has a dashboard session, for which a provider has vouched for this user.
-    Oidc(Box<OidcUser>),
+    Oidc(Arc<OidcClaims>),
 }
 
 /// The certificate of a client of the API.

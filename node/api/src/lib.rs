@@ -76,6 +76,7 @@ pub use cluster::{BoxFuture, Cluster, ClusterStatus, Stream};
 pub use connection::{Caller, Certificate, Connection, Proof};
 pub use definition::{definition, disk_file_name};
 pub use error::ApiError;
+pub use godwit_control_plane::state::OidcClaims;
 pub use https::HttpsSocket;
 pub use images::{Bytes, Images};
 pub use monitoring::{MonitoringSocket, monitoring};

@@ -238,9 +238,10 @@ impl Api {
             // The state checks this again. Here it keeps denied commands out of the log.
             self.look(|state| state.authorize(&self.access.grants, &command))
                 .map_err(|refusal| refusal.to_coded_error())?;
-            let proposed =
-                self.cluster
-                    .propose(command, asked.actor.clone(), self.access.identity(), id);
+            let identity = self.look(|state| self.access.identity_for(state, &command));
+            let proposed = self
+                .cluster
+                .propose(command, asked.actor.clone(), identity, id);
             let refused = match proposed.await {
                 Ok(applied) => {
                     self.access.committed(applied.revision);

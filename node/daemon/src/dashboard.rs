@@ -1,7 +1,7 @@
 //! The settings of the dashboard, and how the daemon starts it. Its server is in a crate above this one.
 
 use std::fmt::Debug;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 
@@ -40,6 +40,21 @@ pub struct Settings {
     /// A PEM file with the CAs that verify the provider, instead of the host's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oidc_ca: Option<PathBuf>,
+    /// The audiences that an ID token may have besides the client ID.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub oidc_trusted_audiences: Vec<String>,
+    /// The Google Workspace domains (the claim `hd`) whose users may log in. The default is any user.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub oidc_hosted_domains: Vec<String>,
+    /// The scopes to request besides `openid` and `email`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub oidc_scopes: Vec<String>,
+    /// The claim that lists a user's groups. The default is `groups`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc_groups_claim: Option<String>,
+    /// The IP addresses of reverse proxies whose `X-Forwarded-For` header is trusted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_proxies: Vec<IpAddr>,
 }
 
 impl Settings {

@@ -2,7 +2,7 @@
 
 use axum::extract::{Path, Request};
 use axum::response::Response;
-use futures_util::StreamExt;
+use futures_util::{SinkExt, StreamExt};
 use godwit_api::{ApiError, Connection};
 use godwit_client::{Channel, Stream};
 use godwit_proto::cluster::project_name;
@@ -55,7 +55,7 @@ async fn carry(mut socket: WebSocket, console: Box<dyn Stream>) -> Result<(), Er
         tokio::select! {
             read = from_guest.read(&mut part) => {
                 let Ok(length @ 1..) = read else {
-                    return socket.close(None).await;
+                    return socket.close().await;
                 };
                 let update = screen.feed(&part[..length]);
                 typed.extend_from_slice(update.answer.as_bytes());
@@ -72,7 +72,7 @@ async fn carry(mut socket: WebSocket, console: Box<dyn Stream>) -> Result<(), Er
             },
         }
         if typed.len() > MAX_TYPED_BYTES {
-            return socket.close(None).await;
+            return socket.close().await;
         }
     }
 }

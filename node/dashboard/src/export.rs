@@ -14,7 +14,7 @@ use axum::body::Body;
 use axum::extract::{Path, Request, State as Of};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::{StreamExt, stream};
+use futures_util::{SinkExt, StreamExt, stream};
 use godwit_api::{ApiError, Connection};
 use godwit_client::{Client, Part};
 use godwit_image::{DiskWriter, scratch_dir};
@@ -127,7 +127,7 @@ async fn carry(
         app.downloads.take(&ticket, Instant::now());
     });
     send(&mut socket, &ready).await?;
-    socket.close(None).await
+    socket.close().await
 }
 
 async fn export(

@@ -23,6 +23,7 @@ mod console;
 mod export;
 mod files;
 mod https;
+mod keepalive;
 mod proxy;
 mod screen;
 mod server;

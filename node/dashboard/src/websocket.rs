@@ -1,5 +1,8 @@
 //! WebSockets of the page (RFC 6455).
 
+use std::sync::Once;
+use std::time::Duration;
+
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -17,14 +20,17 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::auth::PROTOCOL;
+use crate::keepalive::Keepalive;
 
 /// Section 1.3 of the RFC: proves that the server understands the protocol.
 const ACCEPTS: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The longest message of the page, in bytes: text that was pasted into a console.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// Proxies close idle connections: nginx after 60 s, and some load balancers after 30 s.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The server's end of a WebSocket.
-pub(crate) type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
+pub(crate) type WebSocket = Keepalive<TokioIo<Upgraded>>;
 
 /// Answers that the connection is a WebSocket from here on, and runs `carry` with it until that ends or the server stops.
 pub(crate) fn upgrade<F: Future<Output = Result<(), Error>> + Send>(
@@ -34,6 +40,14 @@ pub(crate) fn upgrade<F: Future<Output = Result<(), Error>> + Send>(
 ) -> Result<Response, ApiError> {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY).cloned();
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
+    if key.is_some() && upgrade.is_none() {
+        // The page cannot read the response to a failed handshake.
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| tracing::warn!(
+            "a proxy blocks the dashboard's WebSockets; for nginx, add `proxy_http_version 1.1; \
+             proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;`"
+));
+    }
     let (Some(key), Some(upgrade)) = (key, upgrade) else {
         let error = CodedError::new(
             ErrorCode::RequestInvalid,
@@ -57,7 +71,7 @@ pub(crate) fn upgrade<F: Future<Output = Result<(), Error>> + Send>(
         let socket = WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config)).await;
         tokio::select! {
             // The page has gone, or sees that the socket was closed. Either way it knows.
-            _ = carry(socket) => {}
+            _ = carry(Keepalive::new(socket, PING_INTERVAL)) => {}
             () = connection.stopped() => {}
         }
     });
@@ -89,5 +103,5 @@ pub(crate) async fn fail(
 ) -> Result<(), Error> {
     let line = json!({"type": "failure", "status": status.as_u16(), "failure": failure});
     send(&mut socket, &line).await?;
-    socket.close(None).await
+    socket.close().await
 }

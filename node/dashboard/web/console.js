@@ -68,7 +68,7 @@ function withCursor(runs, at) {
   return out;
 }
 
-export function openConsole(place, name) {
+export function openConsole(place, { id, name }) {
   const stop = new AbortController();
   let screen = [], divs = [], cursor = null, size = [80, 24], prefix = false;
   const above = h('div', { class: 'above' }), rows = h('div', { class: 'screen' });
@@ -133,7 +133,7 @@ export function openConsole(place, name) {
 
   (async () => {
     for (let wait = 500; !stop.signal.aborted; wait = Math.min(wait * 2, 8000)) {
-      const failure = await attach(name, (line) => {
+      const failure = await attach(id, (line) => {
         wait = 500;
         take(line);
       }, stop.signal, (send) => (connected = send)).catch((error) => error);

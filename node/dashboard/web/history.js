@@ -37,9 +37,9 @@ function axisEnd(most, format) {
   return roundUp(Math.max(1, most / unit)) * unit;
 }
 
-/** Returns a function that renders the charts of the node or VM at `path`. */
+/** Returns a function that renders the charts of the node or VM at `path()`. */
 export function loadCharts(path) {
-  const read = poller(`${path}/history`, 10_000, ({ samples }) => withRuns(samples));
+  const read = poller(() => `${path()}/history`, 10_000, ({ samples }) => withRuns(samples));
   let cursor = null;
   const onpoint = (at) => {
     cursor = at;

@@ -23,6 +23,6 @@ export function accountBar() {
   const selector = projectSelector(), { name, roles, expires } = access.me;
   if (!selector && !expires) return null;
   return h('section', { class: 'account', 'aria-label': 'Account' }, selector,
-    h('p', {}, h('b', {}, name.replace(/^identity /, '')), ` (${roles.map(({ role, project }) => `${role} in ${project ?? 'the cluster'}`).join(', ')})`),
+    h('p', {}, h('b', {}, name.replace(/^(identity|user) /, '')), ` (${roles.map(({ role, project }) => `${role} in ${project ?? 'the cluster'}`).join(', ')})`),
     session.mode === 'node' ? button('Log out', () => logOut().catch((failure) => say('', failure)), { class: 'quiet' }) : null);
 }

@@ -91,11 +91,11 @@ function agentSwitch(guest) {
 
 /**
  * Returns a function that renders what the guest agent reports, as an entry of the VM's details.
- * @param {string} path The VM's path in the API.
+ * @param {() => string} path The VM's path in the API.
  * @returns {(guest: Guest) => Node | null}
  */
 export function agentReport(path) {
-  const read = poller(`${path}/agent`, AGENT_MS);
+  const read = poller(() => `${path()}/agent`, AGENT_MS);
   return (guest) => {
     if (guest.state !== 'running' || !guest.guest_agent) return fact('Guest agent', guest.guest_agent ? 'Enabled' : 'Disabled', agentSwitch(guest));
     const { value, failure } = read();

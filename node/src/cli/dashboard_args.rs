@@ -1,6 +1,6 @@
 //! The options of `godwit node` for the dashboard over HTTPS.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -27,6 +27,9 @@ pub(super) struct DashboardArgs {
     /// URL at which browsers reach the dashboard; required for OpenID Connect
     #[arg(long, value_name = "URL")]
     dashboard_url: Option<String>,
+    /// IP address of a reverse proxy whose X-Forwarded-For header names the browser; repeatable
+    #[arg(long, value_name = "ADDRESS")]
+    dashboard_trusted_proxy: Vec<IpAddr>,
     /// Issuer URL of an OpenID Connect provider for logins to the dashboard
     #[arg(long, value_name = "URL")]
     oidc_issuer: Option<String>,
@@ -39,6 +42,18 @@ pub(super) struct DashboardArgs {
     /// PEM file with the CAs that verify the provider [default: those of the host]
     #[arg(long, value_name = "FILE")]
     oidc_ca: Option<PathBuf>,
+    /// Audience that an ID token may have besides the client ID; repeatable
+    #[arg(long, value_name = "AUDIENCE")]
+    oidc_trusted_audience: Vec<String>,
+    /// Allow only users of this Google Workspace domain (the claim `hd`); repeatable
+    #[arg(long, value_name = "DOMAIN")]
+    oidc_hosted_domain: Vec<String>,
+    /// Scope to request besides `openid` and `email`, such as `groups`; repeatable
+    #[arg(long, value_name = "SCOPE")]
+    oidc_scope: Vec<String>,
+    /// Claim that lists a user's groups; dots select a nested claim [default: groups]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_groups_claim: Option<String>,
 }
 
 #[derive(Debug)]
@@ -63,7 +78,8 @@ impl DashboardArgs {
         let Some(listen) = self.dashboard_listen.or(stored.listen) else {
             let is_used = self.dashboard_cert.is_some()
                 || self.dashboard_url.is_some()
-                || self.oidc_issuer.is_some();
+                || !self.dashboard_trusted_proxy.is_empty()
+                || self.has_oidc_option();
             return match is_used {
                 true => Err(missing(
                     "the dashboard has no address",
@@ -103,15 +119,22 @@ impl DashboardArgs {
                     .clone()
                     .or(stored.oidc_client_secret_file),
                 ca: self.oidc_ca.clone().or(stored.oidc_ca),
+                trusted_audiences: given_or(
+                    &self.oidc_trusted_audience,
+                    stored.oidc_trusted_audiences,
+                ),
+                hosted_domains: given_or(&self.oidc_hosted_domain, stored.oidc_hosted_domains),
+                scopes: given_or(&self.oidc_scope, stored.oidc_scopes),
+                groups_claim: self.oidc_groups_claim.clone().or(stored.oidc_groups_claim),
             }),
-            (None, None) => None,
+            (None, None) if !self.has_oidc_option() => None,
             (Some(_), None) => {
                 return Err(missing(
                     "OpenID Connect needs a client ID",
                     "--oidc-client-id",
                 ));
             }
-            (None, Some(_)) => {
+            (None, _) => {
                 return Err(missing("OpenID Connect needs an issuer", "--oidc-issuer"));
             }
         };
@@ -122,8 +145,25 @@ impl DashboardArgs {
             certificate,
             url: self.dashboard_url.clone().or(stored.url),
             oidc,
+            trusted_proxies: given_or(&self.dashboard_trusted_proxy, stored.trusted_proxies),
         })?;
         Ok(Some(Arc::new(Dashboard(dashboard))))
+    }
+
+    fn has_oidc_option(&self) -> bool {
+        self.oidc_issuer.is_some()
+            || self.oidc_groups_claim.is_some()
+            || !self.oidc_trusted_audience.is_empty()
+            || !self.oidc_hosted_domain.is_empty()
+            || !self.oidc_scope.is_empty()
+    }
+}
+
+fn given_or<T: Clone>(given: &[T], stored: Vec<T>) -> Vec<T> {
+    if given.is_empty() {
+        stored
+    } else {
+        given.to_vec()
     }
 }
 

@@ -137,7 +137,7 @@ enum Command {
     #[command(subcommand)]
     Bench(bench::Bench),
     Vm(vm::Vm),
-    Node(node::NodeArgs),
+    Node(Box<node::NodeArgs>),
     #[command(subcommand)]
     Cluster(cluster::Cluster),
     Migration(migration::MigrationArgs),

@@ -97,7 +97,7 @@ pub enum Credential {
     Oidc(Box<OidcUser>),
 }
 
-/// A user of an OpenID Connect provider. An identity has either the subject or the email address.
+/// A user of an OpenID Connect provider. An identity has exactly one of the subject, the email address and the group.
 #[derive(
     Archive,
     Serialize,
@@ -122,6 +122,11 @@ pub struct OidcUser {
     /// An email address that the provider has verified.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub email: Option<String>,
+    /// A group at the provider, for all its members. Needs feature level 4; responses include it only for requests with
+    /// the header `Godwit-Feature-Level: 4`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[rkyv(with = crate::field::Required<{ crate::field::name("oidc.group") }, 4>)]
+    pub group: Option<String>,
 }
 
 impl OidcUser {
@@ -132,6 +137,7 @@ impl OidcUser {
             issuer: self.issuer.trim_end_matches('/').into(),
             subject: self.subject.clone(),
             email: self.email.as_deref().map(str::to_ascii_lowercase),
+            group: self.group.clone(),
         }
     }
 }

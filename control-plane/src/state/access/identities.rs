@@ -241,9 +241,12 @@ fn check_oidc_user(user: &OidcUser, owner: Option<&str>) -> Result<(), Refusal> 
             "must be the URL that the nodes have as --oidc-issuer",
         ));
     }
-    match (&user.subject, &user.email) {
-        (Some(subject), None) => check::filled("the subject", subject),
-        (None, Some(email)) if email.contains('@') => check::filled("the email address", email),
+    match (&user.subject, &user.email, &user.group) {
+        (None, None, Some(group)) => check::filled("the group", group),
+        (Some(subject), None, None) => check::filled("the subject", subject),
+        (None, Some(email), None) if email.contains('@') => {
+            check::filled("the email address", email)
+        }
         _ => Err(Refusal::invalid(
             "an OpenID Connect user",
             "must have either a subject or an email address",

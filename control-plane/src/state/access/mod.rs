@@ -2,12 +2,14 @@
 
 mod authorize;
 mod identities;
+mod oidc;
 mod projects;
 mod quota;
 
 use godwit_proto::cluster::{AccessCommand, Command, Grant, ObjectRef};
 
 pub use self::authorize::denied;
+pub use self::oidc::OidcClaims;
 use super::{Context, Refusal, State};
 
 impl State {

@@ -157,6 +157,7 @@ fn the_administrator_of_a_project_cannot_give_or_take_rights_outside_it() {
         issuer: "https://login.example.org".into(),
         subject: Some("eve".into()),
         email: None,
+        group: None,
     };
     for (credential, code) in [
         (Credential::ClientName("eve".into()), Denied),

@@ -1,20 +1,24 @@
 //! Logins to a node's dashboard. They pass the same gate as any request, and share its limit on failures.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, Uri, header};
-use godwit_control_plane::state::State;
+use godwit_control_plane::state::{OidcClaims, State};
 use godwit_peers::identity::ApiToken;
 use godwit_proto::api::{MAX_BODY_BYTES, WhoAmI};
-use godwit_proto::cluster::{Credential, Identity, OidcUser};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 
+use super::Basis;
+use super::login::Login;
 use crate::connection::{Caller, Connection};
 use crate::error::ApiError;
+use crate::service::now;
 
 /// The request of a browser under which a login appears in the audit log.
 #[derive(Clone, Debug)]
@@ -58,34 +62,63 @@ pub async fn authenticate(
         .map_err(|error| CodedError::from_error(ErrorCode::Other, &error).into())
 }
 
-/// The identity of a user. That of its subject comes first, even if it is revoked.
-pub(super) fn identity_of<'a>(state: &'a State, user: &OidcUser) -> Option<&'a Identity> {
-    let by_subject = OidcUser {
-        email: None,
-        ..user.normalized()
-    };
-    let by_email = OidcUser {
-        subject: None,
-        ..user.normalized()
-    };
-    [by_subject, by_email]
+/// The login of a user whose roles come from groups.
+pub(super) fn log_in_by_groups(state: &State, user: &Arc<OidcClaims>) -> Option<Login> {
+    let identities: Vec<_> = state
+        .oidc_groups(user, now())
         .into_iter()
-        .find_map(|user| state.identity_with(&Credential::Oidc(Box::new(user))))
+        .cloned()
+        .collect();
+    let mut grants = Vec::new();
+    for grant in identities.iter().flat_map(|identity| &identity.grants) {
+        if !grants.contains(grant) {
+            grants.push(grant.clone());
+        }
+    }
+    (!identities.is_empty()).then(|| Login {
+        // Only the subject is unique, and an administrator needs it to lock the user out.
+        name: match user.verified_email() {
+            Some(email) => format!("user {} ({email})", user.subject),
+            None => format!("user {}", user.subject),
+        },
+        basis: Basis::Groups(user.clone(), identities),
+        grants,
+    })
 }
 
-pub(super) fn name_of(user: &OidcUser) -> &str {
-    user.email
-        .as_deref()
-        .or(user.subject.as_deref())
-        .unwrap_or_default()
+/// The name of a user without an identity.
+pub(super) fn name_of(user: &OidcClaims) -> String {
+    match &user.email {
+        Some(email) if user.is_email_verified => email.clone(),
+        Some(email) => format!("{} (unverified {email})", user.subject),
+        None => user.subject.clone(),
+    }
 }
 
-/// The error for a user without an identity.
-pub(super) fn unknown(user: &OidcUser) -> CodedError {
-    let text = format!("no identity exists for {} in this cluster", name_of(user));
-    let issuer = shell::word(&user.issuer);
-    let subject = shell::word(user.subject.as_deref().unwrap_or_default());
-    CodedError::new(ErrorCode::Unauthenticated, text).with_fix(format!(
+/// The error for a user without an identity. It does not reveal whether an unverified address has one.
+pub(super) fn unknown(user: &OidcClaims) -> CodedError {
+    let name = user.verified_email().unwrap_or(&user.subject);
+    let mut error = CodedError::new(
+        ErrorCode::Unauthenticated,
+        format!("no identity exists for {name} in this cluster"),
+    );
+    error.causes.extend(match &user.email {
+        Some(_) if user.is_email_verified => None,
+        Some(email) => Some(format!(
+            "the provider has not verified the address {email}, so --oidc-email does not match it"
+        )),
+        None => Some("the provider sent no email address".into()),
+    });
+    let groups: Vec<_> = user.groups.iter().map(String::as_str).collect();
+    error.causes.push(match groups[..] {
+        [] if user.has_too_many_groups => {
+            "the provider omitted your groups because there are too many".into()
+        }
+        [] => "the provider sent no groups".into(),
+        _ => format!("your groups are {}", groups.join(", ")),
+    });
+    let (issuer, subject) = (shell::word(&user.issuer), shell::word(&user.subject));
+    error.with_fix(format!(
         "ask an administrator to run `godwit identity create NAME --role ROLE --oidc-issuer {issuer} --oidc-subject {subject}`"
     ))
 }

@@ -23,6 +23,8 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// The most addresses that are remembered. Failures of further ones are over the limit.
 const MAX_ADDRESSES: usize = 1024;
 
+const UNKNOWN: &str = "is unknown to this cluster";
+
 /// An authenticated caller.
 pub(super) struct Login {
     pub(super) name: String,
@@ -73,6 +75,7 @@ pub(super) async fn log_in(
         basis,
         grants: vec![Grant::CLUSTER_ADMIN],
     };
+    let mut user = None;
     let credential = match (token(headers), &caller.proof) {
         (Some(token), _) => token
             .parse()
@@ -83,24 +86,28 @@ pub(super) async fn log_in(
             Ok(Credential::ClientName(certificate.client.clone()))
         }
         (None, Proof::Certificate(digest)) => Ok(Credential::Certificate(*digest)),
-        (None, Proof::Oidc(user)) => Ok(Credential::Oidc(user.clone())),
+        (None, Proof::Oidc(claims)) => {
+            user = Some(claims);
+            Err(UNKNOWN)
+        }
         (None, Proof::Nothing) => Err("is missing: send an API token or a client certificate"),
     };
     let find = || {
         look(cluster, |state| {
-            let credential = credential
-                .as_ref()
-                .map_err(|why| (None, Refusal::Unauthenticated(why)))?;
-            let identity = match credential {
-                Credential::Oidc(user) => dashboard::identity_of(state, user),
-                _ => state.identity_with(credential),
+            if let Some(login) = user.and_then(|user| dashboard::log_in_by_groups(state, user)) {
+                return Ok(login);
+            }
+            let identity = match &credential {
+                Ok(credential) => state.identity_with(credential),
+                Err(_) => user.and_then(|user| state.oidc_identity(user)),
             };
             let Some(identity) = identity else {
-                return match credential {
-                    Credential::ClientName(client) => {
+                return match &credential {
+                    Ok(Credential::ClientName(client)) => {
                         Ok(unrestricted(Basis::Client(client.clone())))
                     }
-                    _ => Err((None, Refusal::Unauthenticated("is unknown to this cluster"))),
+                    Ok(_) => Err((None, Refusal::Unauthenticated(UNKNOWN))),
+                    Err(why) => Err((None, Refusal::Unauthenticated(why))),
                 };
             };
             let name = format!("identity {}", identity.meta.name);
@@ -121,7 +128,12 @@ pub(super) async fn log_in(
     };
     let must_refresh = match find() {
         // A node that is cut off may have missed a revocation.
-        Ok(login) if matches!(login.basis, Basis::Identity { .. }) && !cluster.has_quorum() => true,
+        Ok(login)
+            if matches!(login.basis, Basis::Identity { .. } | Basis::Groups(..))
+                && !cluster.has_quorum() =>
+        {
+            true
+        }
         Ok(login) => return Ok(login),
         Err(_) if !failures.count(&caller.name) => {
             let error =
@@ -135,7 +147,7 @@ pub(super) async fn log_in(
             });
         }
         // The identity may have been created a moment ago, through another node.
-        Err((name, _)) => name.is_none() && credential.is_ok(),
+        Err((name, _)) => name.is_none() && (credential.is_ok() || user.is_some()),
     };
     if must_refresh {
         cluster
@@ -143,8 +155,8 @@ pub(super) async fn log_in(
             .await
             .map_err(|error| rejected(None, error))?;
     }
-    find().map_err(|(name, refusal)| match &credential {
-        Ok(Credential::Oidc(user)) if name.is_none() => {
+    find().map_err(|(name, refusal)| match user {
+        Some(user) if name.is_none() => {
             let name = gate::shorten(&format!("user {}", dashboard::name_of(user)));
             rejected(Some(name), dashboard::unknown(user))
         }

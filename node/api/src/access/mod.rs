@@ -17,9 +17,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::state::{Refusal, denied};
+use godwit_control_plane::state::{OidcClaims, Refusal, State, denied};
 use godwit_proto::api::AuditRecord;
-use godwit_proto::cluster::{AccessRole, Credential, Grant, Identity};
+use godwit_proto::cluster::{AccessRole, Command, Credential, Grant, Identity};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{IdentityId, Revision, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -47,6 +47,8 @@ enum Basis {
         revision: Revision,
         expires: Timestamp,
     },
+    /// The identities of a user's groups at a provider, as they were.
+    Groups(Arc<OidcClaims>, Vec<Identity>),
 }
 
 /// The rights of one request.
@@ -80,16 +82,29 @@ impl Access {
         }
     }
 
-    pub(super) const fn identity(&self) -> Option<IdentityId> {
-        match self.basis {
-            Basis::Identity { id, .. } => Some(id),
+    /// The identity against which the state checks `command`. If no group allows it, the state rejects it for the first.
+    pub(super) fn identity_for(&self, state: &State, command: &Command) -> Option<IdentityId> {
+        match &self.basis {
+            Basis::Identity { id, .. } => Some(*id),
+            Basis::Groups(_, groups) => {
+                let allowing = groups
+                    .iter()
+                    .find(|group| state.authorize(&group.grants, command).is_ok());
+                Some(
+                    allowing
+                        .or(groups.first())
+                        .expect("a login by groups has a group")
+                        .id,
+                )
+            }
             Basis::Socket | Basis::Client(_) => None,
         }
     }
 
-    pub(super) const fn expires(&self) -> Option<Timestamp> {
-        match self.basis {
-            Basis::Identity { expires, .. } => Some(expires),
+    pub(super) fn expires(&self) -> Option<Timestamp> {
+        match &self.basis {
+            Basis::Identity { expires, .. } => Some(*expires),
+            Basis::Groups(_, groups) => groups.iter().map(|group| group.expires).min(),
             Basis::Socket | Basis::Client(_) => None,
         }
     }
@@ -145,20 +160,28 @@ impl Access {
                 revision,
                 expires,
             } => {
-                let mut saw_quorum = lock(&self.saw_quorum);
-                if self.cluster.has_quorum() {
-                    *saw_quorum = Instant::now();
-                }
                 let current = look(&self.cluster, |state| {
                     state
                         .object::<Identity>(*id)
                         .map(|found| found.meta.revision)
                 });
-                current == Some(*revision)
-                    && now() < *expires
-                    && saw_quorum.elapsed() < WITHOUT_QUORUM
+                current == Some(*revision) && now() < *expires && self.had_quorum_recently()
+            }
+            Basis::Groups(user, groups) => {
+                self.had_quorum_recently()
+                    && look(&self.cluster, |state| {
+                        state.oidc_groups(user, now()).into_iter().eq(groups)
+                    })
             }
         }
+    }
+
+    fn had_quorum_recently(&self) -> bool {
+        let mut saw_quorum = lock(&self.saw_quorum);
+        if self.cluster.has_quorum() {
+            *saw_quorum = Instant::now();
+        }
+        saw_quorum.elapsed() < WITHOUT_QUORUM
     }
 
     pub(super) fn check_current(&self) -> Result<(), CodedError> {

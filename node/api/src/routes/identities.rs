@@ -23,7 +23,7 @@ use crate::service::{Api, Decision, now};
 const DAY_S: u32 = 86_400;
 
 impl Collection for Identity {
-    fn view(&self, _: &Scoped<'_>) -> api::Identity {
+    fn view(&self, state: &Scoped<'_>) -> api::Identity {
         api::Identity {
             id: self.id.to_string(),
             name: self.meta.name.clone(),
@@ -36,7 +36,12 @@ impl Collection for Identity {
                 Credential::Oidc(_) => CredentialKind::Oidc,
             },
             oidc: match &self.credential {
-                Credential::Oidc(user) => Some((**user).clone()),
+                Credential::Oidc(user) => {
+                    let mut user = (**user).clone();
+                    // Released clients reject unknown fields here.
+                    user.group.take_if(|_| !state.access.knows_level_4);
+                    Some(user)
+                }
                 _ => None,
             },
             roles: self.grants.clone(),

@@ -16,6 +16,7 @@ mod isolation;
 mod members;
 mod metrics;
 mod node_loss;
+mod oidc;
 mod operation_records;
 mod paths;
 mod progress;

@@ -73,8 +73,9 @@ impl Certificate {
 
     pub(super) fn into_tls(self: Arc<Self>) -> ServerConfig {
         let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("ring supports TLS 1.3")
+            // By default, nginx before 1.23.4 does not offer TLS 1.3 to an upstream server.
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .expect("ring supports both versions")
             .with_no_client_auth()
             .with_cert_resolver(self);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];

@@ -9,7 +9,9 @@
 //! on its node, so a request also needs the session's secret, which only the page's own origin can read.
 
 mod certificate;
+mod claims;
 mod cookie;
+mod forwarded;
 mod login;
 mod oidc;
 mod provider;
@@ -18,14 +20,14 @@ mod session;
 mod tests;
 mod visit;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{Request, State as Of};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -57,10 +59,12 @@ pub struct HttpsOptions {
     pub url: Option<String>,
     /// The OpenID Connect provider.
     pub oidc: Option<OidcOptions>,
+    /// The reverse proxies whose `X-Forwarded-For` is trusted.
+    pub trusted_proxies: Vec<IpAddr>,
 }
 
 /// An OpenID Connect provider, and the dashboard's registration there.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct OidcOptions {
     /// The issuer URL.
     pub issuer: String,
@@ -70,6 +74,14 @@ pub struct OidcOptions {
     pub client_secret_file: Option<PathBuf>,
     /// The PEM file with the CAs that verify the provider.
     pub ca: Option<PathBuf>,
+    /// The audiences that an ID token may have besides the client ID.
+    pub trusted_audiences: Vec<String>,
+    /// If there are any, the claim `hd` must be one of them.
+    pub hosted_domains: Vec<String>,
+    /// The scopes besides `openid` and `email`.
+    pub scopes: Vec<String>,
+    /// The claim with the user's groups, if it is not `groups`.
+    pub groups_claim: Option<String>,
 }
 
 /// A node's dashboard whose options are valid.
@@ -90,6 +102,7 @@ pub(crate) struct Site {
     origin: Option<String>,
     provider: Option<Arc<Provider>>,
     exports: Arc<Semaphore>,
+    trusted_proxies: Vec<IpAddr>,
 }
 
 /// The `Host` of a request over TLS. It can be put in a header.
@@ -168,6 +181,7 @@ impl HttpsDashboard {
                 .map(|url| url.origin().ascii_serialization()),
             provider: self.provider.clone(),
             exports: Arc::new(Semaphore::new(1)),
+            trusted_proxies: self.options.trusted_proxies.clone(),
         });
         let router = router(site);
         Ok(async move {
@@ -216,7 +230,13 @@ async fn guard(
 ) -> Result<Response, ApiError> {
     let host = check_origin(request.headers(), site.origin.as_deref())?;
     request.extensions_mut().insert(host);
-    Ok(next.run(request).await)
+    forwarded::identify_browser(&mut request, &site.trusted_proxies);
+    let mut response = next.run(request).await;
+    // Otherwise nginx delays streams, and copies downloads of volumes to its own disk.
+    response
+        .headers_mut()
+        .insert("x-accel-buffering", HeaderValue::from_static("no"));
+    Ok(response)
 }
 
 /// Rejects requests and WebSockets of other pages, including those on other ports, which `SameSite` lets through.

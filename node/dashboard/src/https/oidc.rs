@@ -14,7 +14,7 @@ use super::provider::CALLBACK;
 use super::session::Credential;
 use super::{SecureHost, Site, login};
 
-/// The longest text in a failure, in bytes. A cookie holds 4 KiB.
+/// The longest text in a failure, in bytes. A cookie holds 4 KiB, and by default nginx allows no more for all headers.
 const MAX_TEXT_BYTES: usize = 600;
 
 /// `GET /oidc/start`.
@@ -68,7 +68,7 @@ pub(super) async fn callback(
         })
         .await;
     let opened = match user {
-        Ok(user) => login::open(&site, browser, Credential::Oidc(Box::new(user)), route).await,
+        Ok(user) => login::open(&site, browser, Credential::Oidc(Arc::new(user)), route).await,
         // The gate counts and audits this as a login without a credential.
         Err(error) => {
             match authenticate(site.api.clone(), browser.clone(), None, Some(route)).await {
@@ -99,7 +99,14 @@ fn failed(site: &Site, error: &ApiError) -> Response {
         .chain([&mut failure.message])
         .chain(&mut failure.fix);
     for text in texts {
-        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        // JSON would make these longer.
+        *text = text.replace(char::is_control, " ");
+        let escapes = text
+            .bytes()
+            .take(MAX_TEXT_BYTES)
+            .filter(|byte| b"\"\\".contains(byte))
+            .count();
+        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES - escapes));
     }
     let json = serde_json::to_vec(&failure).unwrap_or_default();
     let mut response = Redirect::to("/").into_response();

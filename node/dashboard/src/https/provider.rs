@@ -8,27 +8,30 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use axum::http::{Request, header};
 use data_encoding::BASE64URL_NOPAD;
-use godwit_proto::cluster::OidcUser;
+use godwit_api::OidcClaims;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::log::Gate;
 use godwit_system::random;
 use openidconnect::core::{
-    CoreAuthenticationFlow, CoreClient, CoreJwsSigningAlgorithm as Algorithm, CoreProviderMetadata,
-    CoreUserInfoClaims,
+    CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod as AuthMethod,
+    CoreJwsSigningAlgorithm as Algorithm, CoreProviderMetadata,
 };
 use openidconnect::url::{Host, Url};
 use openidconnect::{
-    AuthorizationCode, ClientId, ClientSecret, CsrfToken, EndUserEmail, EndpointMaybeSet,
+    AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, EndpointMaybeSet,
     EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse,
     PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, Scope, SyncHttpClient, TokenResponse,
 };
 use ring::hmac;
+use serde_json::Value;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::certificate::{parse_chain, read_text};
 use super::session::lock;
-use super::{OidcOptions, invalid};
+use super::{OidcOptions, claims, invalid};
 use crate::auth::Secret;
 
 pub(super) const CALLBACK: &str = "/oidc/callback";
@@ -41,15 +44,49 @@ const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 /// The most logins that wait for the provider, in all and from one address.
 const MAX_WAITING: usize = 32;
 const MAX_WAITING_PER_ADDRESS: usize = 4;
-/// OpenID Connect Core 1.0, section 2.
-const MAX_SUBJECT_BYTES: usize = 255;
 /// Only those with a public key: with others, whoever has the client secret could sign.
-const ALGORITHMS: [Algorithm; 5] = [
+const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::RsaSsaPkcs1V15Sha256,
+    Algorithm::RsaSsaPkcs1V15Sha384,
+    Algorithm::RsaSsaPkcs1V15Sha512,
     Algorithm::RsaSsaPssSha256,
+    Algorithm::RsaSsaPssSha384,
+    Algorithm::RsaSsaPssSha512,
     Algorithm::EcdsaP256Sha256,
     Algorithm::EcdsaP384Sha384,
     Algorithm::EdDsa,
+];
+
+/// Fixes for the libraries' errors, which reach this module only as nested messages.
+const FIXES: [(&str, &str); 7] = [
+    (
+        "CaUsedAsEndEntity",
+        "replace the provider's certificate, which is marked as a CA; with `openssl req`, add `-addext basicConstraints=CA:false`",
+    ),
+    (
+        "UnknownIssuer",
+        "pass the provider's CA to the node with --oidc-ca",
+    ),
+    (
+        "unexpected issuer URI",
+        "set --oidc-issuer to the provider's exact issuer, including any final slash",
+    ),
+    (
+        "not a trusted audience",
+        "allow that audience with --oidc-trusted-audience",
+    ),
+    (
+        "Disallowed signature algorithm",
+        "select an RSA, P-256, P-384 or Ed25519 signing key at the provider",
+    ),
+    (
+        "invalid_client",
+        "check the client ID and secret, and allow client_secret_basic at the provider",
+    ),
+    (
+        "Expired",
+        "synchronize the clocks of the node and the provider",
+    ),
 ];
 
 type Client = CoreClient<
@@ -63,7 +100,7 @@ type Client = CoreClient<
 
 pub(super) struct Provider {
     issuer: IssuerUrl,
-    client_id: ClientId,
+    options: OidcOptions,
     client_secret: Option<ClientSecret>,
     redirect: RedirectUrl,
     http: Http,
@@ -72,6 +109,8 @@ pub(super) struct Provider {
     discovered: Mutex<Option<(Instant, Arc<Client>)>>,
     /// The address of each login that waits for the provider.
     waiting: Mutex<Vec<String>>,
+    /// Anybody can cause a failed login.
+    log: Mutex<Gate>,
 }
 
 /// A place in [`Provider::waiting`].
@@ -114,7 +153,8 @@ impl Provider {
         Ok(Self {
             http: Http::new(&roots, is_loopback(issuer.url())),
             issuer,
-            client_id: ClientId::new(options.client_id.clone()),
+            options: options.clone(),
+            log: Mutex::default(),
             client_secret: secret.map(ClientSecret::new),
             redirect: RedirectUrl::from_url(redirect),
             key: hmac::Key::new(hmac::HMAC_SHA256, &random::bytes::<32>()?),
@@ -133,6 +173,9 @@ impl Provider {
         let turn = self.take_turn(address)?;
         let done = tokio::task::spawn_blocking(move || {
             let result = step(&turn.0);
+            if let Err(error) = &result {
+                turn.0.warn("an OpenID Connect login failed", error);
+            }
             drop(turn);
             result
         });
@@ -157,6 +200,7 @@ impl Provider {
                 move || Nonce::new(nonce),
             )
             .add_scope(Scope::new("email".into()))
+            .add_scopes(self.options.scopes.iter().cloned().map(Scope::new))
             .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(&verifier))
             .url();
         match is_secure(&url, self.http.is_loopback) {
@@ -170,7 +214,7 @@ impl Provider {
         &self,
         cookie: &str,
         query: &HashMap<String, String>,
-    ) -> Result<OidcUser, CodedError> {
+    ) -> Result<OidcClaims, CodedError> {
         let field = |name: &str| query.get(name).map_or("", String::as_str);
         if !self.is_own(cookie, field("state"), self.began.elapsed()) {
             return Err(rejected(
@@ -189,37 +233,56 @@ impl Provider {
             .set_pkce_verifier(PkceCodeVerifier::new(self.derive("verifier", cookie)))
             .request(&self.http)
             .map_err(|error| failed("cannot get an ID token from the provider", &error))?;
-        let verifier = client.id_token_verifier().set_allowed_algs(ALGORITHMS);
+        let verifier = client
+            .id_token_verifier()
+            .set_allowed_algs(ALGORITHMS)
+            .set_other_audience_verifier_fn(|audience| {
+                self.options.trusted_audiences.contains(audience)
+            });
         let nonce = Nonce::new(self.derive("nonce", cookie));
-        let claims = tokens
+        let token = tokens
             .id_token()
-            .ok_or_else(|| rejected("the provider has sent no ID token"))?
+            .ok_or_else(|| rejected("the provider has sent no ID token"))?;
+        token
             .claims(&verifier, &nonce)
             .map_err(|error| failed("the provider's ID token is invalid", &error))?;
-        let subject = claims.subject();
-        if subject.is_empty() || !is_printable(subject) {
-            return Err(rejected("the provider's ID token has an invalid subject"));
+        // The subject may be enough.
+        let user_info = || {
+            self.user_info(&client, tokens.access_token().secret())
+                .unwrap_or_else(|error| {
+                    self.warn(
+                        "cannot get a user's email address and groups from the provider",
+                        &error,
+                    );
+                    Value::Null
+                })
+        };
+        let payload = payload(&token.to_string())
+            .ok_or_else(|| rejected("the provider's ID token is malformed"))?;
+        claims::read(&self.options, &payload, user_info).map_err(|text| rejected(&text))
+    }
+
+    fn user_info(&self, client: &Client, access_token: &str) -> io::Result<Value> {
+        let Some(url) = client.user_info_url() else {
+            return Ok(Value::Null);
+        };
+        let request = Request::get(url.as_str())
+            .header(header::ACCEPT, "application/json")
+            .header(header::AUTHORIZATION, format!("Bearer {access_token}"))
+            .body(Vec::new());
+        let response = self.http.call(request.map_err(io::Error::other)?)?;
+        match response.status().is_success() {
+            true => Ok(serde_json::from_slice(response.body())?),
+            false => Err(io::Error::other(format!("HTTP {}", response.status()))),
         }
-        let mut email = verified(claims.email(), claims.email_verified());
-        // Many providers put only the subject in the ID token.
-        if claims.email().is_none()
-            && let Ok(request) =
-                client.user_info(tokens.access_token().clone(), Some(subject.clone()))
-        {
-            let info: Result<CoreUserInfoClaims, _> = request.request(&self.http);
-            match info {
-                Ok(info) => email = verified(info.email(), info.email_verified()),
-                // The subject may be enough.
-                Err(error) => {
-                    tracing::warn!(%error, "cannot get a user's email address from the provider");
-                }
-            }
+    }
+
+    fn warn(&self, text: &str, error: &dyn fmt::Display) {
+        if lock(&self.log).pass(Instant::now()).is_some() {
+            // It can quote the browser's query, so it is shortened and escaped.
+            let error: String = error.to_string().chars().take(1000).collect();
+            tracing::warn!(?error, "{text}");
         }
-        Ok(OidcUser {
-            issuer: self.issuer.as_str().into(),
-            subject: Some(subject.as_str().into()),
-            email,
-        })
     }
 
     /// Whether this process has given `state` to the browser with `cookie`, and not too long before `now`.
@@ -251,11 +314,22 @@ impl Provider {
                     &error,
                 )
             })?;
+        let offers = |method| {
+            metadata
+                .token_endpoint_auth_methods_supported()
+                .is_some_and(|all| all.contains(&method))
+        };
+        let auth_type =
+            match offers(AuthMethod::ClientSecretPost) && !offers(AuthMethod::ClientSecretBasic) {
+                true => AuthType::RequestBody,
+                false => AuthType::BasicAuth,
+            };
         let client = CoreClient::from_provider_metadata(
             metadata,
-            self.client_id.clone(),
+            ClientId::new(self.options.client_id.clone()),
             self.client_secret.clone(),
-        );
+        )
+        .set_auth_type(auth_type);
         let client: Arc<Client> = Arc::new(client.set_redirect_uri(self.redirect.clone()));
         *lock(&self.discovered) = Some((Instant::now(), client.clone()));
         Ok(client)
@@ -350,14 +424,10 @@ fn is_loopback(url: &Url) -> bool {
     }
 }
 
-/// Users can often enter any address at a provider.
-pub(super) fn verified(email: Option<&EndUserEmail>, is_verified: Option<bool>) -> Option<String> {
-    let email = email.filter(|email| is_verified == Some(true) && is_printable(email))?;
-    Some(email.as_str().into())
-}
-
-fn is_printable(text: &str) -> bool {
-    text.len() <= MAX_SUBJECT_BYTES && !text.chars().any(char::is_control)
+/// All claims of a token. The library keeps only the standard ones.
+fn payload(token: &str) -> Option<Value> {
+    let encoded = token.split('.').nth(1)?.trim_end_matches('=');
+    serde_json::from_slice(&BASE64URL_NOPAD.decode(encoded.as_bytes()).ok()?).ok()
 }
 
 fn rejected(text: &str) -> CodedError {
@@ -365,9 +435,12 @@ fn rejected(text: &str) -> CodedError {
 }
 
 fn failed(text: &str, error: &dyn std::error::Error) -> CodedError {
-    CodedError::from_error(ErrorCode::Unauthenticated, error)
-        .causing(text)
-        .with_fix(
-            "try again, or ask an administrator to check the node's --oidc options and its clock",
-        )
+    let error = CodedError::from_error(ErrorCode::Unauthenticated, error).causing(text);
+    let known = FIXES
+        .iter()
+        .find(|(part, _)| error.causes.iter().any(|cause| cause.contains(part)));
+    error.with_fix(match known {
+        Some((_, fix)) => format!("ask an administrator to {fix}"),
+        None => "try again, or ask an administrator to check the node's --oidc options".into(),
+    })
 }

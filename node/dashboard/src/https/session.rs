@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use godwit_api::{Caller, Proof};
+use godwit_api::{Caller, OidcClaims, Proof};
 use godwit_proto::api::{Time, WhoAmI};
-use godwit_proto::cluster::OidcUser;
 use godwit_proto::codes::CodedError;
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
@@ -24,7 +23,7 @@ const MAX_SESSIONS: usize = 4096;
 /// What a user has logged in with.
 pub(super) enum Credential {
     Token(String),
-    Oidc(Box<OidcUser>),
+    Oidc(Arc<OidcClaims>),
 }
 
 impl Credential {

@@ -11,17 +11,15 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use axum::routing::get;
-use godwit_api::{Caller, LoginRoute, Proof};
+use godwit_api::{Caller, LoginRoute, OidcClaims, Proof};
 use godwit_proto::api::WhoAmI;
-use godwit_proto::cluster::OidcUser;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
-use openidconnect::EndUserEmail;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::certificate::{Certificate, generate};
-use super::provider::{LOGIN_TIME, Provider, verified};
+use super::provider::{LOGIN_TIME, Provider};
 use super::session::{Credential, IDLE_TIME, LIFETIME, MAX_PER_IDENTITY, Opened, Sessions};
 use super::{Cookies, OidcOptions, Pipes, Site, check_origin, login, parse_url, router};
 
@@ -36,8 +34,8 @@ fn provider(issuer: &str) -> Option<Provider> {
     let options = OidcOptions {
         issuer: issuer.into(),
         client_id: "godwit".into(),
-        client_secret_file: None,
-        ca: None,
+        trusted_audiences: vec!["api".into()],
+        ..OidcOptions::default()
     };
     Provider::new(&options, &parse_url("https://localhost:8443").unwrap()).ok()
 }
@@ -102,16 +100,17 @@ async fn an_oidc_session_does_not_pass_to_a_later_identity_of_its_user() {
         origin: None,
         provider: None,
         exports: Arc::new(Semaphore::new(1)),
+        trusted_proxies: Vec::new(),
     });
     let browser = Caller {
         name: "address".into(),
         source: "local".into(),
         proof: Proof::Nothing,
     };
-    let user = Credential::Oidc(Box::new(OidcUser {
+    let user = Credential::Oidc(Arc::new(OidcClaims {
         issuer: "https://login.example".into(),
-        subject: Some("ann".into()),
-        email: None,
+        subject: "ann".into(),
+        ..OidcClaims::default()
     }));
     let route = LoginRoute(Method::GET, Uri::from_static("/oidc/callback"));
     let opened = login::open(&site, &browser, user, route).await.unwrap();
@@ -198,7 +197,7 @@ fn urls_must_use_https_except_for_an_issuer_on_loopback() {
 }
 
 #[test]
-fn an_oidc_login_needs_its_own_browser_in_time_and_a_verified_address() {
+fn an_oidc_login_needs_its_own_browser_in_time() {
     let provider = provider("https://login.example").unwrap();
     let (state, now) = (provider.derive("state", "0.a"), Duration::from_secs(1));
     assert!(provider.is_own("0.a", &state, now));
@@ -213,11 +212,6 @@ fn an_oidc_login_needs_its_own_browser_in_time_and_a_verified_address() {
     ]);
     let error = provider.finish("0.a", &query).unwrap_err().to_string();
     assert!(error.contains("access_denied"), "{error}");
-
-    let email = EndUserEmail::new("ann@example.org".into());
-    assert!(verified(Some(&email), Some(true)).is_some());
-    assert_eq!(verified(Some(&email), Some(false)), None);
-    assert_eq!(verified(Some(&email), None), None);
 }
 
 #[test]

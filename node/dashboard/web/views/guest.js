@@ -55,7 +55,8 @@ export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
   /** The open console or screen, and the element that it fills. */
   let attached = null;
-  const path = `/v1/guests/${encodeURIComponent(name)}`;
+  // Not by name: a proxy may decode the slash in the name of a project's VM.
+  const path = () => `/v1/guests/${find()?.id}`;
   const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), log = serialLog(path);
   const isNamed = (one) => one.name === name || one.id === name;
   // By ID once it is known, so that the page follows a rename.
@@ -70,8 +71,8 @@ export default function guest([name, tab = 'placement']) {
     view.at = db.revision;
     try {
       // Replicas and protection depend on volumes and other nodes, so they change without a change of the VM.
-      view.current = await api.get(`${path}?stale=true`);
-      if (!isMember()) view.told = await api.get(`${path}/explain?stale=true`);
+      view.current = await api.get(`${path()}?stale=true`);
+      if (!isMember()) view.told = await api.get(`${path()}/explain?stale=true`);
       view.failure = null;
     } catch (failure) {
       view.failure = failure;
@@ -84,7 +85,7 @@ export default function guest([name, tab = 'placement']) {
   }
 
   const move = async (target) => {
-    const begun = await act('POST', `${path}/migrate`, { target: target.id });
+    const begun = await act('POST', `${path()}/migrate`, { target: target.id });
     learn('migrations', begun);
     if (begun) location.hash = to.move(begun);
   };
@@ -176,12 +177,12 @@ export default function guest([name, tab = 'placement']) {
       const place = document.querySelector('.console');
       if (place === (attached?.place ?? null)) return;
       attached?.close();
-      attached = place && { place, ...(tab === 'screen' ? openScreen(place, one) : openConsole(place, name)) };
+      attached = place && { place, ...(tab === 'screen' ? openScreen(place, one) : openConsole(place, one)) };
     },
     render() {
       const one = find();
       if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `VM ${name} not found`), h('p', {}, h('a', { href: '#/guests' }, 'All VMs')));
-      if (!asked) readUsage('guests', name);
+      if (!asked) readUsage('guests', one.id);
       asked = true;
       if (tab === 'placement' && isNamed(one)) explain();
       const used = db.usage.guests[one.id];

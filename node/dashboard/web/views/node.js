@@ -12,7 +12,7 @@ import { act, ask, button, fact, nodeState, state, stateOf, to } from '../ui.js'
 
 export default function node([name]) {
   let asked = false;
-  const charts = loadCharts(`/v1/nodes/${encodeURIComponent(name)}`);
+  const charts = loadCharts(() => `/v1/nodes/${encodeURIComponent(name)}`);
   return {
     title: name,
     render() {

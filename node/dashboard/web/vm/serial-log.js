@@ -11,10 +11,10 @@ const ESCAPES = /\x1b(?:\[[0-?]{0,64}[ -/]{0,4}[@-~]|[\]P][^\x07\x1b\n]{0,256}(?
 /** Control and format characters, such as those that reverse the text, except tabs and newlines. */
 const INVISIBLE = /[^\P{C}\t\n]/gu;
 
-/** @type {(path: string) => () => Node} */
+/** @type {(path: () => string) => () => Node} */
 export function serialLog(path) {
   let last = null, output = '';
-  const read = poller(() => `${path}/serial-log${last ? `?epoch=${last.epoch}&offset=${last.offset}` : ''}`, POLL_MS, (part) => {
+  const read = poller(() => `${path()}/serial-log${last ? `?epoch=${last.epoch}&offset=${last.offset}` : ''}`, POLL_MS, (part) => {
     // Escape sequences are removed afterwards, since one may span two responses.
     output = ((part.epoch === last?.epoch ? output : '') + part.text).slice(-MAX_LENGTH);
     last = part;

@@ -68,6 +68,14 @@ pub(super) struct Create {
         requires = "oidc_issuer"
     )]
     oidc_email: Option<String>,
+    /// A group at the provider; its members get these roles unless they have a personal identity
+    #[arg(
+        long,
+        value_name = "GROUP",
+        group = "oidc_user",
+        requires = "oidc_issuer"
+    )]
+    oidc_group: Option<String>,
     /// Write the credential to this file, which must not exist [default: stdout for a token, NAME.pem for a certificate]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -102,6 +110,7 @@ impl Create {
                 issuer: issuer.clone(),
                 subject: self.oidc_subject.clone(),
                 email: self.oidc_email.clone(),
+                group: self.oidc_group.clone(),
             });
             client = client.with_project(None);
         }

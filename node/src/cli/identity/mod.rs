@@ -197,7 +197,15 @@ impl Listed for Identity {
 
 fn facts(identity: &Identity) -> String {
     let oidc = identity.oidc.as_ref().and_then(|user| {
-        let name = user.subject.as_ref().or(user.email.as_ref())?;
+        let members = user
+            .group
+            .as_ref()
+            .map(|group| format!("members of {group}"));
+        let name = user
+            .subject
+            .as_ref()
+            .or(user.email.as_ref())
+            .or(members.as_ref())?;
         Some(format!("{name} at {}", user.issuer))
     });
     let facts = Facts::default()

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Request, header};
 use axum::routing::{get, post};
 use data_encoding::BASE64URL_NOPAD;
-use godwit_proto::cluster::OidcUser;
+use godwit_api::OidcClaims;
 use hyper::server::conn::http1;
 use hyper::service::Service;
 use hyper_util::rt::TokioIo;
@@ -60,6 +60,7 @@ impl Setup {
             origin: Some("https://localhost:8443".into()),
             provider: Some(Arc::new(provider(&issuer).unwrap())),
             exports: Arc::new(Semaphore::new(1)),
+            trusted_proxies: Vec::new(),
         });
         Self {
             site,
@@ -69,7 +70,7 @@ impl Setup {
     }
 
     /// Logs in with the token that `issue` makes of valid claims. Returns the user of the new session, or the error for the page.
-    async fn log_in(&self, issue: impl FnOnce(Value) -> String) -> Result<OidcUser, String> {
+    async fn log_in(&self, issue: impl FnOnce(Value) -> String) -> Result<OidcClaims, String> {
         let (location, cookies) = self.follow("/oidc/start", HeaderMap::new()).await;
         let url = Url::parse(&location).expect("a redirect to the provider");
         let query: HashMap<String, String> = url.query_pairs().into_owned().collect();
@@ -96,7 +97,7 @@ impl Setup {
         let Credential::Oidc(user) = &session.credential else {
             panic!("the session has an API token");
         };
-        Ok(OidcUser::clone(user))
+        Ok(OidcClaims::clone(user))
     }
 
     /// Returns where the dashboard redirects to, and the cookies that it has set, as the headers of the next request.
@@ -121,6 +122,7 @@ fn endpoints(issuer: &str, id_token: Arc<Mutex<String>>) -> Router {
         "issuer": issuer,
         "authorization_endpoint": format!("{issuer}/authorize"),
         "token_endpoint": format!("{issuer}/token"),
+        "userinfo_endpoint": format!("{issuer}/user"),
         "jwks_uri": format!("{issuer}/keys"),
         "response_types_supported": ["code"],
         "subject_types_supported": ["public"],
@@ -142,6 +144,10 @@ fn endpoints(issuer: &str, id_token: Arc<Mutex<String>>) -> Router {
             get(move || ready(document(&metadata))),
         )
         .route("/keys", get(move || ready(document(&keys))))
+        .route(
+            "/user",
+            get(|| ready(document(&json!({"sub": "ann", "groups": ["ops"]})))),
+        )
         .route("/token", post(token))
 }
 
@@ -168,7 +174,7 @@ fn unix_seconds() -> u64 {
 
 /// Checks the reason too, so that a defect of the mock cannot pass for a rejection.
 #[track_caller]
-fn assert_rejected(login: Result<OidcUser, String>, reason: &str) {
+fn assert_rejected(login: Result<OidcClaims, String>, reason: &str) {
     let error = login.expect_err(reason);
     assert!(
         error.contains("ID token is invalid") && error.contains(reason),
@@ -179,10 +185,13 @@ fn assert_rejected(login: Result<OidcUser, String>, reason: &str) {
 #[tokio::test]
 async fn an_oidc_login_needs_an_id_token_with_the_right_signature_and_claims() {
     let setup = Setup::start().await;
-    let ann = OidcUser {
+    let ann = OidcClaims {
         issuer: setup.issuer.clone(),
-        subject: Some("ann".into()),
+        subject: "ann".into(),
         email: Some("ann@example.org".into()),
+        is_email_verified: true,
+        groups: ["ops".to_owned()].into(),
+        has_too_many_groups: false,
     };
     let mut first_token = String::new();
     let login = setup.log_in(|claims| {
@@ -203,7 +212,8 @@ async fn an_oidc_login_needs_an_id_token_with_the_right_signature_and_claims() {
     for (claim, value, reason) in [
         ("iss", json!(other_issuer), "Invalid issuer"),
         ("aud", json!("other"), "Invalid audiences"),
-        ("aud", json!(["godwit", "other"]), "Invalid audiences"),
+        ("aud", json!(["godwit", "other"]), "--oidc-trusted-audience"),
+        ("aud", json!("api"), "Invalid audiences"),
         ("nonce", Value::Null, "Invalid nonce"),
         ("exp", json!(unix_seconds() - 60), "Expired"),
     ] {
@@ -214,6 +224,33 @@ async fn an_oidc_login_needs_an_id_token_with_the_right_signature_and_claims() {
         assert_rejected(login.await, reason);
     }
 
-    let login = setup.log_in(|claims| sign(PROVIDER_SEED, &claims));
+    let login = setup.log_in(|mut claims| {
+        claims["aud"] = json!(["api", "godwit"]);
+        sign(PROVIDER_SEED, &claims)
+    });
     assert_eq!(login.await, Ok(ann));
+}
+
+#[tokio::test]
+async fn the_longest_headers_fit_the_default_buffer_of_nginx() {
+    let setup = Setup::start().await;
+    let state = setup.site.provider.as_ref().unwrap().derive("state", "0.a");
+    let refusal = |text: &str| format!("/oidc/callback?state={state}&error={}", text.repeat(2000));
+    for path in ["/".into(), refusal("x"), refusal("%01"), refusal("%22")] {
+        let request = Request::get(path)
+            .header(header::HOST, "localhost:8443")
+            .header(header::COOKIE, "__Host-godwit-8443-login=0.a");
+        let server = TowerToHyperService::new(router(setup.site.clone()));
+        let response = server
+            .call(request.body(Body::empty()).unwrap())
+            .await
+            .unwrap();
+        let bytes: usize = response
+            .headers()
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len() + 4)
+            .sum();
+        // The rest of 4 KiB is for the status line, the date and a longer host name.
+        assert!(bytes < 3700, "{bytes}");
+    }
 }

@@ -64,6 +64,19 @@ pub(super) fn records() -> Vec<Sample> {
                     issuer: "https://login.example.org".into(),
                     subject: Some("1234".into()),
                     email: Some("ann@example.org".into()),
+                    group: None,
+                })),
+                None,
+            ),
+        ),
+        record(
+            "identity-oidc-group",
+            identity(
+                Credential::Oidc(Box::new(godwit_proto::cluster::OidcUser {
+                    issuer: "https://login.example.org".into(),
+                    subject: None,
+                    email: None,
+                    group: Some("ops".into()),
                 })),
                 None,
             ),

@@ -1,0 +1,124 @@
+//! The roles of a provider's users.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use serde_json::json;
+
+use super::World;
+use crate::{Caller, Connection, OidcClaims, Proof};
+
+const ISSUER: &str = "https://login.example";
+
+async fn world() -> World {
+    let world = World::with_teams().await;
+    world.fake.raise_level();
+    for (name, claim, value, role) in [
+        (
+            "reds",
+            "group",
+            "reds",
+            json!({"role": "operator", "project": "red"}),
+        ),
+        (
+            "blues",
+            "group",
+            "blues",
+            json!({"role": "operator", "project": "blue"}),
+        ),
+        ("admins", "group", "admins", json!({"role": "admin"})),
+        ("former", "group", "former", json!({"role": "admin"})),
+        ("ann", "email", "ann@example.org", json!({"role": "viewer"})),
+        ("eve", "subject", "eve", json!({"role": "viewer"})),
+    ] {
+        let oidc = json!({"issuer": ISSUER, claim: value});
+        let request = json!({"name": name, "credential": "oidc", "oidc": oidc, "roles": [role]});
+        world.post("/v1/identities", request).await.ok();
+    }
+    world.revoke("former").await;
+    world.revoke("eve").await;
+    world
+}
+
+fn claims(subject: &str, groups: &str) -> OidcClaims {
+    OidcClaims {
+        issuer: format!("{ISSUER}/"),
+        subject: subject.into(),
+        email: Some(format!("{subject}@example.org")),
+        is_email_verified: true,
+        groups: groups.split_whitespace().map(Into::into).collect(),
+        has_too_many_groups: false,
+    }
+}
+
+fn logged_in(world: &World, user: OidcClaims) -> World {
+    let connection = Connection::internal(Caller {
+        name: "address".into(),
+        source: "local".into(),
+        proof: Proof::Oidc(Arc::new(user)),
+    });
+    World {
+        fake: world.fake.clone(),
+        router: world.router.clone().layer(Extension(connection)),
+    }
+}
+
+#[tokio::test]
+async fn a_user_has_the_roles_of_a_personal_identity_or_else_of_all_groups() {
+    let world = world().await;
+    let unverified = |user| OidcClaims {
+        is_email_verified: false,
+        ..user
+    };
+    let foreign = OidcClaims {
+        issuer: "https://other.example".into(),
+        ..claims("bob", "admins")
+    };
+    for (user, expected) in [
+        (
+            claims("bob", "reds blues former other"),
+            Ok(("user bob (bob@example.org)", 2)),
+        ),
+        (unverified(claims("bob", "reds")), Ok(("user bob", 1))),
+        (claims("ann", "admins reds"), Ok(("identity ann", 1))),
+        (claims("eve", "admins"), Err("was revoked")),
+        (
+            unverified(claims("ann", "admins")),
+            Err("not verified the address ann@example.org"),
+        ),
+        (
+            claims("bob", "former Admins"),
+            Err("your groups are Admins, former"),
+        ),
+        (claims("admins", ""), Err("sent no groups")),
+        (foreign, Err("no identity exists")),
+    ] {
+        let answer = logged_in(&world, user).get("/v1/whoami").await;
+        match expected {
+            Ok((name, roles)) => {
+                let caller = answer.ok();
+                assert_eq!(caller["name"], name);
+                assert_eq!(caller["roles"].as_array().unwrap().len(), roles);
+            }
+            Err(reason) => assert!(
+                answer.status == 401 && answer.error().contains(reason),
+                "{answer:?}"
+            ),
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_change_is_checked_against_the_group_that_allows_it() {
+    let world = world().await;
+    let bob = logged_in(&world, claims("bob", "reds blues"));
+    let create = |name| bob.post("/v1/guests", json!({"name": name}));
+    create("red/one").await.ok();
+    create("blue/one").await.ok();
+    create("default/one").await.refused(403, 82);
+    world.revoke("reds").await;
+    assert!(create("red/two").await.status.is_client_error());
+    create("blue/two").await.ok();
+    let actor = world.fake.state().events().last().unwrap().actor.clone();
+    assert_eq!(actor, "user bob (bob@example.org)");
+}
