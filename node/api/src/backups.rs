@@ -1,6 +1,6 @@
 //! The interface of the daemon to the API for backups, jobs and the content of VMs.
 
-use godwit_backup::Id;
+use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api::{BackupList, CreateBackupTarget, GuestAgent, JobProgress, VmDefinition};
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::CodedError;
@@ -15,6 +15,13 @@ pub trait Backups: Send + Sync + 'static {
         &self,
         request: CreateBackupTarget,
     ) -> BoxFuture<'_, Result<TargetAccess, CodedError>>;
+
+    /// Checks that new credentials open a target's repository, and stores them on this node. Returns the secret's digest.
+    fn register_credentials(
+        &self,
+        target: TargetId,
+        credentials: S3Credentials,
+    ) -> BoxFuture<'_, Result<[u8; 32], CodedError>>;
 
     /// The backups in a repository.
     fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>>;

@@ -57,7 +57,8 @@ pub enum Error {
         operation: &'static str,
         /// The object.
         path: String,
-        /// The HTTP status, if there was a response.
+        /// The standard HTTP status for the cause, if there was a response: 401 for invalid credentials, 403 for a denied
+        /// permission and 507 for a full bucket, whichever status the service uses.
         status: Option<u16>,
         /// The server's message, or that of the connection.
         reason: String,
@@ -96,7 +97,12 @@ impl Error {
                 _ => "check that the target is mounted and writable on every node",
             },
             Self::S3 {
-                status: Some(400..500),
+                status: Some(401), ..
+            } => {
+                "check the credentials; replace those of an existing target with `godwit backup target set-credentials`"
+            }
+            Self::S3 {
+                status: Some(300..408 | 409..429),
                 ..
             } => {
                 "check the bucket, the region, the credentials and their permissions, and this node's clock"

@@ -39,7 +39,7 @@ pub use prune::Pruned;
 pub use reader::Reader;
 pub use repository::Repository;
 pub use snapshot::Snapshot;
-pub use store::{Location, S3Credentials};
+pub use store::{Location, Retries, S3Credentials};
 pub use tree::StoredFile;
 pub use verify::Verified;
 pub use writer::{Chunk, DiskPlan, Parent, Source, Writer, WrittenDisk, chunk_bytes};

@@ -289,6 +289,7 @@ impl Workload {
                 password: TARGET.into(),
                 access_key: None,
                 secret_key: None,
+                session_token: None,
             };
             api.with_timeout(TARGET_TIMEOUT).create(&request).wait()?;
         }

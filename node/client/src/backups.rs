@@ -3,7 +3,8 @@
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
     CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RestoreBackup, RestoreRetainedCopy,
-    RetainedCopy, Rollback, SetGuestAgent, Snapshot, VerifyBackups, Volume, Written,
+    RetainedCopy, Rollback, SetGuestAgent, SetTargetCredentials, Snapshot, VerifyBackups, Volume,
+    Written,
 };
 use hyper::Method;
 
@@ -63,6 +64,16 @@ impl Client {
     /// Backs up a VM.
     pub fn create_backup(&self, guest: &str, request: &CreateBackup) -> Call<Written<Job>> {
         self.action::<Guest, _>(Method::POST, guest, "backups")
+            .json(request)
+    }
+
+    /// Replaces the S3 credentials of a target.
+    pub fn set_backup_target_credentials(
+        &self,
+        target: &str,
+        request: &SetTargetCredentials,
+    ) -> Call<Written<BackupTarget>> {
+        self.action::<BackupTarget, _>(Method::PUT, target, "credentials")
             .json(request)
     }
 

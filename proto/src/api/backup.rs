@@ -55,12 +55,36 @@ pub struct CreateBackupTarget {
     /// Its secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_key: Option<String>,
+    /// The session token of temporary credentials. It requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_token: Option<String>,
 }
 
 impl fmt::Debug for CreateBackupTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CreateBackupTarget")
             .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// `PUT /v1/backup-targets/{backup-target}/credentials`: the new S3 credentials of a target.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetTargetCredentials {
+    /// The ID of the access key.
+    pub access_key: String,
+    /// Its secret.
+    pub secret_key: String,
+    /// The session token of temporary credentials. It requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_token: Option<String>,
+}
+
+impl fmt::Debug for SetTargetCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SetTargetCredentials")
             .finish_non_exhaustive()
     }
 }

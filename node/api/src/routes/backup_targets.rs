@@ -2,11 +2,16 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_backup::S3Credentials;
 use godwit_backup::calendar::time_zone;
 use godwit_control_plane::feature_level::requirement;
 use godwit_control_plane::state::check_volume_name;
-use godwit_proto::api::{self, CreateBackupSchedule, CreateBackupTarget, Named, label_map, labels};
-use godwit_proto::cluster::{BackupCommand, BackupSchedule, BackupTarget, Command, SchedulePlan};
+use godwit_proto::api::{
+    self, CreateBackupSchedule, CreateBackupTarget, Named, SetTargetCredentials, label_map, labels,
+};
+use godwit_proto::cluster::{
+    BackupCommand, BackupSchedule, BackupTarget, Command, SchedulePlan, TargetAccess,
+};
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{Busy, Disk, FeatureLevel, InUse, NotFound, TimedOut};
 use godwit_proto::id::{ScheduleId, TargetId};
@@ -14,9 +19,9 @@ use godwit_system::random;
 
 use super::super::collection::{Collection, Deletable};
 use super::super::error::ApiError;
-use super::super::extract::{Json, NoQuery};
+use super::super::extract::{Json, Name, NoQuery};
 use super::super::idempotency::Requester;
-use super::super::openapi::{Routes, creates};
+use super::super::openapi::{Routes, changes, creates};
 use super::super::schedule::next_run;
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
@@ -107,6 +112,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post("/v1/backup-targets", create_target, creates::<api::BackupTarget>("createBackupTarget", "Creates a backup target."))
         .note("If a target with this name and the same repository exists, its location and credentials are replaced.")
         .fails(&[Disk, Busy, TimedOut, FeatureLevel])
+        .put("/v1/backup-targets/{backup-target}/credentials", set_credentials, changes::<api::BackupTarget>("setBackupTargetCredentials", "Replaces the S3 credentials of a backup target."))
+        .note("They must be able to read the repository. A running job switches to them when the server rejects its own.")
+        .fails(&[Disk, Busy, TimedOut, FeatureLevel])
         .list_objects::<BackupSchedule>("Lists backup schedules.")
         .show_object::<BackupSchedule>("Shows a backup schedule.")
         .delete_object::<BackupSchedule>("Deletes a backup schedule. Its backups are kept.")
@@ -135,10 +143,16 @@ async fn create_target(
             "endpoint, region and keys are only for an s3:// location, and access_key requires secret_key",
         ));
     }
+    if request.session_token.is_some() && request.access_key.is_none() {
+        return Err(ApiError::invalid(
+            "session_token requires access_key and secret_key",
+        ));
+    }
     // Every replica keeps the request's digest, against which guesses of the secrets could be tested.
     let asked = requester.request(&CreateBackupTarget {
         password: String::new(),
         secret_key: None,
+        session_token: None,
         ..request.clone()
     });
     let (id, name) = (TargetId::from_bytes(random::id()?), request.name.clone());
@@ -157,6 +171,7 @@ async fn create_target(
             .with_fix("upgrade all nodes")
             .into());
     }
+    check_token(&api, request.session_token.as_deref())?;
     time.lift();
     let access = Box::new(api.cluster.register_target(request).await?);
     let put = |_: &Scoped<'_>| {
@@ -169,6 +184,69 @@ async fn create_target(
     let applied = api.commit(&asked, 0, put).await?;
     Ok(api
         .written_object::<BackupTarget>(StatusCode::CREATED, applied)
+        .await)
+}
+
+/// An older node would drop the token, and all of its backups would fail.
+fn check_token(api: &Api, token: Option<&str>) -> Result<(), CodedError> {
+    match api.look(|state| token.is_none() || state.has_level_4()) {
+        true => Ok(()),
+        false => Err(CodedError::new(
+            FeatureLevel,
+            "a session token requires feature level 4 on every node",
+        )
+        .with_fix("upgrade all nodes, or use permanent credentials")),
+    }
+}
+
+async fn set_credentials(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetTargetCredentials>,
+) -> Result<Response, ApiError> {
+    // Without the secrets, as when a target is created.
+    let asked = requester.request(&request.access_key);
+    api.refresh(false).await?;
+    let target = api.look(|state| state.resolve::<BackupTarget>(&name).cloned())?;
+    if !target.access.location.starts_with("s3://") {
+        return Err(ApiError::invalid(
+            "only a target with an s3:// location has credentials",
+        ));
+    }
+    check_token(&api, request.session_token.as_deref())?;
+    time.lift();
+    let credentials = S3Credentials {
+        access_key: request.access_key,
+        secret_key: request.secret_key,
+        session_token: request.session_token,
+    };
+    let secret_digest = api
+        .cluster
+        .register_credentials(target.id, credentials)
+        .await?;
+    let with_secret = |target: &BackupTarget| TargetAccess {
+        secret_digest,
+        ..target.access.clone()
+    };
+    let put = |state: &Scoped<'_>| {
+        if with_secret(state.resolve::<BackupTarget>(&name)?) != with_secret(&target) {
+            return Err(
+                CodedError::new(Busy, "the target's location was changed meanwhile")
+                    .with_fix("try again"),
+            );
+        }
+        Ok(Decision::again(Command::Backup(BackupCommand::PutTarget {
+            id: target.id,
+            name: target.meta.name.clone(),
+            access: Box::new(with_secret(&target)),
+        })))
+    };
+    let applied = api.commit(&asked, 0, put).await?;
+    Ok(api
+        .written_object::<BackupTarget>(StatusCode::OK, applied)
         .await)
 }
 

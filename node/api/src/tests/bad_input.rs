@@ -300,6 +300,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             json!({"name": "t", "location": "s3://b/p", "region": "r", "password": "p"}),
         ),
         (
+            "PUT",
+            "/v1/backup-targets/t/credentials",
+            json!({"access_key": "a", "secret_key": "s", "session_token": "t"}),
+        ),
+        (
             "POST",
             "/v1/backup-schedules",
             json!({"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}),

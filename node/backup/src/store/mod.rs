@@ -8,13 +8,14 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::s3::Retries;
 use crate::{Error, Id};
 
 /// The largest file that is read whole. restic's packs have at most 128 MiB and one blob.
 const MAX_FILE_BYTES: u64 = 512 << 20;
 
 /// Where a repository is.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Location {
     /// An absolute path, or `s3://BUCKET/PATH`.
     pub url: String,
@@ -24,6 +25,9 @@ pub struct Location {
     pub region: Option<String>,
     /// The credentials for S3.
     pub credentials: Option<S3Credentials>,
+    /// How failed S3 requests are repeated.
+    #[serde(skip)]
+    pub retries: Retries,
 }
 
 /// The credentials for an S3 server.
@@ -33,6 +37,9 @@ pub struct S3Credentials {
     pub access_key: String,
     /// Its secret.
     pub secret_key: String,
+    /// The session token of temporary credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_token: Option<String>,
 }
 
 impl fmt::Debug for S3Credentials {
@@ -50,6 +57,7 @@ impl Location {
             endpoint: None,
             region: None,
             credentials: None,
+            retries: Retries::default(),
         }
     }
 

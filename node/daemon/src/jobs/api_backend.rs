@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use godwit_api::{Backups, BoxFuture, Stream};
-use godwit_backup::Id;
+use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api::{BackupList, CreateBackupTarget, GuestAgent, JobProgress, VmDefinition};
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::CodedError;
@@ -25,6 +25,14 @@ impl Backups for ApiBackend {
         request: CreateBackupTarget,
     ) -> BoxFuture<'_, Result<TargetAccess, CodedError>> {
         Box::pin(self.0.jobs.register(request))
+    }
+
+    fn register_credentials(
+        &self,
+        target: TargetId,
+        credentials: S3Credentials,
+    ) -> BoxFuture<'_, Result<[u8; 32], CodedError>> {
+        Box::pin(self.0.jobs.register_credentials(target, credentials))
     }
 
     fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>> {

@@ -160,6 +160,9 @@ impl Jobs {
                     let obstacle = self.clone_image(job, index, &mut workspace).await?;
                     worker.send(&obstacle).await?;
                 }
+                Report::Question(Question::Location) => {
+                    worker.send(&self.current_location(job).await).await?;
+                }
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }

@@ -21,6 +21,8 @@ pub(super) const SLOW_COPY_BYTES: u64 = 32 << 20;
 pub(super) enum Order {
     /// Open or create a repository. The result is its ID and its key.
     Connect(Location, String),
+    /// Only open a repository.
+    Check(Access),
     /// The result is a `BackupList`.
     List(Access),
     /// The result is a `VmDefinition`.
@@ -116,6 +118,8 @@ pub(super) enum Report {
 pub(super) enum Question {
     /// What has changed since the backup with this point? The answer is an `Option` of [`KnownChanges`].
     ChangesSince(String),
+    /// The server has rejected the credentials. The answer is an `Option` of the target's current `Location`.
+    Location,
     /// The disks are read, from the capture with this number. The answer is an `Option` of the backup's point. There is no
     /// answer if what was read is not valid.
     MayCommit(Option<u32>),

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_backup::{Location, MasterKey, S3Credentials};
+use godwit_backup::{Location, MasterKey, Retries, S3Credentials};
 use godwit_control_plane::state::State;
 use godwit_proto::api::CreateBackupTarget;
-use godwit_proto::cluster::{BackupTarget, Node, TargetAccess};
+use godwit_proto::cluster::{BackupTarget, Job, Node, TargetAccess};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, TargetId};
 use godwit_proto::peer::DataRequest;
@@ -41,6 +41,7 @@ impl Jobs {
                 .map(|(access_key, secret_key)| S3Credentials {
                     access_key,
                     secret_key,
+                    session_token: request.session_token,
                 });
         let mut access = TargetAccess {
             location: request.location,
@@ -54,12 +55,37 @@ impl Jobs {
         (access.repository, key) = self
             .query(&Order::Connect(location, request.password))
             .await?;
-        let secret = serde_json::to_string(&Secret { key, credentials }).map_err(other_error)?;
+        access.secret_digest = self.store(&Secret { key, credentials })?;
+        Ok(access)
+    }
+
+    /// Stores a secret with a target's key and new credentials, if they open its repository. Returns its digest.
+    pub(super) async fn register_credentials(
+        &self,
+        target: TargetId,
+        credentials: S3Credentials,
+    ) -> Result<[u8; 32], CodedError> {
+        let mut access = self.access(target).await?;
+        access.location.credentials = Some(credentials.clone());
+        let secret = Secret {
+            key: access.key.clone(),
+            credentials: Some(credentials),
+        };
+        self.query::<()>(&Order::Check(access)).await?;
+        self.store(&secret)
+    }
+
+    fn store(&self, secret: &Secret) -> Result<[u8; 32], CodedError> {
+        let secret = serde_json::to_string(secret).map_err(other_error)?;
         block_in_place(|| self.storage.store_backup_secret(&secret))?;
-        Ok(TargetAccess {
-            secret_digest: Storage::secret_digest(&secret),
-            ..access
-        })
+        Ok(Storage::secret_digest(&secret))
+    }
+
+    /// The location of a job's target, with the latest credentials. Without it, the job fails with the server's error.
+    pub(super) async fn current_location(&self, job: &Job) -> Option<Location> {
+        // Without a quorum, this node's state is the best that there is.
+        let _ = self.log.linearize().await;
+        Some(self.access(job.task.target()?).await.ok()?.location)
     }
 
     pub(super) async fn access(&self, target: TargetId) -> Result<Access, CodedError> {
@@ -99,6 +125,7 @@ impl Jobs {
             endpoint: access.endpoint.clone(),
             region: access.region.clone(),
             credentials,
+            retries: Retries::default(),
         })
     }
 

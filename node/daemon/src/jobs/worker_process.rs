@@ -13,7 +13,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::block_in_place;
 
-use super::protocol::{JobError, Order, Report};
+use super::protocol::{JobError, Order, Question, Report};
 use super::{Jobs, other_error};
 use crate::vms::processes::Guests;
 
@@ -99,11 +99,14 @@ impl Worker {
         }
     }
 
-    /// The result of an order that asks no questions.
+    /// The result of an order that is not part of a job.
     pub(super) async fn result<T: DeserializeOwned>(&mut self) -> Result<T, CodedError> {
         loop {
-            if let Report::Done(value) = self.receive().await? {
-                return serde_json::from_value(value).map_err(other_error);
+            match self.receive().await? {
+                Report::Done(value) => return serde_json::from_value(value).map_err(other_error),
+                // The order has the credentials that it is meant to use.
+                Report::Question(Question::Location) => self.send(&None::<()>).await?,
+                _ => {}
             }
         }
     }

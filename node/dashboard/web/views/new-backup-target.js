@@ -6,7 +6,7 @@ import { entry, form, nameEntry, text } from '../form.js';
 import { say } from '../ui.js';
 
 const SECRET = { type: 'password', autocomplete: 'new-password' };
-const S3_FIELDS = ['endpoint', 'region', 'access_key', 'secret_key'];
+const S3_FIELDS = ['endpoint', 'region', 'access_key', 'secret_key', 'session_token'];
 
 /** @returns {{title: string, render: () => Node}} */
 export default function newBackupTarget() {
@@ -36,6 +36,7 @@ export default function newBackupTarget() {
           entry('Region', text(values, 'region', { placeholder: 'us-east-1' })),
           entry('Access key', text(values, 'access_key', { required: Boolean(values.secret_key) })),
           entry('Secret key', text(values, 'secret_key', { ...SECRET, required: Boolean(values.access_key) })),
+          entry('Session token', text(values, 'session_token', SECRET), 'Only for temporary credentials'),
         ] : null)),
   };
 }

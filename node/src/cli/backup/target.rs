@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use godwit_backup::{Location, S3Credentials};
-use godwit_proto::api::{BackupTarget, CreateBackupTarget};
+use godwit_backup::{Location, Retries, S3Credentials};
+use godwit_proto::api::{BackupTarget, CreateBackupTarget, SetTargetCredentials};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::encoding;
 
@@ -30,6 +30,13 @@ pub(super) enum Command {
         #[command(flatten)]
         repository: RepositoryArgs,
     },
+    /// Replace the S3 credentials of a target with $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and $AWS_SESSION_TOKEN
+    ///
+    /// This does not need the password. Running jobs continue with the new credentials.
+    SetCredentials {
+        /// Target name or ID
+        target: String,
+    },
     /// List targets
     #[command(visible_alias = "ls")]
     List,
@@ -46,8 +53,8 @@ pub(super) enum Command {
 /// Where a repository is, and how to open it.
 #[derive(Args, Debug)]
 pub(in super::super) struct RepositoryArgs {
-    /// s3://BUCKET/PATH, with credentials from $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY; or a directory, which for a
-    /// target must be the same on every node
+    /// s3://BUCKET/PATH, with credentials from $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and $AWS_SESSION_TOKEN; or a
+    /// directory, which for a target must be the same on every node
     location: String,
     /// File with the password of the repository, or - for stdin
     #[arg(long, value_name = "FILE")]
@@ -76,7 +83,9 @@ impl Command {
                     endpoint,
                     region,
                     credentials,
+                    ..
                 } = repository.location()?;
+                let session_token = credentials.clone().and_then(|keys| keys.session_token);
                 let (access_key, secret_key) = credentials
                     .map(|keys| (keys.access_key, keys.secret_key))
                     .unzip();
@@ -88,11 +97,30 @@ impl Command {
                     password: repository.password()?,
                     access_key,
                     secret_key,
+                    session_token,
                 };
                 let created = session.change(session.client.create(&request))?;
                 session.done(
                     &created,
                     &format!("created backup target {name}; keep its password outside the cluster"),
+                )
+            }
+            Self::SetCredentials { target } => {
+                let keys = credentials()?.ok_or_else(incomplete_credentials)?;
+                let request = SetTargetCredentials {
+                    access_key: keys.access_key,
+                    secret_key: keys.secret_key,
+                    session_token: keys.session_token,
+                };
+                let target = session.find::<BackupTarget>(target, Purpose::Use)?;
+                let changed = session.change(
+                    session
+                        .client
+                        .set_backup_target_credentials(&target, &request),
+                )?;
+                session.done(
+                    &changed,
+                    &format!("replaced the credentials of backup target {target}"),
                 )
             }
             Self::List => list(session, session.client.list::<BackupTarget>()),
@@ -126,13 +154,40 @@ fn usage(text: String, fix: &str) -> CodedError {
     CodedError::new(ErrorCode::Usage, text).with_fix(fix)
 }
 
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// The S3 credentials in the environment; `None` for anonymous access.
+fn credentials() -> Result<Option<S3Credentials>, CodedError> {
+    match [
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "AWS_SESSION_TOKEN",
+    ]
+    .map(variable)
+    {
+        [Some(access_key), Some(secret_key), session_token] => Ok(Some(S3Credentials {
+            access_key,
+            secret_key,
+            session_token,
+        })),
+        [None, None, None] => Ok(None),
+        _ => Err(incomplete_credentials()),
+    }
+}
+
+fn incomplete_credentials() -> CodedError {
+    usage(
+        "the S3 credentials are missing or incomplete".into(),
+        "set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+    )
+}
+
 impl RepositoryArgs {
     pub(in super::super) fn location(&self) -> Result<Location, CodedError> {
-        let (url, variable) = (&self.location, |name| {
-            std::env::var(name).ok().filter(|value| !value.is_empty())
-        });
+        let url = &self.location;
         if url.starts_with("s3://") {
-            let keys = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
             return Ok(Location {
                 url: url.clone(),
                 endpoint: self
@@ -144,10 +199,8 @@ impl RepositoryArgs {
                     .clone()
                     .or_else(|| variable("AWS_REGION"))
                     .or_else(|| variable("AWS_DEFAULT_REGION")),
-                credentials: keys.map(|(access_key, secret_key)| S3Credentials {
-                    access_key,
-                    secret_key,
-                }),
+                credentials: credentials()?,
+                retries: Retries::default(),
             });
         }
         // restic's locations, such as `sftp:host:/path`, must not become local directories.

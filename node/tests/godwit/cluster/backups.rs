@@ -225,6 +225,18 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     assert!(String::from_utf8_lossy(&create("wrong").stderr).contains("credentials"));
     let created = create(S3Server::CREDENTIALS[1].1);
     assert!(created.status.success(), "{created:?}");
+    // The rejected credentials come last, and must not replace the working ones.
+    for (secret, works) in [(S3Server::CREDENTIALS[1].1, true), ("wrong", false)] {
+        let mut command = cluster.lab.operator_command(0);
+        command
+            .args(["backup", "target", "set-credentials", "offsite"])
+            .envs(S3Server::CREDENTIALS);
+        let replaced = command
+            .env("AWS_SECRET_ACCESS_KEY", secret)
+            .output()
+            .unwrap();
+        assert_eq!(replaced.status.success(), works, "{replaced:?}");
+    }
 
     // The guest's region comes last, behind more data than the worker can hold.
     let image = cluster.lab.dir().join("data.raw");

@@ -1,6 +1,6 @@
 //! The backups of the fake cluster.
 
-use godwit_backup::Id;
+use godwit_backup::{Id, S3Credentials};
 use godwit_proto::api;
 use godwit_proto::cluster::TargetAccess;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -27,6 +27,14 @@ impl Backups for Fake {
             secret_digest: [0; 32],
         };
         Box::pin(async { Ok(access) })
+    }
+
+    fn register_credentials(
+        &self,
+        _: TargetId,
+        _: S3Credentials,
+    ) -> BoxFuture<'_, Result<[u8; 32], CodedError>> {
+        Box::pin(async { Ok([1; 32]) })
     }
 
     fn list_backups(&self, _: TargetId) -> BoxFuture<'_, Result<api::BackupList, CodedError>> {

@@ -6,6 +6,7 @@ mod disks;
 mod output;
 mod repository;
 mod space;
+mod target;
 mod template;
 
 use std::io::{self, BufRead, BufReader, Write};
@@ -24,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 pub use super::protocol::coded;
-use super::protocol::{Access, JobError, Order, Question, Report};
+use super::protocol::{JobError, Order, Question, Report};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the work may take to stop and release its lock, once the daemon has hung up.
@@ -36,6 +37,8 @@ const NICENESS: i32 = 10;
 struct Daemon {
     socket: Mutex<UnixStream>,
     messages: Mutex<mpsc::Receiver<String>>,
+    /// Held from a question until its answer, which another thread could otherwise receive.
+    asking: Mutex<()>,
     is_gone: AtomicBool,
     progress: Mutex<(JobProgress, Instant)>,
 }
@@ -57,16 +60,15 @@ pub fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn open(access: Access) -> Result<Repository, JobError> {
-    Ok(Repository::open(&access.location, access.key)?)
-}
-
 fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
+    let timeout = target::retry_timeout(&order);
+    let open = |access| target::open(daemon, access, timeout);
     Ok(match order {
         Order::Connect(location, password) => {
             let (repository, _) = Repository::open_or_create(&location, &password)?;
             json!((repository.id(), repository.key()))
         }
+        Order::Check(access) => open(access).map(|_| Value::Null)?,
         Order::List(access) => json!(repository::list(&open(access)?)?),
         Order::Describe(access, backup) => json!(repository::describe(&open(access)?, backup)?),
         Order::Forget(access, backup) => json!(repository::forget(&open(access)?, backup)?),
@@ -110,6 +112,7 @@ impl Daemon {
         let daemon = Arc::new(Self {
             socket: socket.into(),
             messages: messages.into(),
+            asking: Mutex::default(),
             is_gone: AtomicBool::new(false),
             progress: Mutex::new((JobProgress::default(), Instant::now())),
         });
@@ -143,6 +146,7 @@ impl Daemon {
     }
 
     fn ask<T: DeserializeOwned>(&self, question: Question) -> Result<T, JobError> {
+        let _asking = locked(&self.asking);
         self.send(&Report::Question(question));
         self.receive()
     }

@@ -1,16 +1,24 @@
-//! A repository in an S3 bucket.
+//! A repository in an S3 bucket. Credentials are always given: no file or metadata service is searched for them.
 
+mod response;
+mod retry;
+
+use std::cell::Cell;
 use std::io::Read;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rusty_s3::actions::ListObjectsV2;
-use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use data_encoding::BASE64;
+use md5::{Digest, Md5};
+use rusty_s3::{Bucket, S3Action, UrlStyle};
 use ureq::http::Response;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
+use self::response::{Page, interpret};
+pub use self::retry::Retries;
+use self::retry::{Attempt, Session};
 use super::{Folder, Location, MAX_FILE_BYTES, Store};
 use crate::{Error, Id};
 
@@ -20,16 +28,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server may be silent. A slow one has [`REQUEST_TIMEOUT`] for a pack, which needs 10 KB/s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(30);
-/// The pauses double, and add up to 13 s.
-const ATTEMPTS: u32 = 8;
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// At 1,000 packs per page, this is 1.5 PiB.
 const MAX_PAGES: usize = 100_000;
 
 pub(super) struct S3 {
     agent: Agent,
     bucket: Bucket,
-    credentials: Option<Credentials>,
+    session: Session,
     /// Empty, or ends with a slash.
     prefix: String,
 }
@@ -72,12 +77,10 @@ impl S3 {
             url.and_then(|url| Bucket::new(url, style, name.to_owned(), region.to_owned()).ok());
         let invalid =
             "the endpoint must be a URL such as https://s3.example.com:9000, and the region a name";
-        let credentials = location.credentials.as_ref();
         Ok(Self {
-            agent: agent(endpoint.starts_with("https:")),
+            agent: agent(!endpoint.starts_with("http:")),
             bucket: bucket.ok_or_else(|| Error::Location(invalid.into()))?,
-            credentials: credentials
-                .map(|keys| Credentials::new(&keys.access_key, &keys.secret_key)),
+            session: Session::new(location),
             prefix: parts.iter().flat_map(|part| [*part, "/"]).collect(),
         })
     }
@@ -87,51 +90,24 @@ impl S3 {
         &self,
         operation: &'static str,
         path: &str,
-        send: impl Fn(&str) -> Result<Response<Body>, ureq::Error>,
+        send: impl Fn(&str, &Attempt) -> Result<Response<Body>, ureq::Error>,
     ) -> Result<Option<Vec<u8>>, Error> {
         let key = format!("{}{path}", self.prefix);
-        let mut attempt = 0;
-        loop {
-            let response =
-                send(&key)
-                    .map_err(|error| error.to_string())
-                    .and_then(|mut response| {
-                        let mut body = Vec::new();
-                        let read = response
-                            .body_mut()
-                            .as_reader()
-                            .take(MAX_FILE_BYTES)
-                            .read_to_end(&mut body);
-                        read.map(|_| (response.status().as_u16(), body))
-                            .map_err(|error| error.to_string())
-                    });
-            let (status, reason) = match response {
-                Ok((200..300, body)) => return Ok(Some(body)),
-                // The range begins past the end of the object.
-                Ok((416, _)) => return Ok(Some(Vec::new())),
-                Ok((404, body)) if element(&body, "Code") == "NoSuchKey" => return Ok(None),
-                Ok((status, body)) => {
-                    let reason = format!(
-                        "HTTP {status} {} {}",
-                        element(&body, "Code"),
-                        element(&body, "Message")
-                    );
-                    (Some(status), reason.trim_end().to_owned())
-                }
-                Err(reason) => (None, reason),
-            };
-            attempt += 1;
-            if attempt == ATTEMPTS || !matches!(status, None | Some(408 | 429 | 500 | 502..=504)) {
-                let path = format!("s3://{}/{key}", self.bucket.name());
-                return Err(Error::S3 {
-                    operation,
-                    path,
-                    status,
-                    reason,
-                });
-            }
-            std::thread::sleep(FIRST_PAUSE * (1 << (attempt - 1)));
-        }
+        let result = self.session.repeat(|attempt| {
+            let (head, body) = send(&key, attempt)?.into_parts();
+            let mut bytes = Vec::new();
+            body.into_reader()
+                .take(MAX_FILE_BYTES)
+                .read_to_end(&mut bytes)
+                .map_err(ureq::Error::from)?;
+            interpret(head.status.as_u16(), &head.headers, bytes)
+        });
+        result.map_err(|failure| Error::S3 {
+            operation,
+            path: format!("s3://{}/{key}", self.bucket.name()),
+            status: failure.status,
+            reason: failure.reason,
+        })
     }
 
     fn invalid(&self, operation: &'static str, path: &str, reason: &str) -> Error {
@@ -171,42 +147,46 @@ fn agent(uses_tls: bool) -> Agent {
         .new_agent()
 }
 
-/// The text of an element of an error response, shortened to fit into a message.
-fn element(body: &[u8], name: &str) -> String {
-    let body = String::from_utf8_lossy(&body[..body.len().min(4096)]);
-    let text = body
-        .split_once(&format!("<{name}>"))
-        .and_then(|(_, rest)| rest.split('<').next());
-    text.unwrap_or_default()
-        .chars()
-        .filter(|c| !c.is_control())
-        .take(200)
-        .collect()
-}
-
 impl Store for S3 {
     fn create(&self) -> Result<(), Error> {
         Ok(())
     }
 
     fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        let stored = self.request("write", path, |key| {
-            let url = self
-                .bucket
-                .put_object(self.credentials.as_ref(), key)
-                .sign(SIGNATURE_LIFETIME);
-            self.agent.put(url.as_str()).send(bytes)
+        // Object Lock requires a checksum, and this is the one that all services know.
+        let checksum = BASE64.encode(&Md5::digest(bytes));
+        let was_repeated = Cell::new(false);
+        let stored = self.request("write", path, |key, attempt| {
+            let mut action = self.bucket.put_object(attempt.credentials.as_ref(), key);
+            action
+                .headers_mut()
+                .insert("content-md5", checksum.as_str());
+            let mut request = self.agent.put(action.sign(SIGNATURE_LIFETIME).as_str());
+            // A server that rejects an upload closes the connection, and its reason is lost unless we wait for it.
+            if attempt.is_repeated && !bytes.is_empty() {
+                was_repeated.set(true);
+                request = request.header("expect", "100-continue");
+            }
+            request.header("content-md5", checksum.as_str()).send(bytes)
         });
-        stored?
-            .map(drop)
-            .ok_or_else(|| self.invalid("write", path, "HTTP 404"))
+        match stored {
+            // Only the response to an earlier attempt was lost, and the bucket does not allow overwriting.
+            Err(Error::S3 {
+                status: Some(403), ..
+            }) if was_repeated.get() && self.get(path, None).is_ok_and(|found| found == bytes) => {
+                Ok(())
+            }
+            stored => stored?
+                .map(drop)
+                .ok_or_else(|| self.invalid("write", path, "HTTP 404")),
+        }
     }
 
     fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
-        let found = self.request("read", path, |key| {
+        let found = self.request("read", path, |key, attempt| {
             let url = self
                 .bucket
-                .get_object(self.credentials.as_ref(), key)
+                .get_object(attempt.credentials.as_ref(), key)
                 .sign(SIGNATURE_LIFETIME);
             let request = self.agent.get(url.as_str());
             match &range {
@@ -227,26 +207,24 @@ impl Store for S3 {
         let path = format!("{}/", folder.name());
         let (mut files, mut token) = (Vec::new(), None::<String>);
         for _ in 0..MAX_PAGES {
-            let page = self.request("list", &path, |prefix| {
-                let mut action = self.bucket.list_objects_v2(self.credentials.as_ref());
-                action.with_prefix(prefix);
+            let page = self.request("list", &path, |prefix, attempt| {
+                // A listing is a GET of the bucket itself.
+                let mut action = self.bucket.get_object(attempt.credentials.as_ref(), "");
+                let query = action.query_mut();
+                query.insert("list-type", "2");
+                query.insert("encoding-type", "url");
+                query.insert("prefix", prefix);
                 if let Some(token) = &token {
-                    action.with_continuation_token(token.as_str());
+                    query.insert("continuation-token", token.as_str());
                 }
                 self.agent
                     .get(action.sign(SIGNATURE_LIFETIME).as_str())
                     .call()
             });
-            let page =
-                ListObjectsV2::parse_response(&String::from_utf8_lossy(&page?.unwrap_or_default()));
-            let page =
-                page.map_err(|_| self.invalid("list", &path, "the response is not an S3 listing"))?;
-            for object in page.contents {
-                if let Some(Ok(id)) = object.key.rsplit('/').next().map(str::parse) {
-                    files.push((id, object.size.unwrap_or(u64::MAX)));
-                }
-            }
-            match page.next_continuation_token {
+            let page = Page::parse(&page?.unwrap_or_default(), folder)
+                .map_err(|reason| self.invalid("list", &path, reason))?;
+            files.extend(page.files);
+            match page.next {
                 None => return Ok(files),
                 next if next == token => break,
                 next => token = next,
@@ -256,10 +234,10 @@ impl Store for S3 {
     }
 
     fn remove(&self, path: &str) -> Result<(), Error> {
-        let removed = self.request("remove", path, |key| {
+        let removed = self.request("remove", path, |key, attempt| {
             let url = self
                 .bucket
-                .delete_object(self.credentials.as_ref(), key)
+                .delete_object(attempt.credentials.as_ref(), key)
                 .sign(SIGNATURE_LIFETIME);
             self.agent.delete(url.as_str()).call()
         });
