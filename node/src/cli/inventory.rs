@@ -23,6 +23,8 @@ use super::vm::ssh_user;
 
 /// The variables of [`Reach::variables`] that are paths.
 const PATH_VARIABLES: [&str; 3] = ["GODWIT_IDENTITY", "GODWIT_SOCKET", "GODWIT_TOKEN_FILE"];
+/// What Ansible takes for the control machine or for a group.
+const RESERVED_NAMES: [&str; 3] = ["localhost", "all", "ungrouped"];
 /// How long the proxy waits for the SSH server of a guest that is still booting.
 const BOOT_WAIT_SECONDS: u32 = 60;
 
@@ -55,7 +57,9 @@ struct Host {
     #[serde(skip_serializing_if = "Option::is_none")]
     ansible_ssh_common_args: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ansible_user: Option<String>,
+    godwit_user: Option<String>,
+    #[serde(flatten)]
+    extra_args: BTreeMap<String, String>,
 }
 
 impl Inventory {
@@ -99,7 +103,8 @@ fn hosts(session: &Session, program: &str) -> Result<BTreeMap<String, Host>, Cod
             continue;
         };
         let mut host = Host::new(&vm.id, &vm.name, &node.name, vm.labels.clone())?;
-        if vm.networks.iter().any(|nic| nic.address.is_some()) {
+        // Without a NIC, its name could only lead to another machine.
+        if vm.networks.is_empty() || vm.networks.iter().any(|nic| nic.address.is_some()) {
             host.connect_through(program);
         }
         // Finding the user takes a request for the image, which many VMs share.
@@ -108,8 +113,9 @@ fn hosts(session: &Session, program: &str) -> Result<BTreeMap<String, Host>, Cod
             vm.labels.get(ssh_user::IMAGE_LABEL).cloned(),
         ];
         let user = users.entry((host.godwit_project.clone(), labels));
-        host.ansible_user
-            .clone_from(user.or_insert_with(|| ssh_user::default(session, &vm)));
+        if let Some(user) = user.or_insert_with(|| ssh_user::default(session, &vm)) {
+            host.default_to_user(user);
+        }
         hosts.insert(host.name(), host);
     }
     Ok(hosts)
@@ -159,14 +165,17 @@ impl Host {
             godwit_labels: labels,
             ansible_host: None,
             ansible_ssh_common_args: None,
-            ansible_user: None,
+            godwit_user: None,
+            extra_args: BTreeMap::new(),
         })
     }
 
     /// `web`, or `web.red` in a project. Ansible uses host names as file names, so they cannot have a slash.
     fn name(&self) -> String {
         match self.godwit_project.as_str() {
-            project_name::DEFAULT => self.godwit_name.clone(),
+            project_name::DEFAULT if !RESERVED_NAMES.contains(&self.godwit_name.as_str()) => {
+                self.godwit_name.clone()
+            }
             project => format!("{}.{project}", self.godwit_name),
         }
     }
@@ -185,6 +194,19 @@ impl Host {
         names
             .map(|name| name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"))
             .collect()
+    }
+
+    /// `ansible_user` would override `-u` and `remote_user`. Ansible puts those before these options, and ssh takes the first.
+    fn default_to_user(&mut self, user: &str) {
+        let option = format!("-o User={}", shell::word(user));
+        self.godwit_user = Some(user.into());
+        if let Some(common) = &mut self.ansible_ssh_common_args {
+            *common = format!("{common} {option}");
+        } else {
+            // The common arguments stay free for a jump host.
+            let names = ["ssh", "scp", "sftp"].map(|tool| format!("ansible_{tool}_extra_args"));
+            self.extra_args = names.map(|name| (name, option.clone())).into();
+        }
     }
 
     fn connect_through(&mut self, program: &str) {
@@ -261,6 +283,36 @@ mod tests {
             "project_red": {"hosts": ["web.red"]},
         });
         assert_eq!(listed, groups);
+    }
+
+    #[test]
+    fn a_vm_overrides_neither_a_name_nor_the_user_of_ansible() {
+        for (name, expected) in [
+            ("localhost", "localhost.default"),
+            ("all", "all.default"),
+            ("ungrouped", "ungrouped.default"),
+            ("red/localhost", "localhost.red"),
+        ] {
+            assert_eq!(host(name, &[]).name(), expected);
+        }
+        for (is_nat, variable) in [
+            (true, "ansible_ssh_common_args"),
+            (false, "ansible_sftp_extra_args"),
+        ] {
+            let mut host = host("web", &[]);
+            if is_nat {
+                host.connect_through("godwit");
+            }
+            host.default_to_user("debian");
+            let variables = json!(host);
+            assert!(variables["ansible_user"].is_null());
+            assert!(
+                variables[variable]
+                    .as_str()
+                    .unwrap()
+                    .ends_with("-o User=debian")
+            );
+        }
     }
 
     #[test]
