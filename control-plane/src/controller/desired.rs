@@ -97,6 +97,11 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
             } else {
                 guest.tuning.limits.cpu_permille
             },
+            // So would a low weight on a busy host.
+            cpu_weight: match guest.tuning.limits.cpu_weight {
+                ..ResourceLimits::DEFAULT_CPU_WEIGHT if is_migrating => 0,
+                weight => weight,
+            },
             ..guest.tuning.limits
         },
         aborted: Some(aborted).filter(|aborted| *aborted > epoch),

@@ -26,6 +26,7 @@ mod cluster;
 mod command;
 mod disk_copy;
 mod drain_plan;
+mod exposure;
 mod feature_level;
 mod fencing;
 mod guest;

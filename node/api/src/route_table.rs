@@ -103,7 +103,7 @@ fn of_guests(routes: Routes) -> Routes {
                 "`labels` replaces all labels of the VM, so include the labels you want to \
                  keep.",
             )
-            .fails(&[Conflict, NoRoomForNodeLoss, Unschedulable]),
+            .fails(&[Conflict, InUse, NoRoomForNodeLoss, Unschedulable]),
         )
         .get(
             "/v1/guests/{guest}/explain",

@@ -235,9 +235,13 @@ impl Api {
             let Decision { command, again } = self.look(decide)?;
             decisions += 1;
             let id = asked.id(step);
-            // The state checks this again. Here it keeps denied commands out of the log.
-            self.look(|state| state.authorize(&self.access.grants, &command))
-                .map_err(|refusal| refusal.to_coded_error())?;
+            self.look(|state| {
+                state.note_for_audit(&command);
+                // The state checks this again. Here it keeps denied commands out of the log.
+                let allowed = state.authorize(&self.access.grants, &command);
+                allowed.map_err(|refusal| refusal.to_coded_error())?;
+                state.check_exposure(&command)
+            })?;
             let identity = self.look(|state| self.access.identity_for(state, &command));
             let proposed = self
                 .cluster
@@ -283,6 +287,11 @@ impl Api {
     ) -> Response {
         let written = |seen: Option<(T, Vec<String>)>| {
             let (object, warnings) = seen.unzip();
+            // These are about the whole cluster, and name the VMs of any project.
+            let mut warnings = warnings
+                .filter(|_| !self.access.is_member())
+                .unwrap_or_default();
+            self.look(|state| warnings.extend(state.notices()));
             Written {
                 revision: applied.revision.get(),
                 id: self
@@ -290,10 +299,7 @@ impl Api {
                     .id()
                     .unwrap_or_else(|| applied.object.kind().into()),
                 object,
-                // Warnings are about the whole cluster, and name the VMs of any project.
-                warnings: warnings
-                    .filter(|_| !self.access.is_member())
-                    .unwrap_or_default(),
+                warnings,
             }
         };
         if !self.has_applied(applied.revision).await {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use godwit_proto::api::PROJECT;
+use godwit_proto::api::{ALLOW_OPEN, PROJECT};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
@@ -23,6 +23,7 @@ pub struct Client {
     pub(crate) timeout: Duration,
     /// `None` sends each request exactly once.
     pub(crate) retry_for: Option<Duration>,
+    allows_open: bool,
     authorization: Option<Secret>,
     project: Option<Arc<str>>,
 }
@@ -56,6 +57,7 @@ impl Client {
             shared: Arc::new(shared),
             timeout: DEFAULT_TIMEOUT,
             retry_for: Some(Duration::ZERO),
+            allows_open: false,
             authorization: None,
             project: None,
         }
@@ -90,6 +92,15 @@ impl Client {
         }
     }
 
+    /// The same client, whose requests may take the last security group from a VM. By default, that is rejected.
+    #[must_use]
+    pub fn allowing_open(&self, allows_open: bool) -> Self {
+        Self {
+            allows_open,
+            ..self.clone()
+        }
+    }
+
     /// The same client, which sends an API token with every request. On a socket, the caller then has only the token's
     /// rights. `ApiToken::to_tls` in `godwit-peers` builds the configuration for [`Endpoint::tls`].
     #[must_use]
@@ -116,6 +127,9 @@ impl Client {
         let value = |text: &str| {
             HeaderValue::from_str(text).map_err(|error| SendError::Request(error.into()))
         };
+        if self.allows_open {
+            headers.insert(ALLOW_OPEN, HeaderValue::from_static("true"));
+        }
         if let Some(Secret(text)) = &self.authorization {
             let mut authorization = value(text)?;
             authorization.set_sensitive(true);

@@ -161,13 +161,20 @@ fn table(records: &[AuditRecord]) -> String {
     ]);
     for record in records {
         let code = record.code.map(|code| format!(" ({code})"));
+        let object = record.object.iter().cloned();
+        let destination = record.destination.iter().map(|text| format!("-> {text}"));
+        let roles = record.roles.iter().map(|text| format!("(roles: {text})"));
         table.row(vec![
             local_time(record.at),
             record.node.clone(),
             record.actor.clone(),
             record.source.clone(),
             format!("{} {}", record.method, record.path),
-            record.object.clone().unwrap_or_default(),
+            object
+                .chain(destination)
+                .chain(roles)
+                .collect::<Vec<_>>()
+                .join(" "),
             format!("{}{}", sign(&record.outcome), code.unwrap_or_default()),
         ]);
     }
@@ -218,6 +225,8 @@ mod tests {
             method: "POST".into(),
             path: format!("/{number}"),
             project: None,
+            destination: None,
+            roles: None,
             object: Some("web\u{1b}[2J\n".into()),
             outcome: AuditOutcome::Succeeded,
             code: None,

@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::by_name;
 use super::confirm::Confirm;
 use super::find::Purpose;
+use super::security_group::AllowOpen;
 use super::session::{Reach, Session, print};
 use super::table::{Facts, Table};
 
@@ -44,6 +45,8 @@ pub(super) trait Managed: Listed + Debug {
     const SHOW: Option<Show<Self>> = None;
     /// Appended to the message after a deletion.
     const AFTER_DELETE: &str = "";
+    /// Whether `delete` has `--allow-open`.
+    const FILTERS_VMS: bool = false;
 
     /// The kind's other subcommands, such as `create`. They come first in the help.
     type Commands: Subcommand + Debug;
@@ -83,7 +86,7 @@ enum Command<T: Managed> {
     Own(T::Commands),
     List,
     Show(String, Show<T>),
-    Delete(String, Confirm),
+    Delete(String, Confirm, AllowOpen),
 }
 
 impl<T: Managed> ResourceArgs<T> {
@@ -96,10 +99,10 @@ impl<T: Managed> ResourceArgs<T> {
                 let text = |object: &T| (show.facts)(object).to_string();
                 session.show(session.client.show(&name), text)
             }
-            Command::Delete(name, confirm) => {
+            Command::Delete(name, confirm, open) => {
                 let (kind, name) = (T::KIND, session.find::<T>(name, Purpose::End)?);
                 confirm.ask(&format!("Delete {kind} {name}?"))?;
-                let deleted = session.client.delete::<T>(&name).raw().wait()?;
+                let deleted = session.change(open.client(session).delete::<T>(&name))?;
                 session.done(
                     &deleted,
                     &format!("deleted {kind} {name}{}", T::AFTER_DELETE),
@@ -123,6 +126,11 @@ impl<T: Managed> Subcommand for Command<T> {
                 .arg(name.clone())
         });
         let delete = Confirm::augment_args(clap::Command::new("delete").arg(name));
+        let delete = if T::FILTERS_VMS {
+            AllowOpen::augment_args(delete)
+        } else {
+            delete
+        };
         T::Commands::augment_subcommands(parent)
             .subcommand(list.visible_alias("ls"))
             .subcommands(show)
@@ -150,7 +158,14 @@ impl<T: Managed> FromArgMatches for Command<T> {
             (Some(("list", _)), _) => Self::List,
             (Some(("show", matches)), Some(show)) => Self::Show(name(matches), show),
             (Some(("delete", matches)), _) => {
-                Self::Delete(name(matches), Confirm::from_arg_matches(matches)?)
+                let open = T::FILTERS_VMS
+                    .then(|| AllowOpen::from_arg_matches(matches))
+                    .transpose()?;
+                Self::Delete(
+                    name(matches),
+                    Confirm::from_arg_matches(matches)?,
+                    open.unwrap_or_default(),
+                )
             }
             _ => Self::Own(T::Commands::from_arg_matches(matches)?),
         })

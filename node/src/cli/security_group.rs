@@ -1,6 +1,7 @@
 //! `godwit security-group`.
 
 use clap::{ArgGroup, Args, Subcommand};
+use godwit_client::Client;
 use godwit_proto::api::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
 use godwit_proto::cluster::InboundRule;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -30,6 +31,20 @@ Examples:
 pub(super) enum Command {
     Create(Create),
     Set(Set),
+}
+
+/// The option of the commands that can take a VM out of its groups.
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub(super) struct AllowOpen {
+    /// Proceed even if a VM loses its last security group, and then accepts all traffic
+    #[arg(long)]
+    allow_open: bool,
+}
+
+impl AllowOpen {
+    pub(super) fn client(self, session: &Session) -> Client {
+        session.client.allowing_open(self.allow_open)
+    }
 }
 
 /// Create a security group
@@ -68,6 +83,8 @@ pub(super) struct Set {
     /// Remove this rule; repeatable
     #[arg(long, value_name = "RULE")]
     remove: Vec<InboundRule>,
+    #[command(flatten)]
+    open: AllowOpen,
 }
 
 impl Create {
@@ -101,7 +118,11 @@ impl Set {
             rules: Some(with_rules(rules, &self.allow)),
             revision: Some(group.revision),
         };
-        let changed = session.change(session.client.set_security_group(&group.id, &request))?;
+        let changed = session.change(
+            self.open
+                .client(session)
+                .set_security_group(&group.id, &request),
+        )?;
         session.done(&changed, &format!("changed security group {}", group.name))
     }
 }
@@ -110,10 +131,11 @@ impl Managed for SecurityGroup {
     const HELP: Help = Help {
         about: "Manage security groups, which control the inbound traffic of VMs",
         list: "List security groups",
-        delete: "Delete a security group; a VM without any group accepts all traffic from its project",
+        delete: "Delete a security group",
         placeholder: "GROUP",
         name: "Security group name or ID",
     };
+    const FILTERS_VMS: bool = true;
     const SHOW: Option<Show<Self>> = Some(Show {
         help: "Show a security group and its rules",
         facts,

@@ -43,6 +43,12 @@ pub struct AuditRecord {
     /// The name of the first object that the request named.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
+    /// Where the object was copied, moved or started, such as `VM blue/copy` or `node alpha`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
+    /// The roles that the request gave to an identity, such as `viewer admin:red`, or `none`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<String>,
     /// How the request ended.
     pub outcome: AuditOutcome,
     /// The error code.

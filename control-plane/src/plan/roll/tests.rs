@@ -597,3 +597,12 @@ fn a_node_is_not_restored_before_the_reboot_of_a_resumed_or_aborted_roll() {
         }
     }
 }
+
+#[test]
+fn an_upgrade_continues_if_a_user_stops_the_vm_whose_turn_it_is() {
+    let mut world = World::upgrading();
+    world.until(|world| !world.roll().vms.is_empty());
+    world.tick();
+    world.cluster.observe(ObservedState::Stopped).unwrap();
+    assert_eq!(world.finish(), None);
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     Guest, MigrationPhase, ObservedState, Owner, RollDecision, RollNode, RollStep as Step,
-    VmUpgradeStep, limits,
+    RunIntent, VmUpgradeStep, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
@@ -209,6 +209,11 @@ impl Round<'_> {
 
     fn follow_vm(&mut self, id: GuestId) -> Outcome {
         let (state, name) = (self.state, self.vm_name(id));
+        if self.is_turned_off(id) {
+            let step = VmUpgradeStep::Skipped("it was stopped".into());
+            self.decide(RollDecision::AdvanceVm(id, step));
+            return Ok(());
+        }
         let Some((guest, migration)) = state
             .guest(id)
             .zip(state.migration(upgrade_migration_id(self.roll.id, id)))
@@ -252,6 +257,14 @@ impl Round<'_> {
         Ok(())
     }
 
+    /// Whether its user has stopped or deleted a VM, which must not end the upgrade of all others.
+    fn is_turned_off(&self, id: GuestId) -> bool {
+        self.state.guest(id).is_none_or(|vm| {
+            vm.intent == RunIntent::Stopped
+                && !matches!(vm.observed.state, ObservedState::Failed(_))
+        })
+    }
+
     fn finish(&mut self) -> Outcome {
         let down = self.safety.nodes.values().filter(|node| !node.is_up);
         let down: Vec<&str> = down.map(|node| node.name.as_str()).collect();
@@ -265,7 +278,7 @@ impl Round<'_> {
             .roll
             .vms
             .iter()
-            .filter(|(_, step)| *step != VmUpgradeStep::Upgraded);
+            .filter(|(id, step)| *step != VmUpgradeStep::Upgraded && !self.is_turned_off(*id));
         upgrade_result(
             &down,
             &skipped.map(|(id, _)| self.vm_name(*id)).collect::<Vec<_>>(),

@@ -4,9 +4,9 @@ use godwit_proto::cluster::AccessRole::{self, Admin, Operator};
 use godwit_proto::cluster::{
     AccessCommand, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest, GuestCommand,
     GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
-    MigrationCommand, Network, NewGuest, NicFilter, NodeCommand, ObjectRef, PublishedPort,
-    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RetentionChange, RuleKind,
-    SecurityGroupCommand, Task, project_name,
+    MigrationCommand, Network, NetworkAttachment, NewGuest, NicFilter, NodeCommand, ObjectRef,
+    PublishedPort, RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits,
+    RetentionChange, RuleKind, SecurityGroupCommand, Task, project_name,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::Kernel;
@@ -41,8 +41,16 @@ impl State {
     /// Checks that `grants` allow a command.
     ///
     /// # Errors
-    /// [`Refusal::Denied`].
+    /// [`Refusal::Denied`], or [`Refusal::Busy`] if a member would delay maintenance.
     pub fn authorize(&self, grants: &[Grant], command: &Command) -> Result<(), Refusal> {
+        self.check_roles(grants, command)?;
+        match Grant::role_in(grants, None) >= Some(Operator) {
+            true => Ok(()),
+            false => self.check_effects(command),
+        }
+    }
+
+    pub(super) fn check_roles(&self, grants: &[Grant], command: &Command) -> Result<(), Refusal> {
         let author = Author {
             state: self,
             grants,
@@ -153,7 +161,7 @@ impl Author<'_> {
     fn guest(&self, command: &GuestCommand) -> Result<(), Refusal> {
         let operates = |guest: &GuestId| self.operates(ObjectRef::Guest(*guest));
         match command {
-            GuestCommand::Create(new) => self.new_guest(new),
+            GuestCommand::Create(new) => self.new_guest(new, None),
             GuestCommand::Update {
                 guest, template, ..
             } => operates(guest).and_then(|()| self.edit(*guest, template)),
@@ -224,7 +232,8 @@ impl Author<'_> {
         self.template(wanted, &self.templates(guest).collect::<Vec<_>>())
     }
 
-    fn new_guest(&self, new: &NewGuest) -> Result<(), Refusal> {
+    /// A clone may boot from the same host files as its `original`.
+    fn new_guest(&self, new: &NewGuest, original: Option<GuestId>) -> Result<(), Refusal> {
         self.creates(&new.name)?;
         let GuestTuning {
             pinned,
@@ -241,7 +250,14 @@ impl Author<'_> {
             limits.cpu_weight > ResourceLimits::DEFAULT_CPU_WEIGHT,
             "raising a VM's CPU weight",
         )?;
-        self.template(&new.template, &[])
+        let original = original
+            .and_then(|id| self.state.guest(id))
+            .filter(|_| self.state.has_level_4());
+        let given = original.map(|vm| GuestTemplate {
+            networks: Vec::new(),
+            ..vm.template.clone()
+        });
+        self.template(&new.template, given.as_ref().as_slice())
     }
 
     fn ports(
@@ -292,11 +308,11 @@ impl Author<'_> {
             .iter()
             .any(|now| (&now.boot, &now.firmware) == (boot, &wanted.firmware));
         self.shared(names_file && !is_known, "using a file of the host")?;
-        for nic in wanted
-            .networks
-            .iter()
-            .filter(|nic| !known.iter().any(|now| now.networks.contains(nic)))
-        {
+        for nic in &wanted.networks {
+            let mut given = known.iter().flat_map(|now| &now.networks);
+            if given.any(|old| old == nic || self.state.has_level_4() && is_tightened(old, nic)) {
+                continue;
+            }
             let is_nat = self
                 .state
                 .network(nic.network)
@@ -325,7 +341,8 @@ impl Author<'_> {
             BackupCommand::CreateJob(_, task) => {
                 task.guest()
                     .map_or(Ok(()), |guest| self.operates(ObjectRef::Guest(guest)))?;
-                task.new_guest().map_or(Ok(()), |new| self.new_guest(new))?;
+                task.new_guest()
+                    .map_or(Ok(()), |new| self.new_guest(new, task.guest()))?;
                 match &**task {
                     Task::Template { image, .. } => self.creates(image),
                     Task::Verify { .. } | Task::Prune { .. } => self.needs(THIS, Operator, None),
@@ -358,4 +375,11 @@ impl Author<'_> {
         };
         self.needs(THIS, Admin, project)
     }
+}
+
+/// Whether `new` is the NIC `old` with at least its filters.
+fn is_tightened(old: &NetworkAttachment, new: &NetworkAttachment) -> bool {
+    (&old.id, old.network, old.mac) == (&new.id, new.network, new.mac)
+        && (new.filter.anti_spoofing || !old.filter.anti_spoofing)
+        && (new.filter.host_isolation || !old.filter.host_isolation)
 }

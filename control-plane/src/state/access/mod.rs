@@ -1,6 +1,8 @@
 //! Identities, roles, projects and quotas (`docs/spec/access.md`).
 
 mod authorize;
+mod copies;
+mod effects;
 mod identities;
 mod oidc;
 mod projects;
@@ -22,7 +24,11 @@ impl State {
     ) -> Result<(), Refusal> {
         if let Some(identity) = context.identity {
             let grants = &self.active_identity(identity, context.now)?.grants;
-            self.authorize(grants, command)?;
+            match self.has_level_4() {
+                true => self.authorize(grants, command)?,
+                // An old entry must keep its result, so only the API checks the effects.
+                false => self.check_roles(grants, command)?,
+            }
             if Grant::role_in(grants, None).is_none() {
                 self.check_share(command)?;
             }

@@ -15,6 +15,7 @@ mod guest_control;
 mod hardware_change;
 mod images;
 mod jobs;
+mod member_effects;
 mod migration_resize;
 pub(crate) mod moved_volumes;
 mod offline_migration;

@@ -43,7 +43,7 @@ pub async fn authenticate(
         request.extensions_mut().insert(route);
     }
     if let Some(token) = token {
-        // The gate would take any other text for a missing token instead of an invalid one.
+        // Other text may not fit in a header, and the gate must still reject it.
         let is_token = token.starts_with(ApiToken::PREFIX)
             && token.bytes().all(|byte| byte.is_ascii_graphic());
         let token = if is_token { token } else { ApiToken::PREFIX };

@@ -6,7 +6,7 @@ use axum::extract::{MatchedPath, Request, State as Of};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use godwit_proto::api::{AuditOutcome, AuditRecord, FEATURE_LEVEL, PROJECT};
+use godwit_proto::api::{ALLOW_OPEN, AuditOutcome, AuditRecord, FEATURE_LEVEL, PROJECT};
 use godwit_proto::cluster::{AccessRole, FeatureLevel, Project, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -68,6 +68,8 @@ pub(crate) async fn admit(
         path: shorten(uri.path()),
         project: None,
         object: None,
+        destination: None,
+        roles: None,
         outcome,
         code: None,
         revision: None,
@@ -97,6 +99,10 @@ pub(crate) async fn admit(
     let mut access = Access::none(gate.cluster.clone());
     (access.basis, access.grants, access.role) = (login.basis, login.grants, need.role());
     access.knows_level_4 = client_level(request.headers()) >= Some(FeatureLevel::OPERATIONS);
+    access.allows_open = request
+        .headers()
+        .get(ALLOW_OPEN)
+        .is_some_and(|value| value == "true");
     let named = request
         .headers()
         .get(PROJECT)
@@ -141,7 +147,7 @@ pub(crate) async fn admit(
                 ..begun.clone()
             });
         }
-        gate.cluster.audit(AuditRecord {
+        access.audit(AuditRecord {
             at: now().into(),
             outcome,
             code: code.map(ErrorCode::exit_code),

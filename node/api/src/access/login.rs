@@ -164,13 +164,22 @@ pub(super) async fn log_in(
     })
 }
 
-/// Any other authorization is ignored, as it was before tokens existed.
+/// The token that the caller has tried to send; empty if the header is malformed, so that a mistake never leaves it with
+/// the rights of its connection. Only `Basic` is ignored: a proxy that asks for a password passes that on.
 fn token(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, token) = headers
-        .get(header::AUTHORIZATION)?
-        .to_str()
-        .ok()?
-        .split_once(' ')?;
-    (scheme.eq_ignore_ascii_case("bearer") && token.trim_start().starts_with(ApiToken::PREFIX))
-        .then_some(token)
+    let values = headers.get_all(header::AUTHORIZATION).into_iter();
+    let mut attempts = values
+        .map(|value| {
+            value
+                .to_str()
+                .ok()
+                .and_then(|text| text.split_once(' '))
+                .unwrap_or_default()
+        })
+        .filter(|(scheme, text)| {
+            !scheme.eq_ignore_ascii_case("basic") || text.contains(ApiToken::PREFIX)
+        });
+    let (scheme, token) = attempts.next()?;
+    let is_well_formed = scheme.eq_ignore_ascii_case("bearer") && attempts.next().is_none();
+    Some(if is_well_formed { token } else { "" })
 }

@@ -6,7 +6,9 @@
 //!
 //! The state checks the roles again when it applies a command.
 
+mod audit_details;
 pub(super) mod dashboard;
+mod exposure;
 mod gate;
 mod login;
 mod policy;
@@ -65,6 +67,11 @@ pub(super) struct Access {
     saw_quorum: Mutex<Instant>,
     /// What is written when this is dropped, so that a client cannot avoid the audit log by disconnecting.
     record: Mutex<Option<AuditRecord>>,
+    /// The project in which the request creates a copy.
+    receiving_project: Mutex<Option<String>>,
+    /// See [`godwit_proto::api::ALLOW_OPEN`].
+    allows_open: bool,
+    notices: Mutex<exposure::Notices>,
 }
 
 impl Access {
@@ -79,6 +86,9 @@ impl Access {
             role: AccessRole::Admin,
             saw_quorum: Mutex::new(Instant::now()),
             record: Mutex::default(),
+            receiving_project: Mutex::default(),
+            allows_open: false,
+            notices: Mutex::default(),
         }
     }
 
@@ -224,7 +234,7 @@ impl Access {
 impl Drop for Access {
     fn drop(&mut self) {
         if let Some(record) = lock(&self.record).take() {
-            self.cluster.audit(AuditRecord {
+            self.audit(AuditRecord {
                 at: now().into(),
                 ..record
             });

@@ -90,10 +90,17 @@ impl<'a> Scoped<'a> {
             (ObjectRef::Project(_), _) => access.role_in(project).is_some(),
             (_, Some(project)) => access.sees_project(project),
             _ if !access.is_member() => true,
-            (ObjectRef::Network(id), _) => self
+            (ObjectRef::Network(id), _) => {
+                self
                 .state
                 .network(id)
-                .is_some_and(|network| network.bridge == Network::NAT_BRIDGE),
+                .is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
+                // An operator has connected one of the member's VMs to it.
+                || self.state.guests().any(|vm| {
+                    let pending = vm.controls.change.iter().flat_map(|change| &change.wanted.networks);
+                    vm.template.networks.iter().chain(pending).any(|nic| nic.network == id) && self.sees(vm)
+                })
+            }
             _ => matches!(
                 object,
                 ObjectRef::Settings

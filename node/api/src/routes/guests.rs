@@ -238,14 +238,20 @@ pub(in super::super) async fn stop(
     let stop = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         let (guest, expected) = (guest.id, Some(guest.meta.revision));
-        let command = match query.grace.filter(|_| state.has_level_4()) {
-            Some(grace_seconds) => GuestCommand::StopWithin {
+        if let Some(grace_seconds) = query.grace {
+            let within = Command::Guest(GuestCommand::StopWithin {
                 guest,
                 grace_seconds,
                 expected,
-            },
-            None => GuestCommand::Stop { guest, expected },
-        };
+            });
+            if state.has_level_4() {
+                return Ok(Decision::again(within));
+            }
+            // The grace period in the actor has the same effect.
+            let allowed = state.authorize(&state.access.grants, &within);
+            allowed.map_err(|refusal| refusal.to_coded_error())?;
+        }
+        let command = GuestCommand::Stop { guest, expected };
         Ok(Decision::again(Command::Guest(command)))
     };
     let stopped = api.commit(&asked, 0, stop).await;

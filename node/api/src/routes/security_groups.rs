@@ -2,10 +2,13 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_network::tap_filter::{MAX_SERVICE_PORTS, is_enforced, service_ports};
 use godwit_proto::api::{self, CreateSecurityGroup, SetSecurityGroup, labels};
-use godwit_proto::cluster::{Command, InboundRule, SecurityGroup, SecurityGroupCommand};
+use godwit_proto::cluster::{
+    Applied, Command, InboundRule, SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource,
+};
 use godwit_proto::codes::CodedError;
-use godwit_proto::codes::ErrorCode::{Conflict, FeatureLevel, NotFound, RequestInvalid};
+use godwit_proto::codes::ErrorCode::{Conflict, FeatureLevel, InUse, NotFound, RequestInvalid};
 use godwit_proto::id::{Revision, SecurityGroupId};
 use godwit_system::random;
 
@@ -34,8 +37,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .list_objects::<SecurityGroup>("Lists security groups.")
         .show_object::<SecurityGroup>("Shows a security group.")
         .delete_object::<SecurityGroup>("Deletes a security group.")
-        .note("A VM that is left without a group accepts all traffic from its project again.")
-        .fails(&[FeatureLevel])
+        .note("If it is the last group of a VM, this needs the header `Godwit-Allow-Open: true`.")
+        .fails(&[InUse, FeatureLevel])
         .post(
             "/v1/security-groups",
             create,
@@ -51,7 +54,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
                 "Replaces the rules of a security group, or the labels that select its VMs.",
             ),
         )
-        .fails(&[Conflict, FeatureLevel])
+        .fails(&[Conflict, InUse, FeatureLevel])
 }
 
 async fn create(
@@ -69,8 +72,7 @@ async fn create(
     });
     let asked = requester.request(&request);
     let applied = api.commit(&asked, 0, |_| Ok(Decision::again(command.clone())));
-    let response = api.written_object::<SecurityGroup>(StatusCode::CREATED, applied.await?);
-    Ok(response.await)
+    Ok(written(&api, StatusCode::CREATED, applied.await?).await)
 }
 
 async fn set(
@@ -90,8 +92,32 @@ async fn set(
         };
         Ok(Decision::once(Command::SecurityGroup(update)))
     });
-    let response = api.written_object::<SecurityGroup>(StatusCode::OK, applied.await?);
-    Ok(response.await)
+    Ok(written(&api, StatusCode::OK, applied.await?).await)
+}
+
+/// Responds with a warning for each rule whose source does not keep others out (FWL-10).
+async fn written(api: &Api, status: StatusCode, applied: Applied) -> Response {
+    let warn = |state: &Scoped<'_>, group: &SecurityGroup| {
+        for rule in group
+            .rules
+            .iter()
+            .filter(|rule| rule.source != TrafficSource::Any)
+        {
+            let Traffic::Udp(first, last) = rule.traffic else {
+                continue;
+            };
+            if !is_enforced(first, last) {
+                state.access.warn(format!(
+                    "rule {rule} does not keep other sources from UDP ports 68, 546, or 32768 and above, where replies arrive; \
+                     to protect a service on a high port, name at most {MAX_SERVICE_PORTS} such ports in a rule"
+                ));
+            } else if service_ports(first, last).is_some() && !state.has_level_4() {
+                state.access.warn(format!("nodes that have not been upgraded do not enforce rule {rule} on ports 32768 and above"));
+            }
+        }
+        Vec::new()
+    };
+    api.written_object_with(status, applied, warn).await
 }
 
 fn parse_rules(texts: &[String]) -> Result<Vec<InboundRule>, CodedError> {

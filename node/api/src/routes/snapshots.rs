@@ -3,19 +3,21 @@
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::plan::{check_room, check_room_to_start};
 use godwit_control_plane::state::JobPlace;
 use godwit_proto::api::{
     self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, GuestAgent,
     Rollback,
 };
 use godwit_proto::cluster::{
-    BackupCommand, Command, ObjectRef, RunIntent, Task, VmSnapshot, Volume,
+    AccessRole, BackupCommand, Command, GuestCommand, GuestControl, ObjectRef, RunIntent, Task,
+    VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
     self, Busy, Disk, FeatureLevel, InUse, NodeNotReady, PeerProtocol, WrongState,
 };
-use godwit_proto::id::GuestId;
+use godwit_proto::id::{GuestId, JobId};
 use godwit_system::random;
 
 use super::super::collection::{Collection, Deletable};
@@ -85,6 +87,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .note("The snapshot exists once the job has succeeded.")
         .post("/v1/snapshots/{snapshot}/rollback", roll_back, queues("rollBack", "Returns a VM to a snapshot."))
         .note("The VM is forced off once its new disks are complete. Its volumes keep their IDs, and their old files become retained copies.")
+        .fails(&[ErrorCode::NoRoomForNodeLoss])
         .post("/v1/guests/{guest}/clone", clone, queues("cloneGuest", "Creates a copy of a VM or of one of its snapshots."))
         .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
         .post("/v1/guests/{guest}/template", template, queues("createTemplate", "Creates a disk image from a disk of a VM."))
@@ -137,13 +140,44 @@ async fn roll_back(
         let start = request
             .start
             .unwrap_or(is_running || snapshot.memory.is_some());
-        Ok(Task::Rollback {
+        let task = Task::Rollback {
             guest: snapshot.guest,
             snapshot: snapshot.id,
             start,
-        })
+        };
+        if start && state.access.role_in(None) < Some(AccessRole::Operator) {
+            check_reserve(state, snapshot, &task)?;
+        }
+        Ok(task)
     })
     .await
+}
+
+/// A rollback can start a VM or enlarge it, for which a member may not use the failover capacity.
+fn check_reserve(state: &Scoped<'_>, snapshot: &VmSnapshot, task: &Task) -> Result<(), CodedError> {
+    let Some(mut guest) = state.guest(snapshot.guest).cloned() else {
+        return Ok(());
+    };
+    guest.template.vcpus = snapshot.template.vcpus;
+    guest.template.memory_bytes = snapshot.template.memory_bytes;
+    if guest.ownership.hosts().next().is_some() {
+        let control = Box::new(GuestControl::Change {
+            wanted: Box::new(guest.template),
+            use_reserve: false,
+        });
+        return check_room(
+            state,
+            &Command::Guest(GuestCommand::Control {
+                guest: guest.id,
+                control,
+                expected: None,
+            }),
+        );
+    }
+    match state.place_of_task(JobId::from_bytes([0; 16]), task) {
+        JobPlace::On(node) => check_room_to_start(state, &guest, node),
+        JobPlace::Later | JobPlace::Nowhere(_) => Ok(()),
+    }
 }
 
 async fn clone(
@@ -171,10 +205,14 @@ async fn clone(
             .access
             .new_name_beside(&guest.meta.name, &request.name)?;
         remove_identity(&mut copy);
+        let mut new = Box::new(without_volumes(state, &copy, id)?);
+        for warning in state.limit_copy(&state.access.grants, &mut new) {
+            state.access.warn(warning);
+        }
         Ok(Task::Clone {
             guest: guest.id,
             snapshot: snapshot.map(|snapshot| snapshot.id),
-            new: Box::new(without_volumes(state, &copy, id)?),
+            new,
         })
     })
     .await

@@ -9,6 +9,7 @@ mod described;
 mod drains;
 mod fake;
 mod firmware;
+mod guards;
 mod guests;
 mod hardware;
 mod images;

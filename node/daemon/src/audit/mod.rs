@@ -29,7 +29,8 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 /// The most queries that read files at once.
 const MAX_QUERIES: usize = 2;
 /// The longest text in a record. Even if JSON doubles all seven, the line fits [`segments::MAX_LINE_BYTES`].
-const MAX_TEXT_BYTES: usize = 512;
+const MAX_TEXT_BYTES: usize = 256;
+const MAX_ROLES_BYTES: usize = 1700;
 
 /// Records that share their files and their part of the queue. Logins and denied and failed requests need no role, so they
 /// must not displace changes.
@@ -100,12 +101,23 @@ impl AuditLog {
             &mut record.method,
             &mut record.path,
         ];
-        let optional = record.project.iter_mut().chain(&mut record.object);
-        for text in texts.into_iter().chain(optional) {
+        let optional = record
+            .project
+            .iter_mut()
+            .chain(&mut record.object)
+            .chain(&mut record.destination);
+        let texts = texts
+            .into_iter()
+            .chain(optional)
+            .map(|text| (text, MAX_TEXT_BYTES));
+        for (text, max) in texts.chain(record.roles.as_mut().map(|text| (text, MAX_ROLES_BYTES))) {
             if text.contains(char::is_control) {
                 *text = text.replace(char::is_control, "\u{fffd}");
             }
-            text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+            if text.len() > max {
+                text.truncate(text.floor_char_boundary(max));
+                text.push('…');
+            }
         }
         self.queue.push(record);
     }

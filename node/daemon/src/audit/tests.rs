@@ -18,6 +18,8 @@ pub(super) fn record(millis: u64, outcome: AuditOutcome) -> AuditRecord {
         path: "/v1/guests".into(),
         project: None,
         object: None,
+        destination: None,
+        roles: None,
         outcome,
         code: None,
         revision: None,
@@ -152,6 +154,8 @@ async fn an_oversized_audit_record_is_shortened_and_kept() {
         method: text.clone(),
         path: "\u{1}".repeat(10_000),
         project: Some(text.clone()),
+        destination: Some(text.clone()),
+        roles: Some(text.clone()),
         object: Some(text),
         ..record(1, Failed)
     });

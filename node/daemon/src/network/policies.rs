@@ -149,7 +149,8 @@ fn resolve<'a>(
             (TrafficSource::Any, _) => Source::Any,
             (TrafficSource::Block(address, length), _) => Source::Block(*address, *length),
             (TrafficSource::Nodes, Some(subnet)) => Source::Nodes(subnet.clone()),
-            (TrafficSource::Nodes, None) => continue,
+            // It admits nobody, but still closes its UDP ports to others.
+            (TrafficSource::Nodes, None) => Source::Nics(Arc::default()),
             (TrafficSource::Guests(selector), _) => {
                 let macs = selected
                     .entry(selector.iter().collect())

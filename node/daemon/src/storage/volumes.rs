@@ -25,8 +25,6 @@ use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new tap waits for the state. Then it is created, and its filters are updated later (FWL-01).
-const FILTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether the log has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often pools are read while the log does not change. Also the pause after a failure.
@@ -93,10 +91,9 @@ impl Volumes {
             let disks: Vec<_> = disks
                 .filter(|disk| migration.is_none() || !disk.shared || disk.is_rbd())
                 .collect();
-            if !disks.is_empty() {
+            // An older state may lack the security groups of a NIC.
+            if !disks.is_empty() || !launch.machine.nets.is_empty() {
                 runtime.block_on(volumes.catch_up(revision))?;
-            } else if !launch.machine.nets.is_empty() {
-                runtime.block_on(volumes.catch_up_for_filters(revision));
             }
             let (storage, log) = (&volumes.storage, &*volumes.log);
             let mut local = BTreeMap::new();
@@ -330,16 +327,8 @@ impl Volumes {
         })
     }
 
-    /// Call this before creating a tap. A worker only polls the log, and would miss a security group that was created a moment ago.
-    pub(crate) async fn catch_up_for_filters(&self, revision: Revision) {
-        let is_current = |state: &State| state.revision() >= revision;
-        if self.me.is_worker() {
-            self.log.learn(FILTER_CATCH_UP_TIMEOUT, is_current).await;
-        }
-    }
-
     /// Waits until this node's replica is as new as the desired state, which comes from the leader.
-    async fn catch_up(&self, revision: Revision) -> Result<(), CodedError> {
+    pub(crate) async fn catch_up(&self, revision: Revision) -> Result<(), CodedError> {
         let is_current = |state: &State| state.revision() >= revision;
         if !self.log.with_state(is_current) {
             self.log.learn(CATCH_UP_TIMEOUT, is_current).await;
@@ -347,7 +336,7 @@ impl Volumes {
         if self.log.with_state(is_current) {
             return Ok(());
         }
-        let text = "this node's copy of the cluster state is too old to identify the VM's volumes";
+        let text = "this node's copy of the cluster state is too old to identify the VM's volumes and security groups";
         Err(CodedError::new(ErrorCode::NoQuorum, text)
             .with_fix("check this node's disk and its connection to the voters"))
     }

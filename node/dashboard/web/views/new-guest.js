@@ -1,6 +1,6 @@
 // A new guest: what it is to be, and where the scheduler would put it.
 
-import { mayOperate } from '../access.js';
+import { may, mayOperate } from '../access.js';
 import { send } from '../api.js';
 import { h } from '../dom.js';
 import { choice, entry, form, labels, lines, sizeOf, text } from '../form.js';
@@ -111,7 +111,8 @@ export default function newGuest() {
               image ? entry('Disk size (GiB)', text(values, 'disk', { type: 'number', min: 0.1, step: 'any', placeholder: Math.max(10, Math.ceil(image.size_bytes / 2 ** 30)) })) : null),
             db.pools.size > 1 && image ? entry('Pool', choice(values, 'pool', pairs(db.pools, (one) => `, ${one.kind}`))) : null,
             entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ' (not available on any node)')), ['', 'None']])),
-            entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'], ['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']]),
+            entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'],
+              ...(may('operator') ? [['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']] : [['0', 'Restart on another node']])]),
               isLocal && values.failover !== 'never' ? (pool.nodes.length < 2 ? `Failover needs a second node with pool ${pool.name}` : 'Its disks get a second replica. The VM is protected once that copy is in sync.') : null),
             entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
             entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),

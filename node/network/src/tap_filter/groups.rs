@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use etherparse::{EtherType, IpNumber};
@@ -24,6 +25,10 @@ const BUDGET: usize = 3000;
 const CHUNK: usize = 100;
 /// The first port that Linux gives to clients.
 const EPHEMERAL: u16 = 32768;
+/// The ports of DHCP clients.
+const DHCP: [u16; 2] = [68, 546];
+/// The most client ports that one rule closes to replies. This is under 1% of those that Linux uses.
+pub const MAX_SERVICE_PORTS: u16 = 256;
 const SYN: u16 = 0x02;
 const ACK: u16 = 0x10;
 
@@ -59,14 +64,44 @@ struct Prefix {
     condition: Condition,
 }
 
+/// The client ports that a UDP rule for this range takes for a service, so that only rules admit traffic to them. A wide
+/// range takes none, because the VM would lose the replies to its own requests, such as DNS.
+#[must_use]
+pub fn service_ports(first: u16, last: u16) -> Option<RangeInclusive<u16>> {
+    let first = first.max(EPHEMERAL);
+    (last.checked_sub(first)? < MAX_SERVICE_PORTS).then_some(first..=last)
+}
+
+/// Whether only rules admit traffic to the range of a UDP rule.
+#[must_use]
+pub fn is_enforced(first: u16, last: u16) -> bool {
+    (last < EPHEMERAL || service_ports(first, last).is_some())
+        && !DHCP.iter().any(|port| (first..=last).contains(port))
+}
+
+/// The UDP ports on which anything may be a reply.
+fn client_ports(rules: &Rules) -> Numbers {
+    let services = rules
+        .values()
+        .flatten()
+        .filter_map(|traffic| match *traffic {
+            Traffic::Udp(first, last) => service_ports(first, last).map(RangeInclusive::into_inner),
+            _ => None,
+        });
+    let services = Numbers::of_ranges(services.chain([(0, EPHEMERAL - 1)]));
+    let starts = services
+        .ranges()
+        .iter()
+        .filter_map(|(_, last)| last.checked_add(1));
+    let ends = services.ranges().iter().skip(1).map(|(first, _)| first - 1);
+    Numbers::of(DHCP).with(starts.zip(ends.chain([u16::MAX])))
+}
+
 /// The program that accepts what needs no rule.
-pub(super) fn replies() -> Vec<Instruction> {
+pub(super) fn replies(rules: &Rules) -> Vec<Instruction> {
     let opens = Among(Field::Selected, Numbers::of([SYN]));
     let tcp = select(IpNumber::TCP, 12, SYN | ACK, not(opens));
-    let to_client = Among(
-        Field::Selected,
-        Numbers::of_ranges([(68, 68), (546, 546), (EPHEMERAL, u16::MAX)]),
-    );
+    let to_client = Among(Field::Selected, client_ports(rules));
     let types = |kinds: &[u16]| {
         Among(
             Field::Selected,

@@ -18,7 +18,7 @@ mod vlan;
 use std::io;
 use std::net::Ipv4Addr;
 
-pub use groups::{Rules, Source};
+pub use groups::{MAX_SERVICE_PORTS, Rules, Source, is_enforced, service_ports};
 use netlink::{Link, Stage};
 pub use policy::{Isolation, Policy};
 pub use projects::Subnet;

@@ -85,7 +85,7 @@ impl Policy {
                 "a VM's security groups are too large, so some traffic that they allow is dropped; use fewer sources"
             );
         }
-        link.set(Stage::REPLIES, &[groups::replies()])?;
+        link.set(Stage::REPLIES, &[groups::replies(rules)])?;
         let allowed = link.set(Stage::RULES, &fitting);
         // Even after a failure, so that the VM is not left open.
         link.set(Stage::DENY, &[bpf::compile(&Condition::Any(Vec::new()))])?;

@@ -80,9 +80,16 @@ impl Packet {
             true => (58, &[1, 2, 3, 4, 129, 134, 135, 136]),
             false => (1, &[0, 3, 11, 12]),
         };
+        let is_service = rules.values().flatten().any(|traffic| {
+            let Traffic::Udp(first, last) = *traffic else {
+                return false;
+            };
+            let high = first.max(32768)..=last;
+            high.contains(&self.port) && high.len() <= 256
+        });
         let needs_no_rule = matches!(self.layout, Layout::Fragment(2..))
             || is(6) && self.flags & 0x12 != 2
-            || is(17) && matches!(self.port, 68 | 546 | 32768..)
+            || is(17) && matches!(self.port, 68 | 546 | 32768..) && !is_service
             || is(icmp) && replies.contains(&self.flags);
         let from = self.addresses[0];
         let is_sender = |source: &Source| match source {
@@ -130,7 +137,7 @@ fn ip(range: Range, number: u16) -> Ipv4Addr {
 fn packets() -> impl Strategy<Value = Packet> {
     let layout = prop_oneof![3 => Just(Layout::Plain), 1 => Just(Layout::Options), 2 => (0..4_u8).prop_map(Layout::Fragment)];
     let protocol = proptest::sample::select(&[1_u8, 6, 17, 47, 58][..]);
-    let port = prop_oneof![4 => 0..600_u16, 1 => 32760..32776_u16];
+    let port = prop_oneof![4 => 0..600_u16, 2 => 32760..32776_u16, 1 => 65525..=u16::MAX];
     let flags = prop_oneof![Just(2_u8), 0..20_u8, 127..140_u8];
     (
         prop_oneof![1..3_u16, 1..600_u16],
@@ -170,6 +177,8 @@ fn rules() -> impl Strategy<Value = Rules> {
     let traffic = prop_oneof![
         1 => Just(Traffic::Any),
         1 => Just(Traffic::Icmp),
+        3 => (prop_oneof![32760..32776_u16, 65525..=u16::MAX], prop_oneof![4 => 0..3_u16, 1 => 250..270_u16])
+            .prop_map(|(first, more)| Traffic::Udp(first, first.saturating_add(more))),
         30 => (0..600_u16, 0..20_u16).prop_map(|(first, more)| Traffic::Tcp(first, first + more)),
         30 => (0..600_u16, 0..20_u16).prop_map(|(first, more)| Traffic::Udp(first, first + more)),
     ];
@@ -181,7 +190,7 @@ proptest! {
 
     #[test]
     fn security_groups_accept_what_the_model_accepts(rules in rules(), packets in vec(packets(), 300)) {
-        let programs = Vec::from_iter([groups::replies()].into_iter().chain(groups::programs(&rules)));
+        let programs = Vec::from_iter([groups::replies(&rules)].into_iter().chain(groups::programs(&rules)));
         for packet in packets {
             let frame = packet.frame();
             prop_assert_eq!(verdict(&programs, &frame) == ACCEPT, packet.is_accepted(&rules), "{:?}", packet);
@@ -287,5 +296,16 @@ fn a_project_sends_no_other_broadcasts_than_dhcp_and_gets_no_frames_of_others() 
         lease.resize(70, 0);
         lease.extend(mac(owner));
         assert_eq!(passes(&sources, &lease), expected);
+    }
+}
+
+#[test]
+fn any_number_of_services_on_client_ports_fits_in_a_program() {
+    for step in [3, 31, 129] {
+        let ports = (32768..=u16::MAX)
+            .step_by(step)
+            .map(|port| Traffic::Udp(port, port));
+        let length = groups::replies(&[(Source::Any, ports.collect())].into()).len();
+        assert!(length <= bpf::MAX_INSTRUCTIONS, "{step}: {length}");
     }
 }

@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::super::find::Purpose;
 use super::super::guest_args::{Assignment, merged, parse_queues, split_commas};
 use super::super::replica_text::report_pending_protection;
+use super::super::security_group::AllowOpen;
 use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::Name;
@@ -68,6 +69,8 @@ pub(super) struct Set {
     /// Label to remove; repeatable
     #[arg(long = "no-label", value_name = "KEY")]
     no_labels: Vec<String>,
+    #[command(flatten)]
+    open: AllowOpen,
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
@@ -179,7 +182,7 @@ impl Set {
             if changes_labels {
                 self.merge_labels(session, guest, &mut request)?;
             }
-            match session.change(session.client.set_guest_policy(guest, &request)) {
+            match session.change(self.open.client(session).set_guest_policy(guest, &request)) {
                 // Something of the guest changed meanwhile; its state does all the time.
                 Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
                     tries += 1;

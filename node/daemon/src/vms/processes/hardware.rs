@@ -169,7 +169,7 @@ impl Guests {
             volumes.record_use(guest.id, guest.epoch, disk.volume)?;
             return plug(device, &[file]);
         }
-        Handle::current().block_on(volumes.catch_up_for_filters(subject.revision));
+        Handle::current().block_on(volumes.catch_up(subject.revision))?;
         let _nat = self.nat_activation.wait_for(&machine.nets)?;
         let owner = TapOwner {
             firewall: &self.firewall,

@@ -1,0 +1,306 @@
+//! No request opens a VM by accident, and members are authorized by the effect of a request.
+
+use godwit_proto::api::ALLOW_OPEN;
+use serde_json::{Value, json};
+
+use super::World;
+
+const GROUP: &str = "/v1/security-groups/ssh";
+
+/// A request for a stopped VM.
+fn vm(name: &str, extra: &Value) -> Value {
+    let mut request = extra.clone();
+    (request["name"], request["start"]) = (json!(name), json!(false));
+    request
+}
+
+/// The label `data=secret` keeps a VM on node `a`.
+async fn with_node_rule() -> World {
+    let world = World::with_teams().await;
+    let rule = json!({"name": "safe", "guests": {"data": "secret"}, "rule": {"node-affinity": {"nodes": {"zone": "a"}}}});
+    world.post("/v1/rules", rule).await.ok();
+    world
+}
+
+#[tokio::test]
+async fn a_vm_loses_its_last_security_group_only_on_request() {
+    for (method, path, body) in [
+        ("DELETE", GROUP, ""),
+        ("PUT", GROUP, r#"{"guests": {"role": "other"}}"#),
+        ("PUT", "/v1/guests/db/policy", r#"{"labels": {}}"#),
+    ] {
+        for has_other in [false, true] {
+            let member = World::with_teams().await.member("operator").await;
+            let labels = json!({"role": "db"});
+            member
+                .put("/v1/guests/db/policy", json!({"labels": labels}))
+                .await
+                .ok();
+            // `web` has no NIC.
+            let narrowed = member.put(GROUP, json!({"guests": labels})).await.ok();
+            assert!(narrowed["warnings"].to_string().contains("red/web"));
+
+            let rejected = member.with_body(method, path, body, None).await;
+            assert!(rejected.refused(409, 66).error().contains("red/db"));
+            if has_other {
+                member
+                    .post("/v1/security-groups", json!({"name": "all"}))
+                    .await
+                    .ok();
+            }
+            let member = member.with_header(ALLOW_OPEN, &(!has_other).to_string());
+            let done = member.with_body(method, path, body, None).await.ok();
+            assert_eq!(done["warnings"].to_string().contains("red/db"), !has_other);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_clone_without_a_group_and_a_rule_without_effect_get_a_warning() {
+    let world = World::with_teams().await;
+    world
+        .post("/v1/projects", json!({"name": "bare"}))
+        .await
+        .ok();
+    for (name, warns) in [
+        ("red/copy", false),
+        ("blue/copy", false),
+        ("bare/copy", true),
+    ] {
+        let queued = world
+            .post("/v1/guests/red%2Fdb/clone", json!({"name": name}))
+            .await
+            .ok();
+        assert_eq!(queued["warnings"].to_string().contains(name), warns);
+    }
+    let member = world.member("operator").await;
+    for (rule, warns) in [
+        ("udp:51820,from=vms", false),
+        ("udp:60000-60255,from=vms", false),
+        ("udp:60000-60256,from=vms", true),
+        ("udp:60000-61000", false),
+        ("udp:68,from=vms", true),
+    ] {
+        let changed = member.put(GROUP, json!({"rules": [rule]})).await.ok();
+        assert_eq!(
+            changed["warnings"].to_string().contains(rule),
+            warns,
+            "{rule}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_authorization_never_has_the_rights_of_the_socket() {
+    let world = World::new();
+    let token = world.token("ci", json!([{"role": "viewer"}])).await;
+    for form in [
+        "",
+        "Bearer",
+        "Bearer null",
+        "Bearer \"@\"",
+        "Bearer\t@",
+        "Bearer: @",
+        "Bearer \u{feff}@",
+        "Basic @",
+        "@",
+    ] {
+        let caller = world.with_header("authorization", &form.replace('@', &token));
+        assert_eq!(caller.get("/v1/guests").await.status, 401, "{form}");
+    }
+    world
+        .with_header("authorization", "Basic YTpi")
+        .get("/v1/guests")
+        .await
+        .ok();
+}
+
+#[tokio::test]
+async fn a_member_is_denied_an_effect_whichever_option_has_it() {
+    let world = with_node_rule().await;
+    let member = world.member("operator").await;
+    for (extra, is_policy, effect) in [
+        (
+            json!({"failover": {"restart": {"priority": 1}}}),
+            true,
+            "priority",
+        ),
+        (
+            json!({"labels": {"stop-grace": "301"}}),
+            true,
+            "grace period",
+        ),
+        (
+            json!({"labels": {"stop-grace": "0301"}}),
+            true,
+            "grace period",
+        ),
+        (json!({"labels": {"data": "secret"}}), true, "no other node"),
+        (
+            json!({"node_selector": {"zone": "a"}}),
+            false,
+            "no other node",
+        ),
+        (json!({"huge_pages": "2m"}), false, "huge pages"),
+    ] {
+        let denied = member.post("/v1/guests", vm("new", &extra)).await;
+        assert!(denied.refused(403, 82).error().contains(effect), "{extra}");
+        if is_policy {
+            member
+                .put("/v1/guests/db/policy", extra)
+                .await
+                .refused(403, 82);
+        }
+    }
+    let modest =
+        json!({"cpu": "host", "failover": {"restart": {}}, "labels": {"stop-grace": "300"}});
+    member.post("/v1/guests", vm("new", &modest)).await.ok();
+    member
+        .with_body("POST", "/v1/guests/web/stop?grace=301", "", None)
+        .await
+        .refused(403, 82);
+    for labels in [json!({"data": "secret"}), json!({"a": "b"})] {
+        world
+            .put("/v1/guests/red%2Fdb/policy", json!({"labels": labels}))
+            .await
+            .ok();
+        member
+            .put("/v1/guests/db/policy", json!({"labels": {}}))
+            .await
+            .refused(403, 82);
+    }
+}
+
+#[tokio::test]
+async fn what_an_operator_gave_a_vm_does_not_lock_its_team_out() {
+    let world = with_node_rule().await;
+    let member = world.member("operator").await;
+    assert_eq!(member.names("networks").await, ["nat"]);
+    let gifts = [
+        (
+            json!({"networks": [{"network": "lan", "anti_spoofing": false}]}),
+            "bridged",
+        ),
+        (
+            json!({"networks": [{"network": "nat", "anti_spoofing": false, "host_isolation": false}]}),
+            "filters",
+        ),
+        (
+            json!({"failover": {"restart": {"priority": 9}}}),
+            "failover priority",
+        ),
+        (
+            json!({"tuning": {"pinned": true, "start_priority": 9, "cpu_weight": 200}}),
+            "pinning",
+        ),
+        (json!({"labels": {"stop-grace": "900"}}), "stop-grace"),
+        (json!({"labels": {"a": "b"}}), "a=b"),
+        (
+            json!({"labels": {"data": "secret"}, "node_selector": {"zone": "a"}}),
+            "",
+        ),
+        (json!({"boot": {"kernel": "/k"}, "huge_pages": "2m"}), ""),
+    ];
+    for (number, (mut gift, lost)) in gifts.into_iter().enumerate() {
+        let name = format!("red/vm{number}");
+        let path = |action: &str| format!("/v1/guests/vm{number}/{action}");
+        world
+            .post(
+                "/v1/volumes",
+                json!({"name": name, "pool": "shared", "size_bytes": 1 << 20}),
+            )
+            .await
+            .ok();
+        gift["disks"] = json!([{"volume": name}]);
+        world.post("/v1/guests", vm(&name, &gift)).await.ok();
+
+        gift["labels"]["tier"] = json!("new");
+        member
+            .put(&path("policy"), json!({"labels": gift["labels"]}))
+            .await
+            .ok();
+        member.put(&path("size"), json!({"vcpus": 2})).await.ok();
+        if gift["networks"].is_array() {
+            member
+                .put(&path("nic"), json!({"id": "net0", "anti_spoofing": true}))
+                .await
+                .ok();
+        }
+        let clone = member
+            .post(&path("clone"), json!({"name": format!("copy{number}")}))
+            .await
+            .ok();
+        let warning = clone["warnings"][0].as_str().unwrap_or_default();
+        assert!(
+            warning.contains(lost) && warning.is_empty() == lost.is_empty(),
+            "{clone}"
+        );
+    }
+    assert_eq!(member.names("networks").await, ["lan", "nat"]);
+    let bridged = vm("new", &json!({"networks": [{"network": "lan"}]}));
+    member.post("/v1/guests", bridged).await.refused(403, 82);
+}
+
+#[tokio::test]
+async fn the_audit_log_names_destinations_and_granted_roles() {
+    let world = World::with_teams().await;
+    let roles = json!([{"role": "admin", "project": "red"}, {"role": "viewer"}]);
+    for (request, body, detail, projects) in [
+        (
+            "POST guests/red%2Fdb/clone",
+            json!({"name": "blue/copy"}),
+            "VM blue/copy",
+            "blue red",
+        ),
+        (
+            "POST guests/red%2Fdb/template",
+            json!({"name": "gold"}),
+            "image red/gold",
+            "red",
+        ),
+        (
+            "PUT guests/red%2Fweb/name",
+            json!({"name": "www"}),
+            "VM red/www",
+            "red",
+        ),
+        (
+            "POST guests/red%2Fdb/start",
+            json!({"node": "b"}),
+            "node b",
+            "red",
+        ),
+        (
+            "POST identities",
+            json!({"name": "eve", "credential": "token", "roles": roles}),
+            "viewer admin:red",
+            "",
+        ),
+        (
+            "PUT identities/eve/roles",
+            json!({"roles": [{"role": "admin"}]}),
+            "admin",
+            "",
+        ),
+    ] {
+        world.fake.audited.lock().unwrap().clear();
+        let (method, path) = request.split_once(' ').unwrap();
+        world
+            .with_body(method, &format!("/v1/{path}"), &body.to_string(), None)
+            .await
+            .ok();
+        let records = world.fake.audited.lock().unwrap().clone();
+        assert_eq!(
+            records[0]
+                .destination
+                .as_deref()
+                .or(records[0].roles.as_deref()),
+            Some(detail)
+        );
+        let found: Vec<_> = records
+            .into_iter()
+            .filter_map(|record| record.project)
+            .collect();
+        assert_eq!(found.join(" "), projects, "{request}");
+    }
+}
