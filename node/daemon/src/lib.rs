@@ -24,6 +24,7 @@ mod node;
 pub mod recovery;
 mod rpc;
 mod storage;
+mod store_swap;
 pub mod vms;
 
 use std::fs::File;
@@ -278,6 +279,7 @@ async fn serve(
     tasks.spawn(node.images.clone().run_gc());
     tasks.spawn(node.images.clone().run_replication());
     let cluster = credentials.cluster();
+    tasks.spawn(network::bridge_firewall::watch(replica.clone()));
     tasks.spawn(nat::run(
         cluster,
         replica.clone(),
@@ -379,12 +381,21 @@ fn lock(data: &DataDir) -> Result<File, CodedError> {
         let text = format!("cannot create {}: {error}", path.display());
         CodedError::new(ErrorCode::Other, text).with_fix("check the data directory")
     })?;
-    file.try_lock().map_err(|_| {
+    file.try_lock().map_err(|error| {
+        if let std::fs::TryLockError::Error(error) = error {
+            let text = format!("cannot lock {}: {error}", path.display());
+            return CodedError::new(ErrorCode::Other, text)
+                .with_fix("use a data directory on a file system with locks");
+        }
         let text = format!(
             "another daemon is using this data directory and has locked {}",
             path.display()
         );
         CodedError::new(ErrorCode::Other, text).with_fix("stop it first")
+    })?;
+    store_swap::undo_interrupted(&data.replica(), &data.previous_stores()).map_err(|error| {
+        CodedError::from_error(ErrorCode::Store, &error)
+            .causing("cannot undo an interrupted recovery")
     })?;
     Ok(file)
 }

@@ -20,7 +20,6 @@ use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
 use godwit_proto::raft::{Member, StoreIdentity};
 use godwit_raft::recovery;
 use godwit_storage::Storage;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{DataDir, NodeConfig};
@@ -573,13 +572,7 @@ impl Recovery {
             },
         )
         .await?;
-        let flags = if store.exists() {
-            RenameFlags::EXCHANGE
-        } else {
-            RenameFlags::NOREPLACE
-        };
-        renameat_with(CWD, &new, CWD, &store, flags)
-            .map_err(|error| failed(&store)(error.into()))?;
+        crate::store_swap::swap(&store, &new).map_err(failed(&store))?;
         [&kept, self.data.path()]
             .into_iter()
             .try_for_each(|dir| File::open(dir)?.sync_all())

@@ -28,6 +28,13 @@ pub(crate) const NFT: Program = Program {
 };
 
 impl Program {
+    pub(crate) const fn of_iptables(name: &'static str) -> Self {
+        Self {
+            name,
+            package: "iptables",
+        }
+    }
+
     /// Runs the program with `input`, and returns what it writes. `operation` is for the error.
     pub(crate) fn run(
         self,

@@ -64,6 +64,8 @@ pub(crate) struct Link {
 #[derive(Debug, Deserialize)]
 struct LinkInfo {
     info_kind: Option<String>,
+    #[serde(default)]
+    info_data: serde_json::Value,
 }
 
 /// An address of an interface.
@@ -93,6 +95,13 @@ struct Hop {
 }
 
 impl Link {
+    /// Whether an option of this kind of interface is on.
+    pub(crate) fn has_option(&self, name: &str) -> bool {
+        self.linkinfo
+            .as_ref()
+            .is_some_and(|info| info.info_data[name] == 1)
+    }
+
     pub(crate) fn is_bridge(&self) -> bool {
         let kind = self.linkinfo.as_ref().and_then(|i| i.info_kind.as_deref());
         kind == Some("bridge")

@@ -16,6 +16,7 @@ mod error;
 mod firewall_watch;
 mod guard_record;
 mod host;
+mod host_firewall;
 pub mod mesh;
 #[cfg(test)]
 mod mutation;
@@ -34,6 +35,7 @@ pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
 pub use error::NetworkError;
 pub use firewall_watch::FirewallWatch;
 pub use godwit_proto::cluster::Protocol;
+pub use host_firewall::{Blocked, HostFirewall};
 pub use nat::{NatNetwork, is_taken};
 pub use serve::Servers;
 
@@ -74,14 +76,6 @@ impl Config {
             resolvers: "/etc/resolv.conf".into(),
         }
     }
-}
-
-/// The firewalls of this host that drop what comes to a UDP port: each by its table, with a command that lets it in.
-///
-/// # Errors
-/// `nft` is missing, or this process lacks the privilege.
-pub fn firewalls_before(port: u16) -> Result<Vec<(String, String)>, NetworkError> {
-    Ok(ruleset::Ruleset::read()?.closing(port))
 }
 
 /// A port of the host that leads to a guest.

@@ -12,6 +12,7 @@ use crate::command::{IP, NFT};
 use crate::error::NetworkError;
 use crate::guard_record;
 use crate::host::{Family, Host};
+use crate::host_firewall::HostFirewall;
 use crate::return_route;
 use crate::ruleset::Ruleset;
 use crate::sysctl::Settings;
@@ -76,7 +77,7 @@ impl NatNetwork {
             is_new: host.link(&config.bridge).is_none(),
             has_new_table: rules.owner(&config.table).is_none(),
             can_isolate: true,
-            warnings: rules.warnings(&config.bridge),
+            warnings: Vec::new(),
             config,
         };
         if let Err(error) = network.bring_up(&host, &rules) {
@@ -93,6 +94,18 @@ impl NatNetwork {
             // Everything else works.
             let text = format!("outbound IPv6 connections will drop when a VM migrates: {error}");
             network.warnings.push(text);
+        }
+        match HostFirewall::with(&rules, host) {
+            Ok(firewall) => network.warnings.extend(
+                firewall
+                    .on_nat(&network.config.bridge)
+                    .iter()
+                    .map(ToString::to_string),
+            ),
+            Err(error) => network.warnings.push(format!(
+                "cannot check whether a firewall blocks VM traffic: {}",
+                error.coded()
+            )),
         }
         Ok(network)
     }

@@ -163,7 +163,8 @@ fn copy(
 fn new_file(pool: &Path) -> io::Result<NamedTempFile> {
     let owner = fs::metadata(pool)?;
     let file = Builder::new().prefix(".import-").tempfile_in(pool)?;
-    if rustix::process::geteuid().is_root() {
+    // With NFS's `root_squash`, root's files belong to another user, and cannot be given away.
+    if owner.uid() != 0 && file.as_file().metadata()?.uid() == 0 {
         fchown(file.as_file(), Some(owner.uid()), Some(owner.gid()))?;
     }
     let mode = fs::Permissions::from_mode(0o600);

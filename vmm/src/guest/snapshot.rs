@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use godwit_proto::process::SnapshotReport;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::error::GuestError;
 use super::{Guest, Phase, save, wrong_state};
@@ -165,9 +164,14 @@ impl PartialSnapshot {
             sync(&self.path.join(name))?;
         }
         sync(&self.path)?;
-        // Plain rename(2) would replace an empty directory that another process created meanwhile.
-        renameat_with(CWD, &self.path, CWD, &self.place, RenameFlags::NOREPLACE)
-            .map_err(|errno| write_error(&self.place, errno.into()))?;
+        // NFS rejects `RENAME_NOREPLACE`. After this check, rename(2) can at worst replace an empty directory.
+        if self.place.symlink_metadata().is_ok() {
+            return Err(write_error(
+                &self.place,
+                io::ErrorKind::AlreadyExists.into(),
+            ));
+        }
+        fs::rename(&self.path, &self.place).map_err(|source| write_error(&self.place, source))?;
         self.published = true;
         match self.place.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => sync(parent),

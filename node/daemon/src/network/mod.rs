@@ -1,5 +1,6 @@
 //! This node's part of the NAT network, and the address at which it receives migrations.
 
+pub(crate) mod bridge_firewall;
 pub(crate) mod mesh;
 pub(crate) mod migration_address;
 pub(crate) mod nat;

@@ -6,5 +6,6 @@
 mod bridge;
 mod firewall;
 mod guests;
+mod host_firewall;
 mod isolation;
 mod world;

@@ -1,10 +1,14 @@
 //! The limits of the daemon, or of this shell while there is none.
 
+use std::path::Path;
+
 use super::finding::Finding;
 use super::host::Host;
 
 /// A node opens a few files for each guest, each client and each other node.
 const ENOUGH_FILES: u64 = 16_384;
+/// Each replica server and Ceph client has up to a few dozen threads.
+const ENOUGH_TASKS: u64 = 16_384;
 /// The rings of a guest's disks, with room for some guests.
 const ENOUGH_LOCKED: u64 = 64 << 20;
 
@@ -17,6 +21,7 @@ pub(super) fn look(host: &Host, daemon: Option<i32>) -> Vec<Finding> {
     let found = [
         open_files(&limits, daemon.is_some()),
         locked_memory(&limits, &release),
+        daemon.and_then(|daemon| tasks(host, daemon)),
     ];
     found.into_iter().flatten().collect()
 }
@@ -53,6 +58,32 @@ fn open_files(limits: &str, is_daemon: bool) -> Option<Finding> {
     })
 }
 
+/// The lowest limit of the daemon's cgroup and its parents, in either version of the hierarchy.
+fn tasks(host: &Host, daemon: i32) -> Option<Finding> {
+    let groups = host.read(&format!("proc/{daemon}/cgroup"))?;
+    let path_after = |marker: &str| {
+        groups
+            .lines()
+            .find_map(|line| Some(line.split_once(marker)?.1))
+    };
+    let (mount, group) = match path_after(":pids:") {
+        Some(group) => ("/pids", group),
+        None => ("", path_after("0::")?),
+    };
+    let limits = Path::new(group).ancestors().filter_map(|group| {
+        let limit = host.read(&format!("sys/fs/cgroup{mount}{}/pids.max", group.display()))?;
+        limit.trim().parse::<u64>().ok()
+    });
+    let most = limits.min().filter(|most| *most < ENOUGH_TASKS)?;
+    let text = format!(
+        "the daemon and its helpers are limited to {most} threads: too few for hundreds of volumes"
+    );
+    Some(
+        Finding::note("threads", text)
+            .with_fix("set TasksMax=infinity in the systemd unit and its slice"),
+    )
+}
+
 /// Kernels before 5.12 count the rings of io_uring, by which guests reach their disks.
 fn locked_memory(limits: &str, release: &str) -> Option<Finding> {
     let most = limit(limits, "Max locked memory")?;
@@ -81,6 +112,30 @@ Max open files            1024                 524288               files
 Max locked memory         8388608              unlimited            bytes
 Max address space         unlimited            unlimited            bytes
 ";
+
+    #[test]
+    fn a_low_thread_limit_is_found_in_any_parent_cgroup() {
+        for (groups, directory, limit, is_low) in [
+            ("0::/a/b", "a/b", "4915", true),
+            ("0::/a/b", "a", "4915", true),
+            ("0::/a/b", "a/b", "max", false),
+            ("0::/a/b", "a/b", "629145", false),
+            ("3:pids:/a\n0::/", "pids/a", "512", true),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let file = format!("sys/fs/cgroup/{directory}/pids.max");
+            for (path, text) in [("proc/7/cgroup", groups), (file.as_str(), limit)] {
+                let path = root.path().join(path);
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(path, text).unwrap();
+            }
+            assert_eq!(
+                tasks(&Host::at(root.path()), 7).is_some(),
+                is_low,
+                "{file} {limit}"
+            );
+        }
+    }
 
     #[test]
     fn limits_that_are_in_force_count() {

@@ -6,6 +6,7 @@
 mod clock;
 mod disk;
 mod finding;
+mod firewall;
 mod host;
 mod identity;
 mod limits;
@@ -121,6 +122,7 @@ impl Doctor {
         let (for_memory, for_node) = (host.clone(), host.clone());
         let (disk, for_network) = (self.data_dir.clone(), self.data_dir.clone());
         let to_daemon = reach.clone();
+        let for_firewall = (host.clone(), data_dir.clone(), reach.clone());
         let groups = [
             self.for_vms("processors", move |found| found.add(processor::look(&host))),
             self.for_vms("memory", move |found| found.add(memory::look(&for_memory))),
@@ -131,6 +133,14 @@ impl Doctor {
             }),
             Group::new("node", move |found| {
                 look_at_node(found, &for_node, &reach, &data_dir);
+            }),
+            Group::new("firewall", move |found| {
+                let (host, data_dir, reach) = for_firewall;
+                found.add(firewall::look(
+                    &host,
+                    &Setup::of(&data_dir),
+                    &networks(&reach).unwrap_or_default(),
+                ));
             }),
         ];
         let deadline = Instant::now() + PATIENCE;
@@ -197,11 +207,6 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     found.add(limits::look(host, daemon));
     found.add(daemon.and_then(|daemon| priority::look(host, daemon)));
     found.add(reach.identity().map(|path| identity::look(&path)));
-    let port = setup.port();
-    // Other users may not see the rules.
-    if let Ok(firewalls) = godwit_network::firewalls_before(port) {
-        found.add(node::firewall(firewalls, port));
-    }
     let (Ok(status), Ok(client)) = (status, client) else {
         return;
     };
@@ -220,11 +225,15 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     }
 }
 
+/// The cluster's networks, if the daemon responds.
+fn networks(reach: &Reach) -> Option<Vec<Network>> {
+    let client = reach.client().ok()?.with_timeout(ANSWER_TIME);
+    Some(client.list::<Network>().stale(true).wait().ok()?.items)
+}
+
 /// The subnet of the cluster's NAT network, if the daemon knows one.
 fn subnet(reach: &Reach) -> Option<Range> {
-    let client = reach.client().ok()?.with_timeout(ANSWER_TIME);
-    let networks = client.list::<Network>().stale(true).wait().ok()?.items;
-    networks
+    networks(reach)?
         .into_iter()
         .find_map(|network| network.subnet?.parse().ok())
 }

@@ -46,11 +46,11 @@ impl Setup {
         matches!(self, Self::Present(Ok(config)) if config.witness)
     }
 
-    /// The port at which other nodes reach this one, or will.
-    pub(super) fn port(&self) -> u16 {
+    /// The address at which other nodes reach this one, or will.
+    pub(super) fn address(&self) -> std::net::SocketAddr {
         match self {
-            Self::Present(Ok(config)) => config.listen.port(),
-            _ => USUAL_PORT,
+            Self::Present(Ok(config)) => config.listen,
+            _ => ([0; 4], USUAL_PORT).into(),
         }
     }
 
@@ -164,24 +164,6 @@ fn running(status: &ClusterStatus, own_version: &str) -> Vec<Finding> {
     findings
 }
 
-/// Firewalls that may keep other nodes out. A firewall can have rules that say no port, so this is only a hint.
-pub(super) fn firewall(found: Vec<(String, String)>, port: u16) -> Vec<Finding> {
-    let hints = found.into_iter().map(|(table, command)| {
-        let text = format!(
-            "{table} may block cluster traffic on UDP port {port} and incoming migrations on other ports"
-        );
-        Finding::note("firewall", text).with_fix(command)
-    });
-    let hints: Vec<_> = hints.collect();
-    match hints.is_empty() {
-        true => vec![Finding::ok(
-            "firewall",
-            format!("none found that blocks UDP port {port}"),
-        )],
-        false => hints,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use godwit_proto::api::Counts;
@@ -285,15 +267,5 @@ mod tests {
         assert_eq!(found.last().unwrap().code(), Some(69));
         let mode = fs::metadata(dir.path()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o755, "the daemon would close it");
-    }
-
-    #[test]
-    fn a_firewall_is_a_hint_with_its_command() {
-        let found = firewall(
-            vec![("ip filter".into(), "ufw allow 7400/udp".into())],
-            7400,
-        );
-        assert_eq!(found[0].state(), State::Note);
-        assert_eq!(firewall(Vec::new(), 7400)[0].state(), State::Ok);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::VolumeOrigin;
 use godwit_proto::id::{ImageId, NodeId};
+use rustix::io::Errno;
 
 use crate::directory::Directory;
 use crate::{ImageReader, StateReader};
@@ -16,7 +17,8 @@ const PREFIX: &str = ".image-";
 /// The file of a volume is written before the log has the volume.
 const GRACE: Duration = Duration::from_secs(60);
 
-/// Opens the image on the file system of `pool`. `None` if that takes a copy, and `may_copy` rejects its bytes.
+/// Opens the image on the file system of `pool`. `None` if that takes a copy, and `may_copy` rejects its bytes or a
+/// file system lacks support.
 pub(super) fn open(
     pool: &Directory,
     id: ImageId,
@@ -27,7 +29,11 @@ pub(super) fn open(
         return image.0.try_clone().map(Some);
     }
     // Concurrent callers wait for one copy. The lock ends with `image`.
-    image.0.lock()?;
+    match image.0.lock() {
+        // NFS gives exclusive locks only to writers.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::BADF) => return Ok(None),
+        locked => locked?,
+    }
     let name = format!("{PREFIX}{id}");
     match pool.open_existing(&name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -38,7 +44,11 @@ pub(super) fn open(
     if !may_copy(image.allocated_bytes()) {
         return Ok(None);
     }
-    let base = pool.create_unnamed()?;
+    let base = match pool.create_unnamed() {
+        // NFS 4.2 can share blocks, but has no `O_TMPFILE`.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => return Ok(None),
+        created => created?,
+    };
     godwit_image::clone_file(&image.0, &base)?;
     base.sync_all()?;
     pool.link_unnamed(&base, &name)?;
