@@ -138,6 +138,9 @@ tests:
     input_series:
       - {series: 'godwit_raft_has_quorum{instance="alpha", cluster="east"}', values: '1x5'}
       - {series: 'godwit_backup_failed{instance="alpha", cluster="east", guest="web"}', values: '1x5'}
+      - {series: 'godwit_backup_target_overdue{instance="alpha", cluster="east", guest="web", target="near"}', values: '0x5'}
+      - {series: 'godwit_backup_target_overdue{instance="alpha", cluster="east", guest="web", target="far"}', values: '1x5'}
+      - {series: 'godwit_backup_target_overdue{instance="echo", cluster="west", guest="web", target="far"}', values: '1x5'}
       - {series: 'godwit_backup_schedule_overdue{instance="alpha", cluster="east", schedule="nightly"}', values: '1x5'}
       - {series: 'godwit_backup_maintenance_failed{instance="alpha", cluster="east", name="verify-offsite"}', values: '1x5'}
       - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x5'}
@@ -150,5 +153,6 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="GodwitBackupFailed", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitBackupTooOld", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitBackupMissed", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitBackupMaintenanceFailed", cluster="east"}', value: 1}

@@ -213,6 +213,15 @@ groups:
           summary: The last backup of VM {{ $labels.guest }} failed or was skipped.
           description: '`godwit vm list --backups` gives the reason. `godwit backup create {{ $labels.guest }}` tries again.'
 
+      - alert: GodwitBackupTooOld
+        # The highest value, because a leader whose clock is behind sees nothing wrong.
+        expr: max by (cluster, guest, target) (godwit_backup_target_overdue and on (cluster, instance) godwit_raft_has_quorum == 1) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: VM {{ $labels.guest }} has no recent backup in target {{ $labels.target }}.
+          description: Check `godwit vm list --backups`, `godwit job list` and the clocks of the nodes.
+
       - alert: GodwitBackupMissed
         # The lowest value, because a node without a quorum does not learn of runs.
         expr: min by (cluster, schedule) (godwit_backup_schedule_overdue) > 0

@@ -125,6 +125,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         {
             (FeatureLevel::IMAGES, "reserving failover capacity (N+1)")
         }
+        Command::Cluster(ClusterCommand::SetTimeBack { .. }) => {
+            (FeatureLevel::OPERATIONS, "setting the cluster time back")
+        }
         Command::Cluster(ClusterCommand::Revoke { .. }) => {
             (FeatureLevel::COMMITTED, "revoking an admission")
         }

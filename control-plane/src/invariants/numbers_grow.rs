@@ -1,4 +1,5 @@
 //! Revisions, generations, epochs, incarnations, replica terms and versions, and the state's time never decrease.
+//! The exception is `SetTimeBack`, whose steps are not checked with this.
 
 use std::collections::BTreeMap;
 

@@ -52,6 +52,9 @@ impl State {
             ),
             ClusterCommand::Admit { by, machine } => self.admit(context, by, machine),
             ClusterCommand::Revoke { node } => self.revoke(context, *node),
+            ClusterCommand::SetTimeBack { node, clock } => {
+                self.set_time_back(context, *node, *clock)
+            }
             ClusterCommand::Lead { node } => Ok(self.lead(context, *node)),
         }
     }

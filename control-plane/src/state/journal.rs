@@ -67,6 +67,13 @@ impl Journal {
         self.events.push_back(event);
     }
 
+    /// Dates the events after `now` to `now`.
+    pub(super) fn set_time_back(&mut self, now: godwit_proto::id::Timestamp) {
+        for event in self.events.iter_mut().chain(self.starts.values_mut()) {
+            event.at = event.at.min(now);
+        }
+    }
+
     pub(super) fn changed(&mut self, revision: Revision, object: ObjectRef, deleted: bool) {
         if let Some(last) = self.changes.back_mut()
             && last.revision == revision

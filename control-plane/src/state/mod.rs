@@ -9,7 +9,7 @@
 //! [`State::apply`] is total (no entry makes it panic), deterministic (the same entries in the same
 //! order give the same state on every member, to the byte), bounded (see `proto::cluster::limits`)
 //! and atomic (a refused entry changes nothing). It uses no clock and no randomness: ids and times
-//! come with the entry. The state's time never goes back.
+//! come with the entry. The state's time goes back only with `SetTimeBack`.
 //!
 //! It refuses commands that are based on outdated facts: a stale revision, a node that has filled
 //! up since, an epoch that is over. It also checks the roles of the entry's identity, and the
@@ -23,6 +23,7 @@ mod backup;
 mod certificates;
 mod check;
 mod cluster;
+mod cluster_time;
 mod command;
 mod disk_copy;
 mod drain_plan;
@@ -90,7 +91,7 @@ use table::{AnyTable, Table};
 
 pub use access::{OidcClaims, denied};
 pub use admission::TIME_TO_JOIN;
-pub use backup::{ClonePlan, JobPlace, VolumeSource};
+pub use backup::{BackupHealth, ClonePlan, JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;
@@ -205,7 +206,7 @@ impl State {
         }
         let context = Context {
             revision: self.revision.next(),
-            now: header.now.max(self.now),
+            now: self.time_of(entry),
             actor: &header.actor,
             identity: header.identity,
         };

@@ -50,7 +50,7 @@ impl<T: Object> Table<T> {
             return self.find(*self.names.get(name)?);
         }
         let named = self.iter().filter(|object| object.meta().name == name);
-        named.max_by_key(|object| object.meta().created)
+        named.max_by_key(|object| (object.meta().created, object.meta().revision))
     }
 
     /// The object, or the refusal for a command that names it.

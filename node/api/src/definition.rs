@@ -1,12 +1,21 @@
 //! Describes a VM by the request that would create it, which is how clones and backups copy its configuration.
+//!
+//! No pattern here has `..`: a new field of a VM or a volume does not compile until a backup includes it or omits it on purpose (BAK-31).
+
+use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
     CreateGuest, DiskDefinition, NewDisk, NewNetworkCard, VmDefinition, label_map,
 };
-use godwit_proto::cluster::{Guest, GuestTemplate, NewGuest, PublishedPort};
+use godwit_proto::cluster::{
+    Guest, GuestControls, GuestOptions, GuestPreferences, GuestTemplate, GuestTuning, Meta,
+    NetworkAttachment, NewGuest, NicFilter, PublishedPort, Replication, ResourceLimits, Volume,
+    VolumeAttachment, project_name,
+};
 use godwit_proto::codes::CodedError;
 use godwit_proto::device::Queues;
+use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, VolumeId};
 
 use super::{placing, view};
@@ -21,72 +30,241 @@ pub fn disk_file_name(disk: &str) -> String {
 /// The definition of `guest` with `template`, which may be that of a snapshot. The sizes of the data are 0.
 #[must_use]
 pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmDefinition {
+    let Guest {
+        id,
+        meta:
+            Meta {
+                name: _,
+                labels: _,
+                revision: _,
+                generation: _,
+                created: _,
+            },
+        // The request has these, with the name and the labels.
+        template: _,
+        failover: _,
+        tuning:
+            GuestTuning {
+                pinned: _,
+                start_priority: _,
+                limits:
+                    ResourceLimits {
+                        cpu_weight: _,
+                        cpu_permille: _,
+                        disk_bytes_per_second: _,
+                        disk_iops: _,
+                        network_bytes_per_second: _,
+                    },
+            },
+        // It has these as labels.
+        options: GuestOptions { ports: _, image: _ },
+        preferences:
+            GuestPreferences {
+                stop_grace: _,
+                no_backup: _,
+                ssh_user: _,
+            },
+        controls:
+            GuestControls {
+                is_protected,
+                change,
+                is_paused: _,
+                is_rebooting: _,
+                stop_grace: _,
+            },
+        // A copy is stopped, has no history, and gets the CPU features of its cluster.
+        intent: _,
+        leased_from: _,
+        ownership: _,
+        observed: _,
+        backups: _,
+        baseline: _,
+        boot_cpu: _,
+    } = guest;
+    VmDefinition {
+        guest: request(state, guest, template),
+        disks: template
+            .volumes
+            .iter()
+            .map(|disk| disk_definition(state, disk))
+            .collect(),
+        id: Some(id.to_string()),
+        delete_protection: *is_protected,
+        security_groups: security_groups(state, guest),
+        placement_rules: placement_rules(state, guest),
+        had_pending_change: change.is_some(),
+    }
+}
+
+/// See [`VmDefinition::security_groups`].
+pub(super) fn security_groups(state: &State, guest: &Guest) -> BTreeMap<String, Vec<String>> {
+    let groups = state.security_groups_of(guest);
+    groups
+        .map(|group| {
+            (
+                project_name::local(&group.meta.name).into(),
+                group.rules.iter().map(ToString::to_string).collect(),
+            )
+        })
+        .collect()
+}
+
+/// See [`VmDefinition::placement_rules`].
+pub(super) fn placement_rules(state: &State, guest: &Guest) -> Vec<String> {
+    let labels = guest.labels();
+    let rules = state.rules().filter(|rule| labels.matches(&rule.guests));
+    rules.map(|rule| rule.meta.name.clone()).collect()
+}
+
+fn request(state: &State, guest: &Guest, template: &GuestTemplate) -> CreateGuest {
+    let GuestTemplate {
+        vcpus,
+        memory_bytes,
+        huge_pages,
+        cpu,
+        boot,
+        firmware,
+        volumes,
+        networks,
+        rng,
+        node_selector,
+        slots,
+        queues,
+        guest_agent,
+        hardware,
+    } = template;
+    // The conversion has all but the headroom, which each start chooses.
+    let HardwareOptions {
+        hot_plug: _,
+        max_vcpus: _,
+        max_memory_bytes: _,
+        balloon: _,
+        min_memory_bytes: _,
+        watchdog: _,
+        uuid: _,
+        headroom: _,
+    } = hardware;
     let devices = template
         .devices()
         .ok()
-        .filter(|_| !template.slots.is_implied())
+        .filter(|_| !slots.is_implied())
         .unwrap_or_default();
     let slot = |id: &str| devices.disk_or_nic(id).map(|device| device.slot);
-    let disks = template.volumes.iter().map(|disk| NewDisk {
-        volume: view::named_volume(state, disk.volume).name,
-        id: Some(disk.id.clone()),
-        read_only: disk.read_only,
-        cdrom: view::is_cdrom(disk),
-        slot: slot(&disk.id),
-    });
-    let networks = template.networks.iter().map(|nic| NewNetworkCard {
-        network: view::named_network(state, nic.network).name,
-        id: Some(nic.id.clone()),
-        mac: Some(view::mac(nic.mac)),
-        address: None,
-        anti_spoofing: Some(nic.filter.anti_spoofing),
-        host_isolation: Some(nic.filter.host_isolation),
-        slot: slot(&nic.id),
-    });
-    let files = template.volumes.iter().map(|disk| {
-        let volume = state.volume(disk.volume);
-        DiskDefinition {
-            file: disk_file_name(&disk.id),
-            pool: volume
-                .map(|volume| view::named_pool(state, volume.pool).name)
-                .unwrap_or_default(),
-            replicas: volume
-                .and_then(|volume| volume.replication.as_ref())
-                .map_or(1, |found| found.wanted),
-            size_bytes: volume.map_or(0, |volume| volume.size_bytes),
-            data_bytes: 0,
+    let disks = volumes.iter().map(|disk| {
+        let VolumeAttachment {
+            id,
+            volume,
+            read_only,
+        } = disk;
+        NewDisk {
+            volume: view::named_volume(state, *volume).name,
+            id: Some(id.clone()),
+            read_only: *read_only,
+            cdrom: view::is_cdrom(disk),
+            slot: slot(id),
         }
     });
-    let request = CreateGuest {
+    let networks = networks.iter().map(|nic| {
+        let NetworkAttachment {
+            id,
+            network,
+            mac,
+            filter,
+        } = nic;
+        let NicFilter {
+            anti_spoofing,
+            host_isolation,
+        } = *filter;
+        NewNetworkCard {
+            network: view::named_network(state, *network).name,
+            id: Some(id.clone()),
+            mac: Some(view::mac(*mac)),
+            address: None,
+            anti_spoofing: Some(anti_spoofing),
+            host_isolation: Some(host_isolation),
+            slot: slot(id),
+        }
+    });
+    CreateGuest {
         name: guest.meta.name.clone(),
         labels: label_map(&guest.labels()),
-        vcpus: template.vcpus,
-        memory_bytes: template.memory_bytes,
-        huge_pages: Some(template.huge_pages.into()),
-        cpu: template.cpu.into(),
-        boot: template.boot.clone().into(),
-        firmware: template.firmware.as_ref().map(ToString::to_string),
+        vcpus: *vcpus,
+        memory_bytes: *memory_bytes,
+        huge_pages: Some((*huge_pages).into()),
+        cpu: (*cpu).into(),
+        boot: boot.clone().into(),
+        firmware: firmware.as_ref().map(ToString::to_string),
         disks: disks.collect(),
         networks: networks.collect(),
-        queues: Some(if template.queues == Queues::PerVcpu {
+        queues: Some(if *queues == Queues::PerVcpu {
             0
         } else {
-            template.queues.count(template.vcpus)
+            queues.count(*vcpus)
         }),
-        rng: template.rng,
-        guest_agent: template.guest_agent,
-        hardware: template.hardware.into(),
-        node_selector: label_map(&template.node_selector),
+        rng: *rng,
+        guest_agent: *guest_agent,
+        hardware: (*hardware).into(),
+        node_selector: label_map(node_selector),
         failover: guest.failover.into(),
         replicas: None,
         tuning: guest.tuning.into(),
         start: false,
         node: None,
-    };
-    VmDefinition {
-        guest: request,
-        disks: files.collect(),
     }
+}
+
+fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
+    let mut found = DiskDefinition {
+        file: disk_file_name(&disk.id),
+        pool: String::new(),
+        replicas: 1,
+        size_bytes: 0,
+        data_bytes: 0,
+        damage: None,
+    };
+    let Some(Volume {
+        pool,
+        size_bytes,
+        replication,
+        // The request has the name. A volume has no labels.
+        meta: _,
+        // These describe the files, which a copy does not share.
+        id: _,
+        inherited_id: _,
+        node: _,
+        growth: _,
+        attached: _,
+        erasing: _,
+        content: _,
+        holder: _,
+    }) = state.volume(disk.volume)
+    else {
+        return found;
+    };
+    (found.pool, found.size_bytes) = (view::named_pool(state, *pool).name, *size_bytes);
+    if let Some(Replication {
+        wanted,
+        damage,
+        // These describe the replicas, and their moves.
+        pool: _,
+        version: _,
+        replicas: _,
+        removed: _,
+        writer: _,
+        successor: _,
+        is_handover_open: _,
+        last_term: _,
+        last_replica: _,
+        scrub: _,
+        origin: _,
+        generation: _,
+        unconfirmed: _,
+    }) = replication.as_deref()
+    {
+        found.replicas = *wanted;
+        found.damage = damage.map(|damage| (damage.offset, damage.bytes));
+    }
+    found
 }
 
 /// Removes what only one VM can have: its MAC addresses, and with them its IP addresses, its UUID and its published ports.

@@ -50,6 +50,7 @@ mod progress;
 mod rebalancer;
 mod replica_space;
 mod response;
+mod restore;
 mod roller;
 mod route_table;
 mod router;

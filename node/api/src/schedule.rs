@@ -1,7 +1,9 @@
 //! When a backup schedule is due.
 
 use godwit_backup::calendar::{Times, time_zone};
-use godwit_proto::cluster::BackupSchedule;
+use godwit_control_plane::state::State;
+use godwit_proto::api::TargetBackupStatus;
+use godwit_proto::cluster::{BackupSchedule, Guest};
 use godwit_proto::id::Timestamp;
 
 /// A run that starts later than this counts as missed.
@@ -51,4 +53,21 @@ pub fn due_run(
         Some(first)
             .filter(|first| *first != due || now.as_millis() - first.as_millis() > MISSED_AFTER_MS),
     ))
+}
+
+/// The backup status of `guest` in each target.
+pub(super) fn target_statuses(state: &State, guest: &Guest) -> Vec<TargetBackupStatus> {
+    let all = state
+        .backup_health(guest, crate::service::now())
+        .into_iter();
+    all.filter(|_| state.has_level_4())
+        .filter_map(|one| {
+            Some(TargetBackupStatus {
+                target: one.target?.meta.name.clone(),
+                last_success: one.last_success.map(Into::into),
+                last_error: one.error.map(Into::into),
+                overdue: one.is_overdue,
+            })
+        })
+        .collect()
 }

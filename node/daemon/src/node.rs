@@ -213,6 +213,7 @@ impl Node {
             vm_handlers.clone(),
         ));
         let jobs = Arc::new(Jobs {
+            cluster: credentials.cluster(),
             me: id,
             replica: replica.clone(),
             log: log.clone(),

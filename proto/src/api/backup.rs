@@ -237,6 +237,29 @@ pub struct Backup {
     /// The schedule that made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
+    /// Which VM it is of. Names are not unique in a repository.
+    #[serde(default)]
+    pub source: BackupSource,
+}
+
+/// The VM of a [`Backup`]. Backups of earlier versions have only `vm_id`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BackupSource {
+    /// The ID that the VM had.
+    pub vm_id: String,
+    /// Its system UUID, which a restore preserves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uuid: Option<String>,
+    /// The ID of its project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project_id: Option<String>,
+    /// Its cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Named>,
+    /// Whether that is known to be another cluster than this one.
+    #[serde(default)]
+    pub foreign: bool,
 }
 
 /// The backups in a repository.
@@ -284,7 +307,7 @@ pub struct RestoreBackup {
     /// The pool for all disks. The default is the pool with the original name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The network for all NICs. The default is the network with the original name.
+    /// The network for the NICs whose network does not exist or, if all exist, for all NICs. The default is the network with the original name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
     /// The node that writes the disks. By default the scheduler chooses one.
@@ -326,6 +349,25 @@ pub struct BackupStatus {
     /// Why a backup has failed or was missed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
+    /// The status in each target. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<TargetBackupStatus>,
+}
+
+/// The backup status of a VM in one target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TargetBackupStatus {
+    /// The name of the target.
+    pub target: String,
+    /// The moment that the last good backup shows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_success: Option<Time>,
+    /// Why a backup has failed or was missed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+    /// Whether a schedule should have made a newer backup.
+    pub overdue: bool,
 }
 
 /// The file `vm.json` of a backup. Every later version must be able to read it.
@@ -336,6 +378,21 @@ pub struct VmDefinition {
     pub guest: CreateGuest,
     /// One entry for each of its disks, in order.
     pub disks: Vec<DiskDefinition>,
+    /// The ID that the VM had, which is its system UUID unless `guest` has one.
+    #[serde(default)]
+    pub id: Option<String>,
+    /// Whether it could not be deleted.
+    #[serde(default)]
+    pub delete_protection: bool,
+    /// The rules of each security group that selected it, by the group's name without its project.
+    #[serde(default)]
+    pub security_groups: std::collections::BTreeMap<String, Vec<String>>,
+    /// The names of the placement rules that selected it.
+    #[serde(default)]
+    pub placement_rules: Vec<String>,
+    /// Whether it had a change of hardware that was not in effect yet.
+    #[serde(default)]
+    pub had_pending_change: bool,
 }
 
 /// A disk in a [`VmDefinition`].
@@ -352,6 +409,9 @@ pub struct DiskDefinition {
     pub size_bytes: u64,
     /// The size of its data, without holes.
     pub data_bytes: u64,
+    /// The offset of the first damaged byte and the number of damaged bytes, if its volume was marked as damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<(u64, u64)>,
 }
 
 /// The cluster state, for `godwit cluster backup`.

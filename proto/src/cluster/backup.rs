@@ -116,6 +116,20 @@ pub struct GuestBackups {
     pub last_error: Option<String>,
     /// `None` if its disks may have changed in ways that no process has recorded.
     pub tracking: Option<Tracking>,
+    /// Its status in each target. `last_error` is set while one of them has an error.
+    #[rkyv(with = Required<{ field::name("backups.targets") }, 4>)]
+    pub targets: Vec<TargetBackups>,
+}
+
+/// The backup status of a VM in one target.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct TargetBackups {
+    /// The target.
+    pub target: TargetId,
+    /// The moment that the last good backup shows.
+    pub last_success: Option<Timestamp>,
+    /// Why a backup has failed or was missed since.
+    pub last_error: Option<String>,
 }
 
 /// The processes whose records together cover all writes to a VM's disks (BAK-08).

@@ -605,5 +605,12 @@ pub enum ClusterCommand {
         /// The ID in the host's certificate.
         node: NodeId,
     },
+    /// From a node whose clock is well behind the cluster time: return to the leader's clock. Requires feature level 4.
+    SetTimeBack {
+        /// The node.
+        node: NodeId,
+        /// Its clock, which must agree with the leader's.
+        clock: crate::id::Timestamp,
+    },
 }
 record!(ClusterCommand, Kind::ClusterCommand, version = 1);

@@ -25,7 +25,7 @@ pub struct Entry {
 /// The time and the author of a proposal.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct EntryHeader {
-    /// The proposer's time of day. The state's own time never goes back.
+    /// The proposer's time of day. The state's own time goes back only with `SetTimeBack`.
     pub now: Timestamp,
     /// The user or component that proposed the command.
     pub actor: String,

@@ -127,6 +127,9 @@ pub enum Task {
         disks: Vec<PlannedVolume>,
         /// The node that writes them.
         node: NodeId,
+        /// What `new` and `disks` cannot express.
+        #[rkyv(with = Required<{ field::name("restore.details") }, 4>)]
+        details: Option<Box<RestoreDetails>>,
     },
     /// Read backups back.
     Verify {
@@ -153,6 +156,22 @@ pub enum Task {
     },
     /// Restore a backup as a temporary VM, boot it, and delete it again (BAK-19).
     BootTest(Box<BootTest>),
+}
+
+/// A part of [`Task::Restore`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreDetails {
+    /// Whether the new VM cannot be deleted.
+    pub is_protected: bool,
+    /// The damage that each disk was marked with.
+    pub damage: Vec<Option<super::VolumeDamage>>,
+    /// How the new VM differs from the one in the backup.
+    pub warnings: Vec<String>,
+}
+
+impl RestoreDetails {
+    /// The most warnings.
+    pub const MAX_WARNINGS: usize = 32;
 }
 
 /// The parameters of [`Task::BootTest`].
@@ -256,6 +275,7 @@ impl Task {
                 new,
                 disks,
                 node,
+                ..
             } => (*target, backup, &**new, disks, *node),
             Self::BootTest(test) => (test.target, &test.backup, &test.new, &test.disks, test.node),
             _ => return None,

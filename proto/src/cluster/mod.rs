@@ -101,7 +101,7 @@ pub use agent::{
 pub use arch_capabilities::ArchCapabilities;
 pub use backup::{
     BackupCommand, BackupSchedule, BackupTarget, GuestBackups, SchedulePlan, TargetAccess,
-    Tracking, VmSnapshot,
+    TargetBackups, Tracking, VmSnapshot,
 };
 pub use certificate::{
     CaReplacement, CertificateCommand, CertificateReport, ClusterCa, NodeCertificate,
@@ -135,7 +135,7 @@ pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
 pub use job::{
     BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration,
-    StoppedBy, Task,
+    RestoreDetails, StoppedBy, Task,
 };
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};

@@ -142,6 +142,7 @@ impl World {
                 full: option,
             }),
             Type::Restore => job(Task::Restore {
+                details: None,
                 target,
                 backup: name,
                 new: Box::new(new),

@@ -1,11 +1,19 @@
 //! The copies of a damaged volume count as damaged (REP-28). Their first scrub would record the damage as the right content.
 
-use godwit_proto::cluster::{Job, Task, VmSnapshot, Volume, VolumeDamage};
+use godwit_proto::cluster::{Job, Replication, Task, VmSnapshot, Volume, VolumeDamage};
 use godwit_proto::id::VolumeId;
 
 use crate::state::{Context, State};
 
 impl State {
+    /// Whether a volume that `task` reads is marked as damaged, or has replicas that differ.
+    #[must_use]
+    pub fn may_read_damage(&self, task: &Task) -> bool {
+        self.volumes_read_by(task).iter().any(|volume| {
+            volume.damage().is_some() || volume.mirrored().is_some_and(Replication::has_dispute)
+        })
+    }
+
     /// What the user of a job that succeeds should know about damage.
     pub(super) fn damage_warning(&self, job: &Job) -> Option<String> {
         let replaced = self.replaced_by(job).map(|(_, old)| old);
@@ -20,6 +28,16 @@ impl State {
     /// The damage of the job's volumes. A rollback keeps that of the old disks: the snapshot may share the damaged blocks, or
     /// have copied them before a scrub found them.
     pub(super) fn inherited_damage(&self, job: &Job) -> Vec<(VolumeId, VolumeDamage)> {
+        if let Task::Restore {
+            details: Some(details),
+            ..
+        } = &job.task
+        {
+            let each = job.volumes.iter().zip(&details.damage);
+            return each
+                .filter_map(|(id, damage)| Some((*id, (*damage)?)))
+                .collect();
+        }
         let copied = job
             .volumes
             .iter()

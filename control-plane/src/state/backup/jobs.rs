@@ -2,8 +2,8 @@
 
 use godwit_proto::cluster::{
     BackupTarget, EventKind, ImageContent, Job, JobPhase, JobResult, ObjectRef, Owner,
-    PlannedVolume, PoolKind, Replication, Restoration, Task, Tracking, VmSnapshot, Volume,
-    VolumeContent, limits, project_name,
+    PlannedVolume, PoolKind, Replication, Restoration, RestoreDetails, Task, Tracking, VmSnapshot,
+    Volume, VolumeContent, limits, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
@@ -114,6 +114,24 @@ impl State {
             }
             (Task::Template { disk, image, .. }, Some(guest)) => {
                 self.check_new_template(guest, disk, image)?;
+            }
+            (
+                Task::Restore {
+                    details: Some(details),
+                    disks,
+                    ..
+                },
+                _,
+            ) => {
+                if details.warnings.len() > RestoreDetails::MAX_WARNINGS
+                    || details.damage.len() > disks.len()
+                {
+                    return Err(Refusal::invalid("details", "do not fit the restore"));
+                }
+                details
+                    .warnings
+                    .iter()
+                    .try_for_each(|text| check::text("warning", text))?;
             }
             (Task::BootTest(test), _) => super::boot_tests::check_parameters(test)?,
             (Task::Verify { vm, backup, .. }, _) => vm
@@ -378,8 +396,8 @@ impl State {
             return self.put_job(context, job);
         }
         match job.task {
-            Task::Backup { guest, .. } => {
-                self.note_failed_backup(context, guest, &error.to_string());
+            Task::Backup { guest, target, .. } => {
+                self.note_failed_backup(context, guest, target, &error.to_string());
             }
             _ => self.happened(
                 context,
@@ -461,7 +479,7 @@ impl State {
             && finished().count() > limits::MAX_FINISHED_JOBS
             && let Some(oldest) = finished()
                 .filter(|job| self.test_vm_of(job).is_none())
-                .min_by_key(|job| job.meta.revision)
+                .min_by_key(|job| (self.is_unresolved_failure(job), job.meta.revision))
                 .map(|job| job.id)
         {
             self.table_mut::<Job>().remove(oldest);

@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `targets` | targets and schedules |
+//! | `health` | the last good backup of each VM in each target |
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
 //! | `redundancy` | the replicas that a snapshot or a rollback needs before it succeeds |
@@ -16,6 +17,7 @@
 mod boot_tests;
 mod clones;
 mod damage;
+mod health;
 mod jobs;
 mod origins;
 mod redundancy;
@@ -31,6 +33,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 
 pub use self::clones::ClonePlan;
+pub use self::health::BackupHealth;
 pub use self::sources::{JobPlace, VolumeSource};
 use super::{Context, Refusal, State};
 

@@ -64,6 +64,21 @@ impl State {
             } => self.roll_back(context, job, sizes, (*guest, *snapshot, *start), result),
             Task::Clone { new, .. } | Task::Restore { new, .. } => {
                 self.create_copy(context, job, sizes, new, result)?;
+                if let Task::Restore {
+                    details: Some(details),
+                    ..
+                } = &job.task
+                    && let Some(mut guest) = self.guest(new.id).cloned()
+                {
+                    guest.controls.is_protected = details.is_protected;
+                    self.put_guest(context, guest);
+                    result.notes.extend(
+                        details
+                            .warnings
+                            .iter()
+                            .map(|text| format!("warning: {text}")),
+                    );
+                }
                 Ok(format!(
                     "finished the {} of VM {}",
                     job.task.name(),
@@ -72,9 +87,7 @@ impl State {
             }
             Task::Backup { guest, .. } => {
                 let mut guest = self.guests.want(*guest)?.clone();
-                let backups = guest.backups.get_or_insert_default();
-                (backups.last_success, backups.last_error) =
-                    (backups.last_success.max(Some(taken)), None);
+                self.note_good_backup(context, job, taken, guest.backups.get_or_insert_default());
                 let notes: String = result.notes.iter().flat_map(|note| ["; ", note]).collect();
                 let message = format!("backed up VM {}{notes}", guest.meta.name);
                 self.put_guest(context, guest);

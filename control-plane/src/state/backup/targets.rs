@@ -69,7 +69,11 @@ impl State {
             .next();
         match user {
             Some(user) => Err(self.in_use(ObjectRef::Target(id), self.called(user))),
-            None => self.delete_object::<BackupTarget>(context, id),
+            None => {
+                let object = self.delete_object::<BackupTarget>(context, id)?;
+                self.forget_backups_in(context, id);
+                Ok(object)
+            }
         }
     }
 
@@ -139,8 +143,7 @@ impl State {
         &'a self,
         plan: &'a SchedulePlan,
     ) -> impl Iterator<Item = &'a Guest> {
-        self.guests()
-            .filter(|guest| guest.labels().matches(&plan.guests) && !guest.preferences.no_backup)
+        self.guests().filter(|guest| selects(plan, guest))
     }
 
     /// Queues a backup of each VM, and then a prune. Each time is accepted once, whichever leader proposes it (BAK-16).
@@ -196,12 +199,13 @@ impl State {
                 format!("backup schedule {name} selects no VMs"),
             );
         }
+        // After the cluster time was set back, a run can be due at the same time again.
+        let run = match self.has_level_4() {
+            true => context.revision.get(),
+            false => due.as_millis(),
+        };
         let job_id = |guest: &[u8]| {
-            JobId::from_bytes(derive_id(&[
-                id.as_bytes(),
-                &due.as_millis().to_be_bytes(),
-                guest,
-            ]))
+            JobId::from_bytes(derive_id(&[id.as_bytes(), &run.to_be_bytes(), guest]))
         };
         for guest in guests {
             let task = Task::Backup {
@@ -224,6 +228,7 @@ impl State {
             self.note_failed_backup(
                 context,
                 guest,
+                target,
                 &format!("schedule {name} skipped the VM: {reason}"),
             );
         }
@@ -233,15 +238,9 @@ impl State {
         }
         Ok(object)
     }
+}
 
-    pub(super) fn note_failed_backup(&mut self, context: &Context<'_>, id: GuestId, reason: &str) {
-        let Some(mut guest) = self.guest(id).cloned() else {
-            return;
-        };
-        let reason = &reason[..reason.floor_char_boundary(limits::MAX_TEXT_BYTES)];
-        let message = format!("backup of VM {} failed: {reason}", guest.meta.name);
-        guest.backups.get_or_insert_default().last_error = Some(reason.into());
-        self.put_guest(context, guest);
-        self.happened(context, ObjectRef::Guest(id), EventKind::Failed, message);
-    }
+/// Whether a schedule backs up `guest`.
+pub(super) fn selects(plan: &SchedulePlan, guest: &Guest) -> bool {
+    guest.labels().matches(&plan.guests) && !guest.preferences.no_backup
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod admission;
+mod backup_health;
 mod bad_input;
 mod baseline;
 mod certificates;

@@ -105,9 +105,13 @@ impl Redact for Guest {
         {
             hide(&mut protection.reason);
         }
-        self.backup
-            .iter_mut()
-            .for_each(|backup| hide(&mut backup.last_error));
+        if let Some(backup) = &mut self.backup {
+            hide(&mut backup.last_error);
+            backup
+                .targets
+                .iter_mut()
+                .for_each(|one| hide(&mut one.last_error));
+        }
     }
 }
 
@@ -168,7 +172,9 @@ impl Redact for Event {
 }
 
 fn cut_cause(text: &mut String) {
-    text.truncate(text.find(": ").unwrap_or(text.len()));
+    let body = text.strip_prefix("warning: ").unwrap_or(text);
+    let cause_bytes = body.find(": ").map_or(0, |start| body.len() - start);
+    text.truncate(text.len() - cause_bytes);
     hide_paths(text);
 }
 

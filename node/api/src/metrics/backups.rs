@@ -11,6 +11,21 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use crate::schedule::{MISSED_AFTER_MS, next_run};
 use crate::service::now;
 
+const BY_TARGET: [(&str, &str); 3] = [
+    (
+        "backup_target_last_success_timestamp_seconds",
+        "Time that a VM's last good backup in a target shows; labeled by VM and target",
+    ),
+    (
+        "backup_target_failed",
+        "1 if a VM's last backup to a target failed or was skipped; labeled by VM and target",
+    ),
+    (
+        "backup_target_overdue",
+        "1 if a VM's last good backup in a target is too old for its schedule; labeled by VM and target",
+    ),
+];
+
 /// The value of each series, by its label.
 #[derive(Default)]
 pub(super) struct BackupMetrics {
@@ -18,6 +33,8 @@ pub(super) struct BackupMetrics {
     failed: Vec<(String, u64)>,
     overdue: Vec<(String, u64)>,
     maintenance_failed: Vec<(String, u64)>,
+    /// The VM, the target, and a value for each of [`BY_TARGET`].
+    by_target: Vec<(String, String, [Option<u64>; 3])>,
 }
 
 impl BackupMetrics {
@@ -36,9 +53,28 @@ impl BackupMetrics {
                 .failed
                 .push((name.clone(), backups.last_error.is_some().into()));
         }
+        let now = now();
+        for one in state
+            .guests()
+            .flat_map(|guest| state.backup_health(guest, now))
+        {
+            let values = [
+                one.last_success.map(|time| time.as_millis() / 1000),
+                Some(one.error.is_some().into()),
+                Some(one.is_overdue.into()),
+            ];
+            metrics.by_target.extend(one.target.map(|target| {
+                (
+                    one.guest.meta.name.clone(),
+                    target.meta.name.clone(),
+                    values,
+                )
+            }));
+        }
         for schedule in state.objects::<BackupSchedule>() {
             let is_overdue = next_run(schedule)
-                .is_none_or(|next| next.as_millis() + MISSED_AFTER_MS < now().as_millis());
+                .is_none_or(|next| next.as_millis() + MISSED_AFTER_MS < now.as_millis())
+                || schedule.last_due.as_millis() > now.as_millis() + MISSED_AFTER_MS;
             metrics
                 .overdue
                 .push((schedule.meta.name.clone(), is_overdue.into()));
@@ -72,13 +108,13 @@ impl BackupMetrics {
             ),
             (
                 "backup_failed",
-                "1 if a VM's last backup failed or was skipped; labeled by VM",
+                "1 if a VM's last backup to any target failed or was skipped; labeled by VM",
                 "guest",
                 &self.failed,
             ),
             (
                 "backup_schedule_overdue",
-                "1 if a schedule's run is more than 15 minutes late; labeled by schedule",
+                "1 if a schedule's run is more than 15 minutes late, or its last run is dated in the future; labeled by schedule",
                 "schedule",
                 &self.overdue,
             ),
@@ -93,6 +129,15 @@ impl BackupMetrics {
             for (object, value) in series {
                 ConstGauge::new(value.cast_signed())
                     .encode(metric.encode_family(&[(label, object.as_str())])?)?;
+            }
+        }
+        for (index, (name, help)) in BY_TARGET.into_iter().enumerate() {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+            for (guest, target, values) in &self.by_target {
+                if let Some(value) = values[index] {
+                    let labels = [("guest", guest.as_str()), ("target", target.as_str())];
+                    ConstGauge::new(value.cast_signed()).encode(metric.encode_family(&labels)?)?;
+                }
             }
         }
         Ok(())

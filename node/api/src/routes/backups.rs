@@ -6,32 +6,32 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
-    RestoreBackup, VerifyBackups, VmDefinition,
+    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, RestoreBackup,
+    VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
-    AccessRole, BackupTarget, BootTest, GuestPreferences, NewGuest, Node, PlannedVolume, Pool,
-    PoolKind, Project, Scheduling, Task, project_name,
+    AccessRole, BackupCommand, BackupTarget, BootTest, Command, Job, NewGuest, Node, PlannedVolume,
+    Project, Scheduling, Task, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
-    self, AlreadyExists, Busy, Disk, InUse, NotFound, SnapshotInvalid, SnapshotNewer, TimedOut,
-    Unschedulable,
+    self, Busy, Disk, InUse, NotFound, SnapshotInvalid, SnapshotNewer, TimedOut, Unschedulable,
 };
-use godwit_proto::id::{GuestId, NodeId, TargetId};
+use godwit_proto::id::{GuestId, JobId, NodeId, TargetId};
 use godwit_system::random;
 
-use super::super::definition::{remove_identity, without_volumes};
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery};
 use super::super::idempotency::Requester;
 use super::super::openapi::{Routes, answers};
 use super::super::response::json;
-use super::super::service::Api;
+use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
-use super::super::{find, placing, view};
+use super::super::{find, placing};
 use super::jobs::{queue, queues};
 use crate::access::Scoped;
+use crate::collection::Collection;
+use crate::restore::{Plan, plan, replace_forbidden_files};
 
 const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInvalid];
 
@@ -44,7 +44,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post(&path("forget"), forget, answers::<BackupId>(200, "deleteBackup", "Deletes a backup. A prune frees its space.").reads())
         .fails(TARGET_ERRORS)
         .post(&path("restore"), restore, queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS))
-        .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and a `hardware.uuid` unless it gets another name or they are in use.")
+        .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and its UUID unless it gets another name or they are in use. The notes of the job name everything that differs.")
         .fails(&[SnapshotNewer, Unschedulable])
         .post(&path("verify"), verify, queues("verifyBackups", "Reads the data of backups back."))
         .note("The job fails if data is missing or damaged, and names the backups that need it.")
@@ -109,10 +109,13 @@ async fn list(
 
 fn is_visible(state: &Scoped<'_>, backup: &Backup) -> bool {
     let project = project_name::project(&backup.vm);
-    // An older backup is of an earlier project with the same name.
-    let is_older = state
-        .object_named::<Project>(project)
-        .is_some_and(|found| backup.time.0 < found.meta.created);
+    // The backup may be of an earlier project with the same name.
+    let is_older = state.object_named::<Project>(project).is_some_and(|found| {
+        match &backup.source.project_id {
+            Some(id) => *id != found.id.to_string(),
+            None => backup.time.0 < found.meta.created,
+        }
+    });
     state.access.sees_project(project) && !(is_older && state.access.is_member())
 }
 
@@ -200,8 +203,6 @@ async fn describe(
     let backup = parse(backup)?;
     let target = open(api, time, name).await?;
     let definition = own_backup(api, target, backup).await?;
-    // What a repository says is only a claim.
-    placing::boot(api, &definition.guest).await?;
     Ok((target, definition))
 }
 
@@ -214,6 +215,8 @@ async fn boot_test(
     Json(request): Json<BootBackup>,
 ) -> Result<Response, ApiError> {
     let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
+    // What a repository says is only a claim.
+    placing::boot(&api, &definition.guest).await?;
     let id = GuestId::from_bytes(random::id()?);
     let restore = RestoreBackup {
         name: Some(format!(
@@ -225,8 +228,7 @@ async fn boot_test(
         ..RestoreBackup::default()
     };
     queue(&api, &requester.request(&request), |state| {
-        let new = restored_guest(state, definition.guest.clone(), &restore, id)?;
-        let disks = restored_disks(state, &definition, &restore)?;
+        let Plan { new, disks, .. } = plan(state, &definition, &restore, id, Vec::new())?;
         Ok(Task::BootTest(Box::new(BootTest {
             target,
             backup: request.backup.clone(),
@@ -249,110 +251,57 @@ async fn restore(
     _: NoQuery,
     Json(request): Json<RestoreBackup>,
 ) -> Result<Response, ApiError> {
-    let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
-    let id = GuestId::from_bytes(random::id()?);
-    queue(&api, &requester.request(&request), |state| {
-        let new = restored_guest(state, definition.guest.clone(), &request, id)?;
-        let disks = restored_disks(state, &definition, &request)?;
-        let node = restoring_node(state, &new, &disks, &request)?;
-        Ok(Task::Restore {
+    let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
+    let files = replace_forbidden_files(&api, &mut definition.guest).await?;
+    let (job, id) = (
+        JobId::from_bytes(random::id()?),
+        GuestId::from_bytes(random::id()?),
+    );
+    let decide = |state: &Scoped<'_>| {
+        plan(
+            state,
+            &definition,
+            &request,
+            id,
+            Vec::from_iter(files.clone()),
+        )
+    };
+    // Below feature level 4 the job cannot carry the warnings, so the response does.
+    let early = api.look(|state| (!state.has_level_4()).then(|| decide(state).ok()).flatten());
+    let create = |state: &Scoped<'_>| {
+        let Plan {
+            new,
+            disks,
+            details,
+        } = decide(state)?;
+        let task = Task::Restore {
             target,
             backup: request.backup.clone(),
+            node: restoring_node(state, &new, &disks, &request)?,
             new: Box::new(new),
             disks,
-            node,
-        })
-    })
-    .await
-}
-
-fn restored_guest(
-    state: &Scoped<'_>,
-    mut guest: CreateGuest,
-    request: &RestoreBackup,
-    id: GuestId,
-) -> Result<NewGuest, CodedError> {
-    let original = guest.name.clone();
-    guest.name = state
-        .access
-        .new_name_beside(&original, request.name.as_ref().unwrap_or(&original))?;
-    if state.guest_named(&guest.name).is_some() {
-        return Err(
-            CodedError::new(AlreadyExists, format!("VM {} exists", guest.name)).with_fix(
-                "restore the backup under another name with --name, or delete that VM first",
-            ),
-        );
-    }
-    if request.isolated {
-        (guest.networks, guest.labels, guest.failover) = (
-            Vec::new(),
-            [(GuestPreferences::NO_BACKUP_LABEL.into(), "true".into())].into(),
-            Failover::Never,
-        );
-    }
-    for nic in &mut guest.networks {
-        if let Some(network) = request
-            .network
-            .as_ref()
-            .filter(|network| **network != nic.network)
-        {
-            (nic.network, nic.host_isolation) = (network.clone(), None);
-        }
-    }
-    let taken = state
-        .guests()
-        .flat_map(|other| &other.template.networks)
-        .map(|nic| Some(view::mac(nic.mac)));
-    let is_taken = taken
-        .into_iter()
-        .any(|mac| guest.networks.iter().any(|nic| nic.mac == mac));
-    // The original VM may still exist under another name.
-    let is_uuid_taken = |new: &NewGuest| {
-        let uuid = new.template.hardware.uuid;
-        let mut others = state.guests();
-        others.any(|other| Some(other.template.hardware.uuid.unwrap_or(other.id)) == uuid)
-    };
-    if guest.name == original
-        && !is_taken
-        && let Ok(new) = without_volumes(state, &guest, id)
-        && !is_uuid_taken(&new)
-    {
-        return Ok(new);
-    }
-    remove_identity(&mut guest);
-    without_volumes(state, &guest, id).map_err(|error| match error.code() {
-        NotFound => error.with_fix("create it, or choose another one with --network"),
-        _ => error,
-    })
-}
-
-fn restored_disks(
-    state: &Scoped<'_>,
-    definition: &VmDefinition,
-    request: &RestoreBackup,
-) -> Result<Vec<PlannedVolume>, CodedError> {
-    let disks = definition.disks.iter().map(|disk| {
-        let pool = state.resolve::<Pool>(request.pool.as_ref().unwrap_or(&disk.pool));
-        let pool =
-            pool.map_err(|error| error.with_fix("create it, or choose another one with --pool"))?;
-        let nodes = state
-            .nodes()
-            .filter(|node| node.pools.contains(&pool.id))
-            .count();
-        let replicas = match pool.kind == PoolKind::Local && !request.isolated {
-            true => request
-                .replicas
-                .unwrap_or(disk.replicas.min(nodes.clamp(1, 3) as u8)),
-            false => 1,
+            details: state.has_level_4().then(|| Box::new(details)),
         };
-        Ok(PlannedVolume {
-            pool: pool.id,
-            size_bytes: disk.size_bytes,
-            data_bytes: disk.data_bytes,
-            replicas,
-        })
-    });
-    disks.collect()
+        Ok(Decision::again(Command::Backup(BackupCommand::CreateJob(
+            job,
+            Box::new(task),
+        ))))
+    };
+    let applied = api.commit(&requester.request(&request), 0, create).await?;
+    let response = api
+        .written_object::<Job>(StatusCode::ACCEPTED, applied)
+        .await;
+    let (Some(early), Some(job)) = (early, applied.object.id_of::<Job>()) else {
+        return Ok(response);
+    };
+    // Unlike other warnings, these are for members too.
+    let written = Written {
+        revision: applied.revision.get(),
+        id: job.to_string(),
+        object: api.look(|state| Some(state.object::<Job>(job)?.view(state))),
+        warnings: early.details.warnings,
+    };
+    Ok(response.map(|_| json(StatusCode::ACCEPTED, &written).into_body()))
 }
 
 /// A node that has the pools, and preferably the one where the VM would start.
@@ -422,7 +371,7 @@ async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
 #[cfg(test)]
 mod tests {
     use godwit_control_plane::workload::{Size, Workload};
-    use godwit_proto::cluster::{Command, NodeCommand};
+    use godwit_proto::cluster::NodeCommand;
 
     use super::*;
 

@@ -24,6 +24,7 @@ mod progress;
 mod reads;
 mod replicas;
 mod resources;
+mod restores;
 mod schema;
 mod secured;
 mod security_groups;

@@ -86,7 +86,7 @@ impl World {
     }
 
     /// Completes a job that copies one volume, as a node would.
-    fn run_job(&self, job: JobId) {
+    pub(super) fn run_job(&self, job: JobId) {
         let place = {
             let state = self.fake.state();
             state.place_of(state.object::<Job>(job).unwrap())

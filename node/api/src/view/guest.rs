@@ -142,6 +142,7 @@ fn view(
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
             last_success: backups.last_success.map(Into::into),
             last_error: backups.last_error.clone(),
+            targets: crate::schedule::target_statuses(state, guest),
         }),
         node_selector: label_map(&template.node_selector),
         tuning: guest.tuning.into(),

@@ -37,10 +37,16 @@ impl Backups for ApiBackend {
 
     fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>> {
         Box::pin(async move {
-            self.0
-                .jobs
-                .query(&Order::List(self.0.jobs.access(target).await?))
-                .await
+            let jobs = &self.0.jobs;
+            let mut list: BackupList = jobs.query(&Order::List(jobs.access(target).await?)).await?;
+            let own = jobs.cluster.to_string();
+            for source in list.items.iter_mut().map(|backup| &mut backup.source) {
+                source.foreign = source
+                    .cluster
+                    .as_ref()
+                    .is_some_and(|cluster| cluster.id != own);
+            }
+            Ok(list)
         })
     }
 

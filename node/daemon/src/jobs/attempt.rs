@@ -132,6 +132,9 @@ impl Jobs {
             )
             .with_fix("check the backup target, the pool and their mounts")
         };
+        timeout(limit, self.check_sources(job))
+            .await
+            .map_err(stalled)??;
         let order = timeout(limit, self.order(job, &mut workspace))
             .await
             .map_err(stalled)??;
@@ -144,6 +147,9 @@ impl Jobs {
                     worker.send(&self.changes_since(job, &point).await).await?;
                 }
                 Report::Question(Question::MayCommit(capture)) => {
+                    timeout(limit, self.check_sources(job))
+                        .await
+                        .map_err(stalled)??;
                     let point = self.confirm(job, capture).await?;
                     is_read.store(true, Ordering::Relaxed);
                     worker.send(&point.map(|point| point.to_string())).await?;
@@ -163,6 +169,19 @@ impl Jobs {
                 Report::Question(Question::Location) => {
                     worker.send(&self.current_location(job).await).await?;
                 }
+                Report::Question(Question::FitsInRbd { needs, is_exact }) => {
+                    let mut planned = self
+                        .log
+                        .with_state(|state| state.planned_volumes(&job.task));
+                    planned
+                        .iter_mut()
+                        .zip(needs)
+                        .for_each(|(volume, bytes)| volume.data_bytes = bytes);
+                    match self.check_rbd_space(&planned).await {
+                        Err(error) if is_exact => return Err(error.into()),
+                        checked => worker.send(&checked.is_ok()).await?,
+                    }
+                }
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }
@@ -172,6 +191,11 @@ impl Jobs {
                 Report::Failed(error) => return Err(error),
             }
         };
+        if !is_read.load(Ordering::Relaxed) {
+            timeout(limit, self.check_sources(job))
+                .await
+                .map_err(stalled)??;
+        }
         if let Some(image) = workspace.image.take() {
             block_in_place(|| image.complete())?;
         }

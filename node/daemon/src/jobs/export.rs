@@ -102,6 +102,9 @@ impl Jobs {
         );
         let size = outcome?.sizes.first().copied().unwrap_or_default();
         copied.map_err(other_error)?;
+        if source.guest.as_ref().is_none_or(|(_, vm)| !vm.is_running) {
+            self.check_replica(volume).await?;
+        }
         self.log.linearize().await?;
         match self
             .log

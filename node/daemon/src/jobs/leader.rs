@@ -1,4 +1,5 @@
 //! The leader's part: triggers schedules, ends the jobs and resizes that no node will finish, and cleans up after boot tests.
+//! Other nodes only check the cluster time, on which the schedules depend.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,17 +7,31 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::controller::JobWatch;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{BackupCommand, BackupSchedule, Command};
+use godwit_proto::codes::ErrorCode;
 
 use super::{Jobs, now};
 use crate::host::poll::next_poll;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after the leader's clock has disagreed with this node's.
+const CORRECTION_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Jobs {
     pub(crate) async fn lead(self: Arc<Self>) {
         let (began, mut watch) = (Instant::now(), JobWatch::default());
+        let mut correct_from = began;
         loop {
             next_poll(POLL_INTERVAL).await;
+            if Instant::now() >= correct_from
+                && let Some(command) = self
+                    .log
+                    .with_state(|state| state.time_correction(self.me, now()))
+                && let Err(error) = self.log.propose_as_node(Command::Cluster(command)).await
+                && error.code() != ErrorCode::NoQuorum
+            {
+                tracing::debug!(%error, "cannot set the cluster time back");
+                correct_from = Instant::now() + CORRECTION_INTERVAL;
+            }
             if !self.replica.role().borrow().am_leader {
                 watch = JobWatch::default();
                 continue;

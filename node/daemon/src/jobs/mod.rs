@@ -23,6 +23,7 @@ mod rbd_clones;
 mod rbd_outputs;
 mod redundancy;
 mod requests;
+mod sources;
 mod targets;
 pub mod worker;
 mod worker_process;
@@ -37,7 +38,7 @@ use godwit_peers::peers::Peers;
 use godwit_proto::api::JobProgress;
 use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{JobId, NodeId, Timestamp, VolumeId};
+use godwit_proto::id::{ClusterId, JobId, NodeId, Timestamp, VolumeId};
 use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::sync::{Semaphore, watch};
@@ -58,6 +59,7 @@ const CANDIDATES: usize = 32;
 /// This node's jobs, and its access to backup targets.
 pub(crate) struct Jobs {
     pub(crate) me: NodeId,
+    pub(crate) cluster: ClusterId,
     pub(crate) replica: Replica,
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) peers: Peers,

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use godwit_proto::api::PoolRoom;
+use godwit_proto::api::{Named, PoolRoom};
 use godwit_proto::cluster::{
-    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Task, VmSnapshot, Volume, project_name,
+    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Project, Task, VmSnapshot, Volume,
+    project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
@@ -89,11 +90,24 @@ impl Jobs {
                         .map(|schedule| Retain {
                             id: schedule.id.to_string(),
                             name: schedule.meta.name.clone(),
-                            keep: schedule.plan.keep,
+                            // Backups of a damaged disk must not displace the intact ones.
+                            keep: match state.may_read_damage(&job.task) {
+                                true => [0; 6],
+                                false => schedule.plan.keep,
+                            },
                             time_zone: schedule.plan.time_zone.clone(),
                         });
+                    let project = project_name::project(&state.guest(*guest)?.meta.name);
                     Some(BackupOrder {
                         vm_id: guest.to_string(),
+                        project_id: state
+                            .object_named::<Project>(project)
+                            .map(|found| found.id.to_string()),
+                        cluster: Named {
+                            id: self.cluster.to_string(),
+                            name: state.settings().meta.name.clone(),
+                        },
+                        sequence: job.meta.revision.get(),
                         definition: godwit_api::definition(
                             state,
                             state.guest(*guest)?,
@@ -154,7 +168,12 @@ impl Jobs {
         let planned = self
             .log
             .with_state(|state| state.planned_volumes(&job.task));
-        self.check_rbd_space(&planned).await?;
+        // Creating an image in a full pool would hang. The worker asks about the rest, once it knows how much that is.
+        let least = planned.iter().map(|volume| PlannedVolume {
+            data_bytes: volume.data_bytes.min(1 << 20),
+            ..*volume
+        });
+        self.check_rbd_space(&Vec::from_iter(least)).await?;
         let mut outputs = Vec::new();
         for (index, (volume, planned)) in job.volumes.iter().zip(planned).enumerate() {
             let access = match self.rbd_source(job, index) {
@@ -172,7 +191,10 @@ impl Jobs {
     }
 
     /// The worker checks the other pools, whose files tell it their free space.
-    async fn check_rbd_space(&self, planned: &[PlannedVolume]) -> Result<(), CodedError> {
+    pub(super) async fn check_rbd_space(
+        &self,
+        planned: &[PlannedVolume],
+    ) -> Result<(), CodedError> {
         let mut needs = BTreeMap::<PoolId, u64>::new();
         for volume in planned.iter().filter(|volume| volume.data_bytes > 0) {
             let need = needs.entry(volume.pool).or_default();

@@ -87,6 +87,10 @@ pub(super) struct Identity {
 #[derive(Serialize, Deserialize)]
 pub(super) struct BackupOrder {
     pub(super) vm_id: String,
+    pub(super) project_id: Option<String>,
+    pub(super) cluster: godwit_proto::api::Named,
+    /// The revision at which the attempt began.
+    pub(super) sequence: u64,
     /// Without the sizes of the disks.
     pub(super) definition: VmDefinition,
     /// The chain of the backups that can be the parent.
@@ -129,6 +133,8 @@ pub(super) enum Question {
     /// The disks are captured, so create the RBD image of the output for this one. The answer is `None` if the image is a clone of
     /// the disk, or else the reason why it is blank.
     CloneImage(usize),
+    /// Can the RBD pools take this many bytes for each output? The answer is a `bool`. If exact numbers do not fit, the job fails.
+    FitsInRbd { needs: Vec<u64>, is_exact: bool },
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }

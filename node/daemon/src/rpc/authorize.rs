@@ -86,6 +86,9 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Roll(command) if matches!(command.change, RollChange::Leader(..)) => {
             leader("take a step of a roll")
         }
+        Command::Cluster(ClusterCommand::SetTimeBack { node, .. }) => {
+            itself(*node, "report a clock")
+        }
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

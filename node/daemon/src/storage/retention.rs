@@ -1,6 +1,6 @@
 //! Sets aside, restores, expires and deletes this node's retained copies, and watches the free space of their pools.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use godwit_control_plane::volumes::has_expired;
 use godwit_proto::cluster::{
     Command, Pool, PoolKind, ResourceCommand, RetainedCopy, RetentionChange, RetentionPhase,
 };
-use godwit_proto::id::{NodeId, PoolId};
+use godwit_proto::id::{NodeId, PoolId, RetainedCopyId, Timestamp};
 use godwit_storage::Storage;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -30,6 +30,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pool is measured again before writes at this rate could make it run short.
 const MAX_BYTES_PER_MS: u64 = 2 << 20;
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// The elapsed time for which an expiry must have been near. A clock that has jumped ahead can be corrected meanwhile.
+const EXPIRY_NOTICE: Duration = Duration::from_hours(1);
 
 /// Runs as long as the daemon.
 pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) {
@@ -111,6 +113,32 @@ fn own(state: &State, me: NodeId) -> impl Iterator<Item = &RetainedCopy> {
         .filter(move |copy| state.node_of_retained(copy) == Some(me))
 }
 
+/// The copies that expire within [`EXPIRY_NOTICE`], and since when this daemon has seen that.
+#[derive(Default)]
+struct Notices(BTreeMap<RetainedCopyId, Instant>);
+
+impl Notices {
+    fn update(
+        &mut self,
+        expiries: impl Iterator<Item = (RetainedCopyId, Timestamp)>,
+        clock: Timestamp,
+        now: Instant,
+    ) {
+        let near = expiries.filter(|(_, at)| {
+            Duration::from_millis(at.as_millis().saturating_sub(clock.as_millis())) <= EXPIRY_NOTICE
+        });
+        self.0 = near
+            .map(|(id, _)| (id, self.0.get(&id).copied().unwrap_or(now)))
+            .collect();
+    }
+
+    fn has_run_out(&self, id: RetainedCopyId, now: Instant) -> bool {
+        self.0
+            .get(&id)
+            .is_some_and(|since| now >= *since + EXPIRY_NOTICE)
+    }
+}
+
 /// The work on one pool. It ends when this node has no copies there.
 struct Retention {
     me: NodeId,
@@ -146,6 +174,7 @@ impl Retention {
 
     async fn follow_log(&self) {
         let mut rescan_at = Instant::now();
+        let mut notices = Notices::default();
         let mut known: Vec<RetainedCopy> = Vec::new();
         while let Some((pool, copies)) = self.look() {
             if Instant::now() >= rescan_at
@@ -153,13 +182,17 @@ impl Retention {
                 || copies.iter().any(|copy| copy.phase != RetentionPhase::Kept)
             {
                 known.clone_from(&copies);
+                let expiries = copies
+                    .iter()
+                    .filter_map(|copy| Some((copy.id, copy.expires()?)));
+                notices.update(expiries, now(), Instant::now());
                 rescan_at = Instant::now()
                     + if pool.rbd.is_some() {
                         RBD_INTERVAL
                     } else {
                         RESCAN_INTERVAL
                     };
-                if let Err(error) = self.settle(pool, copies).await {
+                if let Err(error) = self.settle(pool, copies, &notices).await {
                     tracing::warn!(%error, pool = %self.pool, "cannot rename, restore or delete retained copies; retrying");
                     sleep(RESCAN_INTERVAL).await;
                 }
@@ -168,7 +201,12 @@ impl Retention {
         }
     }
 
-    async fn settle(&self, pool: Pool, copies: Vec<RetainedCopy>) -> io::Result<()> {
+    async fn settle(
+        &self,
+        pool: Pool,
+        copies: Vec<RetainedCopy>,
+        notices: &Notices,
+    ) -> io::Result<()> {
         // A cluster that was recovered without this node may be using the files again.
         if pool.kind != PoolKind::Local {
             self.log.linearize().await.map_err(io::Error::other)?;
@@ -179,7 +217,10 @@ impl Retention {
         for (copy, report) in copies.iter().zip(reports) {
             let change = match report {
                 Ok(Some(change)) => change,
-                Ok(None) if self.log.with_state(|state| has_expired(state, copy, now())) => {
+                Ok(None)
+                    if notices.has_run_out(copy.id, Instant::now())
+                        && self.log.with_state(|state| has_expired(state, copy, now())) =>
+                {
                     RetentionChange::Expire
                 }
                 Ok(None) => continue,
@@ -203,5 +244,32 @@ impl Retention {
             }
         }
         outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_briefly_ahead_expires_no_copy() {
+        let (id, began, mut notices) = (
+            RetainedCopyId::from_bytes([1; 16]),
+            Instant::now(),
+            Notices::default(),
+        );
+        let hour = |number: u64| Timestamp::from_millis(number * 3_600_000);
+        for (elapsed, clock, expected) in [
+            (0, 720, false),
+            (1, 1, false),
+            (2, 720, false),
+            (3, 3, false),
+            (23, 23, false),
+            (24, 24, true),
+        ] {
+            let now = began + Duration::from_hours(elapsed);
+            notices.update([(id, hour(24))].into_iter(), hour(clock), now);
+            assert_eq!(notices.has_run_out(id, now), expected, "{elapsed}");
+        }
     }
 }

@@ -17,6 +17,16 @@ const DELIMITER: u8 = 0xff;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The most interfaces, addresses of each, and characters of a text that are passed on.
 const MAX_ITEMS: usize = 64;
+const NO_RESPONSE: &str = "the guest agent did not respond in time";
+
+/// What is known about file systems whose thaw is unconfirmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Frozen {
+    /// A freeze may have completed late, or another process may have frozen them.
+    Possibly,
+    /// The agent has confirmed the freeze.
+    Certainly,
+}
 
 /// The connection to an agent.
 pub(super) trait Channel {
@@ -93,11 +103,26 @@ impl<'a, C: Channel> Agent<'a, C> {
         let deadline = Instant::now() + FREEZE_TIMEOUT;
         while frozen.is_ok() && !is_thawed && Instant::now() < deadline {
             std::thread::sleep(RETRY_INTERVAL);
-            is_thawed = Self::connect(channel)
-                .and_then(|mut agent| agent.call("guest-fsfreeze-thaw", QUERY_TIMEOUT))
-                .is_ok();
+            is_thawed = Self::thaw(channel, Frozen::Certainly);
         }
         (result, frozen.map(|()| is_thawed))
+    }
+
+    /// One attempt to thaw. Returns whether the agent has confirmed that nothing is frozen.
+    pub(super) fn thaw(channel: Option<&'a C>, frozen: Frozen) -> bool {
+        let Ok(mut agent) = Self::connect(channel) else {
+            return false;
+        };
+        // A needless thaw would run the guest's hooks.
+        if frozen == Frozen::Possibly {
+            match agent.call("guest-fsfreeze-status", QUERY_TIMEOUT) {
+                Ok(status) if status == "frozen" => {}
+                Ok(_) => return true,
+                // An agent that rejects the command does not freeze either.
+                Err(reason) => return reason != NO_RESPONSE,
+            }
+        }
+        agent.call("guest-fsfreeze-thaw", QUERY_TIMEOUT).is_ok()
     }
 
     /// Asks the guest to power off. The agent sends no response.
@@ -204,7 +229,7 @@ impl<'a, C: Channel> Agent<'a, C> {
                 .filter(Value::is_object)
                 .unwrap_or_default());
         }
-        Err("the guest agent did not respond in time".into())
+        Err(NO_RESPONSE.into())
     }
 }
 
@@ -273,6 +298,35 @@ mod tests {
         };
         assert_eq!(Agent::mounts(&agent), Ok(vec![(7, "/data".into())]));
         assert!(Agent::mounts(&agent).is_err());
+    }
+
+    #[test]
+    fn only_the_agent_ends_the_attempts_to_thaw() {
+        let (frozen, thawed) = (r#"{"return": "frozen"}"#, r#"{"return": "thawed"}"#);
+        let (done, error) = (r#"{"return": 1}"#, r#"{"error": {"desc": "no"}}"#);
+        for (known, responses, expected) in [
+            (Frozen::Certainly, vec![done], true),
+            (Frozen::Certainly, vec![error], false),
+            (Frozen::Certainly, vec![""], false),
+            (Frozen::Possibly, vec![thawed], true),
+            (Frozen::Possibly, vec![error], true),
+            (Frozen::Possibly, vec![""], false),
+            (Frozen::Possibly, vec![frozen, done], true),
+            (Frozen::Possibly, vec![frozen, error], false),
+        ] {
+            let agent = Scripted {
+                responses: responses.into(),
+                output: RefCell::default(),
+                requests: RefCell::default(),
+            };
+            assert_eq!(
+                Agent::thaw(Some(&agent), known),
+                expected,
+                "{:?}",
+                agent.requests
+            );
+            assert!(agent.responses.take().is_empty());
+        }
     }
 
     #[test]

@@ -100,7 +100,7 @@ struct Restore {
     /// Pool for all disks [default: the pools with the original names]
     #[arg(long, value_name = "POOL")]
     pool: Option<String>,
-    /// Network for all NICs [default: the networks with the original names]
+    /// Network for the NICs whose network does not exist or, if all exist, for all NICs [default: the networks with the original names]
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
     /// Omit the NICs, labels, replicas and failover policy, and keep the VM out of schedules, to look at the backup safely

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use godwit_backup::calendar::{TimeZone, end_of};
-use godwit_proto::api::{Backup, Time};
+use godwit_proto::api::{Backup, BackupSource, Time};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use jiff::Timestamp;
 
@@ -18,6 +18,9 @@ pub(super) struct Which {
     /// Use the backup with this ID, or with these first 8 digits
     #[arg(long, value_name = "ID", conflicts_with = "at")]
     backup: Option<String>,
+    /// Use only the backups of the VM with this ID, if several VMs had the name
+    #[arg(long, value_name = "ID", conflicts_with = "backup", requires = "vm")]
+    vm_id: Option<String>,
 }
 
 pub(in super::super) fn parse_time(text: &str) -> Result<Timestamp, String> {
@@ -28,7 +31,7 @@ pub(in super::super) fn parse_time(text: &str) -> Result<Timestamp, String> {
 
 impl Which {
     pub(super) const fn is_given(&self) -> bool {
-        self.at.is_some() || self.backup.is_some()
+        self.at.is_some() || self.backup.is_some() || self.vm_id.is_some()
     }
 
     /// The latest backup that matches.
@@ -39,7 +42,12 @@ impl Which {
     ) -> Result<&'a Backup, CodedError> {
         let own = Vec::from_iter(
             all.iter()
-                .filter(|backup| vm.is_none_or(|vm| backup.vm == vm)),
+                .filter(|backup| vm.is_none_or(|vm| backup.vm == vm))
+                .filter(|backup| {
+                    self.vm_id
+                        .as_ref()
+                        .is_none_or(|id| backup.source.vm_id == *id)
+                }),
         );
         let id = self
             .backup
@@ -50,16 +58,72 @@ impl Which {
             id.is_none_or(|id| backup.id == *id)
                 && self.at.is_none_or(|at| timestamp(backup.time) <= at)
         };
-        own.iter().rfind(matches).copied().ok_or_else(|| {
+        let found = Vec::from_iter(own.iter().filter(matches).copied());
+        check_one_vm(&found)?;
+        found.last().copied().ok_or_else(|| {
             not_found(match own.first() {
                 Some(oldest) => format!(
                     "there is no backup that old; the oldest is {}",
                     describe(oldest)
                 ),
+                None if self.vm_id.is_some() => {
+                    "the target has no backup with this VM name and ID".into()
+                }
                 None => format!("the target has no backup of VM {}", vm.unwrap_or_default()),
             })
         })
     }
+}
+
+/// Fails unless the last of `backups` continues all the others (BAK-32).
+fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
+    let Some(last) = backups.last() else {
+        return Ok(());
+    };
+    let uuid = |source: &BackupSource| source.uuid.as_ref().unwrap_or(&source.vm_id).clone();
+    // A restored VM continues its original. In another cluster it may be only a test, while the original still runs.
+    let is_continued = |earlier: &BackupSource| {
+        earlier.vm_id == last.source.vm_id
+            || uuid(earlier) == uuid(&last.source)
+                && (!last.source.foreign || earlier.cluster == last.source.cluster)
+    };
+    if backups.iter().all(|backup| is_continued(&backup.source)) {
+        return Ok(());
+    }
+    let mut latest = BTreeMap::new();
+    latest.extend(backups.iter().map(|backup| (&backup.source.vm_id, backup)));
+    let mut error = CodedError::new(
+        ErrorCode::Usage,
+        format!(
+            "{} VMs in this target had the name {}",
+            latest.len(),
+            last.vm.escape_debug()
+        ),
+    );
+    error.causes.extend(latest.into_iter().map(|(id, backup)| {
+        let whose = if backup.source.foreign {
+            "another"
+        } else {
+            "this"
+        };
+        let cluster = backup.source.cluster.as_ref().map_or_else(
+            || "an unknown cluster".into(),
+            |cluster| {
+                format!(
+                    "{whose} cluster ({}, {})",
+                    cluster.name.escape_debug(),
+                    cluster.id.escape_debug()
+                )
+            },
+        );
+        format!(
+            "VM {} of {cluster}, last backup {} from {}",
+            id.escape_debug(),
+            short(&backup.id),
+            local_time(backup.time)
+        )
+    }));
+    Err(error.with_fix("choose one with --vm-id or --backup"))
 }
 
 fn not_found(text: String) -> CodedError {
@@ -88,7 +152,7 @@ pub(super) fn latest_of_each<'a>(all: &'a [Backup], vm: Option<&str>) -> Vec<&'a
         .iter()
         .filter(|backup| vm.is_none_or(|vm| backup.vm == vm));
     let mut latest = BTreeMap::new();
-    latest.extend(own.map(|backup| (&backup.vm, backup)));
+    latest.extend(own.map(|backup| ((&backup.vm, backup.source.foreign), backup)));
     latest.into_values().collect()
 }
 
@@ -115,4 +179,63 @@ pub(in super::super) fn local_time(time: Time) -> String {
         .to_datetime(timestamp(time))
         .strftime("%Y-%m-%d %H:%M:%S")
         .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::api::Named;
+
+    use super::*;
+
+    #[test]
+    fn a_name_selects_a_backup_only_if_it_means_one_vm() {
+        // Each backup has a VM ID, a UUID and a cluster, of which `a` is this one.
+        for (history, vm_id, expected) in [
+            ("11a 11a", None, Some(1)),
+            ("11b 11b", None, Some(1)),
+            ("1 11a", None, Some(1)),
+            ("11a 19a", None, Some(1)),
+            ("11a 21a", None, Some(1)),
+            ("11b 21a", None, Some(1)),
+            ("1 21a", None, Some(1)),
+            ("11a 21b", None, None),
+            ("11a 22b", None, None),
+            ("11a 22a", None, None),
+            ("1 2", None, None),
+            ("11a 22b", Some("1"), Some(0)),
+        ] {
+            let all = Vec::from_iter(history.split(' ').zip(0..).map(|(code, number)| Backup {
+                id: format!("{number}"),
+                vm: "web".into(),
+                time: godwit_proto::id::Timestamp::from_millis(number).into(),
+                consistency: None,
+                size_bytes: 0,
+                data_bytes: 0,
+                schedule: None,
+                source: BackupSource {
+                    vm_id: code[..1].into(),
+                    uuid: code.get(1..2).map(Into::into),
+                    project_id: None,
+                    cluster: code.get(2..3).map(|id| Named {
+                        id: id.into(),
+                        name: "prod".into(),
+                    }),
+                    foreign: code.ends_with('b'),
+                },
+            }));
+            let which = Which {
+                at: None,
+                backup: None,
+                vm_id: vm_id.map(Into::into),
+            };
+            let found = which
+                .find(&all, Some("web"))
+                .map_err(|error| error.causes.len());
+            assert_eq!(
+                found,
+                expected.map(|index: usize| &all[index]).ok_or(2),
+                "{history}"
+            );
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Shows the backups of VMs, and what their guest agents report.
 
-use godwit_proto::api::Guest;
+use godwit_proto::api::{Guest, Time};
 
 use super::super::session::Session;
 use super::super::table::Table;
@@ -15,27 +15,44 @@ pub(super) fn table(guests: &[Guest]) -> String {
             guest.name.clone(),
             super::state(guest),
             last_success(guest),
-            last_error(guest).unwrap_or_default().into(),
+            problems(guest).join("; "),
         ]);
     }
     table.to_string()
 }
 
 pub(super) fn describe(guest: &Guest) -> String {
-    match (&guest.backup, last_error(guest)) {
-        (None, _) => String::new(),
-        (_, None) => last_success(guest),
-        (_, Some(error)) => format!("{}\nlast attempt: {error}", last_success(guest)),
-    }
+    let last = guest.backup.iter().map(|_| last_success(guest));
+    Vec::from_iter(last.chain(problems(guest))).join("\n")
 }
 
-fn last_success(guest: &Guest) -> String {
-    let time = guest.backup.as_ref().and_then(|status| status.last_success);
+fn ago(time: Option<Time>) -> String {
     time.map_or_else(|| "never".into(), |time| format!("{} ago", age(time)))
 }
 
-fn last_error(guest: &Guest) -> Option<&str> {
-    guest.backup.as_ref()?.last_error.as_deref()
+fn last_success(guest: &Guest) -> String {
+    ago(guest.backup.as_ref().and_then(|status| status.last_success))
+}
+
+/// One text for each target that is failing or overdue.
+fn problems(guest: &Guest) -> Vec<String> {
+    let Some(status) = &guest.backup else {
+        return Vec::new();
+    };
+    let each = status.targets.iter().filter_map(|one| {
+        let problem = one
+            .last_error
+            .as_deref()
+            .or(one.overdue.then_some("overdue"))?;
+        Some(format!(
+            "target {} (last success: {}): {problem}",
+            one.target,
+            ago(one.last_success)
+        ))
+    });
+    let is_unattributed = status.targets.iter().all(|one| one.last_error.is_none());
+    each.chain(status.last_error.clone().filter(|_| is_unattributed))
+        .collect()
 }
 
 /// Empty if the VM has no channel for an agent.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use godwit_control_plane::volumes as rules;
 use godwit_proto::cluster::{Pool, PoolKind, Volume};
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Revision;
 use godwit_rbd::Attachment;
 use rustix::fs::{Advice, Mode, OFlags};
@@ -98,7 +98,7 @@ impl Storage {
     /// The file of `volume` in `pool`. An RBD image is attached in `dir`, until the attachment is dropped and the file closed.
     ///
     /// # Errors
-    /// The pool is unavailable, or the file cannot be created.
+    /// The pool is unavailable, the file cannot be created, or the replica to read fails its check.
     pub fn volume_file(
         &self,
         pool: &Pool,
@@ -134,11 +134,14 @@ impl Storage {
                     .flat_map(|found| &found.replicas);
                 if let Some(own) = replicas.find(|one| (one.node, one.pool) == (self.node, pool.id))
                     && let Err(problem) = self.inspect(&directory, volume, own)
+                    && access == JobAccess::Read
                 {
-                    tracing::debug!(
-                        reason = problem.reason,
-                        "a job reads a replica with a problem"
+                    let text = format!(
+                        "the replica of volume {} cannot be trusted: {}",
+                        volume.meta.name, problem.reason
                     );
+                    return Err(CodedError::new(ErrorCode::Disk, text)
+                        .with_fix("try again once `godwit volume show` lists a working primary"));
                 }
                 (directory.path().join(name), None)
             }
@@ -153,5 +156,71 @@ impl Storage {
             },
             attachment,
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use godwit_proto::cluster::{Meta, Replication, SyncState, VolumeReplica};
+    use godwit_proto::id::{NodeId, Timestamp, VolumeId};
+
+    use super::super::replicas::metadata_name;
+    use super::*;
+    use crate::test_node;
+
+    #[test]
+    fn a_job_reads_no_replica_that_fails_its_check() {
+        let (_dir, path, layout) = test_node::layout();
+        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
+        fs::create_dir(&directory).unwrap();
+        let pool = test_node::pool(&directory, PoolKind::Local);
+        assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
+        for (number, fault) in (1..).zip(["none", "older", "replaced", "truncated", "no metadata"])
+        {
+            let (id, now) = (
+                VolumeId::from_bytes([number; 16]),
+                Timestamp::from_millis(0),
+            );
+            let mut replication = Replication::new(storage.node, pool.id, 2, now);
+            replication.last_replica = 2;
+            replication.replicas.push(VolumeReplica {
+                sync: SyncState::InSync,
+                ..VolumeReplica::new(2, NodeId::from_bytes([1; 16]), pool.id, now)
+            });
+            let own = replication.replicas[0].clone();
+            let mut volume = Volume {
+                id,
+                meta: Meta::default(),
+                pool: pool.id,
+                node: Some(storage.node),
+                size_bytes: 512,
+                attached: None,
+                growth: None,
+                erasing: false,
+                content: None,
+                replication: Some(Box::new(replication)),
+                holder: None,
+                inherited_id: None,
+            };
+            let file = directory.join(id.to_string());
+            fs::write(&file, [7; 512]).unwrap();
+            storage.check_replica(&pool, &volume, &own).unwrap();
+            let own = &mut volume.replication.as_mut().unwrap().replicas[0];
+            own.is_created = true;
+            match fault {
+                "older" => own.term += 9,
+                "replaced" => {
+                    fs::rename(&file, path.join("original")).unwrap();
+                    fs::write(&file, [8; 512]).unwrap();
+                }
+                "truncated" => fs::write(&file, [7]).unwrap(),
+                "no metadata" => fs::remove_file(directory.join(metadata_name(id))).unwrap(),
+                _ => {}
+            }
+            let read = storage.volume_file(&pool, &volume, JobAccess::Read, &path);
+            assert_eq!(read.is_ok(), fault == "none", "{fault}");
+        }
     }
 }

@@ -36,6 +36,7 @@ mod origins;
 mod pool_options;
 mod rebalancing;
 mod replicas;
+mod restores;
 mod retained;
 mod rolls;
 mod security_groups;
@@ -74,6 +75,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());
     samples.extend(operation_records::records());
+    samples.extend(restores::records());
     samples.extend(retained::records());
     samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));

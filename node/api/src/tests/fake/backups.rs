@@ -48,6 +48,7 @@ impl Backups for Fake {
                 size_bytes: 0,
                 data_bytes: 0,
                 schedule: None,
+                source: Default::default(),
             });
         }
         Box::pin(async { Ok(list) })

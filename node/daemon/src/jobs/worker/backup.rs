@@ -17,6 +17,8 @@ use crate::jobs::protocol::{
 
 /// After this time a backup reads everything, which finds the changes that no process has recorded.
 const FULL_READ_INTERVAL: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// A full read that is dated further in the future has an unknown age.
+const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_hours(1);
 
 pub(super) fn run(
     daemon: &Arc<Daemon>,
@@ -57,6 +59,7 @@ fn write(
     let last_full = last_full.filter(|time| {
         !order.full
             && known.is_some()
+            && Timestamp::now().duration_since(*time) > -CLOCK_TOLERANCE
             && Timestamp::now().duration_since(*time) < FULL_READ_INTERVAL
     });
 
@@ -152,6 +155,7 @@ fn write(
     ];
     let tags = values
         .into_iter()
+        .chain(super::provenance::tags(&order))
         .filter_map(|(key, value)| Some(format!("{key}={}", value?)))
         .collect();
     let snapshot = writer.commit(&definition.guest.name, time, tags, &files)?;

@@ -10,7 +10,7 @@ use godwit_proto::id::Timestamp;
 use godwit_system::size::bytes;
 
 use super::output::NewVolume;
-use super::{Daemon, space};
+use super::{Daemon, provenance, restore_space};
 use crate::jobs::protocol::{JobError, Outcome, Output};
 
 /// The file of a backup that has the VM's configuration.
@@ -32,8 +32,7 @@ pub(super) mod tags {
 
 pub(super) fn list(repository: &Repository) -> Result<BackupList, JobError> {
     let (snapshots, damaged) = repository.snapshots()?;
-    let backups = snapshots
-        .iter()
+    let backups = provenance::in_order(&snapshots)
         .filter(|snapshot| snapshot.tag(tags::VM).is_some())
         .map(|snapshot| {
             let number = |key| {
@@ -53,6 +52,7 @@ pub(super) fn list(repository: &Repository) -> Result<BackupList, JobError> {
                 size_bytes: number(tags::SIZE),
                 data_bytes: number(tags::DATA),
                 schedule: snapshot.tag(tags::SCHEDULE).map(Into::into),
+                source: provenance::source(snapshot),
             }
         });
     Ok(BackupList {
@@ -82,11 +82,26 @@ pub(super) fn forget(repository: &Repository, backup: Id) -> Result<(), JobError
 
 pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefinition, JobError> {
     check_exists(repository, backup)?;
-    serde_json::from_slice(&Reader::open(repository, backup)?.read_file(DEFINITION)?).map_err(|error| {
-        CodedError::new(ErrorCode::SnapshotNewer, format!("cannot read {DEFINITION} of backup {}: {error}", backup.short()))
-            .with_fix("use the version of Godwit that made it, or restore its disks with `restic restore`")
-            .into()
-    })
+    let mut definition: VmDefinition = serde_json::from_slice(
+        &Reader::open(repository, backup)?.read_file(DEFINITION)?,
+    )
+    .map_err(|error| {
+        CodedError::new(
+            ErrorCode::SnapshotNewer,
+            format!(
+                "cannot read {DEFINITION} of backup {}: {error}",
+                backup.short()
+            ),
+        )
+        .with_fix(
+            "use the version of Godwit that made it, or restore its disks with `restic restore`",
+        )
+    })?;
+    // Earlier versions have the ID only in a tag.
+    if definition.id.is_none() {
+        definition.id = repository.snapshot(backup)?.tag(tags::VM).map(Into::into);
+    }
+    Ok(definition)
 }
 
 pub(super) fn restore(
@@ -99,19 +114,12 @@ pub(super) fn restore(
         .iter()
         .map(|(_, output)| NewVolume::open(daemon, output))
         .collect::<Result<Vec<_>, _>>()?;
-    let needs = volumes
-        .iter()
-        .zip(outputs)
-        .filter(|(_, (_, output))| !output.file.is_rbd);
-    space::check(
-        daemon,
-        &Vec::from_iter(needs.map(|(volume, (_, output))| (&volume.file, output.data_bytes))),
-    )?;
     let reader = Reader::open(repository, backup)?;
     let files = outputs
         .iter()
         .map(|(name, _)| reader.file(name))
         .collect::<Result<Vec<_>, _>>()?;
+    restore_space::check(daemon, &reader, &files, &volumes, outputs)?;
     let mut outcome = Outcome {
         sizes: files.iter().map(|file| file.size_bytes).collect(),
         ..Outcome::default()

@@ -31,15 +31,31 @@ pub(super) fn allocated(file: &File) -> u64 {
     file.metadata().map_or(0, |found| found.blocks() * 512)
 }
 
+fn device(file: &File) -> Option<u64> {
+    file.metadata().ok().map(|found| found.dev())
+}
+
+/// The sum of the needs on the file system of `file`.
+fn needed_beside(file: &File, needs: &[(&File, u64)]) -> u64 {
+    let same = needs
+        .iter()
+        .filter(|(other, _)| device(other) == device(file));
+    same.map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)
+}
+
+/// Whether [`check`] passes without deleting retained copies.
+pub(super) fn fits(needs: &[(&File, u64)]) -> bool {
+    needs.iter().all(|(file, _)| {
+        free(file).is_none_or(|(free, reserve)| {
+            needed_beside(file, needs) <= free.saturating_sub(reserve)
+        })
+    })
+}
+
 /// Checks that each file can grow by its number of bytes.
 pub(super) fn check(daemon: &Daemon, needs: &[(&File, u64)]) -> Result<(), JobError> {
-    let device = |file: &File| file.metadata().ok().map(|found| found.dev());
     for (file, _) in needs {
-        let needed: u64 = needs
-            .iter()
-            .filter(|(other, _)| device(other) == device(file))
-            .map(|(_, bytes)| bytes)
-            .sum();
+        let needed = needed_beside(file, needs);
         let shortage =
             || free(file).filter(|(free, reserve)| needed > free.saturating_sub(*reserve));
         if let Some(file_system) = shortage().and(device(file)) {

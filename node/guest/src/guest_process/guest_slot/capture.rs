@@ -8,21 +8,23 @@ use std::time::{Duration, Instant};
 use godwit_proto::api::{Consistency, GuestAgent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
-use godwit_vmm::guest::{Guest, PointInTime};
+use godwit_vmm::guest::{AgentChannel, Guest, PointInTime};
 
 use super::GuestSlot;
-use crate::guest_process::agent::Agent;
+use crate::guest_process::agent::{Agent, Frozen};
 use crate::guest_process::capture::{Captured, CapturedDisk};
 use crate::guest_process::changes::ChangeRecord;
 
 /// How long the replicas may take to confirm the writes before a capture.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The first and the longest pause between attempts to thaw.
+const THAW_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
 /// What captures need besides the VM.
 #[derive(Default)]
 pub(super) struct Captures {
-    /// Held during a conversation with the guest agent.
-    agent: Mutex<()>,
+    /// Held during a conversation with the guest agent. It has a value while a thread repeats the thaw.
+    agent: Mutex<Option<Frozen>>,
     /// The file for the [`ChangeRecord`], until that is written.
     record: Mutex<Option<File>>,
 }
@@ -45,16 +47,23 @@ impl GuestSlot {
     /// # Errors
     /// The VM is migrating, or the VMM's error.
     pub fn capture(
-        &self,
+        self: &Arc<Self>,
         scratch: Vec<File>,
         memory: Option<&File>,
     ) -> Result<(Vec<PointInTime>, Captured), CodedError> {
         let (capture, frozen) = self.change(|guest| {
-            let _agent = locked(&self.captures.agent);
+            let agent = locked(&self.captures.agent);
+            let had_agent = guest.agent().is_some_and(AgentChannel::is_open);
             let (capture, frozen) = match memory {
                 Some(_) => (guest.capture(scratch, memory), Ok(true)),
                 None => Agent::frozen(guest.agent(), || guest.capture(scratch, None)),
             };
+            drop(agent);
+            match frozen {
+                Ok(false) => self.ensure_thawed(Frozen::Certainly),
+                Err(_) if had_agent => self.ensure_thawed(Frozen::Possibly),
+                _ => {}
+            }
             Ok((capture?, frozen))
         })?;
         let guest = self.lease()?;
@@ -95,6 +104,43 @@ impl GuestSlot {
         Ok((capture.disks, captured))
     }
 
+    /// Repeats the thaw in the background, until the agent confirms it or the VM has left this process (BAK-09).
+    pub(super) fn ensure_thawed(self: &Arc<Self>, frozen: Frozen) {
+        if !self.lease().is_ok_and(|guest| guest.agent().is_some()) {
+            return;
+        }
+        let mut pending = locked(&self.captures.agent);
+        let slot = Arc::downgrade(self);
+        let repeat = move || {
+            let (mut pause, longest) = THAW_INTERVALS;
+            loop {
+                std::thread::sleep(pause);
+                if slot.upgrade().is_none_or(|slot| slot.try_thaw()) {
+                    return;
+                }
+                pause = longest.min(2 * pause);
+            }
+        };
+        if pending.is_none()
+            && let Err(error) = std::thread::Builder::new()
+                .name("thaw".into())
+                .spawn(repeat)
+        {
+            return tracing::warn!(%error, "cannot repeat the thaw of the guest's file systems");
+        }
+        *pending = (*pending).max(Some(frozen));
+    }
+
+    /// Returns whether no further attempt is needed.
+    fn try_thaw(&self) -> bool {
+        let Ok(guest) = self.lease() else {
+            return true;
+        };
+        let mut pending = locked(&self.captures.agent);
+        pending.take_if(|frozen| guest.is_running() && Agent::thaw(guest.agent(), *frozen));
+        pending.is_none()
+    }
+
     pub(super) fn is_ending(&self) -> bool {
         *self.ending.borrow()
     }
@@ -118,6 +164,7 @@ impl GuestSlot {
             ))
         })?;
         self.cluster.holder().built();
+        self.ensure_thawed(Frozen::Possibly);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Migrations of the guest of this process, from here or to here.
 
 use std::io;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -65,7 +65,9 @@ impl Migration {
 impl GuestSlot {
     /// All memory of the guest that came from elsewhere is here. `arrived` describes its migration, if
     /// the guest can move back.
-    pub fn has_arrived(&self, arrived: Option<Arrived>) {
+    pub fn has_arrived(self: &Arc<Self>, arrived: Option<Arrived>) {
+        // The source may have been repeating a thaw.
+        self.ensure_thawed(crate::guest_process::agent::Frozen::Possibly);
         *self.arrived() = arrived;
         let mut migration = self.migration();
         if let Migration::Arriving = *migration {

@@ -143,6 +143,7 @@ pub(super) fn records() -> Vec<Sample> {
         keep: [0, 0, 7, 4, 0, 0],
     };
     let backups = GuestBackups {
+        targets: Vec::new(),
         last_success: Some(NOW),
         last_error: Some("the target is full".into()),
         tracking: Some(Tracking {

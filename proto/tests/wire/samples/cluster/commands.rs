@@ -379,6 +379,7 @@ fn cluster_commands() -> impl Iterator<Item = (&'static str, ClusterCommand)> {
         ClusterCommand::Lead { .. } => "cluster-command-lead",
         ClusterCommand::Admit { .. } => "cluster-command-admit",
         ClusterCommand::Revoke { .. } => "cluster-command-revoke",
+        ClusterCommand::SetTimeBack { .. } => "cluster-command-set-time-back",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }

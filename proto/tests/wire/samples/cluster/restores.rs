@@ -1,0 +1,65 @@
+//! Samples of the records about restores, the status of backups and the cluster time.
+
+use godwit_proto::cluster::{
+    BackupCommand, ClusterCommand, GuestBackups, NewGuest, RestoreDetails, TargetBackups, Task,
+    VolumeDamage,
+};
+use godwit_proto::id::{JobId, TargetId};
+
+use super::*;
+
+pub(super) fn records() -> Vec<Sample> {
+    let (target, vm) = (TargetId::from_bytes([0xb1; 16]), guest(Owner::Nobody));
+    let restore = Task::Restore {
+        target,
+        backup: "1a2b".into(),
+        new: Box::new(NewGuest {
+            id: vm.id,
+            name: "web".into(),
+            labels: labels(),
+            template: vm.template.clone(),
+            failover: vm.failover,
+            options: Default::default(),
+            tuning: Default::default(),
+        }),
+        disks: Vec::new(),
+        node: NODE,
+        details: Some(Box::new(RestoreDetails {
+            is_protected: true,
+            damage: vec![Some(VolumeDamage {
+                bytes: 4096,
+                offset: 8192,
+                found: NOW,
+            })],
+            warnings: vec!["not restored".into()],
+        })),
+    };
+    let backups = GuestBackups {
+        targets: vec![TargetBackups {
+            target,
+            last_success: Some(NOW),
+            last_error: Some("the target is full".into()),
+        }],
+        ..GuestBackups::default()
+    };
+    vec![
+        record(
+            "backup-command-restore-details",
+            BackupCommand::CreateJob(JobId::from_bytes([0xb2; 16]), Box::new(restore)),
+        ),
+        record(
+            "guest-with-backup-targets",
+            Guest {
+                backups: Some(Box::new(backups)),
+                ..vm
+            },
+        ),
+        record(
+            "cluster-command-set-time-back",
+            ClusterCommand::SetTimeBack {
+                node: NODE,
+                clock: NOW,
+            },
+        ),
+    ]
+}
