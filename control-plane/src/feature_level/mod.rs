@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl, Identity,
     Image, Job, MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
-    ReplicaChange, SecurityGroup, WriterReport,
+    ReplicaChange, SecurityGroup, Task, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -63,6 +63,14 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         },
         Command::Backup(BackupCommand::StopForRollback { .. }) => {
             (FeatureLevel::OPERATIONS, "stopping a VM for a rollback")
+        }
+        Command::Backup(BackupCommand::ReportFindings { .. }) => {
+            (FeatureLevel::OPERATIONS, "recording damage to backups")
+        }
+        Command::Backup(BackupCommand::CreateJob(_, task))
+            if matches!(**task, Task::Repair { .. }) =>
+        {
+            (FeatureLevel::OPERATIONS, "repairing backups")
         }
         Command::Backup(BackupCommand::ReplicateJob { .. }) => {
             (FeatureLevel::OPERATIONS, "replicating the volumes of a job")

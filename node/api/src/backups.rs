@@ -33,6 +33,13 @@ pub trait Backups: Send + Sync + 'static {
         backup: Id,
     ) -> BoxFuture<'_, Result<VmDefinition, CodedError>>;
 
+    /// Replaces the lost key files of a repository with one for `password`, or else checks the password.
+    fn repair_keys(
+        &self,
+        target: TargetId,
+        password: String,
+    ) -> BoxFuture<'_, Result<(), CodedError>>;
+
     /// Deletes a backup.
     fn delete_backup(&self, target: TargetId, backup: Id) -> BoxFuture<'_, Result<(), CodedError>>;
 

@@ -158,12 +158,12 @@ impl From<MasterKey> for KeyDocument {
 }
 
 impl KeyFile {
-    /// Encrypts `key` with `password`.
-    pub fn new(key: &MasterKey, password: &str) -> Self {
+    /// Encrypts `key` with `password`, in 2^`log_cost` rounds of scrypt.
+    pub fn new(key: &MasterKey, password: &str, log_cost: u8) -> Self {
         let mut file = Self {
             created: jiff::Timestamp::now().to_string(),
             kdf: "scrypt".into(),
-            n: 1 << 16,
+            n: 1 << log_cost,
             r: 8,
             p: 2,
             salt: BASE64.encode(&random::<64>()),

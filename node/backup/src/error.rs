@@ -31,9 +31,23 @@ pub enum Error {
     /// A file or a chunk does not have the content that its ID promises.
     #[error("{0} is damaged")]
     Damaged(String),
+    /// One file cannot be read, although the target responds.
+    #[error(transparent)]
+    Unreadable(Box<Self>),
+    /// The password opens no key file, and one may be lost.
+    #[error(
+        "a key file of the repository at {0} is missing or damaged, and the password opens no other"
+    )]
+    KeyLost(String),
+    /// Files that a repair can rebuild are lost.
+    #[error("the repository has missing or damaged files: {}", summarize(.0))]
+    NeedsRepair(Vec<String>),
+    /// The target does not allow what a prune does.
+    #[error("the target does not allow deleting files")]
+    CannotDelete(#[source] Box<Self>),
     /// Data that backups need cannot be read.
-    #[error("data is missing or damaged in these backups: {0}")]
-    Lost(String),
+    #[error("data is missing or damaged in these backups: {}", summarize(.0))]
+    Lost(Vec<String>),
     /// Another process uses the repository.
     #[error("the repository is locked by {0}")]
     Locked(String),
@@ -68,6 +82,17 @@ pub enum Error {
     Disk(#[source] io::Error),
 }
 
+/// Lists the first few of `names`.
+#[must_use]
+pub fn summarize(names: &[String]) -> String {
+    match names.split_at_checked(10) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}
+
 impl Error {
     /// What the operator can do.
     #[must_use]
@@ -77,15 +102,29 @@ impl Error {
             Self::NoRepository(_) | Self::OtherRepository(_) => {
                 "check that the same file system is mounted there on every node, or that the bucket still has the repository"
             }
-            Self::Incomplete(_) => "restore the config file, or choose an empty location",
+            Self::Incomplete(_) => {
+                "use the password of that repository, or choose an empty location"
+            }
             Self::WrongPassword(_) => "use the password that the repository was created with",
             Self::Version(_) => "upgrade it with `restic migrate upgrade_repo_v2`",
-            Self::Missing(_) | Self::Damaged(_) | Self::Lost(_) => {
-                "run `godwit backup verify` and make a new backup, which stores the affected data again; then delete the \
-                 backups that remain damaged"
+            Self::Missing(_) | Self::Damaged(_) | Self::Unreadable(_) | Self::Lost(_) => {
+                "check that the target's files are all there and readable, and run `godwit backup repair`"
+            }
+            Self::KeyLost(_) => {
+                "copy the key file from a copy of the repository, or run `godwit backup repair --password-file FILE` in a cluster that has this target"
+            }
+            Self::NeedsRepair(files) if files.iter().any(|file| file.starts_with("keys/")) => {
+                "run `godwit backup repair --password-file FILE`; until then, do not delete the target: the cluster may have the only key"
+            }
+            Self::NeedsRepair(files) if files.iter().any(|file| file.starts_with("snapshots/")) => {
+                "run `godwit backup repair`, unless the repository is still being copied; after `restic forget`, run `restic prune` instead"
+            }
+            Self::NeedsRepair(_) => "run `godwit backup repair`, which rebuilds what it can",
+            Self::CannotDelete(_) => {
+                "allow deletions; or remove --keep from the target's schedules, and run `restic forget --prune` with other credentials"
             }
             Self::Locked(_) => {
-                "wait until it has finished; the lock of a dead process expires after 30 minutes"
+                "wait until it has finished; the lock of a dead process expires after 30 minutes, and `godwit backup repair` removes one from the future"
             }
             Self::LockLost => {
                 "check the clocks of the nodes and the connection to the target, then try again"
@@ -102,7 +141,7 @@ impl Error {
                 "check the credentials; replace those of an existing target with `godwit backup target set-credentials`"
             }
             Self::S3 {
-                status: Some(300..408 | 409..429),
+                status: Some(300..=407 | 409..=428),
                 ..
             } => {
                 "check the bucket, the region, the credentials and their permissions, and this node's clock"
@@ -129,8 +168,25 @@ impl Error {
         }
     }
 
+    /// Whether a file may be intact, and only lacks a permission.
+    pub(crate) fn is_denied(&self) -> bool {
+        matches!(self, Self::Unreadable(cause) if cause.is_unwritable())
+    }
+
     /// Whether the target has responded, and the data is not what it should be.
-    pub(crate) const fn is_damage(&self) -> bool {
-        matches!(self, Self::Missing(_) | Self::Damaged(_))
+    #[must_use]
+    pub const fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::Missing(_) | Self::Damaged(_) | Self::Unreadable(_) | Self::Lost(_)
+        )
+    }
+}
+
+/// Separates damage, as `None`, from a failure of the target.
+pub(crate) fn if_intact<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_damage() => Ok(None),
+        result => result.map(Some),
     }
 }

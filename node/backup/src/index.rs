@@ -5,6 +5,7 @@ use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::if_intact;
 use crate::pack::{Blob, Kind, Pack};
 use crate::parallel::{for_each, locked};
 use crate::store::Folder;
@@ -18,12 +19,21 @@ const ATTEMPTS: usize = 5;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct IndexFile {
     pub(crate) packs: Vec<Pack>,
+    /// Damaged packs, which count as unlisted whatever other files say (BAK-14). restic ignores this.
+    #[serde(
+        default,
+        rename = "godwit_quarantined",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub(crate) quarantined: Vec<Pack>,
 }
 
 /// The blobs whose packs exist.
 #[derive(Default)]
 pub(crate) struct Index {
     pub(crate) packs: Vec<Id>,
+    /// How many of them the index files list. The rest are from [`Index::with_unlisted`].
+    pub(crate) listed: usize,
     /// Each with its place in `packs`, by kind and ID. A blob may be in several packs.
     pub(crate) blobs: Vec<(Blob, u32)>,
     /// The prefixes of the data blobs that are left out of `blobs`, sorted.
@@ -34,6 +44,13 @@ pub(crate) struct Index {
     pub(crate) damaged_files: Vec<Id>,
     /// The packs that are listed, but missing or truncated.
     pub(crate) missing: HashSet<Id>,
+    /// The trees in those.
+    pub(crate) missing_trees: HashSet<Id>,
+    pub(crate) quarantined: HashSet<Id>,
+    /// The blobs of the packs that are truncated or quarantined, whose headers may be lost.
+    pub(crate) suspect: HashMap<Id, Vec<Blob>>,
+    /// The size of every pack file.
+    pub(crate) sizes: HashMap<Id, u64>,
 }
 
 /// Blobs that could not be read.
@@ -47,24 +64,33 @@ pub(crate) struct Unreadable {
 impl Index {
     /// Loads the index. Without `locates_data`, it only records which data blobs exist, in 16 bytes each.
     pub(crate) fn load(repository: &Repository, locates_data: bool) -> Result<Self, Error> {
-        let mut attempt = 1;
+        let (mut attempt, mut excluded) = (1, HashSet::new());
         loop {
-            match Self::load_once(repository, locates_data) {
+            match Self::load_once(repository, locates_data, &excluded, attempt >= ATTEMPTS) {
                 Err(Error::Missing(_)) if attempt < ATTEMPTS => attempt += 1,
+                // Each round excludes more packs.
+                Ok(index) if index.packs.iter().any(|id| index.quarantined.contains(id)) => {
+                    excluded.extend(index.quarantined);
+                }
                 loaded => return loaded,
             }
         }
     }
 
-    fn load_once(repository: &Repository, locates_data: bool) -> Result<Self, Error> {
+    fn load_once(
+        repository: &Repository,
+        locates_data: bool,
+        excluded: &HashSet<Id>,
+        is_last: bool,
+    ) -> Result<Self, Error> {
         // In this order, every pack of a listed index was written before the packs are listed.
         let files = repository.store.list(Folder::Index)?;
         let sizes: HashMap<Id, u64> = repository.store.list(Folder::Data)?.into_iter().collect();
-        let all = Mutex::new((Self::default(), HashSet::new()));
+        let all = Mutex::new((Self::default(), excluded.clone()));
         for_each(files, |(id, _)| {
             let file = match repository.load::<IndexFile>(Folder::Index, id) {
-                Err(Error::Damaged(_)) => None,
-                file => Some(file?),
+                Err(error @ Error::Missing(_)) if !is_last => return Err(error),
+                file => if_intact(file)?,
             };
             let (index, seen) = &mut *locked(&all);
             let Some(file) = file else {
@@ -72,10 +98,19 @@ impl Index {
                 return Ok(());
             };
             index.files.push(id);
+            for pack in file.quarantined {
+                index.quarantined.insert(pack.id);
+                index.suspect.insert(pack.id, pack.blobs);
+            }
             for pack in file.packs {
                 let end = pack.blobs.iter().map(Blob::end).max().unwrap_or(0);
                 if sizes.get(&pack.id).is_none_or(|size| *size <= end) {
                     index.missing.insert(pack.id);
+                    let trees = pack.blobs.iter().filter(|blob| blob.kind == Kind::Tree);
+                    index.missing_trees.extend(trees.map(|blob| blob.id));
+                    if sizes.contains_key(&pack.id) {
+                        index.suspect.insert(pack.id, pack.blobs);
+                    }
                 } else if seen.insert(pack.id) {
                     index.add(pack, locates_data);
                 }
@@ -83,11 +118,63 @@ impl Index {
             Ok(())
         })?;
         let mut index = std::mem::take(&mut locked(&all).0);
-        index
-            .blobs
-            .sort_unstable_by_key(|(blob, _)| (blob.kind, blob.id));
-        index.data.sort_unstable();
+        (index.listed, index.sizes) = (index.packs.len(), sizes);
+        index.sort();
         Ok(index)
+    }
+
+    /// Also locates the blobs of the packs that no index file lists. Those copies come last.
+    pub(crate) fn with_unlisted(mut self, repository: &Repository) -> Result<Self, Error> {
+        let (listed, found) = (
+            HashSet::<&Id>::from_iter(&self.packs),
+            Mutex::new(Vec::new()),
+        );
+        for_each(
+            self.sizes.iter().filter(|(id, _)| !listed.contains(id)),
+            |(id, size)| {
+                let blobs = match self.suspect.get(id) {
+                    Some(blobs) => Some(blobs.clone()),
+                    None => repository.read_header(*id, *size)?,
+                };
+                locked(&found).extend(blobs.map(|blobs| Pack { id: *id, blobs }));
+                Ok(())
+            },
+        )?;
+        locked(&found)
+            .drain(..)
+            .for_each(|pack| self.add(pack, true));
+        self.sort();
+        Ok(self)
+    }
+
+    /// Undoes [`Index::with_unlisted`], and returns the blobs that it has added.
+    pub(crate) fn remove_unlisted(&mut self) -> Vec<Blob> {
+        self.packs.truncate(self.listed);
+        let unlisted = self
+            .blobs
+            .extract_if(.., |(_, pack)| *pack as usize >= self.listed);
+        unlisted.map(|(blob, _)| blob).collect()
+    }
+
+    fn sort(&mut self) {
+        self.blobs
+            .sort_unstable_by_key(|(blob, pack)| (blob.kind, blob.id, *pack));
+        self.data.sort_unstable();
+    }
+
+    pub(crate) fn trees(&self) -> impl Iterator<Item = Id> {
+        self.blobs
+            .iter()
+            .rev()
+            .map_while(|(blob, _)| (blob.kind == Kind::Tree).then_some(blob.id))
+    }
+
+    /// The paths of the damaged index files.
+    pub(crate) fn damage(&self) -> Vec<String> {
+        self.damaged_files
+            .iter()
+            .map(|id| Folder::Index.path(*id))
+            .collect()
     }
 
     fn add(&mut self, pack: Pack, locates_data: bool) {
@@ -187,11 +274,11 @@ impl Index {
             u64::from(run[0].offset),
             run.iter().map(Blob::end).max().unwrap_or(0),
         );
-        let path = Folder::Data.path(self.packs[pack as usize]);
-        let part = match repository.store.get(&path, Some(start..end.max(start + 1))) {
-            Err(Error::Missing(_)) => Vec::new(),
-            part => part?,
-        };
+        let part = repository.read_blobs(
+            self.packs[pack as usize],
+            run,
+            Some(start..end.max(start + 1)),
+        )?;
         run.iter().try_for_each(|blob| {
             each(
                 blob.id,
@@ -235,7 +322,7 @@ impl Index {
             let before = file.packs.len();
             file.packs.retain(|pack| !is_dropped(pack));
             if file.packs.len() < before {
-                if !file.packs.is_empty() {
+                if !file.packs.is_empty() || !file.quarantined.is_empty() {
                     repository.save(Folder::Index, &file)?;
                 }
                 repository.store.remove(&Folder::Index.path(*id))?;

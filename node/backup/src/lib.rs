@@ -5,9 +5,10 @@
 //! |---|---|
 //! | `store` | files in a directory or an S3 bucket |
 //! | `crypto`, `pack`, `index`, `tree`, `snapshot`, `lock` | the parts of the format |
-//! | `repository` | creates and opens a repository |
+//! | `repository`, `keys` | create and open a repository |
+//! | `catalog` | copies of the snapshot files, which tell a lost backup from a deleted one |
 //! | `writer`, `reader` | write a backup; restore one |
-//! | `verify`, `prune` | find and isolate damage; free unused space |
+//! | `verify`, `salvage`, `repair`, `prune` | find damage; read around it; rebuild files; free unused space |
 //! | `calendar` | when a schedule is due, and which backups it keeps |
 //!
 //! All functions block, some of them for hours.
@@ -15,15 +16,19 @@
 #![forbid(unsafe_code)]
 
 pub mod calendar;
+mod catalog;
 mod error;
 mod id;
 mod index;
+mod keys;
 mod lock;
 mod pack;
 mod parallel;
 mod prune;
 mod reader;
+mod repair;
 mod repository;
+mod salvage;
 mod snapshot;
 mod store;
 #[cfg(test)]
@@ -32,7 +37,7 @@ mod tree;
 mod verify;
 mod writer;
 
-pub use error::Error;
+pub use error::{Error, summarize};
 pub use godwit_backup_crypto::MasterKey;
 pub use id::Id;
 pub use prune::Pruned;

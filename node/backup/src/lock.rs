@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::parallel::locked;
+use crate::parallel::{for_each, locked};
 use crate::store::Folder;
 use crate::{Error, Id, Repository};
 
@@ -21,6 +21,11 @@ const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
 const VALID_FOR: SignedDuration = SignedDuration::from_mins(20);
 /// How long to wait for the locks of others.
 const WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 60 });
+/// How often to list the locks again because one has been replaced.
+const LISTINGS: usize = 20;
+
+/// A lock file, or why it cannot be read.
+type Listed = (Id, Result<LockFile, Error>);
 
 #[derive(Serialize, Deserialize)]
 struct LockFile {
@@ -65,33 +70,104 @@ impl LockFile {
 
 impl Repository {
     pub(crate) fn lock(&self, exclusive: bool) -> Result<Lock, Error> {
+        self.require_config()?;
+        if exclusive {
+            // One that stayed behind would stop all backups.
+            self.check_deletable()?;
+        }
         let deadline = Instant::now() + WAIT;
         loop {
-            let held = self.write_lock(exclusive)?;
-            let mut lock = Lock {
-                repository: self.clone(),
-                held: Arc::new(Mutex::new(held)),
-                refresher: None,
-            };
-            // Of two processes that lock concurrently, at least one sees the other's file here.
-            match self.check_locks(Some(held.0), exclusive) {
-                Ok(()) => {
-                    lock.keep_fresh(exclusive);
-                    return Ok(lock);
+            match self.try_lock(exclusive) {
+                Err(Error::Locked(_)) if Instant::now() < deadline => {
+                    self.await_locks(exclusive, deadline)?;
                 }
-                Err(Error::Locked(_)) if Instant::now() < deadline => drop(lock),
-                Err(error) => return Err(error),
+                lock => return lock,
             }
-            thread::sleep(Duration::from_millis(200 + 4 * u64::from(held.0.0[0])));
         }
     }
 
-    /// A shared lock, unless the target cannot be written: a restore must work from a read-only copy.
-    pub(crate) fn lock_for_reading(&self) -> Result<Option<Lock>, Error> {
-        match self.lock(false) {
-            Err(error) if error.is_unwritable() => Ok(None),
-            lock => lock.map(Some),
+    pub(crate) fn try_lock(&self, exclusive: bool) -> Result<Lock, Error> {
+        self.require_config()?;
+        let held = self.write_lock(exclusive)?;
+        let mut lock = Lock {
+            repository: self.clone(),
+            held: Arc::new(Mutex::new(held)),
+            refresher: None,
+        };
+        // Of two processes that lock concurrently, at least one sees the other's file here.
+        self.check_locks(Some(held.0), exclusive)?;
+        lock.keep_fresh(exclusive);
+        Ok(lock)
+    }
+
+    /// Waits without writing, because the target may keep every file.
+    fn await_locks(&self, exclusive: bool, deadline: Instant) -> Result<(), Error> {
+        loop {
+            let [jitter] = godwit_backup_crypto::random();
+            thread::sleep(Duration::from_millis(200 + 4 * u64::from(jitter)));
+            match self.check_locks(None, exclusive) {
+                Err(Error::Locked(_)) if Instant::now() < deadline => {}
+                checked => return checked,
+            }
         }
+    }
+
+    /// A shared lock, unless the target does not accept one. Services report a quota or a missing right in many ways.
+    pub(crate) fn lock_if_writable(&self) -> Result<Option<Lock>, Error> {
+        match self.lock(false) {
+            Err(error @ Error::Locked(_)) => Err(error),
+            lock => Ok(lock.ok()),
+        }
+    }
+
+    /// Fails unless the target deletes locks and other files, which a policy may treat differently.
+    pub(crate) fn check_deletable(&self) -> Result<(), Error> {
+        let remove = |path: String| {
+            self.store
+                .remove(&path)
+                .map_err(|error| match error.is_unwritable() {
+                    true => Error::CannotDelete(error.into()),
+                    false => error,
+                })
+        };
+        remove(Folder::Locks.path(self.write_lock(false)?.0))?;
+        // No file has this name.
+        remove(Folder::Snapshots.path(Id::default()))
+    }
+
+    /// The locks that would never expire: those that cannot be read, and those from a clock that was far ahead.
+    pub(crate) fn damaged_locks(&self) -> Result<Vec<(String, Error)>, Error> {
+        let damaged = self.read_locks(None)?.into_iter().filter_map(|(id, file)| {
+            let path = Folder::Locks.path(id);
+            match file {
+                Ok(file) if file.time.duration_since(Timestamp::now()) > STALE_AFTER => {
+                    Some((path.clone(), Error::Damaged(path)))
+                }
+                Ok(_) => None,
+                Err(error) => Some((path, error)),
+            }
+        });
+        Ok(damaged.collect())
+    }
+
+    fn read_locks(&self, own: Option<Id>) -> Result<Vec<Listed>, Error> {
+        for _ in 0..LISTINGS {
+            let (mut files, found) = (self.store.list(Folder::Locks)?, Mutex::new(Vec::new()));
+            files.retain(|(id, size)| Some(*id) != own && *size > 0);
+            let read = for_each(files, |(id, _)| {
+                let file = match self.load(Folder::Locks, id) {
+                    Err(error @ (Error::Damaged(_) | Error::Unreadable(_))) => Err(error),
+                    file => Ok(file?),
+                };
+                locked(&found).push((id, file));
+                Ok(())
+            });
+            // It may have been replaced by one that the listing lacks.
+            if !matches!(read, Err(Error::Missing(_))) {
+                return read.map(|()| std::mem::take(&mut *locked(&found)));
+            }
+        }
+        Err(Error::Locked("other processes".into()))
     }
 
     fn write_lock(&self, exclusive: bool) -> Result<(Id, Timestamp), Error> {
@@ -110,19 +186,15 @@ impl Repository {
     }
 
     fn check_locks(&self, own: Option<Id>, exclusive: bool) -> Result<(), Error> {
-        for (id, size) in self.store.list(Folder::Locks)? {
-            if Some(id) == own || size == 0 {
-                continue;
-            }
-            let other: LockFile = match self.load(Folder::Locks, id) {
-                // It may have been replaced by one that the listing lacks.
-                Err(Error::Missing(_)) if !exclusive => return self.check_locks(own, exclusive),
-                Err(Error::Missing(_)) => return Err(Error::Locked("another process".into())),
-                Err(Error::Damaged(path)) if exclusive => {
-                    return Err(Error::Locked(format!("the unreadable file {path}")));
+        for (id, other) in self.read_locks(own)? {
+            let other = match other {
+                Ok(other) => other,
+                // Another user may be pruning.
+                Err(error) if error.is_denied() => return Err(error),
+                Err(_) if exclusive => {
+                    return Err(Error::NeedsRepair(vec![Folder::Locks.path(id)]));
                 }
-                Err(Error::Damaged(_)) => continue,
-                other => other?,
+                Err(_) => continue,
             };
             if !exclusive && !other.exclusive {
                 continue;
@@ -135,7 +207,11 @@ impl Repository {
                 )));
             }
             // If its holder is alive after all, this is how it finds out.
-            self.store.remove(&Folder::Locks.path(id))?;
+            match self.store.remove(&Folder::Locks.path(id)) {
+                // It has also stopped relying on the lock by its own clock.
+                Err(error) if !exclusive && error.is_unwritable() => {}
+                removed => removed?,
+            }
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::index::IndexFile;
-use crate::parallel::locked;
+use crate::parallel::{for_each, locked};
 use crate::store::Folder;
 use crate::{Error, Id, Repository};
 
@@ -65,6 +65,40 @@ impl Blob {
 }
 
 impl Repository {
+    /// The blobs that the header at the end of `tail` lists; `None` if it is damaged or does not fit a pack of `size_bytes`.
+    pub(crate) fn decode_header(&self, tail: &[u8], size_bytes: u64) -> Option<Vec<Blob>> {
+        fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+            bytes.split_off(..N)?.try_into().ok()
+        }
+        let (rest, length) = tail.split_last_chunk()?;
+        let length = u32::from_le_bytes(*length);
+        let header = self
+            .key
+            .open(&rest[rest.len().checked_sub(length as usize)?..])?;
+        let (mut rest, mut blobs, mut offset) = (&header[..], Vec::new(), 0_u32);
+        while let Some([tag]) = take(&mut rest) {
+            let length = u32::from_le_bytes(take(&mut rest)?);
+            let uncompressed_length = match tag {
+                0 | 1 => None,
+                2 | 3 => Some(u32::from_le_bytes(take(&mut rest)?)),
+                _ => return None,
+            };
+            let (id, kind) = (
+                Id(take(&mut rest)?),
+                [Kind::Data, Kind::Tree][usize::from(tag % 2)],
+            );
+            blobs.push(Blob {
+                id,
+                kind,
+                offset,
+                length,
+                uncompressed_length,
+            });
+            offset = offset.checked_add(length)?;
+        }
+        (u64::from(offset) + u64::from(length) + 4 == size_bytes).then_some(blobs)
+    }
+
     /// The content of a blob; `None` if it is damaged.
     pub(crate) fn decode(&self, blob: &Blob, sealed: &[u8]) -> Option<Vec<u8>> {
         let mut plain = self.key.open(sealed)?;
@@ -189,12 +223,13 @@ impl Packer {
 
     /// Makes every blob durable, and lists it in an index.
     pub(crate) fn flush(&self) -> Result<(), Error> {
-        for open in &self.open {
+        for_each(&self.open, |open| {
             let pack = std::mem::take(&mut *locked(open));
-            if !pack.blobs.is_empty() {
-                self.write_pack(pack)?;
+            match pack.blobs.is_empty() {
+                true => Ok(()),
+                false => self.write_pack(pack),
             }
-        }
+        })?;
         self.write_index()
     }
 
@@ -208,7 +243,13 @@ impl Packer {
             true => Ok(()),
             false => self
                 .repository
-                .save(Folder::Index, &IndexFile { packs })
+                .save(
+                    Folder::Index,
+                    &IndexFile {
+                        packs,
+                        quarantined: Vec::new(),
+                    },
+                )
                 .map(drop),
         }
     }

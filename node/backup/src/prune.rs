@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::catalog::{EMPTIED, Inventory};
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::pack::{Blob, INDEX_BLOBS, Kind, Pack, Packer};
@@ -88,6 +89,12 @@ impl Repository {
                 Batch::TooLarge(error, bytes) => (unfinished, limit) = (Some(error), bytes),
             }
         }
+        if self.read(EMPTIED, None).is_ok()
+            && (total()? == 0 || !self.store.list(Folder::Snapshots)?.is_empty())
+        {
+            self.store.remove(EMPTIED)?;
+        }
+        self.complete_catalog(&self.snapshots()?.0)?;
         let stored_bytes = total()?;
         Ok(Pruned {
             freed_bytes: before.saturating_sub(stored_bytes),
@@ -98,14 +105,34 @@ impl Repository {
 
     /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones.
     fn prune_batch(&self, lock: &Lock, limit: u64, progress: Progress<'_>) -> Result<Batch, Error> {
-        let index = Index::load(self, true)?;
-        let used = self.used_blobs(&index)?;
+        let (inventory, mut index) = self.inventory()?;
+        let used = self.used_blobs(&inventory, &index)?;
         let is_used = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
-        self.store.clean();
-        if !index.damaged_files.is_empty() {
-            // The packs that those files have listed may have the only good copy of a blob.
-            self.check_readable(&index, &used, progress)?;
+        let mut spare = index.remove_unlisted();
+        spare.retain(is_used);
+        if spare
+            .iter()
+            .any(|blob| index.find(blob.kind, blob.id).is_empty())
+        {
+            let mut files = index.damage();
+            files.extend(index.suspect.keys().map(|id| Folder::Data.path(*id)));
+            if files.is_empty() {
+                files.push("index/".into());
+            }
+            return Err(Error::NeedsRepair(files));
         }
+        // An unlisted pack may have the only good copy of a blob. Only a damaged index file may know what some of them have.
+        let doubtful = [Kind::Data, Kind::Tree].map(|kind| match index.damaged_files.is_empty() {
+            true => spare
+                .iter()
+                .filter(|blob| blob.kind == kind)
+                .map(|blob| blob.id)
+                .collect(),
+            false => used[kind as usize].clone(),
+        });
+        self.check_readable(&index, doubtful, progress)?;
+        self.store.clean();
+        self.delete(lock, Folder::Catalog, &inventory.obsolete)?;
         // These go first, which makes room on a full target.
         self.delete_except(lock, Folder::Data, &index.packs)?;
 
@@ -185,6 +212,7 @@ impl Repository {
         let is_tidy = HashSet::<&Id>::from_iter(packs().map(|pack| &pack.id))
             == HashSet::from_iter(&old.packs)
             && old.missing.is_empty()
+            && old.quarantined.is_empty()
             && old.damaged_files.is_empty()
             && old.files.len() <= old.blobs.len() / INDEX_BLOBS + SPARE_INDEX_FILES;
         if is_tidy {
@@ -217,22 +245,31 @@ impl Repository {
     fn check_readable(
         &self,
         index: &Index,
-        used: &[HashSet<Id>; 2],
+        blobs: [HashSet<Id>; 2],
         progress: Progress<'_>,
     ) -> Result<(), Error> {
         let done = AtomicU64::new(0);
-        // Finding the used blobs has read the trees.
-        let data = Vec::from_iter(used[Kind::Data as usize].iter().copied());
-        let unreadable = index.read_all(self, Kind::Data, data, |_, plain| {
-            progress(done.fetch_add(plain.len() as u64, Ordering::Relaxed), 0);
-            Ok(())
-        })?;
-        let pack = unreadable
-            .packs
-            .iter()
-            .next()
-            .filter(|_| !unreadable.blobs.is_empty());
-        pack.map_or(Ok(()), |pack| Err(Error::Damaged(Folder::Data.path(*pack))))
+        for (kind, ids) in [Kind::Data, Kind::Tree].into_iter().zip(blobs) {
+            let unreadable = index.read_all(self, kind, Vec::from_iter(ids), |_, plain| {
+                progress(done.fetch_add(plain.len() as u64, Ordering::Relaxed), 0);
+                Ok(())
+            })?;
+            if !unreadable.blobs.is_empty() {
+                return Err(self.found_damaged(&index.by_pack(), &unreadable.packs));
+            }
+        }
+        Ok(())
+    }
+
+    fn found_damaged(&self, packs: &[Pack], damaged: &HashSet<Id>) -> Error {
+        // If this fails, the repair that the error asks for does it.
+        let _ = self.quarantine(
+            packs
+                .iter()
+                .filter(|pack| damaged.contains(&pack.id))
+                .cloned(),
+        );
+        Error::NeedsRepair(damaged.iter().map(|id| Folder::Data.path(*id)).collect())
     }
 
     fn delete_except(&self, lock: &Lock, folder: Folder, kept: &[Id]) -> Result<(), Error> {
@@ -310,22 +347,30 @@ impl Repository {
             progress(done.fetch_add(size(pack), Ordering::Relaxed), total);
             Ok(())
         })?;
-        let lost = locked(&damaged)
+        let lost: HashSet<Id> = locked(&damaged)
             .iter()
-            .find(|(blob, _)| !locked(&safe).contains(blob))
-            .map(|(_, pack)| *pack);
-        lost.map_or_else(
-            || packer.flush(),
-            |pack| Err(Error::Damaged(Folder::Data.path(pack))),
-        )
+            .filter(|(blob, _)| !locked(&safe).contains(blob))
+            .map(|(_, pack)| *pack)
+            .collect();
+        match lost.is_empty() {
+            true => packer.flush(),
+            false => Err(self.found_damaged(packs, &lost)),
+        }
     }
 
     /// The blobs of each kind that snapshots need, including the snapshots that restic has written.
-    fn used_blobs(&self, index: &Index) -> Result<[HashSet<Id>; 2], Error> {
-        let (snapshots, damaged) = self.snapshots()?;
-        let mut lost: Vec<String> = damaged.iter().map(Id::short).collect();
+    fn used_blobs(&self, inventory: &Inventory, index: &Index) -> Result<[HashSet<Id>; 2], Error> {
+        let mut files = inventory.damage();
+        if inventory.snapshots.is_empty() {
+            // A copy of the repository that has only begun lacks these too.
+            files.extend(crate::keys::load(&*self.store)?.damage());
+        }
+        if !files.is_empty() {
+            return Err(Error::NeedsRepair(files));
+        }
+        let mut lost: Vec<String> = inventory.unreadable.iter().map(Id::short).collect();
         let mut used = [HashSet::new(), HashSet::new()];
-        for snapshot in snapshots {
+        for snapshot in &inventory.snapshots {
             let mut is_whole = true;
             let walked = index.walk(self, snapshot.tree, |kind: Kind, id| {
                 is_whole &= !index.find(kind, id).is_empty();
@@ -340,7 +385,7 @@ impl Repository {
         if lost.is_empty() {
             Ok(used)
         } else {
-            Err(Error::Lost(lost.join(", ")))
+            Err(Error::Lost(lost))
         }
     }
 

@@ -1,21 +1,28 @@
-//! Reads the files of a backup.
+//! Reads the files of a backup (BAK-43). Every chunk is checked against its ID, and a prune writes a chunk's new pack before it
+//! deletes the old one. So a reader needs neither a lock nor an intact index: when a read fails, it looks at the packs again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
+use std::sync::Mutex;
 
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::pack::Kind;
+use crate::parallel::locked;
+use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot, StoredFile};
 
 /// The size limit of [`Reader::read_file`].
 const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
+/// How often one read follows chunks that have moved, which they can in each batch of a prune.
+const MAX_RELOADS: usize = 32;
 
 /// A backup that is open for reading.
 pub struct Reader {
     repository: Repository,
-    _lock: Option<Lock>,
-    index: Index,
+    lock: Option<Lock>,
+    index: Mutex<Index>,
+    bad_files: Mutex<BTreeSet<String>>,
     snapshot: Snapshot,
     files: Vec<StoredFile>,
 }
@@ -27,21 +34,93 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// Opens a backup.
+    /// Opens a backup, with a lock that keeps prunes away if it can get one immediately.
     ///
     /// # Errors
     /// It is missing or damaged, or the target fails.
     pub fn open(repository: &Repository, backup: Id) -> Result<Self, Error> {
-        let lock = repository.lock_for_reading()?;
+        let lock = repository.try_lock(false).ok();
         let snapshot = repository.snapshot(backup)?;
         let index = Index::load(repository, true)?;
-        let files = index.files(repository, snapshot.tree)?;
-        Ok(Self {
+        let mut this = Self {
             repository: repository.clone(),
-            _lock: lock,
-            index,
+            lock,
+            bad_files: Mutex::new(index.damage().into_iter().collect()),
+            index: index.into(),
             snapshot,
-            files,
+            files: Vec::new(),
+        };
+        this.files = this.retry(|index| index.files(repository, this.snapshot.tree))?;
+        Ok(this)
+    }
+
+    /// The damaged files that it has met. Without a lock there are none, because a prune looks the same.
+    #[must_use]
+    pub fn bad_files(&self) -> Vec<String> {
+        locked(&self.bad_files)
+            .iter()
+            .filter(|_| self.lock.is_some())
+            .cloned()
+            .collect()
+    }
+
+    fn lost(&self) -> Error {
+        Error::Lost(vec![self.snapshot.label()])
+    }
+
+    /// Repeats `read` while it finds damage and there are packs that it has not tried.
+    fn retry<T>(&self, mut read: impl FnMut(&Index) -> Result<T, Error>) -> Result<T, Error> {
+        let mut index = locked(&self.index);
+        for reloads in 0..MAX_RELOADS {
+            match read(&index) {
+                Err(error) if error.is_damage() => {}
+                result => {
+                    let mut files = locked(&self.bad_files);
+                    if reloads > 0 && files.is_empty() {
+                        files.insert("index/".into());
+                    }
+                    return result;
+                }
+            }
+            let tried = HashSet::<Id>::from_iter(std::mem::take(&mut *index).packs);
+            *index = Index::load(&self.repository, true)?.with_unlisted(&self.repository)?;
+            if index.packs.iter().all(|pack| tried.contains(pack)) {
+                break;
+            }
+        }
+        // It may have been deleted and pruned meanwhile.
+        self.repository.snapshot(self.snapshot.id)?;
+        Err(self.lost())
+    }
+
+    /// Calls `found` once for each of these distinct chunks.
+    fn read_chunks(
+        &self,
+        mut wanted: Vec<Id>,
+        found: &(impl Fn(Id, &[u8]) -> Result<(), Error> + Sync),
+    ) -> Result<(), Error> {
+        self.retry(|index| {
+            let unreadable = index.read_all(
+                &self.repository,
+                Kind::Data,
+                std::mem::take(&mut wanted),
+                found,
+            )?;
+            if self.lock.is_some() && !unreadable.packs.is_empty() {
+                locked(&self.bad_files)
+                    .extend(unreadable.packs.iter().map(|id| Folder::Data.path(*id)));
+                let listed = index.by_pack().into_iter().take(index.listed);
+                // If this fails, the repair that `bad_files` leads to does it.
+                let _ = self
+                    .repository
+                    .quarantine(listed.filter(|pack| unreadable.packs.contains(&pack.id)));
+            }
+            wanted.extend(unreadable.blobs);
+            if wanted.is_empty() {
+                Ok(())
+            } else {
+                Err(self.lost())
+            }
         })
     }
 
@@ -64,14 +143,17 @@ impl Reader {
     /// # Errors
     /// It is missing, large or damaged, or the target fails.
     pub fn read_file(&self, name: &str) -> Result<Vec<u8>, Error> {
-        let mut content = Vec::new();
+        let content = Mutex::new(Vec::new());
         for id in &self.file(name)?.chunks {
-            content.extend(self.index.read(&self.repository, Kind::Data, *id)?);
-            if content.len() as u64 > MAX_SMALL_FILE_BYTES {
+            self.read_chunks(vec![*id], &|_, plain: &[u8]| {
+                locked(&content).extend_from_slice(plain);
+                Ok(())
+            })?;
+            if locked(&content).len() as u64 > MAX_SMALL_FILE_BYTES {
                 return Err(Error::Damaged(name.into()));
             }
         }
-        Ok(content)
+        Ok(std::mem::take(&mut *locked(&content)))
     }
 
     /// Calls `write` with the offset and content of each chunk of a file that is not all zeros, on several threads and in
@@ -85,33 +167,31 @@ impl Reader {
         write: &(dyn Fn(u64, &[u8]) -> io::Result<()> + Sync),
         advance: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
-        let lost = || Error::Lost(self.snapshot.label());
-        let (mut offsets, mut end) = (HashMap::<Id, Vec<u64>>::new(), 0);
-        for id in &file.chunks {
-            let (blob, _) = self.index.find(Kind::Data, *id).first().ok_or_else(lost)?;
-            offsets.entry(*id).or_default().push(end);
-            end += blob.plain_bytes();
-        }
-        if end != file.size_bytes {
-            return Err(lost());
-        }
-        let wanted = offsets.keys().copied().collect();
-        let unreadable =
-            self.index
-                .read_all(&self.repository, Kind::Data, wanted, |id, plain| {
-                    let has_data = plain.iter().any(|byte| *byte != 0);
-                    for offset in &offsets[&id] {
-                        if has_data {
-                            write(*offset, plain).map_err(Error::Disk)?;
-                        }
-                        advance(plain.len() as u64);
-                    }
-                    Ok(())
-                })?;
-        if unreadable.blobs.is_empty() {
+        let offsets = self.retry(|index| {
+            let (mut offsets, mut end) = (HashMap::<Id, Vec<u64>>::new(), 0);
+            for id in &file.chunks {
+                let (blob, _) = index
+                    .find(Kind::Data, *id)
+                    .first()
+                    .ok_or_else(|| self.lost())?;
+                offsets.entry(*id).or_default().push(end);
+                end += blob.plain_bytes();
+            }
+            if end == file.size_bytes {
+                Ok(offsets)
+            } else {
+                Err(self.lost())
+            }
+        })?;
+        self.read_chunks(offsets.keys().copied().collect(), &|id, plain: &[u8]| {
+            let has_data = plain.iter().any(|byte| *byte != 0);
+            for offset in &offsets[&id] {
+                if has_data {
+                    write(*offset, plain).map_err(Error::Disk)?;
+                }
+                advance(plain.len() as u64);
+            }
             Ok(())
-        } else {
-            Err(lost())
-        }
+        })
     }
 }

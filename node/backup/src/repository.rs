@@ -1,13 +1,17 @@
 //! Creates and opens a repository, and reads and writes its JSON files.
 
 use std::fmt;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
+use std::ops::Range;
 use std::sync::Arc;
 
-use godwit_backup_crypto::{KeyFile, random};
+use godwit_backup_crypto::random;
+use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::error::if_intact;
+use crate::keys;
 use crate::store::{Folder, Store};
 use crate::{Error, Id, Location, MasterKey};
 
@@ -15,8 +19,9 @@ const VERSION: u32 = 2;
 /// The first byte of a JSON file that is compressed.
 const COMPRESSED: u8 = 2;
 const MAX_JSON_BYTES: u64 = 1 << 30;
-/// restic tries as many.
-const MAX_KEYS: usize = 20;
+/// How many files of a folder may show that a key belongs to a repository without a config.
+const MAX_SAMPLES: usize = 20;
+pub(crate) const CONFIG: &str = "config";
 
 #[derive(Serialize, Deserialize)]
 struct Config {
@@ -31,6 +36,9 @@ pub struct Repository {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) key: MasterKey,
     id: Id,
+    /// Without an intact config file, the repository can only be read and repaired.
+    pub(crate) has_config: bool,
+    pub(crate) writes_catalog: bool,
 }
 
 pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {
@@ -57,24 +65,34 @@ impl Repository {
     /// # Errors
     /// It is not there, the password is wrong, or the target fails.
     pub fn unlock(location: &Location, password: &str) -> Result<Self, Error> {
-        let store = location.open()?;
-        match store.get("config", None) {
-            Err(Error::Missing(_)) => return Err(Error::NoRepository(location.url.clone())),
-            found => found?,
+        Self::unlock_store(&location.open()?.into(), &location.url, password)
+    }
+
+    pub(crate) fn unlock_store(
+        store: &Arc<dyn Store>,
+        url: &str,
+        password: &str,
+    ) -> Result<Self, Error> {
+        let is_absent = match read(&**store, CONFIG, None) {
+            Err(Error::Missing(_)) => true,
+            found => if_intact(found).map(|_| false)?,
         };
-        for (id, _) in store.list(Folder::Keys)?.into_iter().take(MAX_KEYS) {
-            let file = serde_json::from_slice::<KeyFile>(&store.get(&Folder::Keys.path(id), None)?);
-            match file
-                .ok()
-                .and_then(|file| file.unlock(password))
-                .map(|key| Self::open(location, key))
-            {
+        let files = match keys::load(&**store) {
+            Err(_) if is_absent => return Err(Error::NoRepository(url.into())),
+            files => files?,
+        };
+        for key in files.unlock(password) {
+            match Self::open_store(store.clone(), url, key) {
                 // An interrupted creation has left this key.
-                None | Some(Err(Error::OtherRepository(_))) => {}
-                Some(opened) => return opened,
+                Err(Error::OtherRepository(_) | Error::NoRepository(_)) => {}
+                opened => return opened,
             }
         }
-        Err(Error::WrongPassword(location.url.clone()))
+        Err(match (is_absent, files.damage().is_empty()) {
+            (true, _) => Error::NoRepository(url.into()),
+            (false, true) => Error::WrongPassword(url.into()),
+            (false, false) => Error::KeyLost(url.into()),
+        })
     }
 
     /// Opens the repository at `location`, which must be the one that `key` belongs to.
@@ -82,24 +100,75 @@ impl Repository {
     /// # Errors
     /// It is not there, or the target fails.
     pub fn open(location: &Location, key: MasterKey) -> Result<Self, Error> {
-        let store = location.open()?;
-        let sealed = store.get("config", None).map_err(|error| match error {
-            Error::Missing(_) => Error::NoRepository(location.url.clone()),
-            error => error,
-        })?;
-        let config = key
-            .open(&sealed)
-            .and_then(|plain| serde_json::from_slice::<Config>(&plain).ok());
-        let Config { version, id, .. } =
-            config.ok_or_else(|| Error::OtherRepository(location.url.clone()))?;
-        match version {
-            VERSION => Ok(Self {
-                store: store.into(),
-                key,
+        Self::open_store(location.open()?.into(), &location.url, key)
+    }
+
+    pub(crate) fn open_store(
+        store: Arc<dyn Store>,
+        url: &str,
+        key: MasterKey,
+    ) -> Result<Self, Error> {
+        let this = Self {
+            store,
+            // Stands in for the ID of a lost config, and is the same wherever it is derived.
+            id: Id::of(&json(&("repository ID", &key))),
+            key,
+            has_config: false,
+            writes_catalog: true,
+        };
+        let parse =
+            |sealed: Vec<u8>| serde_json::from_slice::<Config>(&this.key.open(&sealed)?).ok();
+        let error = match this.read(CONFIG, None).map(parse) {
+            Ok(Some(Config {
+                version: VERSION,
                 id,
-            }),
-            _ => Err(Error::Version(version)),
+                ..
+            })) => {
+                return Ok(Self {
+                    id,
+                    has_config: true,
+                    ..this
+                });
+            }
+            Ok(Some(config)) => return Err(Error::Version(config.version)),
+            Ok(None) => Error::OtherRepository(url.into()),
+            Err(Error::Missing(_)) => Error::NoRepository(url.into()),
+            Err(Error::Unreadable(error)) => *error,
+            Err(error) => return Err(error),
+        };
+        // No backup depends on the config, and any other file proves the key as well.
+        let is_own = [Folder::Snapshots, Folder::Index]
+            .into_iter()
+            .any(|folder| {
+                let mut files = this
+                    .store
+                    .list(folder)
+                    .into_iter()
+                    .flatten()
+                    .take(MAX_SAMPLES);
+                files.any(|(id, _)| this.load::<serde::de::IgnoredAny>(folder, id).is_ok())
+            });
+        if is_own { Ok(this) } else { Err(error) }
+    }
+
+    /// Sets whether backups are added to the catalog. Versions without one would delete backups and leave them in it.
+    #[must_use]
+    pub fn with_catalog(self, writes_catalog: bool) -> Self {
+        Self {
+            writes_catalog,
+            ..self
         }
+    }
+
+    pub(crate) fn require_config(&self) -> Result<(), Error> {
+        match self.has_config {
+            true => Ok(()),
+            false => Err(Error::NeedsRepair(vec![CONFIG.into()])),
+        }
+    }
+
+    pub(crate) fn read(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
+        read(&*self.store, path, range)
     }
 
     /// The ID in its config file.
@@ -125,7 +194,7 @@ impl Repository {
 
     pub(crate) fn load<T: DeserializeOwned>(&self, folder: Folder, id: Id) -> Result<T, Error> {
         let path = folder.path(id);
-        let sealed = self.store.get(&path, None)?;
+        let sealed = self.read(&path, None)?;
         let parse = || {
             let mut plain = self.key.open(&sealed).filter(|_| Id::of(&sealed) == id)?;
             if let [COMPRESSED, frame @ ..] = &plain[..] {
@@ -149,6 +218,47 @@ impl fmt::Debug for Repository {
     }
 }
 
+/// Reads a file, and tells a fault of that file from one of the whole target or of this process.
+pub(crate) fn read(
+    store: &dyn Store,
+    path: &str,
+    range: Option<Range<u64>>,
+) -> Result<Vec<u8>, Error> {
+    let error = match store.get(path, range.clone()) {
+        Ok(bytes) => return Ok(bytes),
+        Err(error) => error,
+    };
+    let may_be_the_file = match &error {
+        Error::Io { source, .. } => !matches!(
+            Errno::from_io_error(source),
+            Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::TIMEDOUT)
+        ),
+        Error::S3 { status, .. } => matches!(status, Some(400 | 403 | 500)),
+        _ => false,
+    };
+    let responds = || {
+        (path != CONFIG && store.get(CONFIG, None).is_ok())
+            || store.list(Folder::Keys).is_ok_and(|keys| {
+                keys.iter()
+                    .any(|(id, _)| store.get(&Folder::Keys.path(*id), None).is_ok())
+            })
+    };
+    if !may_be_the_file || !responds() {
+        return Err(error);
+    }
+    // The target may have only just returned.
+    store.get(path, range).map_err(|error| match &error {
+        Error::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+            Error::Missing(path.into())
+        }
+        Error::Io { .. }
+        | Error::S3 {
+            status: Some(_), ..
+        } => Error::Unreadable(error.into()),
+        _ => error,
+    })
+}
+
 fn create(store: &dyn Store, location: &Location, password: &str) -> Result<MasterKey, Error> {
     store.create()?;
     for folder in [Folder::Snapshots, Folder::Index, Folder::Data] {
@@ -157,14 +267,17 @@ fn create(store: &dyn Store, location: &Location, password: &str) -> Result<Mast
         }
     }
     let key = MasterKey::generate();
-    let file = json(&KeyFile::new(&key, password));
-    store.put(&Folder::Keys.path(Id::of(&file)), &file)?;
-    let config = Config {
+    keys::add(store, &key, password)?;
+    store.put(CONFIG, &config(&key, Id(random())))?;
+    Ok(key)
+}
+
+/// The content of a config file.
+pub(crate) fn config(key: &MasterKey, id: Id) -> Vec<u8> {
+    key.seal(&json(&Config {
         version: VERSION,
-        id: Id(random()),
+        id,
         // Chunks have a fixed size here, but restic requires an irreducible polynomial of degree 53.
         chunker_polynomial: "3da3358b4dc173".into(),
-    };
-    store.put("config", &key.seal(&json(&config)))?;
-    Ok(key)
+    }))
 }

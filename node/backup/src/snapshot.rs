@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::error::if_intact;
 use crate::parallel::{for_each, locked};
 use crate::store::Folder;
 use crate::{Error, Id, Repository};
@@ -50,7 +51,7 @@ impl Snapshot {
 }
 
 impl Repository {
-    /// The snapshots, oldest first, and the IDs of those whose file is damaged.
+    /// The snapshots, oldest first, and the IDs of those whose file is damaged and has no copy.
     ///
     /// # Errors
     /// The target fails.
@@ -59,7 +60,7 @@ impl Repository {
         for_each(self.store.list(Folder::Snapshots)?, |(id, _)| {
             match self.snapshot(id) {
                 Ok(snapshot) => locked(&found).0.push(snapshot),
-                Err(Error::Damaged(_)) => locked(&found).1.push(id),
+                Err(Error::Damaged(_) | Error::Unreadable(_)) => locked(&found).1.push(id),
                 // It was deleted meanwhile.
                 Err(Error::Missing(_)) => {}
                 Err(error) => return Err(error),
@@ -76,17 +77,18 @@ impl Repository {
     /// # Errors
     /// It is missing or damaged, or the target fails.
     pub fn snapshot(&self, id: Id) -> Result<Snapshot, Error> {
-        Ok(Snapshot {
-            id,
-            ..self.load(Folder::Snapshots, id)?
-        })
+        match self.snapshot_in(Folder::Snapshots, id) {
+            Err(error @ (Error::Damaged(_) | Error::Unreadable(_))) => {
+                if_intact(self.snapshot_in(Folder::Catalog, id))?.ok_or(error)
+            }
+            found => found,
+        }
     }
 
-    /// Deletes a snapshot. [`Repository::prune`] frees its space. This needs no lock, so it works on a full target.
-    ///
-    /// # Errors
-    /// The target fails.
-    pub fn forget(&self, id: Id) -> Result<(), Error> {
-        self.store.remove(&Folder::Snapshots.path(id))
+    pub(crate) fn snapshot_in(&self, folder: Folder, id: Id) -> Result<Snapshot, Error> {
+        Ok(Snapshot {
+            id,
+            ..self.load(folder, id)?
+        })
     }
 }

@@ -43,12 +43,14 @@ struct NewNode<'a> {
 
 /// Any node, including those that restic has written.
 #[derive(Deserialize)]
-struct Node {
-    name: String,
+pub(crate) struct Node {
+    pub(crate) name: String,
+    #[serde(default)]
+    pub(crate) mtime: String,
     #[serde(default)]
     size: u64,
     #[serde(default)]
-    content: Option<Vec<Id>>,
+    pub(crate) content: Option<Vec<Id>>,
     #[serde(default)]
     subtree: Option<Id>,
 }
@@ -77,7 +79,7 @@ pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
 }
 
 impl Index {
-    fn nodes(&self, repository: &Repository, tree: Id) -> Result<Vec<Node>, Error> {
+    pub(crate) fn nodes(&self, repository: &Repository, tree: Id) -> Result<Vec<Node>, Error> {
         let parsed =
             serde_json::from_slice::<Tree<Node>>(&self.read(repository, Kind::Tree, tree)?);
         Ok(parsed

@@ -1,26 +1,189 @@
-//! Reads backups back, and takes damaged packs out of use so that the next backup stores their data again (BAK-14).
+//! Checks every file that a restore with only the password needs, and takes damaged packs out of use (BAK-14).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::index::{Index, Unreadable};
+use crate::catalog::Inventory;
+use crate::error::if_intact;
+use crate::index::Index;
 use crate::pack::{Blob, Kind, Pack, Packer};
+use crate::parallel::{for_each, locked};
+use crate::repository::CONFIG;
 use crate::store::Folder;
-use crate::{Error, Id, Progress, Repository, Snapshot};
+use crate::{Error, Id, Progress, Repository, Snapshot, keys};
 
-/// The result of a verification.
+/// The result of a verification or a repair.
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// The bytes that were read and decrypted.
+    /// The number of snapshots that were selected.
+    pub selected: usize,
+    /// The size of their distinct chunks.
     pub read_bytes: u64,
-    /// Every backup that needs data that is missing or damaged, whether or not it was selected.
+    /// The backups that cannot be restored. If a selected one is among them, so are the others that need the same data.
     pub affected: Vec<String>,
-    /// The files of the repository that are missing or damaged.
+    /// The files that need a repair. A folder stands for missing files whose names are unknown.
     pub bad_files: Vec<String>,
+    /// The missing or damaged packs. They matter only to the `affected` backups.
+    pub bad_packs: Vec<String>,
+    /// The files that a repair has rebuilt or removed.
+    pub repaired: Vec<String>,
+}
+
+/// What reading the packs has shown.
+pub(crate) struct Scan {
+    pub(crate) index: Index,
+    /// In the order of the index.
+    pub(crate) packs: Vec<Pack>,
+    /// The blobs that the selected snapshots need.
+    pub(crate) wanted: HashSet<(Kind, Id)>,
+    /// The damaged packs, each with its damaged blobs.
+    pub(crate) damaged: HashMap<Id, HashSet<Id>>,
+}
+
+impl Scan {
+    /// Reads the packs of the `selected` snapshots. With `reads_all` it also reads the unused ones, which a backup could reuse.
+    pub(crate) fn run(
+        repository: &Repository,
+        index: Index,
+        selected: &[&Snapshot],
+        reads_all: bool,
+        progress: Progress<'_>,
+    ) -> Result<Self, Error> {
+        let mut wanted = HashSet::new();
+        for snapshot in selected {
+            // A damaged tree is found again below.
+            if_intact(index.walk(repository, snapshot.tree, |kind, id| {
+                wanted.extend([(kind, id)]);
+            }))?;
+        }
+        let mut scan = Self {
+            packs: index.by_pack(),
+            index,
+            wanted,
+            damaged: HashMap::new(),
+        };
+        let is_wanted = |blob: &Blob| reads_all || scan.wanted.contains(&(blob.kind, blob.id));
+        let listed = scan.packs[..scan.index.listed]
+            .iter()
+            .filter(|pack| pack.blobs.iter().any(is_wanted));
+        scan.damaged = repository.check_packs(listed.collect(), progress)?;
+        let damaged = repository.check_packs(scan.needed_unlisted().collect(), progress)?;
+        scan.damaged.extend(damaged);
+        Ok(scan)
+    }
+
+    /// The place of the first pack that has the blob and is not known to have damaged it.
+    fn source(&self, kind: Kind, id: Id) -> Option<usize> {
+        let mut copies = self
+            .index
+            .find(kind, id)
+            .iter()
+            .map(|(_, pack)| *pack as usize);
+        copies.find(|pack| {
+            self.damaged
+                .get(&self.index.packs[*pack])
+                .is_none_or(|blobs| !blobs.contains(&id))
+        })
+    }
+
+    /// Whether a wanted blob is only in packs that the index does not list.
+    pub(crate) fn is_unlisted(&self, blob: &Blob) -> bool {
+        self.wanted.contains(&(blob.kind, blob.id))
+            && self
+                .source(blob.kind, blob.id)
+                .is_some_and(|pack| pack >= self.index.listed)
+    }
+
+    /// The packs that the index should list and does not.
+    pub(crate) fn needed_unlisted(&self) -> impl Iterator<Item = &Pack> {
+        self.packs[self.index.listed..]
+            .iter()
+            .filter(|pack| pack.blobs.iter().any(|blob| self.is_unlisted(blob)))
+    }
+
+    fn damaged_listed(&self) -> impl Iterator<Item = &Pack> {
+        self.packs[..self.index.listed]
+            .iter()
+            .filter(|pack| self.damaged.contains_key(&pack.id))
+    }
+
+    /// Quarantines the damaged packs, and copies their good blobs. Their files stay.
+    pub(crate) fn isolate(&self, repository: &Repository) -> Result<(), Error> {
+        repository.quarantine(self.damaged_listed().cloned())?;
+        let packer = Packer::new(repository);
+        for pack in self.damaged_listed() {
+            repository.copy_blobs(pack, &packer, |_| true, |_| true)?;
+        }
+        packer.flush()
+    }
+
+    /// Removes packs from the index files, if the target allows it. restic and older versions know no quarantine.
+    pub(crate) fn unlist(
+        &self,
+        repository: &Repository,
+        others: &HashSet<Id>,
+    ) -> Result<(), Error> {
+        let mut packs = others.clone();
+        packs.extend(self.damaged_listed().map(|pack| pack.id));
+        if packs.is_empty() {
+            return Ok(());
+        }
+        match repository.check_deletable() {
+            Err(Error::CannotDelete(_)) => Ok(()),
+            checked => checked.and_then(|()| {
+                self.index
+                    .drop_packs(repository, |pack| packs.contains(&pack.id))
+            }),
+        }
+    }
+
+    /// The result, without the files that need a repair.
+    pub(crate) fn result(
+        &self,
+        repository: &Repository,
+        inventory: &Inventory,
+        selected: usize,
+    ) -> Result<Verified, Error> {
+        let has_loss = self
+            .wanted
+            .iter()
+            .any(|(kind, id)| self.source(*kind, *id).is_none());
+        let mut affected = Vec::new();
+        for snapshot in inventory.snapshots.iter().filter(|_| has_loss) {
+            let mut is_whole = true;
+            let walked = self.index.walk(repository, snapshot.tree, |kind, id| {
+                is_whole &= self.source(kind, id).is_some();
+            });
+            if if_intact(walked)?.is_none() || !is_whole {
+                affected.push(snapshot.label());
+            }
+        }
+        affected.extend(inventory.unreadable.iter().map(Id::short));
+        let mut bad_packs = Vec::from_iter(
+            self.damaged
+                .keys()
+                .chain(&self.index.missing)
+                .map(|id| Folder::Data.path(*id)),
+        );
+        bad_packs.sort();
+        bad_packs.dedup();
+        let data = self
+            .wanted
+            .iter()
+            .filter_map(|(_, id)| self.index.find(Kind::Data, *id).first());
+        Ok(Verified {
+            selected,
+            read_bytes: data.map(|(blob, _)| blob.plain_bytes()).sum(),
+            affected,
+            bad_packs,
+            ..Verified::default()
+        })
+    }
 }
 
 impl Repository {
-    /// Reads all data of the snapshots for which `is_selected` returns true.
+    /// Reads all data of the snapshots for which `is_selected` returns true, and all files that are not packs.
     ///
     /// # Errors
     /// The repository is being pruned, or the target fails.
@@ -29,112 +192,80 @@ impl Repository {
         is_selected: impl Fn(&Snapshot) -> bool,
         progress: Progress<'_>,
     ) -> Result<Verified, Error> {
-        let lock = self.lock_for_reading()?;
-        // Before the index, which then has the blobs of every snapshot that is listed.
-        let (snapshots, damaged) = self.snapshots()?;
-        let index = Index::load(self, true)?;
-        let mut wanted = [HashSet::new(), HashSet::new()];
-        for snapshot in snapshots.iter().filter(|snapshot| is_selected(snapshot)) {
-            match index.walk(self, snapshot.tree, |kind, id| {
-                wanted[kind as usize].extend([id]);
-            }) {
-                Err(error) if !error.is_damage() => return Err(error),
-                // A damaged tree is found again below.
-                _ => {}
+        let lock = self.lock_if_writable()?;
+        let (inventory, index) = self.inventory()?;
+        let selected = Vec::from_iter(
+            inventory
+                .snapshots
+                .iter()
+                .filter(|snapshot| is_selected(snapshot)),
+        );
+        let reads_all = selected.len() == inventory.snapshots.len();
+        let scan = Scan::run(self, index, &selected, reads_all, progress)?;
+        let mut verified = scan.result(self, &inventory, selected.len())?;
+        if lock.is_none() && !verified.bad_packs.is_empty() {
+            // A prune deletes index files before packs.
+            let files: HashMap<Id, u64> = self.store.list(Folder::Index)?.into_iter().collect();
+            if !scan.index.files.iter().all(|id| files.contains_key(id)) {
+                return Err(Error::Locked("a prune".into()));
             }
         }
-        let sizes = wanted[Kind::Data as usize]
-            .iter()
-            .filter_map(|id| index.find(Kind::Data, *id).first());
-        let total = sizes.map(|(blob, _)| blob.plain_bytes()).sum();
-        let (done, mut bad) = (AtomicU64::new(0), Unreadable::default());
-        for (kind, ids) in [Kind::Data, Kind::Tree].into_iter().zip(wanted) {
-            let found = index.read_all(self, kind, ids.into_iter().collect(), |_, plain| {
-                if kind == Kind::Data {
-                    progress(done.fetch_add(plain.len() as u64, Ordering::Relaxed), total);
-                }
-                Ok(())
-            })?;
-            bad.blobs.extend(found.blobs);
-            bad.packs.extend(found.packs);
+        let files = &mut verified.bad_files;
+        files.extend((!self.has_config).then(|| CONFIG.into()));
+        files.extend(keys::load(&*self.store)?.damage());
+        files.extend(scan.index.damage());
+        if scan.index.damaged_files.is_empty() && scan.needed_unlisted().next().is_some() {
+            files.push("index/".into());
         }
-        if lock.is_some() && !bad.packs.is_empty() {
-            self.isolate(&index, &mut bad)?;
+        files.extend(inventory.damage());
+        files.extend(self.damaged_locks()?.into_iter().map(|(path, _)| path));
+        // A restore or a prune leaves a quarantined pack in the index, where restic could choose it over a good copy.
+        let mut replaced = scan.index.quarantined.clone();
+        for pack in scan.needed_unlisted() {
+            replaced.remove(&pack.id);
         }
-
-        let mut verified = Verified {
-            read_bytes: done.into_inner(),
-            ..Verified::default()
-        };
-        for snapshot in snapshots.iter().filter(|_| !bad.blobs.is_empty()) {
-            let mut is_affected = false;
-            let walked = index.walk(self, snapshot.tree, |kind, id| {
-                is_affected |= bad.blobs.contains(&id) || index.find(kind, id).is_empty();
-            });
-            match walked {
-                Err(error) if !error.is_damage() => return Err(error),
-                _ if is_affected || walked.is_err() => verified.affected.push(snapshot.label()),
-                _ => {}
-            }
+        // A failure to write must not hide what was found. The repair will meet it again, and report it.
+        if lock.is_none()
+            || scan
+                .isolate(self)
+                .and_then(|()| scan.unlist(self, &replaced))
+                .is_err()
+        {
+            files.extend(scan.damaged_listed().map(|pack| Folder::Data.path(pack.id)));
+        } else if self.complete_catalog(&inventory.snapshots).is_err() {
+            files.push("catalog/".into());
         }
-        verified.affected.extend(damaged.iter().map(Id::short));
-        let packs = bad
-            .packs
-            .iter()
-            .chain(&index.missing)
-            .map(|id| Folder::Data.path(*id));
-        verified.bad_files = packs
-            .chain(index.damaged_files.iter().map(|id| Folder::Index.path(*id)))
-            .collect();
-        verified.bad_files.sort();
         Ok(verified)
     }
 
-    /// Copies the good blobs of the damaged packs, and then removes those packs from the index. Their files stay.
-    fn isolate(&self, index: &Index, bad: &mut Unreadable) -> Result<(), Error> {
-        let packer = Packer::new(self);
-        let mut dropped = HashSet::new();
-        for pack in index
-            .by_pack()
-            .iter()
-            .filter(|pack| bad.packs.contains(&pack.id))
-        {
-            let lost = match self.copy_blobs(pack, &packer, |_| true, |_| true) {
-                // A backup notices that by itself, and the pack may return.
-                Err(Error::Missing(_)) => continue,
-                lost => lost?,
-            };
-            bad.blobs.extend(
-                lost.iter()
-                    .filter(|blob| index.find(blob.kind, blob.id).len() == 1)
-                    .map(|blob| blob.id),
-            );
-            dropped.insert(pack.id);
-        }
-        packer.flush()?;
-        index.drop_packs(self, |pack| dropped.contains(&pack.id))
-    }
-
-    /// Adds the wanted blobs of `pack` to `packer`, and returns those that are damaged. `is_first` is asked about each intact one.
-    pub(crate) fn copy_blobs(
+    /// Reads every byte of `packs`, and returns the damaged ones with their damaged blobs.
+    fn check_packs(
         &self,
-        pack: &Pack,
-        packer: &Packer,
-        is_wanted: impl Fn(&Blob) -> bool,
-        is_first: impl Fn(&Blob) -> bool,
-    ) -> Result<Vec<Blob>, Error> {
-        let bytes = self.store.get(&Folder::Data.path(pack.id), None)?;
-        let mut lost = Vec::new();
-        for blob in pack.blobs.iter().filter(|blob| is_wanted(blob)) {
-            match blob
-                .slice(&bytes, 0)
-                .filter(|sealed| self.decode(blob, sealed).is_some())
-            {
-                Some(sealed) if is_first(blob) => packer.add_sealed(*blob, sealed)?,
-                Some(_) => {}
-                None => lost.push(*blob),
+        packs: Vec<&Pack>,
+        progress: Progress<'_>,
+    ) -> Result<HashMap<Id, HashSet<Id>>, Error> {
+        let size = |pack: &Pack| pack.blobs.iter().map(Blob::plain_bytes).sum::<u64>();
+        let (total, done) = (packs.iter().copied().map(size).sum(), AtomicU64::new(0));
+        let damaged = Mutex::new(HashMap::new());
+        for_each(packs, |pack| {
+            let bytes = self.read_blobs(pack.id, &pack.blobs, None)?;
+            let is_bad = |blob: &&Blob| {
+                blob.slice(&bytes, 0)
+                    .and_then(|sealed| self.decode(blob, sealed))
+                    .is_none()
+            };
+            let bad: HashSet<Id> = pack
+                .blobs
+                .iter()
+                .filter(is_bad)
+                .map(|blob| blob.id)
+                .collect();
+            if !bad.is_empty() || self.decode_header(&bytes, bytes.len() as u64).is_none() {
+                locked(&damaged).insert(pack.id, bad);
             }
-        }
-        Ok(lost)
+            progress(done.fetch_add(size(pack), Ordering::Relaxed), total);
+            Ok(())
+        })?;
+        Ok(std::mem::take(&mut *locked(&damaged)))
     }
 }

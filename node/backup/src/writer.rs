@@ -13,7 +13,7 @@ use crate::lock::Lock;
 use crate::pack::{Encoder, Kind, Packer};
 use crate::parallel::{locked, repeat};
 use crate::store::Folder;
-use crate::{Error, Id, Repository, Snapshot, StoredFile, tree};
+use crate::{Error, Id, Repository, Snapshot, StoredFile, keys, tree};
 
 /// The chunk size for a disk. Each chunk costs 67 bytes in every backup, so large disks have larger ones.
 #[must_use]
@@ -144,6 +144,18 @@ impl Writer {
             packer: Packer::new(repository),
             added: Mutex::default(),
         })
+    }
+
+    /// The key and index files that need a repair.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn bad_files(&self) -> Result<Vec<String>, Error> {
+        Ok([
+            keys::load(&*self.repository.store)?.damage(),
+            self.index.damage(),
+        ]
+        .concat())
     }
 
     /// The latest snapshot for which `is_candidate` returns true, unless its list of chunks is damaged.
@@ -317,7 +329,10 @@ impl Writer {
         if let Err(error) = self.lock.check() {
             return self.repository.forget(id).and(Err(error));
         }
-        if !self.index.missing.is_empty() {
+        let snapshot = Snapshot { id, ..snapshot };
+        // The backup is complete without the copy, which the next verification or prune adds.
+        let _ = self.repository.add_to_catalog(&snapshot);
+        if !self.index.missing.is_empty() && self.repository.check_deletable().is_ok() {
             // Otherwise restic would keep reporting a pack whose data is all stored again. The next backup tries again.
             let _ = self.index.drop_packs(&self.repository, |pack| {
                 let is_replaced =
@@ -326,7 +341,7 @@ impl Writer {
                     && pack.blobs.iter().all(|blob| is_replaced(blob.id))
             });
         }
-        Ok(Snapshot { id, ..snapshot })
+        Ok(snapshot)
     }
 
     /// Lets the next attempt reuse the packs of a backup that has failed.

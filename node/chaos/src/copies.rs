@@ -219,6 +219,7 @@ impl Workload {
                     backup: None,
                 },
             ),
+            CopyKind::Repair => api.repair_backups(TARGET, &Default::default()),
             CopyKind::Prune => {
                 for old in backups_of(&api, name)?.iter().rev().skip(1) {
                     if self.copies.backups.contains_key(old) {

@@ -2,9 +2,9 @@
 
 use godwit_proto::api::{
     BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
-    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RestoreBackup, RestoreRetainedCopy,
-    RetainedCopy, Rollback, SetGuestAgent, SetTargetCredentials, Snapshot, VerifyBackups, Volume,
-    Written,
+    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RepairBackups, RestoreBackup,
+    RestoreRetainedCopy, RetainedCopy, Rollback, SetGuestAgent, SetTargetCredentials, Snapshot,
+    VerifyBackups, Volume, Written,
 };
 use hyper::Method;
 
@@ -99,6 +99,12 @@ impl Client {
     /// Reads the data of backups back.
     pub fn verify_backups(&self, target: &str, request: &VerifyBackups) -> Call<Written<Job>> {
         self.action::<BackupTarget, _>(Method::POST, target, "verify")
+            .json(request)
+    }
+
+    /// Verifies a target, and rebuilds its missing or damaged files.
+    pub fn repair_backups(&self, target: &str, request: &RepairBackups) -> Call<Written<Job>> {
+        self.action::<BackupTarget, _>(Method::POST, target, "repair")
             .json(request)
     }
 

@@ -25,7 +25,7 @@ import { act, bar, button, icon, say, to } from './ui.js';
 const PROGRESS_MS = 1000;
 const NOUNS = {
   snapshot: 'Snapshot', rollback: 'Rollback', clone: 'Clone', template: 'Template', backup: 'Backup', restore: 'Restore',
-  verify: 'Verification', 'boot-test': 'Boot test', prune: 'Prune',
+  verify: 'Verification', 'boot-test': 'Boot test', prune: 'Prune', repair: 'Repair',
 };
 const CONSISTENCY = { crash: 'crash-consistent', 'file-system': 'file systems frozen', stopped: 'VM was stopped', memory: 'with memory' };
 
@@ -74,7 +74,7 @@ function outcome({ kind, result }) {
     kind !== 'rollback' && result.consistency && consistency(result.consistency),
     result.pause_us && `paused for ${span(result.pause_us / 1000)}`,
     result.read_bytes && `${bytes(result.read_bytes)} read`,
-    kind !== 'verify' && kind !== 'boot-test' && `${bytes(result.stored_bytes)} ${kind === 'prune' ? 'freed' : 'written'}`,
+    kind !== 'verify' && kind !== 'repair' && kind !== 'boot-test' && `${bytes(result.stored_bytes)} ${kind === 'prune' ? 'freed' : 'written'}`,
   ].filter(Boolean).join(', ');
 }
 

@@ -215,7 +215,13 @@ impl Restore {
         let repository =
             Repository::unlock(&self.repository.location()?, &self.repository.password()?)
                 .map_err(|error| coded(&error))?;
-        let (mut all, _) = repository.snapshots().map_err(|error| coded(&error))?;
+        let (mut all, damaged) = repository.snapshots().map_err(|error| coded(&error))?;
+        for id in damaged {
+            Output::default().say(&format!(
+                "warning: backup {} is damaged, and may be the latest",
+                id.short()
+            ));
+        }
         all.retain(|found| {
             found.tag(TAG).is_some_and(|name| {
                 self.cluster

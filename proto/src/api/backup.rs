@@ -29,6 +29,37 @@ pub struct BackupTarget {
     pub region: Option<String>,
     /// The ID of the repository.
     pub repository: String,
+    /// The damage that jobs have found, until a verification of all backups or a repair finds none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<TargetDamage>,
+}
+
+/// The known damage of a backup target. Both lists are empty for the members of projects.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TargetDamage {
+    /// When the first of it was found.
+    pub since: Time,
+    /// Up to 32 backups that cannot be restored.
+    pub backups: Vec<String>,
+    /// Up to 32 files of the repository that need a repair.
+    pub files: Vec<String>,
+}
+
+/// `POST /v1/backup-targets/{backup-target}/repair`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RepairBackups {
+    /// The password for a new key file, if one is lost. Otherwise it is only checked. It is not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+}
+
+impl fmt::Debug for RepairBackups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RepairBackups").finish_non_exhaustive()
+    }
 }
 
 /// `POST /v1/backup-targets`: the target to create, or the new location and credentials of an existing one.

@@ -56,7 +56,7 @@ pub struct Job {
     pub revision: u64,
     /// When the job was created.
     pub created: Time,
-    /// `snapshot`, `rollback`, `clone`, `template`, `backup`, `restore`, `verify`, `boot-test` or `prune`.
+    /// `snapshot`, `rollback`, `clone`, `template`, `backup`, `restore`, `verify`, `boot-test`, `prune` or `repair`.
     pub kind: String,
     /// The existing VM that it concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]

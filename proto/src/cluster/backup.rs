@@ -56,6 +56,9 @@ pub struct BackupTarget {
     pub meta: Meta,
     /// Where it is.
     pub access: TargetAccess,
+    /// What jobs have found, until a verification of all backups or a repair finds nothing.
+    #[rkyv(with = Required<{ field::name("target.damage") }, 4>)]
+    pub damage: Option<super::TargetDamage>,
 }
 
 record!(BackupTarget, Kind::BackupTarget, version = 1);
@@ -247,6 +250,15 @@ pub enum BackupCommand {
         job: JobId,
         /// The attempt.
         attempt: u32,
+    },
+    /// From the job's node: what it has found in its target. Requires feature level 4.
+    ReportFindings {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The damage, if any.
+        findings: Box<super::TargetFindings>,
     },
 }
 

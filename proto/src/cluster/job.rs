@@ -156,6 +156,11 @@ pub enum Task {
     },
     /// Restore a backup as a temporary VM, boot it, and delete it again (BAK-19).
     BootTest(Box<BootTest>),
+    /// Verify a repository, and rebuild what can be rebuilt. Requires feature level 4.
+    Repair {
+        /// The target.
+        target: TargetId,
+    },
 }
 
 /// A part of [`Task::Restore`].
@@ -249,9 +254,11 @@ impl Task {
             | Self::Clone { guest, .. }
             | Self::Backup { guest, .. }
             | Self::Template { guest, .. } => Some(*guest),
-            Self::Restore { .. } | Self::Verify { .. } | Self::Prune { .. } | Self::BootTest(_) => {
-                None
-            }
+            Self::Restore { .. }
+            | Self::Verify { .. }
+            | Self::Repair { .. }
+            | Self::Prune { .. }
+            | Self::BootTest(_) => None,
         }
     }
 
@@ -306,6 +313,7 @@ impl Task {
             Self::Backup { target, .. }
             | Self::Restore { target, .. }
             | Self::Verify { target, .. }
+            | Self::Repair { target }
             | Self::Prune { target } => Some(*target),
             Self::BootTest(test) => Some(test.target),
             Self::Snapshot { .. }

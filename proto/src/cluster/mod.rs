@@ -88,6 +88,7 @@ mod rule;
 mod security_group;
 mod settings;
 mod snapshot;
+mod target_damage;
 mod version_1;
 
 pub use access::{
@@ -171,3 +172,4 @@ pub use settings::{
     Settings, Strategy,
 };
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};
+pub use target_damage::{TargetDamage, TargetFindings};

@@ -395,7 +395,10 @@ impl Object for Job {
     const UNIQUE_NAMES: bool = false;
 
     fn project(&self) -> Option<&str> {
-        let is_of_target = matches!(self.task, Task::Verify { .. } | Task::Prune { .. });
+        let is_of_target = matches!(
+            self.task,
+            Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. }
+        );
         (!is_of_target).then(|| project_name::project(&self.meta.name))
     }
 

@@ -100,6 +100,8 @@ types! {
     Roll = "roll",
     /// The daemons and VM processes are upgraded in place.
     Upgrade = "upgrade",
+    /// The files of a backup target are rebuilt.
+    Repair = "repair",
 }
 
 impl From<&Task> for OperationType {
@@ -112,6 +114,7 @@ impl From<&Task> for OperationType {
             Task::Restore { .. } => Self::Restore,
             Task::Verify { .. } => Self::Verify,
             Task::Prune { .. } => Self::Prune,
+            Task::Repair { .. } => Self::Repair,
             Task::Template { .. } => Self::Template,
             Task::BootTest(_) => Self::BootTest,
         }

@@ -164,6 +164,7 @@ impl World {
                 expect: "login:".into(),
                 timeout_seconds: 60,
             }))),
+            Type::Repair => job(Task::Repair { target }),
             Type::Prune => job(Task::Prune { target }),
             Type::VolumeMove => {
                 let pool = POOLS

@@ -347,6 +347,7 @@ impl State {
             ..result.clone()
         };
         result.notes.extend(self.replica_warnings(&job));
+        result.notes.extend(self.target_warning(&job));
         let damage = self.inherited_damage(&job);
         let message = self.apply_result(context, &job, sizes, image, &mut result)?;
         self.mark_damaged(context, damage);

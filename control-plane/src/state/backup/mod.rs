@@ -25,6 +25,7 @@ mod results;
 mod rollback;
 mod snapshots;
 mod sources;
+mod target_damage;
 mod targets;
 mod templates;
 
@@ -91,6 +92,11 @@ impl State {
             BackupCommand::StopForRollback { job, attempt } => {
                 self.stop_for_rollback(context, *job, *attempt)
             }
+            BackupCommand::ReportFindings {
+                job,
+                attempt,
+                findings,
+            } => self.report_findings(context, *job, *attempt, findings),
             BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,

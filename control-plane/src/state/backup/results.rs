@@ -105,7 +105,7 @@ impl State {
                     test.vm
                 ))
             }
-            Task::Verify { .. } | Task::Prune { .. } => {
+            Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. } => {
                 Ok(format!("job {} has succeeded", job.meta.name))
             }
         }

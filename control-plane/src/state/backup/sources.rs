@@ -70,7 +70,11 @@ impl State {
         let is_background = |task: &Task| {
             matches!(
                 task,
-                Task::Backup { .. } | Task::Verify { .. } | Task::Prune { .. } | Task::BootTest(_)
+                Task::Backup { .. }
+                    | Task::Verify { .. }
+                    | Task::Repair { .. }
+                    | Task::Prune { .. }
+                    | Task::BootTest(_)
             )
         };
         let mut slots = if is_background(&job.task) {

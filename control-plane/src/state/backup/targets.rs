@@ -37,6 +37,7 @@ impl State {
                     id,
                     meta: new_meta(context, name),
                     access: access.clone(),
+                    damage: None,
                 },
             );
         };

@@ -56,6 +56,7 @@ impl VmAction {
             }
             | Task::Restore { .. }
             | Task::Verify { .. }
+            | Task::Repair { .. }
             | Task::Prune { .. }
             | Task::BootTest(_) => None,
         }

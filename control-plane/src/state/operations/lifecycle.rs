@@ -130,6 +130,7 @@ impl State {
             | Type::Restore
             | Type::Verify
             | Type::BootTest
+            | Type::Repair
             | Type::Prune => self.subject(record).map(job_outcome),
             Type::Resize => self.subject(record).map(resize_outcome),
             Type::VolumeMove => self

@@ -51,6 +51,7 @@ impl State {
             | Type::Restore
             | Type::Verify
             | Type::BootTest
+            | Type::Repair
             | Type::Prune => self.job_progress(self.subject(record)?),
             Type::Resize => self.resize_progress(self.subject(record)?)?,
             Type::VolumeMove | Type::Scrub => {

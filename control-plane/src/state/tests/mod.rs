@@ -39,6 +39,7 @@ mod retention;
 mod security_groups;
 mod seeds;
 mod slots;
+mod target_damage;
 mod teams;
 mod typed_fields;
 mod witness;

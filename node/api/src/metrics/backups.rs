@@ -83,7 +83,10 @@ impl BackupMetrics {
             job.phase.is_finished()
                 && matches!(
                     job.task,
-                    Task::Verify { .. } | Task::Prune { .. } | Task::BootTest(_)
+                    Task::Verify { .. }
+                        | Task::Repair { .. }
+                        | Task::Prune { .. }
+                        | Task::BootTest(_)
                 )
         };
         let mut jobs: Vec<&Job> = state.objects::<Job>().filter(is_maintenance).collect();
@@ -120,7 +123,7 @@ impl BackupMetrics {
             ),
             (
                 "backup_maintenance_failed",
-                "1 if the last verification, boot test or prune failed; labeled by job name",
+                "1 if the last verification, boot test, repair or prune failed; labeled by job name",
                 "name",
                 &self.maintenance_failed,
             ),

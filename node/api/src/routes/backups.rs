@@ -6,8 +6,8 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, RestoreBackup,
-    VerifyBackups, VmDefinition, Written,
+    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, RepairBackups,
+    RestoreBackup, VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, BackupTarget, BootTest, Command, Job, NewGuest, Node, PlannedVolume,
@@ -51,6 +51,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post(&path("boot-test"), boot_test, queues("bootBackup", "Boots a backup as a temporary VM without a network.").fails(TARGET_ERRORS))
         .note("The job succeeds when the guest agent responds or the serial console shows the expected text. The VM is deleted when the job has ended.")
         .fails(&[SnapshotNewer, Unschedulable])
+        .post(&path("repair"), repair, queues("repairBackups", "Verifies a target, and rebuilds its missing or damaged files.").fails(TARGET_ERRORS))
+        .note("Key files are repaired before the job is queued, and only with `password`. The job fails if damage remains.")
         .post(&path("prune"), prune, queues("pruneBackups", "Frees the space of deleted backups."))
         .get("/v1/cluster/state", dump, answers::<ClusterDump>(200, "dumpCluster", "Dumps the cluster state, for `godwit cluster backup`.").reads())
         .note("This is available only on the local socket.")
@@ -154,6 +156,30 @@ async fn verify(
             vm: vm.clone(),
             backup: request.backup.clone(),
         })
+    })
+    .await
+}
+
+async fn repair(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<RepairBackups>,
+) -> Result<Response, ApiError> {
+    if request.password.as_deref() == Some("") {
+        return Err(ApiError::invalid("the password must not be empty"));
+    }
+    let target = open(&api, &time, &name).await?;
+    // Neither the password nor its digest may reach the log. Below level 4 the job is rejected, so nothing may change.
+    if let Some(password) = request.password
+        && api.look(|state| state.has_level_4())
+    {
+        api.cluster.repair_keys(target, password).await?;
+    }
+    queue(&api, &requester.request(&()), |_| {
+        Ok(Task::Repair { target })
     })
     .await
 }

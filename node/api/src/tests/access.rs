@@ -153,6 +153,7 @@ cluster admin    POST   /v1/volumes/red%2Fdata/discard-replica {"node":"b"}
 cluster admin    POST   /v1/volumes/red%2Fdata/recover {"node":"b"}
 cluster admin    POST   /v1/backup-targets {"name":"new","location":"/new","password":"p"}
 cluster admin    PUT    /v1/backup-targets/offsite/credentials {"access_key":"a","secret_key":"s"}
+cluster admin    POST   /v1/backup-targets/offsite/repair {"password":"p"}
 cluster admin    DELETE /v1/backup-targets/offsite
 cluster admin    POST   /v1/backup-schedules {"name":"new","target":"offsite","at":["02:00"]}
 cluster admin    DELETE /v1/backup-schedules/x

@@ -329,6 +329,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "/v1/backup-targets/t/boot-test",
             json!({"backup": "ab".repeat(32), "expect": "login:", "timeout_seconds": 60}),
         ),
+        (
+            "POST",
+            "/v1/backup-targets/t/repair",
+            json!({"password": "p"}),
+        ),
         ("POST", "/v1/backup-targets/t/verify", json!({"vm": "g"})),
         ("POST", "/v1/guests/g/start", json!({"node": "a"})),
         ("POST", "/v1/guests/g/migrate", json!({"target": "b"})),

@@ -144,6 +144,8 @@ impl Store for Directory {
             match entry.metadata() {
                 Ok(found) => files.push((id, found.len())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                // One bad inode must not hide the other files. An empty lock would be ignored.
+                Err(_) if folder != Folder::Locks => files.push((id, 0)),
                 Err(error) => return Err(failed("inspect", &entry.path())(error)),
             }
         }

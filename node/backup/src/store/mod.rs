@@ -83,6 +83,8 @@ pub(crate) enum Folder {
     Index,
     Snapshots,
     Data,
+    /// Not part of restic's format, and created on first use.
+    Catalog,
 }
 
 impl Folder {
@@ -101,6 +103,7 @@ impl Folder {
             Self::Index => "index",
             Self::Snapshots => "snapshots",
             Self::Data => "data",
+            Self::Catalog => "catalog",
         }
     }
 

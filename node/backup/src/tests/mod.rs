@@ -1,5 +1,7 @@
 //! Tests on real directories, with stock restic as the independent reader.
 
+mod damage;
+mod locks;
 mod prune;
 mod s3;
 
@@ -82,10 +84,18 @@ fn try_back_up(
         size_bytes: disk.len() as u64,
         chunks: written.chunks.clone(),
     };
-    let files = [writer.write_file("vm.json", b"{}")?, file];
+    let files = [
+        writer.write_file("vm.json", br#"{"guest":{"name":"web"}}"#)?,
+        file,
+    ];
     Ok((
         writer
-            .commit("web", jiff::Timestamp::now(), vec!["vm=1".into()], &files)?
+            .commit(
+                "web",
+                jiff::Timestamp::now(),
+                vec!["godwit-vm=1".into()],
+                &files,
+            )?
             .id,
         written,
     ))
@@ -212,7 +222,7 @@ fn a_repository_without_its_config_is_not_replaced() {
     fs::remove_file(dir.path().join("config")).unwrap();
     let location = Location::directory(dir.path().to_str().unwrap());
     assert!(matches!(
-        Repository::open_or_create(&location, PASSWORD),
+        Repository::open_or_create(&location, "another"),
         Err(Error::Incomplete(_))
     ));
 }
@@ -247,10 +257,6 @@ fn a_missing_or_damaged_pack_names_its_backups_and_the_next_backup_heals_them() 
         }
         .unwrap();
 
-        assert!(matches!(
-            restore(&repository, backups[0]),
-            Err(Error::Lost(_))
-        ));
         let verified = repository
             .verify(|snapshot| snapshot.id == backups[1], &|_, _| {})
             .unwrap();
@@ -258,15 +264,24 @@ fn a_missing_or_damaged_pack_names_its_backups_and_the_next_backup_heals_them() 
             verified.affected.len() == 2 && verified.affected[0].starts_with(&backups[0].short()),
             "{verified:?}"
         );
-        assert!(pack.ends_with(&verified.bad_files[0]));
-        assert!(matches!(repository.prune(&|_, _| {}), Err(Error::Lost(_))));
+        assert!(pack.ends_with(&verified.bad_packs[0]));
+        assert!(matches!(
+            restore(&repository, backups[0]),
+            Err(Error::Lost(_))
+        ));
+        assert!(matches!(
+            repository.prune(&|_, _| {}),
+            Err(Error::Lost(_) | Error::NeedsRepair(_))
+        ));
 
         let (_, written) = back_up(&repository, &disk, 0..0);
         assert!(is_deleted || written.read_bytes == 1 << 20, "{written:?}");
         assert!(restore(&repository, backups[0]).unwrap() == disk);
         let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
         assert!(
-            verified.affected.is_empty() && verified.bad_files.is_empty(),
+            verified.affected.is_empty()
+                && verified.bad_files.is_empty()
+                && verified.bad_packs.is_empty(),
             "{verified:?}"
         );
         if has_restic() {

@@ -153,7 +153,7 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
     damage(&pack);
     let before = packs(&repository);
     assert!(
-        matches!(repository.prune(&|_, _| {}), Err(Error::Damaged(name)) if pack.ends_with(&name))
+        matches!(repository.prune(&|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
     );
     assert_eq!(packs(&repository), before);
 }
@@ -192,19 +192,18 @@ fn a_prune_keeps_the_packs_of_a_damaged_index_while_the_other_copy_is_damaged_to
     let (index, _) = repository.store.list(Folder::Index).unwrap()[0];
     damage(&dir.path().join(Folder::Index.path(index)));
     let snapshots = repository.snapshots().unwrap().0;
-    let lost = snapshots
+    let index = crate::index::Index::load(&repository, true).unwrap();
+    let unlisted = snapshots
         .iter()
-        .find(|snapshot| restore(&repository, snapshot.id).is_err());
-    repository.forget(lost.unwrap().id).unwrap();
-    let listed = crate::index::Index::load(&repository, true)
-        .unwrap()
-        .by_pack();
+        .find(|snapshot| index.files(&repository, snapshot.tree).is_err());
+    repository.forget(unlisted.unwrap().id).unwrap();
+    let listed = index.by_pack();
     let data = listed.iter().max_by_key(|pack| pack.blobs.len()).unwrap();
     damage(&dir.path().join(Folder::Data.path(data.id)));
     let before = packs(&repository);
     assert!(matches!(
         repository.prune(&|_, _| {}),
-        Err(Error::Damaged(_))
+        Err(Error::NeedsRepair(_))
     ));
     assert_eq!(packs(&repository), before);
 }

@@ -103,6 +103,7 @@ impl AllOperations {
             OperationType::Restore => (begin("restore-backup", &vm), 2),
             OperationType::Verify => (begin("verify-backups", &vm), 1),
             OperationType::BootTest => (begin("boot-test", &vm), 2),
+            OperationType::Repair => (begin("repair-backups", &vm), 1),
             OperationType::Prune => (begin("prune-backups", &vm), 2),
             OperationType::Resize => (begin("grow", &vm), 1),
             OperationType::VolumeMove => (format!("move-volume {any} disk={disk}"), 2),

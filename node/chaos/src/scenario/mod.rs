@@ -187,6 +187,7 @@ impl Operation {
                 CopyKind::Clone => OperationType::Clone,
                 CopyKind::Restore => OperationType::Restore,
                 CopyKind::Verify => OperationType::Verify,
+                CopyKind::Repair => OperationType::Repair,
                 CopyKind::Prune => OperationType::Prune,
             },
             _ => return None,
@@ -232,6 +233,7 @@ pub(crate) enum CopyKind {
     Verify,
     /// Deletes the VM's older backups first.
     Prune,
+    Repair,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use super::{
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
-    clone, restore-backup, verify-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
+    clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
@@ -436,23 +436,26 @@ impl Known<'_> {
             "upgrade" => Operation::Upgrade(self.vm(args.subject("a VM")?)?, args.until()?),
             "restart-daemon" => Operation::RestartDaemon(self.node(args.subject("a node")?)?),
             "snapshot" | "rollback" | "backup" | "template" | "boot-test" | "clone"
-            | "restore-backup" | "verify-backups" | "prune-backups" => Operation::Copy {
-                vm: self.vm(args.subject("a VM")?)?,
-                kind: match args.verb {
-                    "snapshot" => CopyKind::Snapshot {
-                        memory: args.flag("memory")?,
+            | "restore-backup" | "verify-backups" | "repair-backups" | "prune-backups" => {
+                Operation::Copy {
+                    vm: self.vm(args.subject("a VM")?)?,
+                    kind: match args.verb {
+                        "snapshot" => CopyKind::Snapshot {
+                            memory: args.flag("memory")?,
+                        },
+                        "rollback" => CopyKind::Rollback,
+                        "template" => CopyKind::Template,
+                        "boot-test" => CopyKind::BootTest,
+                        "clone" => CopyKind::Clone,
+                        "restore-backup" => CopyKind::Restore,
+                        "verify-backups" => CopyKind::Verify,
+                        "prune-backups" => CopyKind::Prune,
+                        "repair-backups" => CopyKind::Repair,
+                        _ => CopyKind::Backup,
                     },
-                    "rollback" => CopyKind::Rollback,
-                    "template" => CopyKind::Template,
-                    "boot-test" => CopyKind::BootTest,
-                    "clone" => CopyKind::Clone,
-                    "restore-backup" => CopyKind::Restore,
-                    "verify-backups" => CopyKind::Verify,
-                    "prune-backups" => CopyKind::Prune,
-                    _ => CopyKind::Backup,
-                },
-                waits: args.waits()?,
-            },
+                    waits: args.waits()?,
+                }
+            }
             "plug" | "unplug" | "grow" | "resize" => Operation::Change {
                 vm: self.vm(args.subject("a VM")?)?,
                 change: match args.verb {

@@ -63,6 +63,18 @@ impl Backups for ApiBackend {
         })
     }
 
+    fn repair_keys(
+        &self,
+        target: TargetId,
+        password: String,
+    ) -> BoxFuture<'_, Result<(), CodedError>> {
+        let jobs = &self.0.jobs;
+        Box::pin(async move {
+            jobs.query(&Order::RepairKeys(jobs.access(target).await?, password))
+                .await
+        })
+    }
+
     fn delete_backup(&self, target: TargetId, backup: Id) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(async move {
             self.0

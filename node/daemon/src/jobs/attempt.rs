@@ -182,6 +182,17 @@ impl Jobs {
                         checked => worker.send(&checked.is_ok()).await?,
                     }
                 }
+                Report::Question(Question::Findings(findings)) => {
+                    if self.log.with_state(State::has_level_4) {
+                        self.commit(BackupCommand::ReportFindings {
+                            job: job.id,
+                            attempt: job.attempt,
+                            findings: findings.into(),
+                        })
+                        .await?;
+                    }
+                    worker.send(&()).await?;
+                }
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }

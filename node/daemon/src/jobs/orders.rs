@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use godwit_proto::api::{Named, PoolRoom};
 use godwit_proto::cluster::{
-    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Project, Task, VmSnapshot, Volume,
-    project_name,
+    BackupSchedule, BackupTarget, Job, JobSource, PlannedVolume, PoolKind, Project, Task,
+    VmSnapshot, Volume, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
@@ -156,6 +156,13 @@ impl Jobs {
                 vm: vm.clone(),
                 backup: backup.as_deref().map(parse).transpose()?,
             },
+            Task::Repair { target } => {
+                let found = self
+                    .log
+                    .with_state(|state| state.object::<BackupTarget>(*target).cloned());
+                let id = parse(&found.ok_or_else(vanished)?.access.repository)?;
+                Order::Repair(self.access(*target).await?, id)
+            }
             Task::Prune { target } => Order::Prune(self.access(*target).await?),
         })
     }

@@ -28,6 +28,8 @@ pub(super) enum Order {
     /// The result is a `VmDefinition`.
     Describe(Access, Id),
     Forget(Access, Id),
+    /// With the password.
+    RepairKeys(Access, String),
     /// The result of this and the following orders is an [`Outcome`].
     Backup(Access, Disks, Box<BackupOrder>),
     Restore(Access, Id, Vec<(String, Output)>),
@@ -37,6 +39,8 @@ pub(super) enum Order {
         backup: Option<Id>,
     },
     Prune(Access),
+    /// With the repository's ID.
+    Repair(Access, Id),
     /// Copy each disk to an output, and the memory to one more if there is one.
     Copy {
         disks: Disks,
@@ -56,6 +60,8 @@ pub(super) enum Order {
 pub(super) struct Access {
     pub(super) location: Location,
     pub(super) key: MasterKey,
+    /// Whether every node knows the catalog (BAK-41).
+    pub(super) writes_catalog: bool,
 }
 
 /// The disks of a VM or a snapshot.
@@ -135,6 +141,8 @@ pub(super) enum Question {
     CloneImage(usize),
     /// Can the RBD pools take this many bytes for each output? The answer is a `bool`. If exact numbers do not fit, the job fails.
     FitsInRbd { needs: Vec<u64>, is_exact: bool },
+    /// Record what the job has found in its target. The answer is empty.
+    Findings(godwit_proto::cluster::TargetFindings),
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }
@@ -240,10 +248,16 @@ pub fn coded(error: &godwit_backup::Error) -> CodedError {
         Error::Location(_) | Error::WrongPassword(_) | Error::Incomplete(_) | Error::Version(_) => {
             ErrorCode::RequestInvalid
         }
-        Error::Missing(_) | Error::Damaged(_) | Error::Lost(_) => ErrorCode::SnapshotInvalid,
+        Error::Missing(_)
+        | Error::Damaged(_)
+        | Error::Lost(_)
+        | Error::Unreadable(_)
+        | Error::KeyLost(_)
+        | Error::NeedsRepair(_) => ErrorCode::SnapshotInvalid,
         Error::Locked(_) | Error::LockLost => ErrorCode::InUse,
         Error::NoRepository(_)
         | Error::OtherRepository(_)
+        | Error::CannotDelete(_)
         | Error::Io { .. }
         | Error::S3 { .. }
         | Error::Disk(_) => ErrorCode::Disk,

@@ -99,6 +99,7 @@ impl Jobs {
             serde_json::from_str(&self.secret(&target).await?).map_err(other_error)?;
         Ok(Access {
             location: self.location(&target.access, credentials).await?,
+            writes_catalog: self.log.with_state(State::has_level_4),
             key,
         })
     }

@@ -69,6 +69,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             | BackupCommand::CreateTestVm { job, .. }
             | BackupCommand::ReplicateJob { job, .. }
             | BackupCommand::StopForRollback { job, .. }
+            | BackupCommand::ReportFindings { job, .. }
             | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {
             Some(node) => itself(node, "report on a job"),

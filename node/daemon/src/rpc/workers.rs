@@ -193,6 +193,7 @@ impl Worker<'_> {
                 | BackupCommand::CreateTestVm { job, attempt, .. }
                 | BackupCommand::ReplicateJob { job, attempt, .. }
                 | BackupCommand::StopForRollback { job, attempt }
+                | BackupCommand::ReportFindings { job, attempt, .. }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
             Command::Resource(ResourceCommand::ChangePool(_, change)) => {

@@ -1,6 +1,7 @@
 //! `godwit backup`.
 
 mod boot_test;
+mod repair;
 mod schedule;
 mod select;
 mod target;
@@ -66,6 +67,7 @@ enum Command {
     },
     Restore(Restore),
     Verify(Verify),
+    Repair(repair::Repair),
     /// Delete a backup; `godwit backup prune` frees its space
     #[command(visible_alias = "rm")]
     Delete {
@@ -183,6 +185,7 @@ impl Command {
             }
             Self::Restore(restore) => restore.run(session),
             Self::Verify(verify) => verify.run(session),
+            Self::Repair(repair) => repair.run(session),
             Self::Delete {
                 backup,
                 target,

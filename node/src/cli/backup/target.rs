@@ -138,7 +138,7 @@ impl Command {
 }
 
 impl Listed for BackupTarget {
-    const COLUMNS: &[&str] = &["NAME", "LOCATION", "ENDPOINT", "AGE"];
+    const COLUMNS: &[&str] = &["NAME", "LOCATION", "ENDPOINT", "AGE", "DAMAGE"];
 
     fn row(&self) -> Vec<String> {
         vec![
@@ -146,6 +146,9 @@ impl Listed for BackupTarget {
             self.location.clone(),
             self.endpoint.clone().unwrap_or_default(),
             age(self.created),
+            self.damage.as_ref().map_or_else(String::new, |damage| {
+                format!("found {} ago", age(damage.since))
+            }),
         ]
     }
 }
@@ -219,40 +222,39 @@ impl RepositoryArgs {
         Ok(Location::directory(absolute(url)?))
     }
 
-    /// Like restic, ignores a byte-order mark and white space at both ends.
     pub(in super::super) fn password(&self) -> Result<String, CodedError> {
-        let failed = |why: String| {
-            usage(
-                format!(
-                    "cannot read a password from {}: {why}",
-                    self.password_file.display()
-                ),
-                "use a text file that has only the password",
-            )
-        };
-        let source: Box<dyn Read> = match self.password_file == Path::new("-") {
-            true => Box::new(io::stdin()),
-            false => Box::new(
-                File::open(&self.password_file).map_err(|error| failed(error.to_string()))?,
-            ),
-        };
-        let mut content = Vec::new();
-        source
-            .take(MAX_PASSWORD_BYTES + 1)
-            .read_to_end(&mut content)
-            .map_err(|error| failed(error.to_string()))?;
-        if content.len() as u64 > MAX_PASSWORD_BYTES {
-            return Err(failed(format!(
-                "it has more than {MAX_PASSWORD_BYTES} bytes"
-            )));
-        }
-        match encoding::decode(&content)
-            .map_err(|error| failed(error.to_string()))?
-            .trim()
-        {
-            "" => Err(failed("it is empty".into())),
-            password => Ok(password.into()),
-        }
+        read_password(&self.password_file)
+    }
+}
+
+/// Like restic, ignores a byte-order mark and white space at both ends.
+pub(super) fn read_password(file: &Path) -> Result<String, CodedError> {
+    let failed = |why: String| {
+        usage(
+            format!("cannot read a password from {}: {why}", file.display()),
+            "use a text file that has only the password",
+        )
+    };
+    let source: Box<dyn Read> = match file == Path::new("-") {
+        true => Box::new(io::stdin()),
+        false => Box::new(File::open(file).map_err(|error| failed(error.to_string()))?),
+    };
+    let mut content = Vec::new();
+    source
+        .take(MAX_PASSWORD_BYTES + 1)
+        .read_to_end(&mut content)
+        .map_err(|error| failed(error.to_string()))?;
+    if content.len() as u64 > MAX_PASSWORD_BYTES {
+        return Err(failed(format!(
+            "it has more than {MAX_PASSWORD_BYTES} bytes"
+        )));
+    }
+    match encoding::decode(&content)
+        .map_err(|error| failed(error.to_string()))?
+        .trim()
+    {
+        "" => Err(failed("it is empty".into())),
+        password => Ok(password.into()),
     }
 }
 

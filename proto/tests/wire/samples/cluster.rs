@@ -40,6 +40,7 @@ mod restores;
 mod retained;
 mod rolls;
 mod security_groups;
+mod target_damage;
 mod typed_fields;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
@@ -77,6 +78,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(operation_records::records());
     samples.extend(restores::records());
     samples.extend(retained::records());
+    samples.extend(target_damage::records());
     samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples

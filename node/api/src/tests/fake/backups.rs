@@ -63,6 +63,10 @@ impl Backups for Fake {
         Box::pin(async { Ok(found.ok_or_else(missing)?.1) })
     }
 
+    fn repair_keys(&self, _: TargetId, _: String) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn delete_backup(&self, _: TargetId, id: Id) -> BoxFuture<'_, Result<(), CodedError>> {
         let found = self.backups.lock().unwrap().remove(&id.to_string());
         Box::pin(async { found.map(drop).ok_or_else(missing) })

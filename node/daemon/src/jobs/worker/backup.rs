@@ -7,9 +7,9 @@ use godwit_backup::{DiskPlan, Parent, Repository, Snapshot, StoredFile, Writer};
 use godwit_system::size::bytes;
 use jiff::{SignedDuration, Timestamp};
 
-use super::Daemon;
 use super::disks::Moment;
 use super::repository::{DEFINITION, tags};
+use super::{Daemon, damage};
 use crate::jobs::other_error;
 use crate::jobs::protocol::{
     BackupOrder, Disks, JobError, KnownChanges, Outcome, Question, Retain,
@@ -27,7 +27,8 @@ pub(super) fn run(
     order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
-    let writer = Writer::begin(repository)?;
+    let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
+    damage::report_files(daemon, &writer.bad_files()?)?;
     write(daemon, repository, &writer, disks, order).inspect_err(|_| writer.abandon())
 }
 

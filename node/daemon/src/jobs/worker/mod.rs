@@ -2,6 +2,7 @@
 
 mod backup;
 mod copy;
+mod damage;
 mod disks;
 mod output;
 mod provenance;
@@ -83,12 +84,17 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             backup,
             &outputs
         )?),
-        Order::Verify { access, vm, backup } => json!(repository::verify(
+        Order::Verify { access, vm, backup } => json!(damage::verify(
             daemon,
             &open(access)?,
             vm.as_deref(),
             backup
         )?),
+        Order::Repair(access, id) => json!(damage::repair(daemon, open(access)?, id)?),
+        Order::RepairKeys(access, password) => {
+            let url = access.location.url.clone();
+            json!(open(access)?.repair_keys(&url, &password)?)
+        }
         Order::Prune(access) => json!(repository::prune(daemon, &open(access)?)?),
         Order::Copy {
             disks,

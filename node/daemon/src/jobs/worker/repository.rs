@@ -1,8 +1,8 @@
-//! Lists, restores, verifies and prunes the backups in a repository.
+//! Lists, restores and prunes the backups in a repository.
 
 use std::sync::Arc;
 
-use godwit_backup::{Error, Id, Reader, Repository, Snapshot};
+use godwit_backup::{Error, Id, Reader, Repository};
 use godwit_proto::api::{Backup, BackupList, VmDefinition};
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -10,13 +10,11 @@ use godwit_proto::id::Timestamp;
 use godwit_system::size::bytes;
 
 use super::output::NewVolume;
-use super::{Daemon, provenance, restore_space};
+use super::{Daemon, damage, provenance, restore_space};
 use crate::jobs::protocol::{JobError, Outcome, Output};
 
 /// The file of a backup that has the VM's configuration.
 pub(super) const DEFINITION: &str = "vm.json";
-/// The most backups and files that an error names.
-const MAX_NAMED: usize = 12;
 
 /// The keys of a backup's tags (`docs/spec/backup.md`).
 pub(super) mod tags {
@@ -65,7 +63,7 @@ pub(super) fn list(repository: &Repository) -> Result<BackupList, JobError> {
 fn check_exists(repository: &Repository, backup: Id) -> Result<(), JobError> {
     match repository.snapshot(backup) {
         Ok(snapshot) if snapshot.tag(tags::VM).is_some() => Ok(()),
-        Err(Error::Damaged(_)) => Ok(()),
+        Err(Error::Damaged(_) | Error::Unreadable(_)) => Ok(()),
         Ok(_) | Err(Error::Missing(_)) => Err(CodedError::new(
             ErrorCode::NotFound,
             format!("backup {} not found", backup.short()),
@@ -114,7 +112,8 @@ pub(super) fn restore(
         .iter()
         .map(|(_, output)| NewVolume::open(daemon, output))
         .collect::<Result<Vec<_>, _>>()?;
-    let reader = Reader::open(repository, backup)?;
+    let failure = |error| damage::failure(daemon, error);
+    let reader = Reader::open(repository, backup).map_err(failure)?;
     let files = outputs
         .iter()
         .map(|(name, _)| reader.file(name))
@@ -127,73 +126,26 @@ pub(super) fn restore(
     daemon.begin_step("restoring", outcome.sizes.iter().sum());
     for (file, volume) in files.into_iter().zip(volumes) {
         volume.set_size(file.size_bytes)?;
-        reader.restore(
-            file,
-            &|offset, bytes| daemon.check().and_then(|()| volume.write(offset, bytes)),
-            &|bytes| daemon.advance(bytes),
-        )?;
+        reader
+            .restore(
+                file,
+                &|offset, bytes| daemon.check().and_then(|()| volume.write(offset, bytes)),
+                &|bytes| daemon.advance(bytes),
+            )
+            .map_err(failure)?;
         outcome.result.stored_bytes += volume.finish()?;
     }
+    damage::report_files(daemon, &reader.bad_files())?;
     Ok(outcome)
-}
-
-pub(super) fn verify(
-    daemon: &Daemon,
-    repository: &Repository,
-    vm: Option<&str>,
-    backup: Option<Id>,
-) -> Result<Outcome, JobError> {
-    let is_selected = |snapshot: &Snapshot| {
-        vm.is_none_or(|vm| snapshot.hostname == vm) && backup.is_none_or(|id| snapshot.id == id)
-    };
-    let (snapshots, damaged) = repository.snapshots()?;
-    let count = snapshots
-        .iter()
-        .filter(|snapshot| is_selected(snapshot))
-        .count();
-    if count == 0 && damaged.is_empty() {
-        return Err(
-            CodedError::new(ErrorCode::NotFound, "there is no such backup")
-                .with_fix("see `godwit backup list`")
-                .into(),
-        );
-    }
-    daemon.begin_step("verifying", 0);
-    let verified = repository.verify(is_selected, &|done, total| {
-        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
-    })?;
-    let some = |names: &[String]| match names.split_at_checked(MAX_NAMED) {
-        Some((first, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", first.join(", "), rest.len())
-        }
-        _ => names.join(", "),
-    };
-    let files = (!verified.bad_files.is_empty())
-        .then(|| format!("missing or damaged files: {}", some(&verified.bad_files)));
-    if !verified.affected.is_empty() {
-        let mut error = super::coded(&Error::Lost(some(&verified.affected)));
-        error.causes.extend(files);
-        return Err(error.with_fix("make a new backup of each VM, which stores the affected data again if the VM still has it; then verify again, and delete the backups that remain damaged").into());
-    }
-    let notes = [format!("backups verified: {count}")]
-        .into_iter()
-        .chain(files)
-        .collect();
-    Ok(Outcome {
-        result: JobResult {
-            read_bytes: verified.read_bytes,
-            notes,
-            ..JobResult::default()
-        },
-        ..Outcome::default()
-    })
 }
 
 pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome, JobError> {
     daemon.begin_step("pruning", 0);
-    let pruned = repository.prune(&|done, total| {
-        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
-    })?;
+    let pruned = repository
+        .prune(&|done, total| {
+            daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
+        })
+        .map_err(|error| damage::failure(daemon, error))?;
     let mut notes = vec![format!(
         "the repository now has {}",
         bytes(pruned.stored_bytes)

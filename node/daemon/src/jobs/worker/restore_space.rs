@@ -49,7 +49,9 @@ pub(super) fn check(
             );
             daemon.check()
         };
-        reader.restore(file, &count, &|bytes| daemon.advance(bytes))?;
+        reader
+            .restore(file, &count, &|bytes| daemon.advance(bytes))
+            .map_err(|error| super::damage::failure(daemon, error))?;
         exact.push(total.into_inner());
     }
     space::check(daemon, &in_files(&exact))?;

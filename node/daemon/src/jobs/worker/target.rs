@@ -16,9 +16,11 @@ const REQUEST_RETRIES: Duration = Duration::from_mins(1);
 /// How long an outage of an S3 server may last.
 pub(super) const fn retry_timeout(order: &Order) -> Duration {
     match order {
-        Order::Check(_) | Order::List(..) | Order::Describe(..) | Order::Forget(..) => {
-            REQUEST_RETRIES
-        }
+        Order::Check(_)
+        | Order::List(..)
+        | Order::Describe(..)
+        | Order::Forget(..)
+        | Order::RepairKeys(..) => REQUEST_RETRIES,
         _ => JOB_RETRIES,
     }
 }
@@ -28,10 +30,10 @@ pub(super) fn open(
     access: Access,
     timeout: Duration,
 ) -> Result<Repository, JobError> {
-    Ok(Repository::open(
-        &with_retries(daemon, access.location, timeout),
-        access.key,
-    )?)
+    Ok(
+        Repository::open(&with_retries(daemon, access.location, timeout), access.key)?
+            .with_catalog(access.writes_catalog),
+    )
 }
 
 pub(super) fn with_retries(

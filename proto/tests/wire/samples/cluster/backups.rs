@@ -191,6 +191,7 @@ pub(super) fn records() -> Vec<Sample> {
             BackupTarget {
                 id: TARGET,
                 meta: meta("offsite"),
+                damage: None,
                 access,
             },
         ),

@@ -1,0 +1,180 @@
+//! The catalog has a copy of each backup's snapshot file (BAK-41). Nothing in restic's format refers to that file, so its loss
+//! would look like a deletion, and the next prune would complete it.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+
+use crate::error::if_intact;
+use crate::index::Index;
+use crate::pack::Kind;
+use crate::parallel::{for_each, locked};
+use crate::store::Folder;
+use crate::{Error, Id, Repository, Snapshot};
+
+/// Exists from the deletion of the last snapshot until the next prune.
+pub(crate) const EMPTIED: &str = "catalog/emptied";
+
+/// The snapshots that a repository should have.
+#[derive(Default)]
+pub(crate) struct Inventory {
+    /// Those that can be read, if only from the catalog; oldest first.
+    pub(crate) snapshots: Vec<Snapshot>,
+    /// Those of them whose own file is missing or damaged.
+    pub(crate) only_in_catalog: Vec<Id>,
+    /// Those without a readable file.
+    pub(crate) unreadable: Vec<Id>,
+    /// Copies of snapshots that restic has pruned or renamed.
+    pub(crate) obsolete: Vec<Id>,
+    /// Whether there are trees but no snapshots, and nothing shows that those were deleted.
+    pub(crate) has_vanished: bool,
+}
+
+impl Inventory {
+    /// What a repair can rebuild.
+    pub(crate) fn damage(&self) -> Vec<String> {
+        let files = self
+            .only_in_catalog
+            .iter()
+            .map(|id| Folder::Snapshots.path(*id));
+        files
+            .chain(self.has_vanished.then(|| "snapshots/".into()))
+            .collect()
+    }
+}
+
+impl Repository {
+    /// Deletes a snapshot. [`Repository::prune`] frees its space. This needs no lock, so it works on a full target.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn forget(&self, id: Id) -> Result<(), Error> {
+        let tree = if_intact(self.snapshot(id))?.map(|snapshot| snapshot.tree);
+        let (copies, listed) = (self.ids(Folder::Catalog)?, self.ids(Folder::Snapshots)?);
+        for copy in copies {
+            // `restic tag` gives a snapshot a new name.
+            let is_same = copy == id
+                || !listed.contains(&copy)
+                    && if_intact(self.snapshot_in(Folder::Catalog, copy))?
+                        .is_some_and(|old| Some(old.tree) == tree);
+            if is_same {
+                self.store.remove(&Folder::Catalog.path(copy))?;
+            }
+        }
+        self.store.remove(&Folder::Snapshots.path(id))?;
+        // A verification may have copied it again. If one of these steps fails, the next prune reports a lost snapshot.
+        let _ = self.store.remove(&Folder::Catalog.path(id));
+        if listed.contains(&id) && self.ids(Folder::Snapshots)?.is_empty() {
+            let _ = self.store.put(EMPTIED, &[]);
+        }
+        Ok(())
+    }
+
+    fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {
+        Ok(self
+            .store
+            .list(folder)?
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect())
+    }
+
+    fn exists(&self, path: &str) -> Result<bool, Error> {
+        match self.read(path, None) {
+            Err(Error::Missing(_)) => Ok(false),
+            found => if_intact(found).map(|_| true),
+        }
+    }
+
+    pub(crate) fn copy_snapshot(&self, id: Id, from: Folder, to: Folder) -> Result<(), Error> {
+        let sealed = self.read(&from.path(id), None)?;
+        match Id::of(&sealed) == id {
+            true => self.store.put(&to.path(id), &sealed),
+            false => Err(Error::Damaged(from.path(id))),
+        }
+    }
+
+    pub(crate) fn add_to_catalog(&self, snapshot: &Snapshot) -> Result<(), Error> {
+        // The snapshots of restic are deleted only by restic.
+        if !self.writes_catalog || !snapshot.tags.iter().any(|tag| tag.starts_with("godwit-")) {
+            return Ok(());
+        }
+        self.copy_snapshot(snapshot.id, Folder::Snapshots, Folder::Catalog)?;
+        match self.exists(&Folder::Snapshots.path(snapshot.id))? {
+            true => Ok(()),
+            false => self.store.remove(&Folder::Catalog.path(snapshot.id)),
+        }
+    }
+
+    /// Writes the copies that are missing or damaged, as far as the target allows.
+    pub(crate) fn complete_catalog(&self, snapshots: &[Snapshot]) -> Result<(), Error> {
+        let completed = for_each(snapshots, |snapshot| {
+            match if_intact(self.snapshot_in(Folder::Catalog, snapshot.id))? {
+                Some(_) => Ok(()),
+                None => if_intact(self.add_to_catalog(snapshot)).map(drop),
+            }
+        });
+        match completed {
+            Err(error) if error.is_unwritable() => Ok(()),
+            completed => completed,
+        }
+    }
+
+    /// The snapshots, and an index of all packs, which is read later and so has the blobs of each.
+    pub(crate) fn inventory(&self) -> Result<(Inventory, Index), Error> {
+        let mut ids = self.ids(Folder::Catalog)?;
+        ids.extend(self.ids(Folder::Snapshots)?);
+        let all = Mutex::new((Inventory::default(), Vec::new()));
+        for_each(ids, |id| {
+            // A copy is written last and deleted first, so in this order a concurrent change does not look like a loss.
+            let is_missing = match self.snapshot_in(Folder::Snapshots, id) {
+                Ok(snapshot) => {
+                    locked(&all).0.snapshots.push(snapshot);
+                    return Ok(());
+                }
+                Err(error) if error.is_damage() => matches!(error, Error::Missing(_)),
+                Err(error) => return Err(error),
+            };
+            let copy = self.snapshot_in(Folder::Catalog, id);
+            let (found, missing) = &mut *locked(&all);
+            match copy {
+                Ok(copy) if is_missing => missing.push(copy),
+                Ok(copy) => {
+                    found.only_in_catalog.push(id);
+                    found.snapshots.push(copy);
+                }
+                Err(error) if !error.is_damage() || is_missing && error.is_denied() => {
+                    return Err(error);
+                }
+                Err(_) if is_missing => found.obsolete.push(id),
+                Err(_) => found.unreadable.push(id),
+            }
+            Ok(())
+        })?;
+        let (mut found, missing) = std::mem::take(&mut *locked(&all));
+        let index = Index::load(self, true)?.with_unlisted(self)?;
+        let mut trees: HashSet<Id> = found
+            .snapshots
+            .iter()
+            .map(|snapshot| snapshot.tree)
+            .collect();
+        for copy in missing {
+            // After `restic prune`, the index agrees with the packs and lacks the tree.
+            let is_pruned = index.find(Kind::Tree, copy.tree).is_empty()
+                && !index.missing_trees.contains(&copy.tree);
+            if is_pruned || !trees.insert(copy.tree) {
+                found.obsolete.push(copy.id);
+            } else {
+                found.only_in_catalog.push(copy.id);
+                found.snapshots.push(copy);
+            }
+        }
+        found
+            .snapshots
+            .sort_by_key(|snapshot| (snapshot.time, snapshot.id));
+        found.has_vanished = found.snapshots.is_empty()
+            && index.trees().next().is_some()
+            && self.ids(Folder::Snapshots)?.is_empty()
+            && !self.exists(EMPTIED)?;
+        Ok((found, index))
+    }
+}

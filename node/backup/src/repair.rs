@@ -1,0 +1,180 @@
+//! Rebuilds what the other files determine (BAK-42). It deletes no pack and no snapshot, so backups can run meanwhile.
+
+use std::collections::{BTreeSet, HashSet};
+
+use crate::error::if_intact;
+use crate::index::{Index, IndexFile};
+use crate::pack::{Kind, Packer};
+use crate::repository::{CONFIG, config};
+use crate::store::Folder;
+use crate::verify::Scan;
+use crate::{Error, Id, Progress, Repository, Snapshot, Verified, keys};
+
+impl Repository {
+    /// Verifies and repairs everything but the key files. A new config file gets `id`.
+    ///
+    /// # Errors
+    /// The repository is being pruned, or the target fails.
+    pub fn repair(&mut self, id: Id, progress: Progress<'_>) -> Result<Verified, Error> {
+        let mut repaired = Vec::new();
+        if !self.has_config {
+            self.replace_config(id)?;
+            repaired.push(CONFIG.into());
+        }
+        let mut bad_files = keys::load(&*self.store)?.damage();
+        // What the target does not let go of must not hold up the rest.
+        let mut remove = |path: String, repaired: &mut Vec<String>| match self.store.remove(&path) {
+            Err(error) if error.is_unwritable() => {
+                bad_files.push(path);
+                Ok(())
+            }
+            removed => removed.map(|()| repaired.push(path)),
+        };
+        for (path, error) in self.damaged_locks()? {
+            if error.is_denied() {
+                return Err(error);
+            }
+            remove(path, &mut repaired)?;
+        }
+        let lock = self.lock(false)?;
+        let (mut inventory, index) = self.inventory()?;
+        for id in &inventory.only_in_catalog {
+            self.copy_snapshot(*id, Folder::Catalog, Folder::Snapshots)?;
+        }
+        if inventory.has_vanished {
+            inventory.snapshots = self.recover_snapshots(&index)?;
+        }
+        let mut remaining = Vec::new();
+        match inventory.snapshots.is_empty() {
+            true => remaining.extend(inventory.damage()),
+            false => repaired.extend(inventory.damage()),
+        }
+        self.complete_catalog(&inventory.snapshots)?;
+
+        let scan = Scan::run(
+            self,
+            index,
+            &Vec::from_iter(&inventory.snapshots),
+            true,
+            progress,
+        )?;
+        let verified = scan.result(self, &inventory, inventory.snapshots.len())?;
+        lock.check()?;
+        scan.isolate(self)?;
+        if self.relist(&scan)? && scan.index.damaged_files.is_empty() {
+            repaired.push("index/".into());
+        }
+        lock.check()?;
+        // While a backup is damaged, a pack that returns or an index file that becomes readable may still save it.
+        let is_whole = verified.affected.is_empty();
+        let missing = scan.index.missing.iter().filter(|_| is_whole);
+        scan.unlist(
+            self,
+            &HashSet::from_iter(missing.chain(&scan.index.quarantined).copied()),
+        )?;
+        for id in &scan.index.damaged_files {
+            match self.load::<IndexFile>(Folder::Index, *id) {
+                Ok(_) => {}
+                Err(Error::Unreadable(cause)) if !is_whole || cause.is_unwritable() => {
+                    remaining.push(Folder::Index.path(*id));
+                }
+                Err(error) if error.is_damage() => remove(Folder::Index.path(*id), &mut repaired)?,
+                Err(error) => return Err(error),
+            }
+        }
+        bad_files.extend(remaining);
+        Ok(Verified {
+            bad_files,
+            repaired,
+            ..verified
+        })
+    }
+
+    fn replace_config(&mut self, id: Id) -> Result<(), Error> {
+        if let Err(error) = self.read(CONFIG, None)
+            && error.is_denied()
+        {
+            return Err(error);
+        }
+        let sealed = config(&self.key, id);
+        // A directory never overwrites this file, and a bucket may never delete it.
+        if self.store.put(CONFIG, &sealed).is_err() {
+            self.store.remove(CONFIG)?;
+            self.store.put(CONFIG, &sealed)?;
+        }
+        self.has_config = true;
+        Ok(())
+    }
+
+    /// Adds the blobs that snapshots need to the index. Returns whether it lacked any.
+    fn relist(&self, scan: &Scan) -> Result<bool, Error> {
+        let (packer, packs) = (Packer::new(self), Vec::from_iter(scan.needed_unlisted()));
+        for pack in packs.iter().copied() {
+            let known = scan.damaged.get(&pack.id);
+            if known.is_none() && !scan.index.suspect.contains_key(&pack.id) {
+                packer.list(pack.clone())?;
+                continue;
+            }
+            let lost = self.copy_blobs(pack, &packer, |blob| scan.is_unlisted(blob), |_| true)?;
+            if lost
+                .iter()
+                .any(|blob| known.is_none_or(|known| !known.contains(&blob.id)))
+            {
+                packer.flush()?;
+                return Err(Error::Damaged(Folder::Data.path(pack.id)));
+            }
+        }
+        packer.flush().map(|()| !packs.is_empty())
+    }
+
+    /// Writes a snapshot for each tree of a VM. Most tags are lost, so no schedule will delete it.
+    fn recover_snapshots(&self, index: &Index) -> Result<Vec<Snapshot>, Error> {
+        let mut snapshots = Vec::new();
+        for tree in BTreeSet::from_iter(index.trees()) {
+            if let Some(snapshot) = if_intact(self.snapshot_of_tree(index, tree))?.flatten() {
+                snapshots.push(snapshot);
+            }
+        }
+        // All are found before the first is written, which ends the protection from a prune.
+        for snapshot in &mut snapshots {
+            snapshot.id = self.save(Folder::Catalog, snapshot)?;
+        }
+        for snapshot in &snapshots {
+            self.copy_snapshot(snapshot.id, Folder::Catalog, Folder::Snapshots)?;
+        }
+        Ok(snapshots)
+    }
+
+    fn snapshot_of_tree(&self, index: &Index, tree: Id) -> Result<Option<Snapshot>, Error> {
+        let nodes = index.nodes(self, tree)?;
+        let found = nodes.iter().find(|node| node.name == "vm.json");
+        let found = found
+            .and_then(|node| Some((*node.content.as_ref()?.first()?, node.mtime.parse().ok()?)));
+        let Some((chunk, time)) = found else {
+            return Ok(None);
+        };
+        let definition: serde_json::Value =
+            serde_json::from_slice(&index.read(self, Kind::Data, chunk)?).unwrap_or_default();
+        let total = |field: &str| {
+            let disks = definition["disks"].as_array().into_iter().flatten();
+            disks
+                .filter_map(|disk| disk[field].as_u64())
+                .fold(0, u64::saturating_add)
+        };
+        Ok(definition["guest"]["name"].as_str().map(|name| Snapshot {
+            id: Id::default(),
+            time,
+            hostname: name.into(),
+            tags: vec![
+                format!(
+                    "godwit-vm={}",
+                    definition["id"].as_str().unwrap_or("unknown")
+                ),
+                format!("size={}", total("size_bytes")),
+                format!("data={}", total("data_bytes")),
+            ],
+            tree,
+            paths: vec![format!("/{name}")],
+        }))
+    }
+}

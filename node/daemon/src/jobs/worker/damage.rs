@@ -1,0 +1,131 @@
+//! Verifies and repairs a repository, and reports the damage that any job finds in it.
+
+use godwit_backup::{Error, Id, Repository, Snapshot, Verified, summarize};
+use godwit_proto::cluster::{TargetDamage, TargetFindings, limits};
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::{Daemon, coded};
+use crate::jobs::protocol::{JobError, Outcome, Question};
+
+const LOST_FIX: &str = "check that the target's files are all there and readable, and make a new backup of each VM, which stores \
+    the affected data again if the VM still has it; then run `godwit backup repair`, and delete the backups that remain damaged";
+const UNREPAIRED_FIX: &str = "check the permissions of these files, and delete damaged ones with other credentials if the target \
+    allows no deletions; `restic recover` rebuilds snapshots that are not of VMs";
+
+pub(super) fn verify(
+    daemon: &Daemon,
+    repository: &Repository,
+    vm: Option<&str>,
+    backup: Option<Id>,
+) -> Result<Outcome, JobError> {
+    let is_selected = |snapshot: &Snapshot| {
+        vm.is_none_or(|vm| snapshot.hostname == vm) && backup.is_none_or(|id| snapshot.id == id)
+    };
+    daemon.begin_step("verifying", 0);
+    let verified = repository.verify(is_selected, &|done, total| {
+        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
+    })?;
+    let outcome = conclude(daemon, &verified, None)?;
+    if vm.is_some() || backup.is_some() {
+        // Other backups may need them.
+        report_files(daemon, &verified.bad_packs)?;
+    }
+    match verified.selected {
+        0 => Err(
+            CodedError::new(ErrorCode::NotFound, "there is no such backup")
+                .with_fix("see `godwit backup list`")
+                .into(),
+        ),
+        _ => Ok(outcome),
+    }
+}
+
+pub(super) fn repair(
+    daemon: &Daemon,
+    mut repository: Repository,
+    id: Id,
+) -> Result<Outcome, JobError> {
+    daemon.begin_step("repairing", 0);
+    let verified = repository.repair(id, &|done, total| {
+        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
+    })?;
+    let needs_password = verified
+        .bad_files
+        .iter()
+        .any(|file| file.starts_with("keys/"));
+    conclude(
+        daemon,
+        &verified,
+        (!needs_password).then_some(UNREPAIRED_FIX),
+    )
+}
+
+/// Reports the damage, if any, that makes a job fail.
+pub(super) fn failure(daemon: &Daemon, error: Error) -> JobError {
+    // This fails only if the job has ended.
+    let _ = match &error {
+        Error::Lost(backups) => report(daemon, backups, &[]),
+        Error::NeedsRepair(files) => report_files(daemon, files),
+        _ => Ok(()),
+    };
+    error.into()
+}
+
+/// Reports the damage, if any, that a job has worked around.
+pub(super) fn report_files(daemon: &Daemon, files: &[String]) -> Result<(), JobError> {
+    match files.is_empty() {
+        true => Ok(()),
+        false => report(daemon, &[], files),
+    }
+}
+
+fn report(daemon: &Daemon, backups: &[String], files: &[String]) -> Result<(), JobError> {
+    let [backups, files] = [backups, files].map(|names| {
+        let first = names.iter().take(TargetDamage::MAX_NAMES);
+        first
+            .map(|name| name[..name.floor_char_boundary(limits::MAX_TEXT_BYTES)].to_owned())
+            .collect()
+    });
+    daemon.ask(Question::Findings(TargetFindings { backups, files }))
+}
+
+/// `fix` replaces the advice for files that need a repair.
+fn conclude(daemon: &Daemon, verified: &Verified, fix: Option<&str>) -> Result<Outcome, JobError> {
+    let Verified {
+        affected,
+        bad_files,
+        bad_packs,
+        repaired,
+        ..
+    } = verified;
+    report(daemon, affected, bad_files)?;
+    let line = |text: &str, names: &[String]| {
+        (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
+    };
+    let repaired = line("repaired files", repaired);
+    if !affected.is_empty() {
+        let mut error = coded(&Error::Lost(affected.clone())).with_fix(LOST_FIX);
+        error.causes.extend(line(
+            "missing or damaged files",
+            &[&bad_files[..], bad_packs].concat(),
+        ));
+        error.causes.extend(repaired);
+        return Err(error.into());
+    }
+    if !bad_files.is_empty() {
+        let cause = Error::NeedsRepair(bad_files.clone());
+        let mut error = coded(&cause).with_fix(fix.unwrap_or(cause.fix()));
+        error.causes.extend(repaired);
+        return Err(error.into());
+    }
+    let mut outcome = Outcome::default();
+    outcome.result.read_bytes = verified.read_bytes;
+    let notes = &mut outcome.result.notes;
+    notes.push(format!("backups verified: {}", verified.selected));
+    notes.extend(repaired);
+    notes.extend(line(
+        "warning: missing or damaged files that these backups do not need",
+        bad_packs,
+    ));
+    Ok(outcome)
+}
