@@ -96,6 +96,7 @@ fn parse<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<T, ApiError> {
     deserializer
         .end()
         .map_err(|error| invalid_body(&error.to_string()))?;
+    super::unique_keys::check(&text).map_err(|error| invalid_body(&error.to_string()))?;
     // Serde takes the values of an object in an array, too, by their order. No client may come to
     // rely on the order of fields.
     let sent: Value = serde_json::from_str(&text).unwrap_or_default();

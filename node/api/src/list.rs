@@ -72,10 +72,19 @@ impl ListQuery {
                 .collect::<Option<Vec<_>>>()
                 .ok_or_else(|| invalid("label must be KEY=VALUE[,KEY=VALUE...]".into()))
         })?;
+        let selector: Labels = labels.iter().copied().collect();
+        if labels
+            .iter()
+            .any(|(key, value)| selector.value(key) != Some(*value))
+        {
+            return Err(invalid(
+                "label has two values for one key, but all labels must match".into(),
+            ));
+        }
         Ok(Part {
             after: after.transpose()?,
             limit,
-            labels: labels.into_iter().collect(),
+            labels: selector,
         })
     }
 }

@@ -31,6 +31,7 @@ pub fn router(cluster: Arc<dyn Cluster>, options: Options) -> Router {
         metrics,
         options,
         uploads: Uploads::default(),
+        dry_runs: Default::default(),
         turns: Turns::default(),
         survival,
         usage: Arc::default(),

@@ -193,8 +193,15 @@ impl Spec {
             let separator = if index == 0 { '?' } else { '&' };
             uri += &format!("{separator}{name}={}", escape(value));
         }
+        let mut method = self.method.clone();
+        // Not a header: a daemon that ignored it would execute the request.
+        if let Some(id) = &self.client.dry_run {
+            let (id, path) = (escape(id), escape(&uri));
+            uri = format!("/v1/dry-runs/{id}/requests?method={method}&path={path}");
+            method = Method::POST;
+        }
         let mut request = Request::builder()
-            .method(&self.method)
+            .method(method)
             .uri(uri)
             .header(FEATURE_LEVEL, FeatureLevel::OPERATIONS.0.to_string());
         if self.body.is_some() {

@@ -26,6 +26,7 @@ pub struct Client {
     allows_open: bool,
     authorization: Option<Secret>,
     project: Option<Arc<str>>,
+    pub(crate) dry_run: Option<Arc<str>>,
 }
 
 /// Text that `Debug` omits.
@@ -60,6 +61,7 @@ impl Client {
             allows_open: false,
             authorization: None,
             project: None,
+            dry_run: None,
         }
     }
 

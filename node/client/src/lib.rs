@@ -30,6 +30,7 @@ mod call;
 mod certificates;
 mod client;
 mod document;
+mod dry_runs;
 mod endpoint;
 mod error;
 mod export;

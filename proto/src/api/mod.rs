@@ -32,6 +32,7 @@ mod certificate;
 mod cluster;
 mod collection;
 mod drain;
+mod dry_run;
 mod error;
 mod event;
 mod guest;
@@ -81,6 +82,7 @@ pub use drain::{
     DrainEffect, DrainPlan, DrainStep, DrainVolume, MoveForecast, Restore, ReturnState, Returning,
     StartDrain, StartRestore, Survival,
 };
+pub use dry_run::DryRun;
 pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{

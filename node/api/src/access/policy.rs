@@ -115,6 +115,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/nodes/{node}/restore",
         ) => Cluster(Viewer),
         ("GET", "/v1/guests/{guest}/forecast") => Cluster(Operator),
+        // Each request in a dry run needs its own role too.
+        (_, route) if route.starts_with("/v1/dry-runs") => Project(Operator),
         // Most kinds need more, which the route checks.
         ("POST", "/v1/operation-records/{operation-record}/cancel") => Project(Operator),
         (
@@ -229,7 +231,7 @@ pub(super) fn is_audited(method: &Method, route: &str) -> bool {
                 | "/v1/volumes/{volume}/export"
                 | "/v1/cluster/state"
         ),
-        _ => route != "/v1/guests/explain",
+        _ => route != "/v1/guests/explain" && !route.starts_with("/v1/dry-runs"),
     }
 }
 

@@ -22,7 +22,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, space, view};
-use super::migrations::{check_terms, supported_terms};
+use super::migrations::{check_terms, dropped_terms, supported_terms};
 use crate::access::Scoped;
 use godwit_system::random;
 
@@ -154,7 +154,9 @@ pub(in super::super) async fn begin(
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
     // If the request is repeated, this is the operation of the first time.
     Ok(api
-        .written_object::<Operation>(StatusCode::ACCEPTED, applied)
+        .written_object_with(StatusCode::ACCEPTED, applied, |state, _: &Operation| {
+            dropped_terms(state, &request.terms)
+        })
         .await)
 }
 

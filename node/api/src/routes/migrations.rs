@@ -58,6 +58,15 @@ pub(super) fn supported_terms(state: &Scoped<'_>, terms: &Terms) -> Terms {
     }
 }
 
+/// A warning if [`supported_terms`] drops something.
+pub(super) fn dropped_terms(state: &Scoped<'_>, terms: &Terms) -> Vec<String> {
+    let is_used = terms.urgent || terms.transport.is_some_and(|one| one != Transport::Quic);
+    match is_used && state.feature_level() < FeatureLevel::COMMITTED {
+        true => vec!["urgent and transport are ignored below feature level 3".into()],
+        false => Vec::new(),
+    }
+}
+
 pub(in super::super) async fn begin(
     api: Api,
     Name(name): Name,
@@ -115,7 +124,9 @@ pub(in super::super) async fn begin(
     let applied = applied.await?;
     drop(turn);
     Ok(api
-        .written_object::<Migration>(StatusCode::CREATED, applied)
+        .written_object_with(StatusCode::CREATED, applied, |state, _: &Migration| {
+            dropped_terms(state, &request.terms)
+        })
         .await)
 }
 

@@ -44,6 +44,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         resources::routes,
         pool_options::routes,
         volume_size::routes,
+        super::dry_run::routes,
         replicas::routes,
         retained::routes,
         rules::routes,

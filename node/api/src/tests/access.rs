@@ -46,6 +46,9 @@ any     viewer   GET    /v1/operations
 any     viewer   GET    /v1/rebalances
 any     viewer   GET    /v1/rules
 any     admin    GET    /v1/identities
+any     operator POST   /v1/dry-runs
+any     operator POST   /v1/dry-runs/x/requests?method=GET&path=/v1/guests
+any     operator DELETE /v1/dry-runs/x
 red     viewer   GET    /v1/guests/red%2Fweb
 red     viewer   GET    /v1/guests/red%2Fweb/agent
 red     viewer   GET    /v1/guests/red%2Fweb/explain

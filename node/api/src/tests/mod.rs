@@ -7,6 +7,7 @@ mod controls;
 mod credentials;
 mod described;
 mod drains;
+mod dry_runs;
 mod fake;
 mod firmware;
 mod guards;
