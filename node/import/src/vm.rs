@@ -183,6 +183,10 @@ impl Vm {
         self.minor(item, "unknown setting");
     }
 
+    pub(crate) fn repeated(&mut self, item: &str) {
+        self.minor(item, "given more than once; only one of them is used");
+    }
+
     pub(crate) fn lose_secure_boot(&mut self) {
         self.major("Secure Boot", "not supported; the VM boots without it");
     }

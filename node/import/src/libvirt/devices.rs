@@ -155,6 +155,9 @@ fn disk(vm: &mut Vm, device: Element<'_>) -> Result<Option<Disk>, ImportError> {
         };
         vm.change_disk_bus(id, &bus);
     }
+    if device.all("source").count() > 1 {
+        vm.repeated(&format!("{id}/source"));
+    }
     for child in device.children() {
         let item = format!("{id}/{}", child.label());
         match &*child.name() {

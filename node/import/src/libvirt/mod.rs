@@ -14,6 +14,11 @@ pub(crate) fn parse(domain: Element<'_>) -> Result<Vm, ImportError> {
         let detail = "the XML was dumped while the VM was running; shut the VM down and dump it again, or the copy may be corrupt";
         vm.major("running VM", detail);
     }
+    for name in ["name", "uuid", "memory", "vcpu"] {
+        if domain.all(name).count() > 1 {
+            vm.repeated(name);
+        }
+    }
     for element in domain.children() {
         let label = element.label();
         match &*element.name() {

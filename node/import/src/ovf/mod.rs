@@ -23,6 +23,9 @@ pub(crate) fn parse(envelope: Element<'_>) -> Result<Vm, ImportError> {
             "the OVF has no VirtualHardwareSection".into(),
         ));
     };
+    if system.all("VirtualHardwareSection").count() > 1 {
+        vm.repeated(section.label());
+    }
     hardware::parse(&mut vm, envelope, system, section)?;
     for element in envelope.children().chain(system.children()) {
         let label = element.label();

@@ -29,6 +29,9 @@ pub(super) fn disk(vm: &mut Vm, id: &str, bus: &str, value: &str) -> Result<(), 
             "snapshot" if properties.is_on(key) => {
                 vm.major(&item, "the guest's writes become permanent");
             }
+            "backup" | "replicate" if !properties.is_on(key) => {
+                vm.minor(&item, "backups and replicas include all disks of a VM");
+            }
             "serial" | "wwn" | "model" | "vendor" | "product" => {
                 vm.minor(&item, "the disk's name in /dev/disk/by-id changes");
             }

@@ -140,7 +140,18 @@ fn setting(vm: &mut Vm, key: &str, value: &str) -> Result<(), ImportError> {
                 vm.minor(key, "SMBIOS strings other than the UUID");
             }
         }
-        "agent" => vm.guest_agent = Properties::new(value, "enabled").is_on("enabled"),
+        "agent" => {
+            let properties = Properties::new(value, "enabled");
+            vm.guest_agent = properties.is_on("enabled");
+            for (option, _) in properties
+                .0
+                .iter()
+                .filter(|(option, _)| option != "enabled")
+            {
+                vm.minor(&format!("{key}/{option}"), "guest agent option");
+            }
+        }
+        "acpi" | "kvm" if word == "0" => vm.minor(key, "cannot be turned off"),
         "watchdog" => {
             vm.watchdog = true;
             let action = Properties::new(&word, "model").value("action");

@@ -285,3 +285,33 @@ fn both_sizes_of_ovmf_variable_stores_are_converted() {
     let converted = uefi_variables::convert(&keys).unwrap();
     assert!(converted[..100] == large[..100] && converted[100..0xe000] == keys[100..0xe000]);
 }
+
+#[test]
+fn a_setting_that_is_not_used_is_named() {
+    let (domain, system) = (
+        |more: &str| WEB.replace("</domain>", &format!("{more}</domain>")),
+        "</VirtualSystem>",
+    );
+    for (text, item) in [
+        (domain("<vcpu>4</vcpu>"), "vcpu"),
+        (domain("<surplus/>"), "surplus"),
+        (
+            VMWARE.replace(system, &format!("<VirtualHardwareSection/>{system}")),
+            "VirtualHardwareSection",
+        ),
+        (
+            "memory: 512\nvirtio0: local:a,backup=0".into(),
+            "virtio0/backup",
+        ),
+        (
+            "memory: 512\nagent: 1,freeze-fs-on-backup=0".into(),
+            "agent/freeze-fs-on-backup",
+        ),
+        ("memory: 512\nacpi: 0".into(), "acpi"),
+    ] {
+        assert!(
+            losses(&parse(text).unwrap(), false).contains(&item),
+            "{item}"
+        );
+    }
+}
