@@ -74,6 +74,21 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
         "node/dashboard",
         Some(&["proto", "system", "image", "client", "api"]),
     ),
+    (
+        "node/connect",
+        Some(&["proto", "system", "client", "peers"]),
+    ),
+    (
+        "node/apply",
+        Some(&[
+            "proto",
+            "control-plane",
+            "system",
+            "client",
+            "image",
+            "network",
+        ]),
+    ),
     ("node/lab", Some(&["proto", "system", "client"])),
     (
         "node/chaos",
@@ -82,7 +97,10 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     // After the libraries: a crate that uses it is rebuilt at every commit.
     ("node/commit", Some(&[])),
     ("node", None),
-    ("deploy/opentofu", Some(&[])),
+    (
+        "deploy/opentofu",
+        Some(&["proto", "client", "connect", "apply"]),
+    ),
     ("chaos-tests", None),
     ("chaos-tests/bench", None),
 ];

@@ -196,7 +196,7 @@ impl Run {
         }
         if self.socket.is_none()
             && std::env::var_os("GODWIT_SOCKET").is_none()
-            && super::context_file::ContextFile::load()?
+            && godwit_connect::context_file::ContextFile::load()?
                 .selected()
                 .is_some()
         {

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use godwit_client::Address;
+use godwit_connect::context_file::{ContextFile, no_address, not_found};
+use godwit_connect::{Settings, needs_credential, read_token};
 use godwit_peers::identity::ClientIdentity;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
-use super::connection::{Settings, needs_credential, read_token};
-use super::context_file::{ContextFile, no_address, not_found};
 use super::format::Format;
 use super::output::Output;
 use super::session::print;

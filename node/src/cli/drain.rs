@@ -163,8 +163,13 @@ impl Drain {
                         return Err(CodedError::new(ErrorCode::InUse, text).with_fix(fix));
                     }
                     session.output.say(&text);
-                    if request.terms.urgent || request.terms.transport.is_some() {
-                        session.output.say("--urgent and --transport do not change a drain in progress; use --abort, then drain again");
+                    if request.terms.urgent
+                        || request.terms.transport.is_some()
+                        || self.parallel.is_some()
+                        || self.bandwidth.is_some()
+                        || self.skip_stopped
+                    {
+                        session.output.say("--parallel, --bandwidth, --skip-stopped, --urgent and --transport do not change a drain in progress; use --abort, then drain again");
                     }
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }

@@ -21,10 +21,8 @@ mod cluster_status;
 mod cluster_upgrade;
 mod completions;
 mod confirm;
-mod connection;
 mod console;
 mod context;
-mod context_file;
 mod current_project;
 mod daemon;
 mod dashboard_args;
@@ -89,6 +87,7 @@ mod text;
 mod token;
 mod top;
 mod ui;
+mod unused_options;
 mod vm;
 mod vmm;
 mod vmm_ctl;
@@ -206,7 +205,7 @@ pub fn main() -> ExitCode {
 #[must_use]
 pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
     let command = replica_server::ReplicaServer::of_process()
-        .map_or_else(|| Cli::parse().command, Command::Replica);
+        .map_or_else(|| unused_options::parse().command, Command::Replica);
     private::keep();
     if matches!(
         command,

@@ -57,7 +57,7 @@ impl Managed for Network {
             vlan: *vlan,
         };
         create(session, name, &request, || {
-            await_nodes::<Network>(session, name, |network| network.nodes.len());
+            await_nodes::<Network>(&session.client, name, |network| network.nodes.len());
         })
     }
 }

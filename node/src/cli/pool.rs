@@ -8,9 +8,9 @@ use godwit_system::size::{Size, bytes};
 
 use super::find::Purpose;
 use super::pool_space::PoolSpace;
-use super::pool_status::{await_files, block_sharing};
+use super::pool_status::block_sharing;
 use super::rbd::{CephArgs, warn_of_missing_nodes};
-use super::resource::{DEFAULT, Help, Listed, Managed, await_nodes};
+use super::resource::{DEFAULT, Help, Listed, Managed, await_files, await_nodes};
 use super::session::Session;
 use super::text::{age, names, sign};
 use super::vm::absolute;
@@ -121,9 +121,9 @@ impl Managed for Pool {
         };
         let created = session.change(session.client.create(&request))?;
         if size.is_some() {
-            await_files(session, name)?;
+            await_files(&session.client, name)?;
         }
-        await_nodes::<Pool>(session, name, |pool| pool.nodes.len());
+        await_nodes::<Pool>(&session.client, name, |pool| pool.nodes.len());
         if rbd_pool.is_some() {
             warn_of_missing_nodes(session, name);
         }
@@ -196,7 +196,7 @@ fn set(
         None => session.client.set_pool_options(&pool, options),
     })?;
     if options.size_bytes.is_some() {
-        await_files(session, &pool)?;
+        await_files(&session.client, &pool)?;
     }
     session.done(&updated, &format!("updated pool {pool}"))
 }

@@ -50,7 +50,7 @@ impl CephArgs {
 
 /// Gives the nodes more time to connect to a new RBD pool, and warns about those that have not.
 pub(super) fn warn_of_missing_nodes(session: &Session, name: &str) {
-    await_nodes::<Pool>(session, name, |pool| pool.nodes.len());
+    await_nodes::<Pool>(&session.client, name, |pool| pool.nodes.len());
     let (Ok(pool), Ok(nodes)) = (
         session.get::<Pool>(name),
         session.client.list::<Node>().wait(),

@@ -4,12 +4,11 @@
 
 use std::fmt::Debug;
 use std::process::ExitCode;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches, Subcommand};
+pub(super) use godwit_apply::{DISCOVERY_TIMEOUT, await_files, await_nodes};
 use godwit_client::{Call, parse};
-use godwit_proto::api::{ClusterStatus, CreateRequest, Node, NodeState, Page, Resource};
+use godwit_proto::api::{CreateRequest, Page, Resource};
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
@@ -20,9 +19,6 @@ use super::security_group::AllowOpen;
 use super::session::{Reach, Session, print};
 use super::table::{Facts, Table};
 
-/// Nodes check every two seconds whether they can access new pools and networks.
-pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The name of the pool and of the network that a new cluster has.
 pub(super) const DEFAULT: &str = "default";
 
@@ -206,29 +202,4 @@ pub(super) fn create<R: CreateRequest>(
     settle();
     let kind = <R::Resource as Resource>::KIND;
     session.done(&created, &format!("created {kind} {name}"))
-}
-
-/// The number of ready nodes, without witnesses.
-fn ready_hosts(session: &Session, cluster: &ClusterStatus) -> u64 {
-    let witnesses = cluster
-        .witnesses
-        .iter()
-        .flat_map(|witness| session.get::<Node>(&witness.id));
-    let witnesses = witnesses.filter(|node| node.state == NodeState::Ready);
-    let ready = cluster.nodes.get("ready").copied().unwrap_or(0);
-    ready.saturating_sub(witnesses.count() as u64)
-}
-
-/// Waits until the nodes have checked whether they can access a new pool or network, because the next command may create
-/// a volume or VM that needs it. `nodes` counts those that can.
-pub(super) fn await_nodes<T: Resource>(session: &Session, name: &str, nodes: fn(&T) -> usize) {
-    let deadline = Instant::now() + DISCOVERY_TIMEOUT;
-    // The object exists even if these requests fail.
-    while Instant::now() < deadline
-        && let Ok(cluster) = session.fetch(session.client.cluster_status())
-        && let Ok(object) = session.get::<T>(name)
-        && (nodes(&object) as u64) < ready_hosts(session, &cluster)
-    {
-        thread::sleep(POLL_INTERVAL);
-    }
 }

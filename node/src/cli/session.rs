@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use godwit_client::{Call, Client, Document, Endpoint, is_transient, parse};
+pub(super) use godwit_connect::default_socket;
+use godwit_connect::{Connection, Settings};
 use godwit_daemon::host::not_running;
 use godwit_proto::api::{Resource, Written};
 use godwit_proto::cluster::{FeatureLevel, project_name};
@@ -19,7 +21,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::connection::{Connection, Settings};
 use super::format::Format;
 use super::output::Output;
 
@@ -118,7 +119,7 @@ impl Reach {
 
     /// Another client of the same daemon, for a connection of its own.
     pub(super) fn client(&self) -> Result<Client, CodedError> {
-        self.connection()?.client()
+        self.connection()?.client_with(local_endpoint)
     }
 
     /// The environment variables with which another `godwit` reaches the same daemon, as the same caller and in the same
@@ -131,7 +132,7 @@ impl Reach {
     fn session(&self) -> Result<Session, CodedError> {
         let connection = self.connection()?;
         let session = Session {
-            client: connection.client()?,
+            client: connection.client_with(local_endpoint)?,
             output: self.output(),
             stale: self.stale,
             project: connection.project.clone(),
@@ -185,17 +186,6 @@ impl Reach {
     }
 }
 
-/// The path of the daemon's socket when no option names one.
-pub(super) fn default_socket() -> PathBuf {
-    let named = std::env::var_os("GODWIT_SOCKET").map(PathBuf::from);
-    named.unwrap_or_else(|| {
-        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-        let own = own.filter(|_| !rustix::process::geteuid().is_root());
-        let base = own.unwrap_or_else(|| PathBuf::from("/run"));
-        base.join("godwit/godwit.sock")
-    })
-}
-
 /// The socket of a daemon. If the daemon failed to start, errors include the reason.
 pub(super) fn local_endpoint(socket: PathBuf) -> Endpoint {
     Endpoint::socket(socket).with_diagnosis(not_running::reason)
@@ -213,6 +203,24 @@ impl Session {
     pub(super) fn fetch<T: DeserializeOwned>(&self, call: Call<T>) -> Result<T, CodedError> {
         let call = if self.stale { call.stale(true) } else { call };
         Ok(call.wait()?)
+    }
+
+    /// Runs `act` in a dry run, in which nothing really changes. Warns if the daemon offers none.
+    pub(super) fn rehearse(
+        &self,
+        act: impl FnOnce(&mut Self) -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
+        let applier = godwit_apply::Applier::new(self.client.clone(), None, &|_| {});
+        let Some(dry_run) = applier.stale(self.stale).dry_run()? else {
+            self.warn(&["this node cannot check permissions and quotas in advance".into()]);
+            return Ok(());
+        };
+        act(&mut Self {
+            client: dry_run.client().clone(),
+            output: self.output,
+            stale: false,
+            project: self.project.clone(),
+        })
     }
 
     /// Fetches an object by name or ID.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use godwit_backup::Id;
+use godwit_backup::{Id, S3Credentials};
 use godwit_control_plane::state::{DryRun, State};
 use godwit_proto::api;
 use godwit_proto::cluster::{
@@ -204,7 +204,7 @@ impl Backups for ClusterCopy {
 
     unsupported! {
         register_target(api::CreateBackupTarget) -> TargetAccess;
-        register_credentials(TargetId, api::S3Credentials) -> [u8; 32];
+        register_credentials(TargetId, S3Credentials) -> [u8; 32];
         repair_keys(TargetId, String) -> ();
         list_backups(TargetId) -> api::BackupList;
         describe_backup(TargetId, Id) -> api::VmDefinition;

@@ -137,7 +137,7 @@ pub(super) struct Create {
     /// If the VM fits nowhere, migrate a few other VMs so that it does
     #[arg(long, conflicts_with_all = ["no_start", "dry_run"])]
     make_room: bool,
-    /// Show which node the scheduler would choose, and why not the others, without creating the VM
+    /// Validate the VM, and show which node the scheduler would choose, and why not the others, without creating the VM
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -158,6 +158,19 @@ impl Create {
         if self.dry_run {
             self.from_image.check_volumes(session, &images)?;
             let document = session.client.explain_new_guest(&request).raw().wait()?;
+            let rehearsed = session.rehearse(|session| {
+                self.from_image
+                    .make_volumes(session, &mut request, images)?;
+                session
+                    .change(session.client.create(&request).force(self.force))
+                    .map(drop)
+            });
+            // The explanation says why no node fits.
+            if let Err(error) = rehearsed
+                && (error.code() != ErrorCode::Unschedulable || !document["chosen"].is_null())
+            {
+                return Err(error);
+            }
             return session.write(document, explained);
         }
         let volumes = self

@@ -177,7 +177,7 @@ impl FromImage {
         }
     }
 
-    /// Checks `--pool` and `--disk-size` for a dry run, which creates no volume that the daemon could reject.
+    /// Checks `--pool` and `--disk-size` for a daemon that offers no dry runs.
     pub(super) fn check_volumes(
         &self,
         session: &mut Session,
@@ -211,7 +211,9 @@ impl FromImage {
                 .networks
                 .extend(default_network(session, &guest.name)?);
         }
-        if let Some(seed) = &mut images.seed {
+        if let Some(seed) = &mut images.seed
+            && !session.client.is_dry_run()
+        {
             seed.password = self.seed.login.prompt()?.or(seed.password.take());
             seed.provisioner = self
                 .seed

@@ -52,13 +52,18 @@ impl Migrate {
 
     fn migrate(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
         let target = session.find_given::<Node>(self.target.as_deref())?;
-        if self.dry_run {
-            return show_plan(session, guest, target.as_deref());
-        }
         let mut terms = self.terms.told();
         terms.urgent = session.urgency(terms.urgent)?;
         terms.transport = session.transport(terms.transport)?;
         let request = MigrateGuest { target, terms };
+        if self.dry_run {
+            session.rehearse(|session| {
+                session
+                    .change(session.client.migrate_guest(guest, &request))
+                    .map(drop)
+            })?;
+            return show_plan(session, guest, request.target.as_deref());
+        }
         let migrate = session.client.migrate_guest(guest, &request);
         let begun: Written<Value> = migrate.parse_as().wait()?;
         if self.detach.is_detached() {

@@ -2,6 +2,7 @@
 
 mod admission;
 mod apply;
+mod apply_random;
 mod backups;
 mod boot_source;
 mod certificates;

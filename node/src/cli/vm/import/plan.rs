@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use godwit_image::inspect;
 use godwit_import::{Disk, Firmware, Location, Loss, OpenDisk, Package, Search, Vm};
-use godwit_proto::api::{CreateGuest, Guest};
+use godwit_proto::api::{CreateGuest, Guest, NewDisk};
 use godwit_proto::cluster::limits::MAX_GUEST_VOLUMES;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::create::map;
+use super::super::new_volumes::make_for;
 use super::source::{self, coded};
 use super::target::Target;
 use super::{Import, networks};
@@ -88,11 +89,37 @@ impl<'a> Plan<'a> {
             Ok(target) => plan.target = Some(target),
             Err(error) => plan.problems.push(error),
         }
+        if import.dry_run && plan.problems.is_empty() {
+            let rehearsed = session.rehearse(|session| plan.create_blank(session));
+            plan.problems.extend(rehearsed.err());
+        }
         plan.losses.sort_by_key(|loss| !loss.major);
         if !import.accept_losses {
             plan.check_losses();
         }
         Ok(plan)
+    }
+
+    /// Creates the VM with empty disks. In a dry run, this checks permissions and quotas.
+    fn create_blank(&self, session: &mut Session) -> Result<(), CodedError> {
+        let Some(target) = &self.target else {
+            return Ok(());
+        };
+        let mut request = self.request.clone();
+        for (index, size) in self
+            .disks
+            .iter()
+            .filter_map(|disk| disk.size_bytes)
+            .enumerate()
+        {
+            let volume = target
+                .place
+                .volume(String::new(), size.div_ceil(512).saturating_mul(512));
+            let volume = make_for(session, &request.name, &format!("disk{index}"), volume)?;
+            request.disks.push(NewDisk::new(volume.id));
+        }
+        session.client.create(&request).raw().wait()?;
+        Ok(())
     }
 
     fn open(

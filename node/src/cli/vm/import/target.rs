@@ -42,6 +42,11 @@ impl Target {
             Some(node) => Some(session.get::<Node>(&node)?.id),
             None => None,
         };
+        if named_node.is_some() && pool.kind != PoolKind::Local && !import.start {
+            session.warn(&[
+                "--node has no effect without --start, because the pool is not local".into(),
+            ]);
+        }
         let status = session.fetch(session.client.cluster_status())?;
         let here = status.node;
         let is_pool_here = session.client.is_local() && pool.nodes.contains(&here);

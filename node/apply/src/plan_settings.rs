@@ -6,19 +6,19 @@ use godwit_proto::hardware::MEMORY_SECTION_BYTES;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::change::{Change, Step};
-use super::manifest::VmSpec;
+use crate::change::{Change, Step};
+use crate::manifest::VmSpec;
 
 /// A VM in a file, and in the cluster.
 #[derive(Clone, Copy)]
-pub(super) struct Settings<'a> {
-    pub(super) spec: &'a VmSpec,
-    pub(super) vm: &'a Guest,
+pub(crate) struct Settings<'a> {
+    pub(crate) spec: &'a VmSpec,
+    pub(crate) vm: &'a Guest,
 }
 
 impl Settings<'_> {
     /// Adds the steps for the size and the options. `is_live` says whether the VM runs during them.
-    pub(super) fn update_hardware(self, change: &mut Change<'_>, is_live: bool) {
+    pub(crate) fn update_hardware(self, change: &mut Change<'_>, is_live: bool) {
         let (size, options) = (self.size(change, is_live), self.options(change));
         let (_, memory) = self.latest_size();
         let is_shrinking = size.memory_bytes.is_some_and(|wanted| wanted < memory);
@@ -39,7 +39,7 @@ impl Settings<'_> {
         change.steps.extend(agent.map(Step::SetAgent));
     }
 
-    pub(super) fn update_tuning(self, change: &mut Change<'_>) {
+    pub(crate) fn update_tuning(self, change: &mut Change<'_>) {
         let (wanted, now) = (self.spec.tuning, self.vm.tuning);
         let mut limit = |name: &str, wanted: Option<u64>, now: Option<u64>| {
             change.compare(&format!("tuning.{name}"), wanted, &now.unwrap_or(0));
@@ -74,7 +74,7 @@ impl Settings<'_> {
     }
 
     /// The vCPUs and the memory that the VM has at its next start.
-    pub(super) fn latest_size(self) -> (u32, u64) {
+    pub(crate) fn latest_size(self) -> (u32, u64) {
         match &self.vm.pending {
             Some(pending) => (pending.vcpus, pending.memory_bytes),
             None => (self.vm.vcpus, self.vm.memory_bytes),
@@ -82,7 +82,7 @@ impl Settings<'_> {
     }
 
     /// Notes and returns the `wanted` value, if it has to be requested.
-    pub(super) fn compare<T: Serialize>(
+    pub(crate) fn compare<T: Serialize>(
         self,
         change: &mut Change<'_>,
         field: &str,
@@ -107,7 +107,7 @@ impl Settings<'_> {
     }
 
     /// The pending value of a setting.
-    pub(super) fn pending<T: Serialize>(
+    pub(crate) fn pending<T: Serialize>(
         self,
         setting: impl FnOnce(&PendingChange) -> Option<T>,
     ) -> Option<Value> {

@@ -8,25 +8,26 @@ use godwit_proto::api::{
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 
-use super::super::session::Session;
-use super::manifest::{Kind, Object, Spec};
+use crate::applier::Applier;
+use crate::manifest::{Kind, Object, Spec};
+use crate::unused::mentions_groups;
 
 /// The cluster's objects.
 #[derive(Default)]
-pub(super) struct Current {
-    pub(super) projects: Index<Project>,
-    pub(super) networks: Index<Network>,
-    pub(super) security_groups: Index<SecurityGroup>,
-    pub(super) rules: Index<Rule>,
-    pub(super) volumes: Index<Volume>,
-    pub(super) vms: Index<Guest>,
-    pub(super) nodes: Index<Named>,
-    pub(super) pools: Index<Pool>,
-    pub(super) images: Index<Image>,
+pub(crate) struct Current {
+    pub(crate) projects: Index<Project>,
+    pub(crate) networks: Index<Network>,
+    pub(crate) security_groups: Index<SecurityGroup>,
+    pub(crate) rules: Index<Rule>,
+    pub(crate) volumes: Index<Volume>,
+    pub(crate) vms: Index<Guest>,
+    pub(crate) nodes: Index<Named>,
+    pub(crate) pools: Index<Pool>,
+    pub(crate) images: Index<Image>,
 }
 
 /// Objects by name and by ID.
-pub(super) struct Index<T> {
+pub(crate) struct Index<T> {
     items: Vec<T>,
     names: HashMap<String, usize>,
     ids: HashMap<String, usize>,
@@ -36,7 +37,7 @@ pub(super) struct Index<T> {
 type Keys<T> = fn(&T) -> [&String; 2];
 
 impl Current {
-    pub(super) fn read(session: &Session, objects: &[Object]) -> Result<Self, CodedError> {
+    pub(crate) fn read(applier: &Applier<'_>, objects: &[Object]) -> Result<Self, CodedError> {
         let has = |kind: Kind| objects.iter().any(|object| object.kind == kind);
         let (has_vms, has_volumes) = (has(Kind::Vm), has(Kind::Volume));
         // Daemons from before projects cannot list them.
@@ -45,53 +46,55 @@ impl Current {
         let has_images = objects
             .iter()
             .any(|object| matches!(&object.spec, Spec::Volume(volume) if volume.image.is_some()));
-        let nodes = list::<Node>(session, has_vms || has_volumes)?.into_iter();
+        let nodes = list::<Node>(applier, has_vms || has_volumes)?.into_iter();
         let nodes = nodes.map(|node| Named {
             id: node.id,
             name: node.name,
         });
+        let vms = list::<Guest>(applier, has_vms || has(Kind::SecurityGroup))?;
+        let has_groups =
+            mentions_groups(objects) || vms.iter().any(|vm| !vm.security_groups.is_empty());
         Ok(Self {
-            projects: Index::new(list::<Project>(session, has_projects)?, |one| {
+            projects: Index::new(list::<Project>(applier, has_projects)?, |one| {
                 [&one.id, &one.name]
             }),
             networks: Index::new(
-                list::<Network>(session, has_vms || has(Kind::Network))?,
+                list::<Network>(applier, has_vms || has(Kind::Network))?,
                 |one| [&one.id, &one.name],
             ),
-            security_groups: Index::new(
-                list::<SecurityGroup>(session, has(Kind::SecurityGroup))?,
-                |one| [&one.id, &one.name],
-            ),
-            rules: Index::new(list::<Rule>(session, has(Kind::Rule))?, |one| {
+            security_groups: Index::new(list::<SecurityGroup>(applier, has_groups)?, |one| {
                 [&one.id, &one.name]
             }),
-            volumes: Index::new(list::<Volume>(session, has_vms || has_volumes)?, |one| {
+            rules: Index::new(list::<Rule>(applier, has(Kind::Rule))?, |one| {
                 [&one.id, &one.name]
             }),
-            vms: Index::new(list::<Guest>(session, has_vms)?, |one| [&one.id, &one.name]),
+            volumes: Index::new(list::<Volume>(applier, has_vms || has_volumes)?, |one| {
+                [&one.id, &one.name]
+            }),
+            vms: Index::new(vms, |one| [&one.id, &one.name]),
             nodes: Index::new(nodes.collect::<Vec<Named>>(), |one| [&one.id, &one.name]),
             pools: Index::new(
-                list::<Pool>(session, has_volumes || has(Kind::Pool))?,
+                list::<Pool>(applier, has_volumes || has(Kind::Pool))?,
                 |one| [&one.id, &one.name],
             ),
-            images: Index::new(list::<Image>(session, has_images)?, |one| {
+            images: Index::new(list::<Image>(applier, has_images)?, |one| {
                 [&one.id, &one.name]
             }),
         })
     }
 }
 
-fn list<T: Resource>(session: &Session, is_needed: bool) -> Result<Vec<T>, CodedError> {
+fn list<T: Resource>(applier: &Applier<'_>, is_needed: bool) -> Result<Vec<T>, CodedError> {
     if !is_needed {
         return Ok(Vec::new());
     }
-    let page = session.fetch(session.client.list::<T>());
+    let page = applier.fetch(applier.client.list::<T>());
     let page = page.map_err(|error| error.causing(format!("cannot list {}s", T::NOUN)))?;
     Ok(page.items)
 }
 
 impl<T> Index<T> {
-    pub(super) fn new(items: Vec<T>, keys: Keys<T>) -> Self {
+    pub(crate) fn new(items: Vec<T>, keys: Keys<T>) -> Self {
         let (mut ids, mut names) = (HashMap::new(), HashMap::new());
         for (index, item) in items.iter().enumerate() {
             let [id, name] = keys(item);
@@ -101,21 +104,21 @@ impl<T> Index<T> {
         Self { items, names, ids }
     }
 
-    pub(super) fn items(&self) -> &[T] {
+    pub(crate) fn items(&self) -> &[T] {
         &self.items
     }
 
-    pub(super) fn named(&self, name: &str) -> Option<&T> {
+    pub(crate) fn named(&self, name: &str) -> Option<&T> {
         self.items.get(*self.names.get(name)?)
     }
 
     /// By ID or by name.
-    pub(super) fn find(&self, reference: &str) -> Option<&T> {
+    pub(crate) fn find(&self, reference: &str) -> Option<&T> {
         self.find_in(project_name::DEFAULT, reference)
     }
 
     /// By ID, or by a name that is in `project` unless it names another.
-    pub(super) fn find_in(&self, project: &str, reference: &str) -> Option<&T> {
+    pub(crate) fn find_in(&self, project: &str, reference: &str) -> Option<&T> {
         match self.ids.get(reference) {
             Some(index) => self.items.get(*index),
             None => self.named(&project_name::qualify(project, reference)),
@@ -123,7 +126,7 @@ impl<T> Index<T> {
     }
 
     /// The object that a file describes, if it exists.
-    pub(super) fn existing(&self, object: &Object) -> Result<Option<&T>, CodedError> {
+    pub(crate) fn existing(&self, object: &Object) -> Result<Option<&T>, CodedError> {
         let found = self.named(&object.name);
         // A new name in an exported file could mean either a rename or a copy.
         let by_id = object.id.as_ref().and_then(|id| self.ids.get(id));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
-    Boot, Cpu, Failover, Hardware, HugePages, Intent, LabelMap, NewNetworkCard, RuleKind, Seed,
-    Strength, Tuning,
+    Boot, Cpu, Failover, Hardware, HugePages, Intent, LabelMap, NewNetworkCard, PoolKind, RuleKind,
+    Seed, Strength, Tuning,
 };
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::cluster::project_name;
@@ -14,40 +14,53 @@ use godwit_system::encoding;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::schema::{self, Lines, Record};
-use super::yaml::{self, Content, Mistake, Node};
+use crate::schema::{self, Lines, Reading, Record};
+use crate::unused::Status;
+use crate::yaml::{self, Content, Mistake, Node};
 
-pub(super) const NAME_RULE: &str = "use a-z, 0-9 and dashes, with no dash at either end";
+pub(crate) const NAME_RULE: &str = "use a-z, 0-9 and dashes, with no dash at either end";
+/// Objects, and maps of settings in them, such as disks. Each takes a few KiB of memory in a plan. A VM has about ten.
+const MAX_MAPS: usize = 250_000;
+/// The memory of one object as it is parsed. The API accepts far less.
+const MAX_OBJECT_BYTES: usize = 4 << 20;
 const KINDS: &str = "use `kind:` with project, network, security-group, rule, pool, volume or vm";
 
 /// The kinds of objects, each after those that it can depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// A project.
     Project,
+    /// A network.
     Network,
+    /// A security group.
     SecurityGroup,
+    /// A placement rule.
     Rule,
+    /// A pool.
     Pool,
+    /// A volume.
     Volume,
+    /// A VM.
     Vm,
 }
 
 /// An object in a file. It has no `Debug`, because a seed can contain secrets.
-pub(super) struct Object {
-    pub(super) kind: Kind,
+pub struct Object {
+    pub(crate) kind: Kind,
     /// The stored name, which includes the project.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The ID, if the file was exported from a cluster.
-    pub(super) id: Option<String>,
-    pub(super) spec: Spec,
+    pub(crate) id: Option<String>,
+    pub(crate) spec: Spec,
     /// The same as JSON.
-    pub(super) fields: Map<String, Value>,
+    pub(crate) fields: Map<String, Value>,
+    pub(crate) status: Status,
     file: String,
     line: usize,
     lines: Lines,
 }
 
-pub(super) enum Spec {
+pub(crate) enum Spec {
     Project(ProjectSpec),
     Network(NetworkSpec),
     SecurityGroup(SecurityGroupSpec),
@@ -55,91 +68,95 @@ pub(super) enum Spec {
     Pool(PoolSpec),
     Volume(Box<VolumeSpec>),
     Vm(Box<VmSpec>),
+    /// A volume that only a snapshot or a job can create.
+    Skipped,
 }
 
 #[derive(Deserialize)]
-pub(super) struct ProjectSpec {
+pub(crate) struct ProjectSpec {
     /// `None` removes a limit.
     #[serde(default)]
-    pub(super) quota: BTreeMap<String, Option<u64>>,
+    pub(crate) quota: BTreeMap<String, Option<u64>>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct NetworkSpec {
-    pub(super) bridge: Option<String>,
-    pub(super) nat: Option<bool>,
-    pub(super) subnet: Option<String>,
-    pub(super) vlan: Option<u16>,
+pub(crate) struct NetworkSpec {
+    pub(crate) bridge: Option<String>,
+    pub(crate) nat: Option<bool>,
+    pub(crate) subnet: Option<String>,
+    pub(crate) vlan: Option<u16>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct SecurityGroupSpec {
-    pub(super) guests: Option<LabelMap>,
+pub(crate) struct SecurityGroupSpec {
+    pub(crate) guests: Option<LabelMap>,
     /// In the form that the API returns.
-    pub(super) rules: Option<Vec<String>>,
+    pub(crate) rules: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct RuleSpec {
-    pub(super) guests: Option<LabelMap>,
-    pub(super) rule: Option<RuleKind>,
-    pub(super) strength: Option<Strength>,
+pub(crate) struct RuleSpec {
+    pub(crate) guests: Option<LabelMap>,
+    pub(crate) rule: Option<RuleKind>,
+    pub(crate) strength: Option<Strength>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct PoolSpec {
-    pub(super) path: Option<String>,
-    pub(super) size_bytes: Option<u64>,
-    pub(super) direct_io: Option<bool>,
+pub(crate) struct PoolSpec {
+    /// An exported pool has this in place of `kind: pool`.
+    pub(crate) kind: Option<PoolKind>,
+    pub(crate) path: Option<String>,
+    pub(crate) size_bytes: Option<u64>,
+    pub(crate) direct_io: Option<bool>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct VolumeSpec {
-    pub(super) pool: Option<String>,
-    pub(super) node: Option<String>,
-    pub(super) size_bytes: Option<u64>,
-    pub(super) image: Option<String>,
-    pub(super) seed: Option<Seed>,
-    pub(super) replicas: Option<u8>,
+pub(crate) struct VolumeSpec {
+    pub(crate) pool: Option<String>,
+    pub(crate) node: Option<String>,
+    pub(crate) size_bytes: Option<u64>,
+    pub(crate) image: Option<String>,
+    pub(crate) seed: Option<Seed>,
+    pub(crate) replicas: Option<u8>,
 }
 
 /// Labels to set, or with `None` to remove.
-pub(super) type LabelChanges = BTreeMap<String, Option<String>>;
+pub(crate) type LabelChanges = BTreeMap<String, Option<String>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct VmSpec {
-    pub(super) labels: LabelChanges,
-    pub(super) intent: Option<Intent>,
-    pub(super) node: Option<String>,
-    pub(super) vcpus: Option<u32>,
-    pub(super) memory_bytes: Option<u64>,
-    pub(super) disks: Vec<DiskSpec>,
-    pub(super) networks: Vec<NewNetworkCard>,
-    pub(super) failover: Option<Failover>,
-    pub(super) huge_pages: Option<HugePages>,
-    pub(super) cpu: Option<Cpu>,
-    pub(super) boot: Boot,
-    pub(super) firmware: Option<String>,
-    pub(super) queues: Option<u16>,
-    pub(super) rng: Option<bool>,
-    pub(super) guest_agent: Option<bool>,
-    pub(super) hardware: Hardware,
-    pub(super) delete_protection: Option<bool>,
-    pub(super) node_selector: LabelMap,
-    pub(super) tuning: Tuning,
+pub(crate) struct VmSpec {
+    pub(crate) labels: LabelChanges,
+    pub(crate) intent: Option<Intent>,
+    pub(crate) node: Option<String>,
+    pub(crate) vcpus: Option<u32>,
+    pub(crate) memory_bytes: Option<u64>,
+    pub(crate) disks: Vec<DiskSpec>,
+    pub(crate) networks: Vec<NewNetworkCard>,
+    pub(crate) failover: Option<Failover>,
+    pub(crate) huge_pages: Option<HugePages>,
+    pub(crate) cpu: Option<Cpu>,
+    pub(crate) boot: Boot,
+    pub(crate) firmware: Option<String>,
+    pub(crate) queues: Option<u16>,
+    pub(crate) rng: Option<bool>,
+    pub(crate) guest_agent: Option<bool>,
+    pub(crate) hardware: Hardware,
+    pub(crate) delete_protection: Option<bool>,
+    pub(crate) node_selector: LabelMap,
+    pub(crate) tuning: Tuning,
     /// Whether it was exported with a pending change, so that its other fields show the values from before that.
     #[serde(skip)]
-    pub(super) has_pending: bool,
+    pub(crate) has_pending: bool,
 }
 
 #[derive(Deserialize)]
-pub(super) struct DiskSpec {
-    pub(super) volume: String,
-    pub(super) id: Option<String>,
-    pub(super) read_only: Option<bool>,
-    pub(super) cdrom: Option<bool>,
-    pub(super) slot: Option<u8>,
+pub(crate) struct DiskSpec {
+    pub(crate) volume: String,
+    pub(crate) id: Option<String>,
+    pub(crate) read_only: Option<bool>,
+    pub(crate) cdrom: Option<bool>,
+    pub(crate) slot: Option<u8>,
 }
 
 impl Kind {
@@ -154,7 +171,7 @@ impl Kind {
     ];
 
     /// The value of `kind`.
-    pub(super) const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Project => "project",
             Self::Network => "network",
@@ -166,7 +183,7 @@ impl Kind {
         }
     }
 
-    pub(super) const fn is_in_project(self) -> bool {
+    pub(crate) const fn is_in_project(self) -> bool {
         matches!(self, Self::SecurityGroup | Self::Volume | Self::Vm)
     }
 
@@ -194,6 +211,7 @@ impl Kind {
                 // The API's own word for a VM.
                 "guest" => "vm",
                 "securitygroup" => "security-group",
+                "local" | "shared" | "rbd" => "pool",
                 other => other,
             };
             let is_named = |kind: &Self| kind.name() == meant;
@@ -222,7 +240,7 @@ impl Kind {
 
 impl Object {
     /// As in `VM web`.
-    pub(super) fn title(&self) -> String {
+    pub(crate) fn title(&self) -> String {
         match self.kind {
             Kind::Vm => format!("VM {}", self.name),
             Kind::SecurityGroup => format!("security group {}", self.name),
@@ -231,7 +249,7 @@ impl Object {
     }
 
     /// The file and line of a field, or of the object if it lacks the field.
-    pub(super) fn place(&self, field: &str) -> String {
+    pub(crate) fn place(&self, field: &str) -> String {
         format!(
             "{}:{}",
             self.file,
@@ -240,14 +258,27 @@ impl Object {
     }
 
     /// Why a field cannot be applied.
-    pub(super) fn error(&self, field: &str, text: &str, fix: &str) -> CodedError {
-        let message = format!("{}: {}: {text}", self.place(field), self.title());
-        CodedError::new(ErrorCode::ConfigInvalid, message).with_fix(fix)
+    pub(crate) fn error(&self, field: &str, text: &str, fix: &str) -> CodedError {
+        CodedError::new(ErrorCode::ConfigInvalid, self.remark(field, text)).with_fix(fix)
+    }
+
+    /// A message about a field.
+    pub(crate) fn remark(&self, field: &str, text: &str) -> String {
+        format!("{}: {}: {text}", self.place(field), self.title())
+    }
+
+    /// The cluster's rejection of a change of this object.
+    pub(crate) fn failed(&self, error: CodedError) -> CodedError {
+        error.causing(format!(
+            "{}: cannot apply {}",
+            self.place("name"),
+            self.title()
+        ))
     }
 }
 
 /// The objects in a file. Names without a project are in `project`.
-pub(super) fn parse(file: &str, bytes: &[u8], project: &str) -> Result<Vec<Object>, CodedError> {
+pub(crate) fn parse(file: &str, bytes: &[u8], project: &str) -> Result<Vec<Object>, CodedError> {
     let text = encoding::decode(bytes).map_err(|error| {
         CodedError::new(ErrorCode::ConfigInvalid, format!("{file}: {error}"))
             .with_fix("save the file as UTF-8")
@@ -262,25 +293,56 @@ pub(super) fn parse(file: &str, bytes: &[u8], project: &str) -> Result<Vec<Objec
 }
 
 /// Whether the cluster accepts this as the name of a device, or of an object within its project.
-pub(super) fn is_name(name: &str) -> bool {
+pub(crate) fn is_name(name: &str) -> bool {
     !name.contains('/') && check_volume_name(name).is_ok()
 }
 
 fn objects(file: &str, text: &str, project: &str) -> Result<Vec<Object>, Mistake> {
-    let mut objects = Vec::new();
+    let (mut objects, mut maps) = (Vec::<Object>::new(), 0);
     for document in yaml::documents(text)? {
         for item in items(&document)? {
+            if maps >= MAX_MAPS {
+                return Err(yaml::too_large(
+                    item.line,
+                    &format!("more than {MAX_MAPS} objects and maps"),
+                ));
+            }
+            if item.size_bytes(0) > Some(MAX_OBJECT_BYTES) {
+                return Err(Mistake::new(
+                    item.line,
+                    "this object is too large",
+                    "shorten its lists",
+                ));
+            }
             let kind = Kind::of(item)?;
             // An exported list has these, but only snapshots and jobs create them.
             let is_internal = kind == Kind::Volume
                 && (item.field("holder").is_some()
                     || item.field("deleting").and_then(Node::text) == Some("true"));
             if !is_internal {
-                objects.push(object(file, kind, item, project)?);
+                let object = object(file, kind, item, project)?;
+                maps += 1 + object.fields.values().map(count_maps).sum::<usize>();
+                objects.push(object);
+            } else if !Status::of(item, Vec::new()).is_export
+                && let Ok(written) = object(file, kind, item, project)
+            {
+                maps += 1;
+                objects.push(Object {
+                    spec: Spec::Skipped,
+                    ..written
+                });
             }
         }
     }
     Ok(objects)
+}
+
+fn count_maps(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(count_maps).sum(),
+        Value::Object(fields) => 1 + fields.values().map(count_maps).sum::<usize>(),
+        _ => 0,
+    }
 }
 
 /// The objects of a document, which is one object, a list, or a list as the API returns it.
@@ -312,7 +374,22 @@ fn items(document: &Node) -> Result<&[Node], Mistake> {
 }
 
 fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, Mistake> {
-    let (mut fields, lines) = kind.record().read(node)?;
+    let (mut fields, Reading { lines, unused }) = kind.record().read(node)?;
+    let status = Status::of(node, unused);
+    let named = node
+        .field("kind")
+        .and_then(Node::text)
+        .map(str::to_ascii_lowercase);
+    if let Some(named) = named.filter(|named| kind == Kind::Pool && named != "pool") {
+        fields.insert("kind".into(), named.into());
+        // The path of a file-backed pool follows from its ID, and members of projects see no paths.
+        if status.is_export
+            && (fields.contains_key("size_bytes")
+                || fields.get("path").is_some_and(|path| path == ""))
+        {
+            fields.remove("path");
+        }
+    }
     let line = lines.get("name").copied().unwrap_or(node.line);
     let written = fields.remove("name").unwrap_or_default();
     let written = written.as_str().unwrap_or_default();
@@ -352,6 +429,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
         id,
         spec,
         fields,
+        status,
         file: file.into(),
         line,
         lines,

@@ -1,23 +1,29 @@
 //! Reads YAML, and so JSON, into a tree whose nodes know their lines.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
+use saphyr_parser::{BufferedInput, Event, Parser, ScalarStyle, ScanError};
 
 /// Far deeper than any API document. It bounds the recursion here and in every reader of the tree.
 const MAX_DEPTH: usize = 32;
 /// The memory that the copies for anchors and aliases may take. A few lines of nested aliases would otherwise fill all of it.
 const MAX_COPIED_BYTES: usize = 64 << 20;
+/// Keys count too. This is an export of about 25,000 VMs.
+const MAX_VALUES: usize = 4_000_000;
+/// The parser keeps all tokens of a collection in brackets that could turn out to be a key, at 100 bytes each. This limits the
+/// characters that it reads for one event, not counting white space.
+const MAX_LOOKAHEAD: usize = 2 << 20;
 
 /// A value.
 #[derive(Clone)]
-pub(super) struct Node {
-    pub(super) line: usize,
-    pub(super) content: Content,
+pub(crate) struct Node {
+    pub(crate) line: usize,
+    pub(crate) content: Content,
 }
 
 #[derive(Clone)]
-pub(super) enum Content {
+pub(crate) enum Content {
     /// The schema decides what the text means, so `no` and `1.10` stay text where text is expected.
     Scalar {
         text: String,
@@ -29,22 +35,22 @@ pub(super) enum Content {
 
 /// A key and its value.
 #[derive(Clone)]
-pub(super) struct Entry {
-    pub(super) key: String,
-    pub(super) line: usize,
-    pub(super) value: Node,
+pub(crate) struct Entry {
+    pub(crate) key: String,
+    pub(crate) line: usize,
+    pub(crate) value: Node,
 }
 
 /// A mistake in a file.
 #[derive(Debug)]
-pub(super) struct Mistake {
-    pub(super) line: usize,
-    pub(super) message: String,
-    pub(super) fix: String,
+pub(crate) struct Mistake {
+    pub(crate) line: usize,
+    pub(crate) message: String,
+    pub(crate) fix: String,
 }
 
 impl Mistake {
-    pub(super) fn new(line: usize, message: impl Into<String>, fix: impl Into<String>) -> Self {
+    pub(crate) fn new(line: usize, message: impl Into<String>, fix: impl Into<String>) -> Self {
         Self {
             line,
             message: message.into(),
@@ -55,25 +61,25 @@ impl Mistake {
 
 impl Node {
     /// The text of a scalar that is not null.
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(crate) fn text(&self) -> Option<&str> {
         match &self.content {
             Content::Scalar { text, .. } if !self.is_null() => Some(text.as_str()),
             _ => None,
         }
     }
 
-    pub(super) fn is_null(&self) -> bool {
+    pub(crate) fn is_null(&self) -> bool {
         matches!(&self.content, Content::Scalar { text, is_plain: true }
             if matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL"))
     }
 
     /// Whether nothing at all was written, as after `key:`.
-    pub(super) fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         matches!(&self.content, Content::Scalar { text, is_plain: true } if text.is_empty())
     }
 
     /// The value of a key, unless it is null.
-    pub(super) fn field(&self, key: &str) -> Option<&Self> {
+    pub(crate) fn field(&self, key: &str) -> Option<&Self> {
         let Content::Map(entries) = &self.content else {
             return None;
         };
@@ -82,7 +88,7 @@ impl Node {
     }
 
     /// The size of a copy at `depth`, or `None` if it would be nested too deeply.
-    fn size_bytes(&self, depth: usize) -> Option<usize> {
+    pub(crate) fn size_bytes(&self, depth: usize) -> Option<usize> {
         if depth > MAX_DEPTH {
             return None;
         }
@@ -99,10 +105,31 @@ impl Node {
 }
 
 /// The documents of a file.
-pub(super) fn documents(text: &str) -> Result<Vec<Node>, Mistake> {
+pub(crate) fn documents(text: &str) -> Result<Vec<Node>, Mistake> {
+    // No key can follow `---` on its line, so a JSON document needs no lookahead then.
+    let content = text.trim_start();
+    let (text_before, marker) = match content.starts_with(['[', '{']) {
+        true => (
+            text[..text.len() - content.len()].trim_end_matches([' ', '\t']),
+            "--- ",
+        ),
+        false => (&text[..text.len() - content.len()], ""),
+    };
+    let lookahead = Cell::new(0);
+    let all = text_before
+        .chars()
+        .chain(marker.chars())
+        .chain(content.chars());
+    let characters: Characters<'_> = Box::new(all.take_while(|c| {
+        lookahead.set(lookahead.get() + usize::from(!c.is_ascii_whitespace()));
+        lookahead.get() <= MAX_LOOKAHEAD
+    }));
     let mut loader = Loader {
+        lookahead: &lookahead,
+        line: 1,
+        values: 0,
         text,
-        parser: Parser::new_from_str(text),
+        parser: Parser::new_from_iter(characters),
         anchors: BTreeMap::new(),
         copied_bytes: 0,
     };
@@ -116,17 +143,33 @@ pub(super) fn documents(text: &str) -> Result<Vec<Node>, Mistake> {
     }
 }
 
+type Characters<'a> = Box<dyn Iterator<Item = char> + 'a>;
+
 struct Loader<'a> {
+    lookahead: &'a Cell<usize>,
+    /// The line of the last event.
+    line: usize,
+    values: usize,
     text: &'a str,
-    parser: Parser<'a, StrInput<'a>>,
+    parser: Parser<'a, BufferedInput<Characters<'a>>>,
     anchors: BTreeMap<usize, Node>,
     copied_bytes: usize,
 }
 
 impl<'a> Loader<'a> {
     fn event(&mut self) -> Result<(Event<'a>, usize), Mistake> {
-        match self.parser.next_event() {
-            Some(Ok((event, span))) => Ok((event, span.start.line())),
+        let next = self.parser.next_event();
+        if self.lookahead.take() > MAX_LOOKAHEAD {
+            return Err(too_large(
+                self.line,
+                &format!("a value of more than {} MiB", MAX_LOOKAHEAD >> 20),
+            ));
+        }
+        match next {
+            Some(Ok((event, span))) => {
+                self.line = span.start.line();
+                Ok((event, self.line))
+            }
             Some(Err(error)) => Err(syntax_error(self.text, &error)),
             None => Ok((Event::StreamEnd, 0)),
         }
@@ -146,7 +189,7 @@ impl<'a> Loader<'a> {
                 return Err(Mistake::new(line, "YAML tags are not supported", fix));
             }
             Event::Scalar(text, style, anchor, None) => {
-                let (text, is_plain) = (text.into_owned(), style == ScalarStyle::Plain);
+                let (text, is_plain) = (String::from(&*text), style == ScalarStyle::Plain);
                 (Content::Scalar { text, is_plain }, anchor)
             }
             Event::SequenceStart(anchor, None) => {
@@ -154,6 +197,7 @@ impl<'a> Loader<'a> {
                 while let Some(item) = self.node(depth + 1)? {
                     items.push(item);
                 }
+                items.shrink_to_fit();
                 (Content::List(items), anchor)
             }
             Event::MappingStart(anchor, None) => (Content::Map(self.entries(depth + 1)?), anchor),
@@ -166,6 +210,13 @@ impl<'a> Loader<'a> {
             }
             _ => return Ok(None),
         };
+        self.values += 1;
+        if self.values > MAX_VALUES {
+            return Err(too_large(
+                line,
+                &format!("more than {MAX_VALUES} keys and values"),
+            ));
+        }
         let node = Node { line, content };
         // The parser numbers anchors from 1.
         if anchor != 0 {
@@ -196,6 +247,7 @@ impl<'a> Loader<'a> {
         // A map's own keys take precedence, and then earlier maps (https://yaml.org/type/merge.html).
         merged.retain(|entry| keys.insert(entry.key.clone()));
         entries.append(&mut merged);
+        entries.shrink_to_fit();
         Ok(entries)
     }
 }
@@ -227,6 +279,14 @@ fn copy(node: &Node, depth: usize, line: usize, copied_bytes: &mut usize) -> Res
         ));
     }
     Ok(node.clone())
+}
+
+pub(crate) fn too_large(line: usize, what: &str) -> Mistake {
+    Mistake::new(
+        line,
+        format!("the file has {what}"),
+        "split it into several files",
+    )
 }
 
 fn too_deep(line: usize) -> Mistake {

@@ -8,15 +8,16 @@ use godwit_system::size::Size;
 use serde_json::{Map, Value};
 
 use self::Shape::{Flag, Labels, List, Nested, Number, OneOf, Reference, Removable, Text, Word};
-use super::yaml::{Content, Entry, Mistake, Node};
+use crate::unused::Unused;
+use crate::yaml::{Content, Entry, Mistake, Node};
 
 /// The fields of an object, or of a part of it.
-pub(super) struct Record {
+pub(crate) struct Record {
     required: &'static [&'static str],
     /// A name that ends in `_bytes` may be written without that.
     fields: &'static [(&'static str, Shape)],
     /// What the API reports, and a file cannot set.
-    ignored: &'static [&'static str],
+    pub(crate) ignored: &'static [&'static str],
 }
 
 #[derive(Clone, Copy)]
@@ -60,7 +61,7 @@ const SLOT: Shape = Number(1, 31);
 /// Fields that every kind of object may have, which are not compared.
 const METADATA: [&str; 5] = ["kind", "id", "revision", "created", "stale"];
 
-pub(super) const PROJECT: Record = Record {
+pub(crate) const PROJECT: Record = Record {
     required: &["name"],
     fields: &[("name", Text), ("quota", Nested(&QUOTA))],
     ignored: &["used"],
@@ -76,7 +77,7 @@ const QUOTA: Record = record(
     ],
 );
 
-pub(super) const NETWORK: Record = Record {
+pub(crate) const NETWORK: Record = Record {
     required: &["name"],
     fields: &[
         ("name", Text),
@@ -88,7 +89,7 @@ pub(super) const NETWORK: Record = Record {
     ignored: &["nodes"],
 };
 
-pub(super) const SECURITY_GROUP: Record = record(
+pub(crate) const SECURITY_GROUP: Record = record(
     &["name"],
     &[
         ("name", Text),
@@ -98,7 +99,7 @@ pub(super) const SECURITY_GROUP: Record = record(
     ],
 );
 
-pub(super) const RULE: Record = record(
+pub(crate) const RULE: Record = record(
     &["name"],
     &[
         ("name", Text),
@@ -121,17 +122,18 @@ const SCOPE: Record = record(&["scope"], &[("scope", Word(&["node", "failure-dom
 const PREFERRED: Record = record(&[], &[("preferred", Nested(&WEIGHT))]);
 const WEIGHT: Record = record(&["weight"], &[("weight", Number(1, 100))]);
 
-pub(super) const POOL: Record = record(
-    &["name"],
-    &[
+pub(crate) const POOL: Record = Record {
+    required: &["name"],
+    fields: &[
         ("name", Text),
         ("path", Text),
         ("size_bytes", Shape::Size),
         ("direct_io", Flag),
     ],
-);
+    ignored: &["nodes", "status"],
+};
 
-pub(super) const VOLUME: Record = Record {
+pub(crate) const VOLUME: Record = Record {
     required: &["name"],
     fields: &[
         ("name", Text),
@@ -165,7 +167,7 @@ const SEED: Record = record(
     ],
 );
 
-pub(super) const VM: Record = Record {
+pub(crate) const VM: Record = Record {
     required: &["name"],
     fields: &[
         ("name", Text),
@@ -276,19 +278,26 @@ const TUNING: Record = record(
 const NAMED: Record = record(&[], &[("id", Text), ("name", Text)]);
 
 /// The line of each field of an object, by its path, such as `disks[0].volume`.
-pub(super) type Lines = BTreeMap<String, usize>;
+pub(crate) type Lines = BTreeMap<String, usize>;
+
+/// What reading an object finds besides its values.
+#[derive(Default)]
+pub(crate) struct Reading {
+    pub(crate) lines: Lines,
+    pub(crate) unused: Vec<Unused>,
+}
 
 impl Record {
     /// Whether this is one of its fields.
-    pub(super) fn knows(&self, key: &str) -> bool {
+    pub(crate) fn knows(&self, key: &str) -> bool {
         self.field(key).is_some() || self.ignored.contains(&key)
     }
 
     /// The fields that an object sets.
-    pub(super) fn read(&self, object: &Node) -> Result<(Map<String, Value>, Lines), Mistake> {
-        let mut lines = Lines::new();
-        let fields = self.convert(object, "", object.line, &mut lines)?;
-        Ok((fields, lines))
+    pub(crate) fn read(&self, object: &Node) -> Result<(Map<String, Value>, Reading), Mistake> {
+        let mut reading = Reading::default();
+        let fields = self.convert(object, "", object.line, &mut reading)?;
+        Ok((fields, reading))
     }
 
     fn field(&self, key: &str) -> Option<(&'static str, Shape)> {
@@ -305,7 +314,7 @@ impl Record {
         node: &Node,
         path: &str,
         line: usize,
-        lines: &mut Lines,
+        reading: &mut Reading,
     ) -> Result<Map<String, Value>, Mistake> {
         let choices = || format!("the fields are {}", self.names().join(", "));
         let Content::Map(entries) = &node.content else {
@@ -322,14 +331,22 @@ impl Record {
         let mut fields = Map::new();
         for Entry { key, line, value } in entries {
             let key = key.as_str();
-            if self.ignored.contains(&key) || path.is_empty() && METADATA.contains(&key) {
+            if self.ignored.contains(&key) {
+                reading.lines.insert(path_of(key), *line);
+                reading.unused.push(Unused {
+                    path: path_of(key),
+                    is_status: true,
+                });
+                continue;
+            }
+            if path.is_empty() && METADATA.contains(&key) {
                 continue;
             }
             let Some((name, shape)) = self.field(key) else {
                 let text = format!("unknown field {:?}", path_of(key));
                 return Err(Mistake::new(*line, text, choices()));
             };
-            if lines.insert(path_of(name), *line).is_some() {
+            if reading.lines.insert(path_of(name), *line).is_some() {
                 let text = format!("duplicate field {:?}", path_of(name));
                 return Err(Mistake::new(
                     *line,
@@ -340,8 +357,13 @@ impl Record {
             if !value.is_null() || matches!(shape, Removable(_)) {
                 fields.insert(
                     name.into(),
-                    shape.convert(value, &path_of(name), *line, lines)?,
+                    shape.convert(value, &path_of(name), *line, reading)?,
                 );
+            } else {
+                reading.unused.push(Unused {
+                    path: path_of(name),
+                    is_status: false,
+                });
             }
         }
         match self
@@ -366,7 +388,7 @@ impl Shape {
         node: &Node,
         path: &str,
         line: usize,
-        lines: &mut Lines,
+        reading: &mut Reading,
     ) -> Result<Value, Mistake> {
         let wrong = |expected: &str| {
             Mistake::new(
@@ -379,9 +401,9 @@ impl Shape {
             // A forgotten value must not lift a quota.
             (Removable(_), _) if node.is_blank() => Err(wrong("a value, or null to remove it")),
             (Removable(_), _) if node.is_null() => Ok(Value::Null),
-            (Removable(shape), _) => shape.convert(node, path, line, lines),
+            (Removable(shape), _) => shape.convert(node, path, line, reading),
             (Reference, Content::Map(_)) => {
-                let mut named = NAMED.convert(node, path, line, lines)?;
+                let mut named = NAMED.convert(node, path, line, reading)?;
                 // The name, because that is what a person edits, and what another cluster has too.
                 let found = named.remove("name").or_else(|| named.remove("id"));
                 found.ok_or_else(|| wrong("a name or an ID"))
@@ -426,14 +448,14 @@ impl Shape {
                 let mut labels = Map::new();
                 for Entry { key, line, value } in entries {
                     let path = format!("{path}.{key}");
-                    let value = shape.convert(value, &path, *line, lines)?;
+                    let value = shape.convert(value, &path, *line, reading)?;
                     if key.is_empty() || !is_label(key) || !value.as_str().is_none_or(is_label) {
                         let fix = format!(
                             "use at most {MAX_LABEL_BYTES} of A-Z, a-z, 0-9 and -_./ for its key and its value"
                         );
                         return Err(Mistake::new(*line, format!("invalid label {path:?}"), fix));
                     }
-                    lines.insert(path, *line);
+                    reading.lines.insert(path, *line);
                     labels.insert(key.clone(), value);
                 }
                 Ok(Value::Object(labels))
@@ -443,20 +465,20 @@ impl Shape {
                 .iter()
                 .enumerate()
                 .map(|(index, item)| {
-                    shape.convert(item, &format!("{path}[{index}]"), item.line, lines)
+                    shape.convert(item, &format!("{path}[{index}]"), item.line, reading)
                 })
                 .collect(),
             (List(_), _) => Err(wrong("a list")),
-            (Nested(record), _) => record.convert(node, path, line, lines).map(Value::Object),
+            (Nested(record), _) => record.convert(node, path, line, reading).map(Value::Object),
             (OneOf(words, record), _) => {
                 let choices = || wrong(&[words, record.names().as_slice()].concat().join(" or "));
                 let chosen = match node.text() {
                     Some(word) if words.contains(&word) => return Ok(word.into()),
                     Some(word) if record.knows(word) => {
-                        record.convert(&with_defaults(word, line), path, line, lines)?
+                        record.convert(&with_defaults(word, line), path, line, reading)?
                     }
                     Some(_) => return Err(choices()),
-                    None => record.convert(node, path, line, lines)?,
+                    None => record.convert(node, path, line, reading)?,
                 };
                 match chosen.len() {
                     1 => Ok(Value::Object(chosen)),

@@ -5,23 +5,25 @@ use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use serde_json::json;
 
-use super::super::resource::DEFAULT;
-use super::change::{Change, Placement, Step};
-use super::manifest::{Kind, Object, VolumeSpec};
-use super::plan::Context;
+use crate::change::{Change, Placement, Step};
+use crate::manifest::{Kind, Object, Spec, VolumeSpec};
+use crate::plan::Context;
+use crate::unused::exported_replicas;
 
+/// The pool that a new cluster has.
+pub(crate) const DEFAULT: &str = "default";
 const SECTOR_BYTES: u64 = 512;
 
 /// The VM that a file gives a volume to.
-pub(super) struct Owner {
+pub(crate) struct Owner {
     /// The VM's position in the files.
-    pub(super) position: usize,
+    pub(crate) position: usize,
     /// The name of the node that has the VM's local disks, or will. Otherwise the scheduler is asked about `request`.
-    pub(super) node: Option<String>,
-    pub(super) request: CreateGuest,
+    pub(crate) node: Option<String>,
+    pub(crate) request: CreateGuest,
 }
 
-pub(super) fn plan<'a>(
+pub(crate) fn plan<'a>(
     context: &Context<'_>,
     object: &'a Object,
     spec: &VolumeSpec,
@@ -90,16 +92,24 @@ fn create<'a>(
     owner: Option<&Owner>,
 ) -> Result<Change<'a>, CodedError> {
     let named = spec.pool.as_deref().unwrap_or(DEFAULT);
-    let is_new = context.declared(Kind::Pool, named).is_some()
-        && context.current.pools.named(named).is_none();
-    let (pool, kind, nodes) = match is_new {
-        true => (named, PoolKind::Local, context.current.nodes.items()),
-        false => pool(context, object, spec).map(|pool| (&*pool.name, pool.kind, &*pool.nodes))?,
+    let new = context
+        .declared(Kind::Pool, named)
+        .filter(|_| context.current.pools.named(named).is_none());
+    let (pool, kind, nodes) = match new.map(|pool| &pool.spec) {
+        Some(Spec::Pool(new)) => (
+            named,
+            new.kind.unwrap_or(PoolKind::Local),
+            context.current.nodes.items(),
+        ),
+        _ => pool(context, object, spec).map(|pool| (&*pool.name, pool.kind, &*pool.nodes))?,
     };
     let mut request = CreateVolume {
         image: content(context, object, spec)?,
         seed: spec.seed.clone(),
-        replicas: spec.replicas.filter(|replicas| *replicas > 1),
+        replicas: spec
+            .replicas
+            .or_else(|| exported_replicas(context.current, object, spec))
+            .filter(|replicas| *replicas > 1),
         ..CreateVolume::new(&object.name, pool, spec.size_bytes.unwrap_or(0))
     };
     let own_node = context

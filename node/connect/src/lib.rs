@@ -3,6 +3,8 @@
 //! Each comes from the first of these that has it: the options, the context of `--context`, the environment, and the
 //! current context. A context counts only if it provides the address, so its credential never goes anywhere else.
 
+pub mod context_file;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
@@ -15,38 +17,43 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::encoding;
 use serde::{Deserialize, Serialize};
 
-use super::context_file::{self, ContextFile};
-use super::session::{default_socket, local_endpoint};
+use self::context_file::ContextFile;
 
 /// Enough for a token in UTF-16, with blank lines around it.
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
 /// What the options, the environment or a context say about the connection.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Settings {
+pub struct Settings {
+    /// A node's URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) api: Option<String>,
+    pub api: Option<String>,
+    /// The local daemon's socket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) socket: Option<PathBuf>,
+    pub socket: Option<PathBuf>,
+    /// A file with a client certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) identity: Option<PathBuf>,
+    pub identity: Option<PathBuf>,
+    /// A file with an API token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) token_file: Option<PathBuf>,
-    /// Only the environment has the token itself.
+    pub token_file: Option<PathBuf>,
+    /// The token itself, which a context never has.
     #[serde(skip)]
-    pub(super) token: Option<Result<ApiToken, CodedError>>,
+    pub token: Option<Result<ApiToken, CodedError>>,
+    /// The project to which requests are confined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) project: Option<String>,
+    pub project: Option<String>,
 }
 
 /// How a command reaches its daemon.
 #[derive(Clone, Debug)]
-pub(super) struct Connection {
+pub struct Connection {
     /// Without it, the socket is used.
     api: Option<String>,
     socket: PathBuf,
     credential: Option<Credential>,
-    pub(super) project: Option<String>,
+    /// The project to which requests are confined.
+    pub project: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -57,8 +64,16 @@ enum Credential {
 }
 
 impl Settings {
-    pub(super) const fn has_address(&self) -> bool {
+    /// Whether they name a daemon.
+    pub const fn has_address(&self) -> bool {
         self.api.is_some() || self.socket.is_some()
+    }
+
+    /// The same settings with an API token. If it is invalid, [`Connection::choose`] fails.
+    #[must_use]
+    pub fn with_token(self, text: &str) -> Self {
+        let token = Some(text.parse::<ApiToken>().map_err(|error| error.coded()));
+        Self { token, ..self }
     }
 
     fn from_environment() -> Self {
@@ -93,7 +108,7 @@ impl Settings {
 
 impl Connection {
     /// `context` is the value of `--context`. Unless a context is needed, their file is not read.
-    pub(super) fn choose(
+    pub fn choose(
         options: Settings,
         context: Option<&str>,
         follows_current: bool,
@@ -129,12 +144,18 @@ impl Connection {
     }
 
     /// Whether a token limits the rights that the socket would give.
-    pub(super) const fn has_local_token(&self) -> bool {
+    pub const fn has_local_token(&self) -> bool {
         self.api.is_none() && self.credential.is_some()
     }
 
-    pub(super) fn client(&self) -> Result<Client, CodedError> {
-        let client = Client::new(self.endpoint()?).with_project(self.project.as_deref());
+    /// A new client.
+    pub fn client(&self) -> Result<Client, CodedError> {
+        self.client_with(Endpoint::socket)
+    }
+
+    /// As [`Self::client`], with the function that creates the endpoint of a socket.
+    pub fn client_with(&self, local: fn(PathBuf) -> Endpoint) -> Result<Client, CodedError> {
+        let client = Client::new(self.endpoint(local)?).with_project(self.project.as_deref());
         Ok(match &self.credential {
             Some(Credential::Token(token, _)) => client.with_token(&token.to_text()),
             _ => client,
@@ -142,7 +163,7 @@ impl Connection {
     }
 
     /// The environment variables that select this connection. An empty one overrides what would be inherited.
-    pub(super) fn variables(&self) -> Vec<(&'static str, OsString)> {
+    pub fn variables(&self) -> Vec<(&'static str, OsString)> {
         let [mut identity, mut token_file, mut token] = <[OsString; 3]>::default();
         match &self.credential {
             Some(Credential::Identity(path)) => identity = path.into(),
@@ -161,9 +182,9 @@ impl Connection {
         ]
     }
 
-    fn endpoint(&self) -> Result<Endpoint, CodedError> {
+    fn endpoint(&self, local: fn(PathBuf) -> Endpoint) -> Result<Endpoint, CodedError> {
         let Some(api) = &self.api else {
-            return Ok(local_endpoint(self.socket.clone()));
+            return Ok(local(self.socket.clone()));
         };
         let credential = self
             .credential
@@ -202,19 +223,32 @@ impl Connection {
     }
 }
 
+/// The path of the daemon's socket when no option names one.
+pub fn default_socket() -> PathBuf {
+    let named = std::env::var_os("GODWIT_SOCKET").map(PathBuf::from);
+    named.unwrap_or_else(|| {
+        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+        let own = own.filter(|_| !rustix::process::geteuid().is_root());
+        let base = own.unwrap_or_else(|| PathBuf::from("/run"));
+        base.join("godwit/godwit.sock")
+    })
+}
+
 /// An environment variable, unless it is empty.
-pub(super) fn variable(name: &str) -> Option<String> {
+fn variable(name: &str) -> Option<String> {
     let value = std::env::var_os(name).filter(|value| !value.is_empty());
     value.map(|value| value.to_string_lossy().into_owned())
 }
 
-pub(super) fn needs_credential(api: &str) -> CodedError {
+/// The error for a URL without a credential.
+pub fn needs_credential(api: &str) -> CodedError {
     let text = format!("{api} requires an API token or a client certificate");
     CodedError::new(ErrorCode::Usage, text)
         .with_fix("use --token-file or --identity with a file from `godwit identity create`")
 }
 
-pub(super) fn read_token(path: &Path) -> Result<ApiToken, CodedError> {
+/// Reads a file with an API token.
+pub fn read_token(path: &Path) -> Result<ApiToken, CodedError> {
     // The error below would repeat it.
     if path.to_string_lossy().starts_with(ApiToken::PREFIX) {
         let text = "the name of the token file is a token";

@@ -1,27 +1,4 @@
 //! `godwit apply`: makes the cluster match the objects in YAML or JSON files.
-//!
-//! ```text
-//! yaml -> schema -> manifest \
-//!                             plan (pure) -> changes -> execute
-//!                    current /
-//! ```
-//!
-//! No state is kept between runs. Every plan starts from what the cluster has, so a second run finishes an interrupted one.
-
-mod change;
-mod current;
-mod execute;
-mod manifest;
-mod plan;
-mod plan_devices;
-mod plan_pool;
-mod plan_settings;
-mod plan_vm;
-mod plan_volume;
-mod schema;
-#[cfg(test)]
-mod tests;
-mod yaml;
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -29,14 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use godwit_proto::cluster::project_name;
+use godwit_apply::{Applier, Change, Event, Object};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
-use self::change::Change;
-use self::current::Current;
-use self::execute::Executor;
-use self::manifest::Object;
 use super::session::{Reach, Session};
 
 /// Enough for an export of tens of thousands of VMs. A disk image that is named by mistake is not read to its end.
@@ -75,33 +48,28 @@ impl Apply {
     }
 
     fn apply(&self, session: &Session) -> Result<(), CodedError> {
-        let confined = session.confined_to()?;
-        let objects = self.objects(confined.as_deref().unwrap_or(project_name::DEFAULT))?;
-        let current = Current::read(session, &objects)?;
-        let changes = plan::plan(&objects, &current, confined.as_deref())?;
-        changes
-            .iter()
-            .try_for_each(|change| self.validate(session, change))?;
-
-        let mut executor = Executor::new(session);
-        for (done, change) in changes.iter().enumerate() {
-            if !self.dry_run
-                && let Err(error) = executor.apply(change)
-            {
-                let total = changes.len();
-                session.output.say(&format!(
-                    "applied {done} of {total} changes; run the command again to continue"
-                ));
-                return Err(about(change.object, error));
-            }
-            if session.output.is_for_people() {
+        let report = |event: Event<'_>| match event {
+            Event::Warning(text) => session.warn(&[text.into()]),
+            Event::Progress(text) => session.output.say(text),
+            Event::Applied(change) if session.output.is_for_people() => {
                 // A reader that has gone must not end the apply half way.
                 let _ = writeln!(io::stdout(), "{change}");
             }
+            Event::Applied(_) => {}
+        };
+        let applier = Applier::new(session.client.clone(), session.confined_to()?, &report)
+            .stale(session.stale);
+        let objects = self.objects(&applier)?;
+        let plan = applier.plan(&objects)?;
+        let changes = plan.changes();
+        if self.dry_run {
+            session.warn(plan.caveats());
+            changes.iter().map(Event::Applied).for_each(report);
+        } else {
+            applier.execute(&plan)?;
         }
-        executor.finish()?;
 
-        let created = changes.iter().filter(|change| change.id.is_none()).count();
+        let created = changes.iter().filter(|change| change.is_creation()).count();
         let (updated, unchanged) = (changes.len() - created, objects.len() - changes.len());
         let summary = match self.dry_run {
             true => format!("{created} to create, {updated} to update, {unchanged} unchanged"),
@@ -114,7 +82,7 @@ impl Apply {
         )
     }
 
-    fn objects(&self, project: &str) -> Result<Vec<Object>, CodedError> {
+    fn objects(&self, applier: &Applier<'_>) -> Result<Vec<Object>, CodedError> {
         let mut objects = Vec::new();
         for path in &self.files {
             let (name, bytes) = match path == Path::new("-") {
@@ -132,30 +100,9 @@ impl Apply {
                         .with_fix("describe an object in it, as `godwit vm show VM -o yaml` does"),
                 );
             }
-            objects.extend(manifest::parse(&name, &bytes, project)?);
+            objects.extend(applier.parse(&name, &bytes)?);
         }
         Ok(objects)
-    }
-
-    /// Has the daemon check a VM's settings by its own rules, before anything is written.
-    fn validate(&self, session: &Session, change: &Change<'_>) -> Result<(), CodedError> {
-        let Some(probe) = &change.probe else {
-            return Ok(());
-        };
-        match session.fetch(session.client.explain_new_guest(probe).raw()) {
-            // A viewer may see the differences, but may not ask about new VMs.
-            Err(error) if self.dry_run && error.code() == ErrorCode::Denied => {
-                session.warn(&[format!(
-                    "{} was not validated: {}",
-                    change.object.title(),
-                    error.message
-                )]);
-                Ok(())
-            }
-            result => result
-                .map(drop)
-                .map_err(|error| about(change.object, error)),
-        }
     }
 }
 
@@ -168,12 +115,4 @@ fn read(source: impl Read) -> io::Result<Vec<u8>> {
         ))),
         false => Ok(bytes),
     }
-}
-
-fn about(object: &Object, error: CodedError) -> CodedError {
-    error.causing(format!(
-        "{}: cannot apply {}",
-        object.place("name"),
-        object.title()
-    ))
 }

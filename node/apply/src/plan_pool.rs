@@ -1,14 +1,14 @@
-//! Compares a local pool with its description.
+//! Compares a pool with its description.
 
 use godwit_control_plane::state::check_pool_size;
 use godwit_proto::api::{CreatePoolWithOptions, PoolKind, SetPool};
 use godwit_proto::codes::CodedError;
 
-use super::change::{Change, Step};
-use super::current::Current;
-use super::manifest::{Object, PoolSpec};
+use crate::change::{Change, Step};
+use crate::current::Current;
+use crate::manifest::{Object, PoolSpec};
 
-pub(super) fn plan<'a>(
+pub(crate) fn plan<'a>(
     current: &Current,
     object: &'a Object,
     spec: &PoolSpec,
@@ -16,7 +16,16 @@ pub(super) fn plan<'a>(
     if let Some(Err(error)) = spec.size_bytes.map(check_pool_size) {
         return Err(object.error("size_bytes", &error.message, "correct the size"));
     }
+    let kind = spec.kind.unwrap_or(PoolKind::Local);
     let Some(existing) = current.pools.existing(object)? else {
+        if kind == PoolKind::Rbd {
+            let fix = "create it with `godwit pool create` first";
+            return Err(object.error(
+                "name",
+                "a new RBD pool needs a key, which files do not have",
+                fix,
+            ));
+        }
         if spec.path.is_some() == spec.size_bytes.is_some() {
             return Err(object.error(
                 "name",
@@ -26,7 +35,7 @@ pub(super) fn plan<'a>(
         }
         let request = CreatePoolWithOptions {
             name: object.name.clone(),
-            kind: PoolKind::Local,
+            kind,
             path: spec.path.clone().unwrap_or_default(),
             rbd_pool: None,
             ceph: None,
@@ -39,7 +48,7 @@ pub(super) fn plan<'a>(
         ));
     };
     let mut change = Change::update(object, &existing.id);
-    change.keep("kind", &PoolKind::Local, &existing.kind)?;
+    change.keep("kind", &kind, &existing.kind)?;
     change.keep("path", &spec.path, &existing.path)?;
     let reached = existing
         .status

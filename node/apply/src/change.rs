@@ -12,34 +12,41 @@ use godwit_proto::codes::CodedError;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::manifest::{LabelChanges, Object};
+use crate::manifest::{LabelChanges, Object};
 
-pub(super) struct Change<'a> {
-    pub(super) object: &'a Object,
+/// The creation or the update of one object.
+pub struct Change<'a> {
+    /// The position in the files, from 1, of the VM that the object is or belongs to. Otherwise 0.
+    pub(crate) position: usize,
+    pub(crate) object: &'a Object,
     /// The object's ID, if it exists.
-    pub(super) id: Option<String>,
-    pub(super) differences: Vec<Difference>,
-    pub(super) steps: Vec<Step>,
-    /// A VM with the resulting settings, which the daemon can validate without creating it.
-    pub(super) probe: Option<CreateGuest>,
+    pub(crate) id: Option<String>,
+    pub(crate) differences: Vec<Difference>,
+    pub(crate) steps: Vec<Step>,
+    /// A VM with the resulting settings, which a daemon without dry runs can validate.
+    pub(crate) probe: Option<CreateGuest>,
 }
 
 /// A field that changes. Null is a value that is not set.
 #[derive(Debug, Serialize)]
-pub(super) struct Difference {
-    pub(super) field: String,
-    pub(super) from: Value,
-    pub(super) to: Value,
+pub(crate) struct Difference {
+    pub(crate) field: String,
+    pub(crate) from: Value,
+    pub(crate) to: Value,
 }
 
-/// One request. None deletes or detaches anything.
+/// One request. None deletes or detaches anything of the user's.
 #[derive(Debug, PartialEq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     CreateProject(CreateProject),
     SetQuota(Quota),
     CreateNetwork(CreateNetwork),
     CreateSecurityGroup(CreateSecurityGroup),
     SetSecurityGroup(SetSecurityGroup),
+    /// Gives a security group the rules that had to wait for the new labels.
+    CompleteRules(Vec<String>),
+    /// Deletes the temporary copy of a security group.
+    DeleteCopy(String),
     CreateRule(CreateRule),
     CreatePool(Box<CreatePoolWithOptions>),
     SetPool(SetPool),
@@ -64,7 +71,7 @@ pub(super) enum Step {
 
 /// The node of a new volume.
 #[derive(Debug, PartialEq)]
-pub(super) enum Placement {
+pub(crate) enum Placement {
     /// The request has it, or the pool is shared.
     Given,
     /// The node that the command is connected to.
@@ -74,7 +81,7 @@ pub(super) enum Placement {
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn creation(object: &'a Object, step: Step) -> Self {
+    pub(crate) fn creation(object: &'a Object, step: Step) -> Self {
         let differences = object.fields.iter().map(|(field, value)| Difference {
             field: field.clone(),
             from: Value::Null,
@@ -85,6 +92,7 @@ impl<'a> Change<'a> {
         });
         Self {
             object,
+            position: 0,
             id: None,
             differences: differences.collect(),
             steps: vec![step],
@@ -93,9 +101,10 @@ impl<'a> Change<'a> {
     }
 
     /// No change yet of the object with this ID.
-    pub(super) fn update(object: &'a Object, id: &str) -> Self {
+    pub(crate) fn update(object: &'a Object, id: &str) -> Self {
         Self {
             object,
+            position: 0,
             id: Some(id.into()),
             differences: Vec::new(),
             steps: Vec::new(),
@@ -103,7 +112,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    pub(super) fn note(&mut self, field: &str, from: &impl Serialize, to: &impl Serialize) {
+    pub(crate) fn note(&mut self, field: &str, from: &impl Serialize, to: &impl Serialize) {
         self.differences.push(Difference {
             field: field.into(),
             from: json!(from),
@@ -112,7 +121,7 @@ impl<'a> Change<'a> {
     }
 
     /// Notes and returns the `wanted` value, if there is one and it differs.
-    pub(super) fn compare<T: Serialize + PartialEq>(
+    pub(crate) fn compare<T: Serialize + PartialEq>(
         &mut self,
         field: &str,
         wanted: Option<T>,
@@ -124,7 +133,7 @@ impl<'a> Change<'a> {
     }
 
     /// Rejects another value for a field that is set at creation.
-    pub(super) fn keep(
+    pub(crate) fn keep(
         &self,
         field: &str,
         wanted: &impl Serialize,
@@ -143,8 +152,15 @@ impl<'a> Change<'a> {
         Err(self.object.error(field, &text, fix))
     }
 
+    /// Whether the object does not exist yet.
+    #[must_use]
+    pub const fn is_creation(&self) -> bool {
+        self.id.is_none()
+    }
+
     /// The output for programs.
-    pub(super) fn document(&self) -> Value {
+    #[must_use]
+    pub fn document(&self) -> Value {
         let action = if self.id.is_some() {
             "update"
         } else {

@@ -4,30 +4,35 @@ use std::collections::HashMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_client::{Call, StopMode};
+use godwit_client::{Call, Client, StopMode, is_transient};
+use godwit_control_plane::grace;
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, MigrateGuest, Migration,
-    MigrationPhase, Named, Network, PendingStatus, Pool, ResizeVolume, SetPolicy, StartGuest,
-    Written,
+    MigrationPhase, Named, Network, PendingStatus, Pool, ResizeVolume, SecurityGroup, SetPolicy,
+    SetSecurityGroup, StartGuest, Written,
 };
+use godwit_proto::cluster::released_text;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use serde::de::DeserializeOwned;
 
-use super::super::pool_status::await_files;
-use super::super::resource::await_nodes;
-use super::super::session::{LOOK_EVERY, Session};
-use super::super::vm::grace_of;
-use super::super::volume::LONGEST_COPY;
-use super::change::{Change, Placement, Step};
-use super::manifest::LabelChanges;
-use super::plan_vm::merged;
+use crate::applier::Applier;
+use crate::change::{Change, Placement, Step};
+use crate::discovery::{await_files, await_nodes};
+use crate::manifest::LabelChanges;
+use crate::plan_vm::merged;
 
 /// How long a VM may take to start, stop or change, beyond its grace period. Migrations have their own limits.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often to merge labels with a VM that keeps changing.
-const MAX_TRIES: u32 = 8;
+/// How often to send a change of a VM that others keep changing.
+const MAX_TRIES: u32 = 32;
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a wait tolerates an election, or a restart of the daemon.
+const MAX_INTERRUPTION: Duration = Duration::from_secs(30);
+/// A node may have to fetch a large image for a new volume.
+const LONGEST_COPY: Duration = Duration::from_hours(6);
 
-pub(super) struct Executor<'a> {
-    session: &'a Session,
+pub(crate) struct Executor<'a> {
+    applier: &'a Applier<'a>,
     /// The node that the scheduler has chosen for the volumes of each VM.
     homes: HashMap<String, String>,
     /// The VMs that were started. They boot concurrently, and are awaited at the end.
@@ -35,25 +40,24 @@ pub(super) struct Executor<'a> {
 }
 
 impl<'a> Executor<'a> {
-    pub(super) fn new(session: &'a Session) -> Self {
+    pub(crate) fn new(applier: &'a Applier<'a>) -> Self {
         Self {
-            session,
+            applier,
             homes: HashMap::new(),
             started: Vec::new(),
         }
     }
 
-    pub(super) fn apply(&mut self, change: &Change<'_>) -> Result<(), CodedError> {
+    /// Takes the step of `change` with this index.
+    pub(crate) fn apply(&mut self, change: &Change<'_>, step: usize) -> Result<(), CodedError> {
         // The name may go to another object meanwhile.
         let target = change.id.as_ref().unwrap_or(&change.object.name);
-        change
-            .steps
-            .iter()
-            .try_for_each(|step| self.step(target, step))
+        self.step(target, &change.steps[step])
+            .map_err(|error| change.object.failed(error))
     }
 
     /// Waits until the VMs that were started run.
-    pub(super) fn finish(&self) -> Result<(), CodedError> {
+    pub(crate) fn finish(&self) -> Result<(), CodedError> {
         for vm in &self.started {
             let vm = self.settle(vm)?;
             if let Some(failure) = vm.failure {
@@ -66,33 +70,52 @@ impl<'a> Executor<'a> {
     }
 
     fn step(&mut self, target: &str, step: &Step) -> Result<(), CodedError> {
-        let session = self.session;
-        let client = &session.client;
+        let applier = self.applier;
+        // Files for earlier releases must still apply. The plan has warned about each VM that they leave without a group.
+        let client = &applier.client.allowing_open(true);
         match step {
+            // No node reports to a dry run.
+            Step::CreateNetwork(request) if client.is_dry_run() => {
+                self.send(client.create(request))
+            }
+            Step::CreatePool(request) if client.is_dry_run() => {
+                self.send(client.create(&**request))
+            }
+            Step::SetPool(request) if client.is_dry_run() => {
+                self.send(client.set_pool_options(target, request))
+            }
             Step::CreateProject(request) => self.send(client.create(request)),
             Step::SetQuota(quota) => self.send(client.set_quota(target, quota)),
             Step::CreateNetwork(request) => {
                 self.send(client.create(request))?;
-                await_nodes::<Network>(session, target, |network| network.nodes.len());
+                await_nodes::<Network>(client, target, |network| network.nodes.len());
                 Ok(())
             }
             Step::CreateSecurityGroup(request) => self.send(client.create(request)),
             Step::SetSecurityGroup(request) => {
                 self.send(client.set_security_group(target, request))
             }
+            Step::CompleteRules(rules) => {
+                let request = SetSecurityGroup {
+                    rules: Some(rules.clone()),
+                    ..SetSecurityGroup::default()
+                };
+                self.send(client.set_security_group(target, &request))
+            }
+            Step::DeleteCopy(name) => self.send(client.delete::<SecurityGroup>(name)),
             Step::CreateRule(request) => self.send(client.create(request)),
             Step::CreatePool(request) => {
                 self.send(client.create(&**request))?;
-                await_nodes::<Pool>(session, target, |pool| pool.nodes.len());
+                await_nodes::<Pool>(client, target, |pool| pool.nodes.len());
                 request
                     .size_bytes
-                    .map_or(Ok(()), |_| await_files(session, target))
+                    .map_or(Ok(()), |_| await_files(client, target))
             }
             Step::SetPool(request) => {
                 self.send(client.set_pool_options(target, request))?;
                 request
                     .size_bytes
-                    .map_or(Ok(()), |_| await_files(session, target))
+                    .map_or(Ok(()), |_| await_files(client, target))
             }
             Step::CreateVolume(request, placement) => self.create_volume(request, placement),
             Step::Grow(size, vm) => {
@@ -114,7 +137,7 @@ impl<'a> Executor<'a> {
                 self.send(client.stop_guest(target, StopMode::Graceful(None)))?;
                 self.settle(target).map(drop)
             }
-            Step::SetPolicy(labels, failover) => self.set_policy(target, labels, *failover),
+            Step::SetPolicy(labels, failover) => self.set_policy(client, target, labels, *failover),
             Step::SetTuning(request) => self.send(client.set_guest_tuning(target, request)),
             Step::Protect(is_on) => self.send(client.set_delete_protection(target, *is_on)),
             Step::Migrate(node) => self.migrate(target, node),
@@ -135,13 +158,55 @@ impl<'a> Executor<'a> {
     }
 
     fn send<T>(&self, call: Call<Written<T>>) -> Result<(), CodedError> {
-        self.session.change(call).map(drop)
+        let written = call.parse_as::<Written<serde_json::Value>>().wait()?;
+        written
+            .warnings
+            .iter()
+            .for_each(|text| self.applier.warn(text));
+        Ok(())
+    }
+
+    /// Reads the progress of work that continues while the cluster is unavailable.
+    fn poll<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<T, CodedError> {
+        let deadline = Instant::now() + MAX_INTERRUPTION;
+        loop {
+            match call.wait() {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    thread::sleep(POLL_INTERVAL);
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// What a dry run does not finish instantly, it never does.
+    fn pause(&self) -> Result<(), CodedError> {
+        if self.applier.client.is_dry_run() {
+            let text = "the VM is waiting for a node or a replica that is not ready";
+            return Err(CodedError::new(ErrorCode::TimedOut, text));
+        }
+        thread::sleep(POLL_INTERVAL);
+        Ok(())
     }
 
     /// Sends a change of a VM's hardware. An interrupted apply may have left the VM busy, so it waits before as well as after.
     fn plug<T>(&self, vm: &str, call: Call<Written<T>>) -> Result<(), CodedError> {
-        self.settle(vm)?;
-        self.send(call)?;
+        let call = call.parse_as::<Written<()>>();
+        let (mut seen, mut tries) = (self.settle(vm)?.revision, 1);
+        while let Err(error) = self.send(call.clone()) {
+            // Another client may have begun a change since.
+            let may_pass = matches!(error.code(), ErrorCode::WrongState | ErrorCode::Conflict)
+                && tries < MAX_TRIES;
+            let now = if may_pass {
+                self.settle(vm)?.revision
+            } else {
+                seen
+            };
+            if now == seen {
+                return Err(error);
+            }
+            (seen, tries) = (now, tries + 1);
+        }
         let Guest { name, pending, .. } = self.settle(vm)?;
         let Some(pending) = pending else {
             return Ok(());
@@ -153,7 +218,7 @@ impl<'a> Executor<'a> {
             return Err(CodedError::new(ErrorCode::Other, pending.reason).with_fix(fix));
         }
         let changes = pending.changes.join(", ");
-        self.session.output.say(&format!(
+        self.applier.say(&format!(
             "pending for VM {name}: {changes}; {}",
             pending.reason
         ));
@@ -162,10 +227,10 @@ impl<'a> Executor<'a> {
 
     /// Waits until a VM is not starting, stopping, migrating or changing.
     fn settle(&self, vm: &str) -> Result<Guest, CodedError> {
-        let show = self.session.client.show::<Guest>(vm);
+        let show = self.applier.client.show::<Guest>(vm);
         let mut since = Instant::now();
         loop {
-            let vm = self.session.poll(&show, || {})?;
+            let vm = self.poll(&show)?;
             let is_busy = vm.state == GuestState::Starting
                 || vm.rebooting
                 || (vm.intent == Intent::Stopped && vm.node.is_some())
@@ -177,33 +242,40 @@ impl<'a> Executor<'a> {
                 since = Instant::now();
             } else if !is_busy {
                 return Ok(vm);
-            } else if since.elapsed() > SETTLE_TIMEOUT + grace_of(&vm) {
+            } else if since.elapsed()
+                > SETTLE_TIMEOUT + grace::of_vm(&released_text::preferences(&vm))
+            {
                 let (name, seconds) = (&vm.name, since.elapsed().as_secs());
                 let text =
                     format!("VM {name} is still starting, stopping or changing after {seconds} s");
                 return Err(CodedError::new(ErrorCode::TimedOut, text)
                     .with_fix(format!("see `godwit vm show {name}`")));
             }
-            thread::sleep(LOOK_EVERY);
+            self.pause()?;
         }
     }
 
     /// The request replaces all labels, so those that the file does not name are sent as the VM has them now.
     fn set_policy(
         &self,
+        client: &Client,
         vm: &str,
         labels: &LabelChanges,
         failover: Option<Failover>,
     ) -> Result<(), CodedError> {
+        // The policy cannot change during a migration.
+        if failover.is_some() && client.show::<Guest>(vm).wait()?.moving.is_some() {
+            self.settle(vm)?;
+        }
         let mut tries = 1;
         loop {
-            let now: Guest = self.session.get(vm)?;
+            let now: Guest = client.show(vm).wait()?;
             let request = SetPolicy {
                 labels: Some(merged(now.labels, labels)),
                 failover,
                 revision: Some(now.revision),
             };
-            match self.send(self.session.client.set_guest_policy(vm, &request)) {
+            match self.send(client.set_guest_policy(vm, &request)) {
                 Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
                     tries += 1;
                 }
@@ -214,7 +286,10 @@ impl<'a> Executor<'a> {
 
     fn migrate(&self, vm: &str, node: &str) -> Result<(), CodedError> {
         // The migration of an interrupted apply continues without it.
-        match self.session.get::<Migration>(vm) {
+        match self
+            .applier
+            .fetch(self.applier.client.show::<Migration>(vm))
+        {
             Ok(latest) if !latest.phase.is_finished() => {
                 let ended = self.await_migration(&latest.id)?;
                 if ended.phase == MigrationPhase::Completed && ended.target.name == node {
@@ -228,14 +303,13 @@ impl<'a> Executor<'a> {
         if settled.node.is_some_and(|now| now.name == node) {
             return Ok(());
         }
-        self.session
-            .output
+        self.applier
             .say(&format!("migrating VM {} to node {node}", settled.name));
         let request = MigrateGuest {
             target: Some(node.into()),
             ..MigrateGuest::default()
         };
-        let id = self.session.client.migrate_guest(vm, &request).wait()?.id;
+        let id = self.applier.client.migrate_guest(vm, &request).wait()?.id;
         let ended = self.await_migration(&id)?;
         match (ended.phase, ended.failure) {
             (MigrationPhase::Completed, _) => self.settle(vm).map(drop),
@@ -248,13 +322,13 @@ impl<'a> Executor<'a> {
     }
 
     fn await_migration(&self, id: &str) -> Result<Migration, CodedError> {
-        let show = self.session.client.show::<Migration>(id);
+        let show = self.applier.client.show::<Migration>(id);
         loop {
-            let migration = self.session.poll(&show, || {})?;
+            let migration = self.poll(&show)?;
             if migration.phase.is_finished() {
                 return Ok(migration);
             }
-            thread::sleep(LOOK_EVERY);
+            self.pause()?;
         }
     }
 
@@ -263,25 +337,30 @@ impl<'a> Executor<'a> {
         request: &CreateVolume,
         placement: &Placement,
     ) -> Result<(), CodedError> {
-        let session = self.session;
+        let applier = self.applier;
         let node = match placement {
             Placement::Given => request.node.clone(),
-            Placement::Here => Some(session.fetch(session.client.cluster_status())?.node.id),
+            Placement::Here => Some(applier.fetch(applier.client.cluster_status())?.node.id),
             Placement::ForVm(vm, candidates) => Some(self.home(vm, candidates)?),
         };
         let request = CreateVolume {
             node,
             ..request.clone()
         };
-        self.send(session.client.with_timeout(LONGEST_COPY).create(&request))
+        self.send(applier.client.with_timeout(LONGEST_COPY).create(&request))?;
+        // Only now, because the real run does not repeat the attempts that a dry run has seen rejected.
+        if let (Placement::ForVm(vm, _), Some(node)) = (placement, request.node) {
+            self.homes.insert(vm.name.clone(), node);
+        }
+        Ok(())
     }
 
     /// The best of the `candidates` for a VM, which is the same for all of its volumes.
-    fn home(&mut self, vm: &CreateGuest, candidates: &[Named]) -> Result<String, CodedError> {
+    fn home(&self, vm: &CreateGuest, candidates: &[Named]) -> Result<String, CodedError> {
         if let Some(node) = self.homes.get(&vm.name) {
             return Ok(node.clone());
         }
-        let explained = self.session.client.explain_new_guest(vm).wait()?;
+        let explained = self.applier.client.explain_new_guest(vm).wait()?;
         let eligible = explained.nodes.iter().filter(|node| node.score.is_some());
         let mut ranked = explained
             .chosen
@@ -299,7 +378,6 @@ impl<'a> Executor<'a> {
             );
             return Err(error.with_fix("free capacity, or use another pool"));
         };
-        self.homes.insert(vm.name.clone(), node.clone());
         Ok(node.clone())
     }
 }

@@ -10,20 +10,22 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::encoding;
 use serde::{Deserialize, Serialize};
 
-use super::connection::{Settings, variable};
+use crate::{Settings, variable};
 
 /// The user's contexts.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct ContextFile {
+pub struct ContextFile {
+    /// The one chosen with `godwit context use`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) current: Option<String>,
+    pub current: Option<String>,
+    /// All of them, by name.
     #[serde(default)]
-    pub(super) contexts: BTreeMap<String, Settings>,
+    pub contexts: BTreeMap<String, Settings>,
 }
 
 impl ContextFile {
     /// A user without a home directory, or without access to it, has no contexts.
-    pub(super) fn load() -> Result<Self, CodedError> {
+    pub fn load() -> Result<Self, CodedError> {
         let Some(path) = path().ok().filter(|path| path.exists()) else {
             return Ok(Self::default());
         };
@@ -37,7 +39,7 @@ impl ContextFile {
     }
 
     /// Changes the file atomically, unless `change` fails.
-    pub(super) fn update(
+    pub fn update(
         change: impl FnOnce(&mut Self) -> Result<(), CodedError>,
     ) -> Result<(), CodedError> {
         let path = path()?;
@@ -65,11 +67,12 @@ impl ContextFile {
     }
 
     /// The name of the context that commands use by default.
-    pub(super) fn selected(&self) -> Option<String> {
+    pub fn selected(&self) -> Option<String> {
         variable("GODWIT_CONTEXT").or_else(|| self.current.clone())
     }
 
-    pub(super) fn named(&self, name: &str) -> Result<&Settings, CodedError> {
+    /// A context that can be used.
+    pub fn named(&self, name: &str) -> Result<&Settings, CodedError> {
         let context = self.contexts.get(name).ok_or_else(|| not_found(name))?;
         match context.has_address() {
             true => Ok(context),
@@ -78,7 +81,7 @@ impl ContextFile {
     }
 }
 
-pub(super) fn path() -> Result<PathBuf, CodedError> {
+pub(crate) fn path() -> Result<PathBuf, CodedError> {
     // The XDG Base Directory Specification says to ignore a relative path.
     let dir = |name: &str| {
         let dir = std::env::var_os(name).map(PathBuf::from);
@@ -92,12 +95,14 @@ pub(super) fn path() -> Result<PathBuf, CodedError> {
         })
 }
 
-pub(super) fn not_found(name: &str) -> CodedError {
+/// The error for an unknown context.
+pub fn not_found(name: &str) -> CodedError {
     CodedError::new(ErrorCode::NotFound, format!("context {name:?} not found"))
         .with_fix("see `godwit context list`")
 }
 
-pub(super) fn no_address(name: &str) -> CodedError {
+/// The error for a context that names no daemon.
+pub fn no_address(name: &str) -> CodedError {
     CodedError::new(ErrorCode::Usage, format!("context {name:?} has no address"))
         .with_fix("give it one with `godwit context set` and --api or --socket")
 }

@@ -7,19 +7,19 @@ use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use serde_json::json;
 
-use super::change::{Change, Step};
-use super::manifest::{self, Kind, NAME_RULE, Object, VmSpec};
-use super::plan::Context;
-use super::plan_settings::Settings;
+use crate::change::{Change, Step};
+use crate::manifest::{self, Kind, NAME_RULE, Object, VmSpec};
+use crate::plan::Context;
+use crate::plan_settings::Settings;
 
 /// The devices of a VM in a file, with the stored names of their volumes and networks.
-pub(super) struct Devices {
-    pub(super) disks: Vec<NewDisk>,
-    pub(super) nics: Vec<NewNetworkCard>,
+pub(crate) struct Devices {
+    pub(crate) disks: Vec<NewDisk>,
+    pub(crate) nics: Vec<NewNetworkCard>,
 }
 
 impl Devices {
-    pub(super) fn of(
+    pub(crate) fn of(
         context: &Context<'_>,
         object: &Object,
         spec: &VmSpec,
@@ -82,7 +82,20 @@ impl Devices {
         }
         for (index, nic) in spec.networks.iter().enumerate() {
             check_id(format!("networks[{index}].id"), nic.id.as_ref())?;
-            let existing = current.networks.find(&nic.network);
+            // A member of a project cannot list a network that an operator has given to its VM.
+            let nics_now = current
+                .vms
+                .named(&object.name)
+                .into_iter()
+                .flat_map(|vm| &vm.networks);
+            let attached = nics_now
+                .map(|now| &now.network)
+                .find(|now| now.name == nic.network || now.id == nic.network);
+            let listed = current
+                .networks
+                .find(&nic.network)
+                .map(|network| &network.name);
+            let existing = listed.or(attached.map(|network| &network.name));
             if existing.is_none() && context.declared(Kind::Network, &nic.network).is_none() {
                 let text = format!("there is no network {:?}", nic.network);
                 return Err(object.error(
@@ -92,9 +105,7 @@ impl Devices {
                 ));
             }
             nics.push(NewNetworkCard {
-                network: existing
-                    .map_or(&nic.network, |network| &network.name)
-                    .clone(),
+                network: existing.unwrap_or(&nic.network).clone(),
                 mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
                 // An exported NIC has both. The MAC address determines the other, and the API accepts only one.
                 address: nic.address.clone().filter(|_| nic.mac.is_none()),
@@ -105,7 +116,7 @@ impl Devices {
     }
 
     /// Adds the steps for the devices that `vm` lacks. `is_live` says whether it runs during them.
-    pub(super) fn update(
+    pub(crate) fn update(
         &self,
         change: &mut Change<'_>,
         spec: &VmSpec,

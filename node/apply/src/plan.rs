@@ -9,35 +9,41 @@ use godwit_proto::api::{
 use godwit_proto::cluster::{Quota, project_name};
 use godwit_proto::codes::CodedError;
 
-use super::change::{Change, Step};
-use super::current::Current;
-use super::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, SecurityGroupSpec, Spec};
-use super::{plan_pool, plan_vm, plan_volume};
+use crate::change::{Change, Step};
+use crate::current::Current;
+use crate::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, SecurityGroupSpec, Spec};
+use crate::relabel::Membership;
+use crate::{plan_pool, plan_vm, plan_volume};
 
 /// What exists, and what the files describe.
-pub(super) struct Context<'a> {
-    pub(super) current: &'a Current,
+pub(crate) struct Context<'a> {
+    pub(crate) current: &'a Current,
     declared: BTreeMap<(Kind, String), &'a Object>,
 }
 
-/// The changes, in the order in which to apply them. `confined` is the only project that the caller's requests can name.
-pub(super) fn plan<'a>(
+/// The changes, each after those that it refers to. `confined` is the only project that the caller's requests can name.
+pub(crate) fn plan<'a>(
     objects: &'a [Object],
     current: &Current,
     confined: Option<&str>,
 ) -> Result<Vec<Change<'a>>, CodedError> {
     let context = Context::new(objects, current)?;
     let mut changes = Vec::new();
+    let membership = Membership::new(objects, current);
     let mut owners = HashMap::new();
     for (position, object) in (1..).zip(objects) {
         context.check_project(object, confined)?;
         changes.push(match &object.spec {
             Spec::Project(spec) => (0, project(current, object, spec)?),
             Spec::Network(spec) => (0, network(current, object, spec)?),
-            Spec::SecurityGroup(spec) => (0, security_group(current, object, spec)?),
+            Spec::SecurityGroup(spec) => {
+                let mut change = security_group(current, object, spec)?;
+                membership.protect(&mut change);
+                (0, change)
+            }
             Spec::Rule(spec) => (0, rule(current, object, spec)?),
             Spec::Pool(spec) => (0, plan_pool::plan(current, object, spec)?),
-            Spec::Volume(_) => continue,
+            Spec::Volume(_) | Spec::Skipped => continue,
             Spec::Vm(spec) => (
                 position,
                 plan_vm::plan(&context, object, spec, position, &mut owners)?,
@@ -54,7 +60,10 @@ pub(super) fn plan<'a>(
     }
     changes.retain(|(_, change)| !change.steps.is_empty());
     changes.sort_by_key(|(position, change)| (*position, change.object.kind));
-    Ok(changes.into_iter().map(|(_, change)| change).collect())
+    Ok(changes
+        .into_iter()
+        .map(|(position, change)| Change { position, ..change })
+        .collect())
 }
 
 impl<'a> Context<'a> {
@@ -69,12 +78,12 @@ impl<'a> Context<'a> {
         Ok(Self { current, declared })
     }
 
-    pub(super) fn declared(&self, kind: Kind, name: &str) -> Option<&'a Object> {
+    pub(crate) fn declared(&self, kind: Kind, name: &str) -> Option<&'a Object> {
         self.declared.get(&(kind, name.to_owned())).copied()
     }
 
     /// The node in an object's `node`, if it has one.
-    pub(super) fn node(
+    pub(crate) fn node(
         &self,
         object: &Object,
         named: Option<&str>,

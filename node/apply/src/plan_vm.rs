@@ -5,15 +5,15 @@ use std::collections::HashMap;
 use godwit_proto::api::{CreateGuest, Guest, Hardware, Intent, LabelMap};
 use godwit_proto::codes::CodedError;
 
-use super::change::{Change, Step};
-use super::manifest::{Kind, LabelChanges, Object, Spec, VmSpec};
-use super::plan::Context;
-use super::plan_devices::Devices;
-use super::plan_settings::Settings;
-use super::plan_volume::Owner;
+use crate::change::{Change, Step};
+use crate::manifest::{Kind, LabelChanges, Object, Spec, VmSpec};
+use crate::plan::Context;
+use crate::plan_devices::Devices;
+use crate::plan_settings::Settings;
+use crate::plan_volume::Owner;
 
 /// Also enters the VM in `owners`, under the name of each of its volumes.
-pub(super) fn plan<'a>(
+pub(crate) fn plan<'a>(
     context: &Context<'_>,
     object: &'a Object,
     spec: &VmSpec,
@@ -28,7 +28,7 @@ pub(super) fn plan<'a>(
     let existing = current.vms.existing(object)?;
     let mut request = match existing {
         Some(vm) => resulting(spec, vm),
-        None => new(&object.name, spec, &devices),
+        None => new(object, spec, &devices),
     };
     let home = node
         .clone()
@@ -92,7 +92,7 @@ pub(super) fn plan<'a>(
 }
 
 /// `labels` with the changes.
-pub(super) fn merged(mut labels: LabelMap, changes: &LabelChanges) -> LabelMap {
+pub(crate) fn merged(mut labels: LabelMap, changes: &LabelChanges) -> LabelMap {
     for (key, value) in changes {
         match value {
             Some(value) => labels.insert(key.clone(), value.clone()),
@@ -103,8 +103,10 @@ pub(super) fn merged(mut labels: LabelMap, changes: &LabelChanges) -> LabelMap {
 }
 
 /// A new VM without its disks, whose volumes may not exist yet.
-fn new(name: &str, spec: &VmSpec, devices: &Devices) -> CreateGuest {
-    let defaults = CreateGuest::new(name);
+fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> CreateGuest {
+    let defaults = CreateGuest::new(&object.name);
+    // An export omits a single queue, but the default is one per vCPU.
+    let has_one_queue = object.status.is_export && spec.vcpus > Some(1);
     CreateGuest {
         labels: merged(LabelMap::new(), &spec.labels),
         vcpus: spec.vcpus.unwrap_or(defaults.vcpus),
@@ -114,7 +116,7 @@ fn new(name: &str, spec: &VmSpec, devices: &Devices) -> CreateGuest {
         boot: spec.boot.clone(),
         firmware: spec.firmware.clone(),
         networks: devices.nics.clone(),
-        queues: spec.queues,
+        queues: spec.queues.or(has_one_queue.then_some(1)),
         rng: spec.rng.unwrap_or(defaults.rng),
         guest_agent: spec.guest_agent.unwrap_or(defaults.guest_agent),
         hardware: spec.hardware.clone(),

@@ -1,5 +1,8 @@
 //! Tests of parsing and planning, without a cluster.
 
+mod input;
+mod relabeling;
+
 use godwit_proto::api::{
     CreateGuest, Failover, Guest, Hardware, Named, Network, NewDisk, NewNetworkCard, Pool, Project,
     Rule, SecurityGroup, SetSecurityGroup, SetSize, Volume,
@@ -8,10 +11,9 @@ use godwit_proto::cluster::Quota;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::super::format::Format;
-use super::change::{Placement, Step};
-use super::current::{Current, Index};
-use super::{manifest, plan};
+use crate::change::{Placement, Step};
+use crate::current::{Current, Index};
+use crate::{manifest, plan};
 
 const TIME: &str = "2026-11-20T14:30:00.250Z";
 
@@ -149,12 +151,16 @@ fn exported_objects_and_lists_change_nothing() {
             json!(current.volumes.items()),
             json!(current.networks.items()),
             json!(current.security_groups.items()),
+            json!(current.pools.items()),
             json!(current.rules.items()),
             json!(current.projects.items()),
         ] {
             for exported in [items[0].clone(), json!({"revision": 9, "items": items})] {
-                for format in [Format::Yaml, Format::Json] {
-                    let text = format.document(&exported);
+                for text in [
+                    serde_saphyr::to_string(&exported).unwrap(),
+                    format!("{exported:#}"),
+                ] {
+                    assert_eq!(input::warnings(&current, &text), "");
                     assert_eq!(
                         manifest::parse("f", text.as_bytes(), "default")
                             .unwrap()
@@ -175,8 +181,8 @@ fn exported_objects_and_lists_change_nothing() {
 #[test]
 fn an_export_creates_the_same_vm_elsewhere() {
     let exported = cluster_with(web());
-    let volumes = Format::Yaml.one_of_many(&exported.volumes.items());
-    let text = format!("{}\n{volumes}", Format::Yaml.one_of_many(&web()));
+    let volumes = json!(exported.volumes.items());
+    let text = format!("{}\n---\n{volumes}", json!(web()));
     let empty = Current {
         vms: Index::default(),
         volumes: Index::default(),
