@@ -27,6 +27,7 @@ tools() {
     command -v qemu-system-x86_64 >/dev/null || apt_install qemu-system-x86
     # Time zones for backup schedules, firmware, and three systems that boot from a CD.
     local wanted=(tzdata ovmf seabios grub-rescue-pc ipxe memtest86+)
+    wanted+=(python3-aiosmtpd) # a mail server for notifications
     want cc gcc
     want c++ g++ # the fuzz targets' runtime
     want ip iproute2 # a real tap

@@ -7,6 +7,7 @@
 //! | [`scheduler`] | where a guest goes, and why |
 //! | [`advice`] | warnings about changes that are made all the same |
 //! | [`plan`] | failovers, drains, rebalancing as lists of steps |
+//! | [`problems`] | what is wrong with the cluster, and when receivers are notified |
 //! | [`lease`] | leases: the leader's table, the node's side, the record on a shared disk |
 //! | [`ownership`] | the rule by which a guest process decides whether it may run |
 //! | [`controller`] | the controller on the leader: it manages the cluster and sends each node its desired state |
@@ -36,6 +37,7 @@ pub mod invariants;
 pub mod lease;
 pub mod ownership;
 pub mod plan;
+pub mod problems;
 pub mod scheduler;
 pub mod stall;
 pub mod state;

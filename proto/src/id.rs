@@ -189,6 +189,10 @@ uuid_id! {
     RetainedCopyId
 }
 uuid_id! {
+    /// A receiver of notifications.
+    ReceiverId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

@@ -79,6 +79,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             (FeatureLevel::OPERATIONS, "releasing a fenced VM")
         }
         Command::Roll(_) => godwit_proto::cluster::Roll::REQUIRES.unwrap_or(NOTHING),
+        Command::Notify(_) => godwit_proto::cluster::Receiver::REQUIRES.unwrap_or(NOTHING),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
         Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),

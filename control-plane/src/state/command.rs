@@ -20,6 +20,7 @@ impl State {
             Command::Replica(command) => self.apply_replica(context, command),
             Command::Rebalance(command) => self.apply_rebalance(context, command),
             Command::Roll(command) => self.apply_roll(context, command),
+            Command::Notify(command) => self.apply_notify(context, command),
             Command::Backup(command) => self.apply_backup(context, command),
             Command::Access(command) => self.apply_access(context, command),
             Command::SecurityGroup(command) => self.apply_security_group(context, command),

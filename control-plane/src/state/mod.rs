@@ -42,6 +42,7 @@ mod migration;
 mod migration_resize;
 mod nat_addresses;
 mod node;
+mod notify;
 mod objects;
 mod offline_migration;
 mod operations;

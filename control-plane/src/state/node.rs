@@ -160,6 +160,7 @@ impl State {
             rotation: None,
             keys: None,
             pool_reports: Vec::new(),
+            findings: Vec::new(),
         });
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);

@@ -26,6 +26,7 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
         Box::new(Table::<godwit_proto::cluster::OperationRecord>::new()),
         Box::new(Table::<godwit_proto::cluster::Roll>::new()),
         Box::new(Table::<godwit_proto::cluster::RetainedCopy>::new()),
+        Box::new(Table::<godwit_proto::cluster::Receiver>::new()),
     ]
 }
 

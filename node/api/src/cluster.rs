@@ -29,7 +29,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// The interface of the daemon to the API. Every node has a replica of the state; writes go to the
 /// leader, on whichever node it is.
-pub trait Cluster: Images + super::Backups {
+pub trait Cluster: Images + super::Backups + super::Notifications {
     /// Commits `command` and returns the result of applying it. With the same `request` it is
     /// applied only once. After success the command is on the disks of a majority, but may not be
     /// applied on this node yet. Ends within seconds even without a majority

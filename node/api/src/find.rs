@@ -96,6 +96,7 @@ fn id_of(state: &Scoped<'_>, kind: &str, name: &str) -> Option<Result<String, Co
         of::<cluster::Identity>,
         of::<cluster::Project>,
         of::<cluster::SecurityGroup>,
+        of::<cluster::Receiver>,
     ];
     kinds.into_iter().find_map(|find| find(state, kind, name))
 }

@@ -12,6 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::access::{Access, Gate, admit};
 use super::cluster::Cluster;
+use super::connection::{Connection, Proof};
 use super::error::ApiError;
 use super::metrics::Metrics;
 use super::node_loss::KnownSurvival;
@@ -64,6 +65,11 @@ async fn answer_in_time(Of(api): Of<Api>, mut request: Request, next: Next) -> R
     let route = path.map_or_else(|| "none".into(), |path| path.as_str().to_owned());
     let limit = api.options.request_time;
     api.metrics.called_over(request.extensions().get());
+    if let Some(connection) = request.extensions().get::<Connection>()
+        && let Proof::Client(certificate) = &connection.caller.proof
+    {
+        api.cluster.saw_certificate(certificate);
+    }
     let time = TimeLimit::default();
     request.extensions_mut().insert(time.clone());
     let response = match time.keep(limit, next.run(request)).await {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
     DrainPlan, Event, Explanation, Guest, History, MigrateAndResize, MigrateGuest, Migration,
-    MoveVolume, Node, Operation, OperationRecord, Page, Pool, Rebalance, RebalancePlan,
-    RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource, Restore, Roll, SetNic,
-    SetPolicy, SetPool, SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore,
-    StartRoll, Strategy, Tuning, Usage, Volume, WatchLine, Written,
+    MoveVolume, Node, Notification, Operation, OperationRecord, Page, Pool, Problems, Rebalance,
+    RebalancePlan, Receiver, RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource,
+    Restore, Roll, SetNic, SetPolicy, SetPool, SetReplicas, SetSize, Settings, StartDrain,
+    StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -345,6 +345,16 @@ impl Client {
     /// Shows the cluster status as the responding node sees it. This needs no quorum.
     pub fn cluster_status(&self) -> Call<ClusterStatus> {
         self.call(Method::GET, &["cluster"])
+    }
+
+    /// Lists the current problems. This needs no quorum.
+    pub fn problems(&self) -> Call<Problems> {
+        self.call(Method::GET, &["problems"])
+    }
+
+    /// Sends a test message from the responding node.
+    pub fn test_receiver(&self, receiver: &str) -> Call<Notification> {
+        self.action::<Receiver, _>(Method::POST, receiver, "test")
     }
 
     /// Makes the responding node start to leave the cluster.

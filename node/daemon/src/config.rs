@@ -264,6 +264,7 @@ impl DataDir {
             // The next cluster of this directory must not read it.
             self.audit_log(),
             self.dashboard(),
+            self.alerts(),
             self.identity(),
         ] {
             is_gone(fs::remove_dir_all(&dir)).map_err(|error| failed(&dir, &error))?;
@@ -297,6 +298,7 @@ impl DataDir {
             self.change_records(),
             self.audit_log(),
             self.dashboard(),
+            self.alerts(),
             self.lockout(),
             self.previous_stores(),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
@@ -313,6 +315,12 @@ impl DataDir {
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.0.join("identity")
+    }
+
+    /// The directory of the alerts that the node has sent without a quorum.
+    #[must_use]
+    pub fn alerts(&self) -> PathBuf {
+        self.0.join("sent-alerts")
     }
 
     /// The directory of the dashboard's self-signed certificate.

@@ -73,4 +73,7 @@ pub trait Server: Debug + Send + Sync {
     /// # Errors
     /// The port cannot be opened, or the certificate cannot be used.
     fn start(&self, api: Router, stop: watch::Receiver<bool>) -> Result<Serving, CodedError>;
+
+    /// The certificate that it presents, in DER, once it has started.
+    fn certificate(&self) -> Option<Vec<u8>>;
 }

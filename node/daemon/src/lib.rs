@@ -21,6 +21,7 @@ mod membership;
 mod metrics;
 mod network;
 mod node;
+mod notify;
 pub mod recovery;
 mod rpc;
 mod storage;
@@ -205,6 +206,10 @@ async fn serve(
     if !is_witness {
         tasks.spawn(storage::local_pools::start(me, node.log.clone(), storage.clone()).await);
     }
+    if !me.is_worker() {
+        tasks.spawn(node.notifier.clone().fetch_keys(replica.changes()));
+        tasks.spawn(node.notifier.clone().dispatch(backend.clone()));
+    }
     tasks.spawn(godwit_api::roll_when_leading(backend.clone()));
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
@@ -228,6 +233,11 @@ async fn serve(
         }
         None => {}
     }
+    tasks.spawn(
+        node.notifier
+            .clone()
+            .report_findings(node.pools.clone(), options.dashboard.clone()),
+    );
     if let Some(monitoring) = monitoring {
         let router = godwit_api::monitoring(router.clone());
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));

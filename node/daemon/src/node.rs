@@ -28,6 +28,7 @@ use crate::membership::rotation::Rotation;
 use crate::membership::status::Membership;
 use crate::network::mesh::Links;
 use crate::network::nat_activation::NatActivation;
+use crate::notify::Notifier;
 use crate::rpc::peer_clocks::PeerClocks;
 use crate::rpc::peer_rpc::PeerRpc;
 use crate::rpc::peer_trust::PeerTrust;
@@ -89,6 +90,7 @@ pub(crate) struct Node {
     pub(crate) vm_requests: Arc<VmRequests>,
     pub(crate) images: Arc<Images>,
     pub(crate) jobs: Arc<Jobs>,
+    pub(crate) notifier: Arc<Notifier>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) peer_rpc: Arc<PeerRpc>,
@@ -212,6 +214,7 @@ impl Node {
             peers.clone(),
             vm_handlers.clone(),
         ));
+        let notifier = Notifier::new(id, &name, log.clone(), peers.clone(), storage.clone());
         let jobs = Arc::new(Jobs {
             cluster: credentials.cluster(),
             me: id,
@@ -224,6 +227,7 @@ impl Node {
             guests: opened.guests,
             vm_requests: vm_requests.clone(),
             audit: opened.audit.clone(),
+            notifier: notifier.clone(),
             active: Default::default(),
             equal_replicas: Default::default(),
             requests: Arc::new(tokio::sync::Semaphore::new(Jobs::MAX_REQUESTS)),
@@ -278,6 +282,7 @@ impl Node {
             vm_requests,
             images,
             jobs,
+            notifier,
             volumes,
             disk_leases,
             peer_rpc,

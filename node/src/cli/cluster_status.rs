@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use godwit_proto::api::{Admitted, ClusterStatus, Counts, Named, SlowLink, Standing};
+use godwit_proto::api::{Admitted, ClusterStatus, Counts, Named, Problem, SlowLink, Standing};
 
 use super::drain::survival;
 use super::session::Reach;
 use super::table::Facts;
-use super::text::{age, names};
+use super::text::{age, names, sign};
 
 /// Nodes or machines that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 10;
@@ -49,6 +49,7 @@ fn facts(status: &ClusterStatus) -> String {
     });
     let voters: Vec<String> = voters.collect();
     let facts = Facts::default()
+        .add("problems", problems(status))
         .add("cluster", &status.name)
         .add(
             "node",
@@ -67,9 +68,6 @@ fn facts(status: &ClusterStatus) -> String {
         .add("without kvm", without_kvm(status).unwrap_or_default())
         .add("vms", counts(&status.guests))
         .add("volumes", volumes(status))
-        .add("conflicts", conflicts(status))
-        .add("damaged", damaged(status))
-        .add("unprotected", unprotected(status))
         .add("migrations", format!("{} in progress", status.migrations))
         .add("failover", node_loss(status));
     let facts = match &status.fault {
@@ -104,34 +102,19 @@ fn volumes(status: &ClusterStatus) -> String {
     }
 }
 
-fn conflicts(status: &ClusterStatus) -> String {
-    match status.conflicting_volumes.as_slice() {
-        [] => String::new(),
-        volumes => format!(
-            "{}: the replicas differ; remove the damaged one with `godwit volume discard-replica`",
-            first_names(volumes)
-        ),
-    }
-}
-
-fn damaged(status: &ClusterStatus) -> String {
-    match status.damaged_volumes.as_slice() {
-        [] => String::new(),
-        volumes => format!(
-            "{}: a scrub found damage that no replica could repair; see `godwit volume show`",
-            first_names(volumes)
-        ),
-    }
-}
-
-/// The HA VMs that would not survive the loss of their node.
-fn unprotected(status: &ClusterStatus) -> String {
-    match status.unprotected.as_slice() {
-        [] => String::new(),
-        vms => format!(
-            "{}: cannot fail over now; `godwit vm show` gives the reason",
-            first_names(vms)
-        ),
+fn problems(status: &ClusterStatus) -> String {
+    let line = |one: &Problem| {
+        format!(
+            "{}: {}. {}",
+            sign(&one.severity).to_uppercase(),
+            one.title,
+            one.message
+        )
+    };
+    match status.problems.as_deref() {
+        None => "unknown: this node's version does not list them; see -o json".into(),
+        Some([]) => "none".into(),
+        Some(problems) => problems.iter().map(line).collect::<Vec<_>>().join("\n"),
     }
 }
 

@@ -63,6 +63,10 @@ impl Server for Dashboard {
     fn start(&self, api: Router, stop: watch::Receiver<bool>) -> Result<Serving, CodedError> {
         Ok(Box::pin(self.0.start(api, stop)?))
     }
+
+    fn certificate(&self) -> Option<Vec<u8>> {
+        self.0.certificate()
+    }
 }
 
 impl DashboardArgs {

@@ -53,6 +53,7 @@ mod migrate;
 mod migration;
 mod network;
 mod node;
+mod notify;
 mod operation;
 pub mod output;
 mod pool;
@@ -148,6 +149,7 @@ enum Command {
     SecurityGroup(ResourceArgs<api::SecurityGroup>),
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
+    Notify(ResourceArgs<api::Receiver>),
     Job(job::JobArgs),
     Operation(operation::OperationArgs),
     Apply(apply::Apply),
@@ -232,6 +234,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::SecurityGroup(command) => command.execute(),
         Command::Rule(command) => command.execute(),
         Command::Backup(command) => command.execute(),
+        Command::Notify(command) => command.execute(),
         Command::Job(command) => command.execute(),
         Command::Operation(command) => command.execute(),
         Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),

@@ -273,7 +273,7 @@ pub struct Backup {
     pub source: BackupSource,
 }
 
-/// The VM of a [`Backup`]. Backups of earlier versions have only `vm_id`.
+/// The VM of a backup. Backups of earlier versions have only `vm_id`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BackupSource {

@@ -103,6 +103,9 @@ pub struct ClusterStatus {
     /// The error that keeps the responding node from taking part in cluster decisions: its store cannot be written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+    /// The current problems, as in `GET /v1/problems`. Absent from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problems: Option<Vec<super::Problem>>,
 }
 
 /// A slow link from the responding node to another one.

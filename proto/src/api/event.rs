@@ -30,7 +30,7 @@ pub struct Event {
 pub struct ObjectName {
     /// The object kind: `guest`, `node`, `migration`, `pool`, `volume`, `network`, `rule`, `operation`, `lease`,
     /// `baseline`, `rebalance`, `job`, `snapshot`, `backup-target`, `backup-schedule`, `identity`,
-    /// `project`, `operation-record` or `settings`.
+    /// `project`, `operation-record`, `receiver` or `settings`.
     pub kind: String,
     /// The object ID. For a lease, this is the node ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -47,9 +47,11 @@ mod operation;
 mod operation_record;
 mod page;
 mod placement;
+mod problem;
 mod provisioning;
 mod rbd;
 mod rebalance;
+mod receiver;
 mod replication;
 mod resource;
 mod retained;
@@ -101,12 +103,14 @@ pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker
 pub use operation_record::{OperationObject, OperationRecord, OperationStatus};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
+pub use problem::{Affected, Problem, ProblemKind, Problems, Severity};
 pub use provisioning::{Provisioner, Provisioning};
 pub use rbd::{CephAccess, ResizeVolume};
 pub use rebalance::{
     MoveState, Rebalance, RebalanceMove, RebalancePlan, RequestedMove, StartRebalance,
     SuggestedMove,
 };
+pub use receiver::{CreateReceiver, Notification, Receiver, ReceiverType};
 pub use replication::*;
 pub use resource::*;
 pub use retained::{RestoreRetainedCopy, RetainedCopy, RetentionReason};

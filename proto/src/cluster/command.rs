@@ -96,6 +96,8 @@ families! {
     Certificate(super::CertificateCommand),
     /// Commands about rolls and upgrades.
     Roll(super::RollCommand),
+    /// Commands about notifications.
+    Notify(super::NotifyCommand),
 }
 
 impl Command {

@@ -44,6 +44,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// See [`Node::pool_status`].
     #[rkyv(with = Required<{ field::name("node.pool_status") }, 4>)]
     pub pool_reports: Vec<(PoolId, super::PoolStatus)>,
+    /// The problems that the node has found on its host.
+    #[rkyv(with = Required<{ field::name("node.findings") }, 4>)]
+    pub findings: Vec<super::HostFinding>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

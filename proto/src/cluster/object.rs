@@ -119,6 +119,8 @@ pub enum ObjectRef {
     RetainedCopy(crate::id::RetainedCopyId),
     /// A roll or an upgrade.
     Roll(OperationId),
+    /// A receiver of notifications.
+    Receiver(crate::id::ReceiverId),
 }
 
 impl ObjectRef {
@@ -162,6 +164,7 @@ impl ObjectRef {
             Self::Image(id) => of::<Image>(id),
             Self::Rebalance(id) => of::<Rebalance>(id),
             Self::Roll(id) => of::<super::Roll>(id),
+            Self::Receiver(id) => of::<super::Receiver>(id),
             Self::Job(id) => of::<Job>(id),
             Self::Snapshot(id) => of::<VmSnapshot>(id),
             Self::Target(id) => of::<BackupTarget>(id),

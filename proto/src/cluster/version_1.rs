@@ -81,6 +81,7 @@ impl<Cpu> Node<Cpu> {
             rotation: self.rotation,
             keys: self.keys,
             pool_reports: self.pool_reports,
+            findings: self.findings,
         }
     }
 }

@@ -192,6 +192,10 @@ pub enum DataRequest {
     Audit(String),
     /// Clone the receiver's replica for a job of the sender. Requires feature level 4.
     Clone(Box<CloneRequest>),
+    /// Read the key of a receiver of notifications. Requires feature level 4.
+    ReceiverKey(crate::id::ReceiverId),
+    /// Ask whether the node has notified this receiver of a lost quorum. Requires feature level 4.
+    QuorumAlert(crate::id::ReceiverId),
 }
 
 /// One step in cloning a replica (BAK-21).

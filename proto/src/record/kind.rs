@@ -138,6 +138,8 @@ kinds! {
     OperationRecord = 0x013a => cluster::OperationRecord,
     Roll = 0x013b => cluster::Roll,
     RetainedCopy = 0x013d => cluster::RetainedCopy,
+    NotifyCommand = 0x013e => cluster::NotifyCommand,
+    Receiver = 0x013f => cluster::Receiver,
     RaftIdentity = 0x0140 => raft::StoreIdentity,
     RaftVote = 0x0141 => raft::Vote,
     RaftLogEntry = 0x0142 => raft::LogEntry,

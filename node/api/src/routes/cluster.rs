@@ -22,6 +22,9 @@ use super::super::service::{Api, Decision, ReadQuery};
 use super::super::view::{self, named_node};
 use crate::access::Scoped;
 
+/// The objects that the status lists for each problem. Dashboards read it after every change.
+const MAX_AFFECTED: usize = 10;
+
 /// Begins to take this node out of the cluster, which continues by itself. Responds with the node's
 /// state.
 pub(in super::super) async fn leave(api: Api, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
@@ -117,6 +120,7 @@ pub(in super::super) async fn status(api: Api) -> Response {
             standing: status.standing,
             held_up: status.held_up.clone().filter(|_| sees_hosts),
             fault: status.fault.clone().filter(|_| sees_hosts),
+            problems: Some(crate::problems::visible(&api, state, &status, MAX_AFFECTED)),
         }
     });
     as_of(json(StatusCode::OK, &document), status.revision, true)

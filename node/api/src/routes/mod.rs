@@ -18,6 +18,7 @@ pub(super) mod images;
 mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
+mod notifications;
 mod operation_records;
 mod pool_options;
 mod projects;
@@ -51,6 +52,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         security_groups::routes,
         rebalances::routes,
         rolls::routes,
+        notifications::routes,
         tuning::routes,
         controls::routes,
         hardware::routes,

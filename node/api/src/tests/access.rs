@@ -179,6 +179,12 @@ cluster admin    POST   /v1/rolls {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/resume {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/report {"driver":1,"report":{"request-drain":{"node":"a"}}}
 cluster admin    POST   /v1/rolls/x/abort
+any     viewer   GET    /v1/problems
+cluster viewer   GET    /v1/receivers
+cluster viewer   GET    /v1/receivers/x
+cluster admin    POST   /v1/receivers {"name":"x","type":"webhook","url":"https://a.test"}
+cluster admin    POST   /v1/receivers/x/test
+cluster admin    DELETE /v1/receivers/x
 cluster admin    DELETE /v1/nodes/b
 cluster admin    POST   /v1/projects {"name":"new"}
 cluster admin    PUT    /v1/projects/red/quota {"vms":9}

@@ -37,6 +37,8 @@ mod backups;
 mod images;
 #[path = "fake/node_report.rs"]
 mod node_report;
+#[path = "fake/notifications.rs"]
+mod notifications;
 
 /// What each guest uses.
 const GUEST_USAGE: GuestUsage = GuestUsage {

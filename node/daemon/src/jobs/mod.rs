@@ -68,6 +68,7 @@ pub(crate) struct Jobs {
     pub(crate) vm_requests: Arc<VmRequests>,
     /// For the queries of other nodes, which are data requests.
     pub(crate) audit: Arc<crate::audit::AuditLog>,
+    pub(crate) notifier: Arc<crate::notify::Notifier>,
     pub(crate) changes: ChangeRecords,
     /// Has a directory for each job that is running.
     pub(crate) dir: PathBuf,

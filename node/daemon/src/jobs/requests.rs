@@ -45,6 +45,8 @@ impl Jobs {
                 .serve_clone(from, *request)
                 .await
                 .map(|next| json!(next)),
+            DataRequest::ReceiverKey(id) => Ok(json!(self.notifier.send_key(from, id).await)),
+            DataRequest::QuorumAlert(id) => Ok(json!(self.notifier.own_alerts.has_no_quorum(id))),
             DataRequest::Audit(query) => {
                 let records = self.audit.answer(&query).await;
                 records.map(|records| json!(records))

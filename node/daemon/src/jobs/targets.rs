@@ -222,6 +222,7 @@ impl Jobs {
                     .with_state(targets)
                     .iter()
                     .map(|target| target.access.secret_digest)
+                    .chain(self.notifier.key_digests())
                     .collect();
                 block_in_place(|| {
                     // The next cleanup tries again.

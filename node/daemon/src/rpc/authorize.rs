@@ -4,8 +4,8 @@
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
-    GuestControl, Job, MigrationCommand, NodeCommand, PoolChange, RebalanceCommand, ReplicaChange,
-    ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
+    GuestControl, Job, MigrationCommand, NodeCommand, NotifyCommand, PoolChange, RebalanceCommand,
+    ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -90,6 +90,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Cluster(ClusterCommand::SetTimeBack { node, .. }) => {
             itself(*node, "report a clock")
         }
+        Command::Notify(NotifyCommand::Report(node, _)) => itself(*node, "report"),
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

@@ -7,8 +7,8 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
     GuestControl, GuestFact, Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand,
-    OperationKind, OwnCordon, PoolChange, ReplicaChange, ResourceCommand, RetentionChange, Task,
-    released_text,
+    NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange, ResourceCommand,
+    RetentionChange, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -125,6 +125,8 @@ impl Worker<'_> {
                 }
                 DataRequest::GuestAgent(_)
                 | DataRequest::Export(_)
+                | DataRequest::ReceiverKey(_)
+                | DataRequest::QuorumAlert(_)
                 | DataRequest::PrepareGrowth(..)
                 | DataRequest::Audit(_) => false,
             },
@@ -147,6 +149,7 @@ impl Worker<'_> {
     fn may_propose(&self, command: &Command) -> bool {
         match command {
             Command::Node(command) => self.may_change_node(command),
+            Command::Notify(NotifyCommand::Report(node, _)) => *node == self.id,
             Command::Certificate(CertificateCommand::Report(node, _)) => *node == self.id,
             Command::Guest(GuestCommand::Report(report)) => report.node == self.id,
             Command::Guest(GuestCommand::Control { guest, control, .. }) => {

@@ -82,6 +82,10 @@ impl Certificate {
         config
     }
 
+    pub(super) fn der(&self) -> Vec<u8> {
+        lock(&self.current).cert[0].to_vec()
+    }
+
     /// The SHA-256, as browsers show it.
     pub(super) fn fingerprint(&self) -> String {
         let sum = digest(&SHA256, &lock(&self.current).cert[0]);

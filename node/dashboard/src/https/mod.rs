@@ -90,6 +90,7 @@ pub struct HttpsDashboard {
     options: HttpsOptions,
     url: Option<Url>,
     provider: Option<Arc<Provider>>,
+    served: std::sync::OnceLock<Arc<Certificate>>,
 }
 
 /// What the requests of all browsers share.
@@ -133,7 +134,14 @@ impl HttpsDashboard {
             options,
             url,
             provider,
+            served: std::sync::OnceLock::new(),
         })
+    }
+
+    /// The certificate that browsers get, in DER, once the dashboard has started.
+    #[must_use]
+    pub fn certificate(&self) -> Option<Vec<u8>> {
+        Some(self.served.get()?.der())
     }
 
     /// Opens the port, and returns the server, which ends when `stop` becomes true or is dropped. Must be called within a
@@ -167,6 +175,7 @@ impl HttpsDashboard {
                 CodedError::new(ErrorCode::Other, text)
                     .with_fix("choose another address with --dashboard-listen")
             })?;
+        self.served.get_or_init(|| certificate.clone());
         let sha256 = certificate.fingerprint();
         tracing::info!(address = %listen, %sha256, "the dashboard is available over HTTPS");
         let (pipes, accepted) = Pipes::new();

@@ -179,6 +179,7 @@ mod tests {
             unprotected: Vec::new(),
             conflicting_volumes: Vec::new(),
             damaged_volumes: Vec::new(),
+            problems: None,
             name: "lab".into(),
             node: Named {
                 id: "1".into(),

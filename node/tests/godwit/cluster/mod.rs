@@ -39,6 +39,7 @@ mod monitoring;
 mod moves;
 mod nat_placement;
 mod networks;
+mod notify;
 mod offline_migration;
 mod partitions;
 mod pid_namespace;

@@ -39,7 +39,7 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
         0,
         "once its disks are in sync",
     );
-    expect("cluster status", 0, "db: cannot fail over now");
+    expect("cluster status", 0, "HA VM db is unprotected");
     expect("volume scrub v", 24, "a scrub needs two");
 
     daemon

@@ -31,6 +31,7 @@ mod controls;
 mod damage;
 mod growth;
 mod migration_resize;
+mod notify;
 mod operation_records;
 mod origins;
 mod pool_options;
@@ -75,6 +76,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(replicas::records());
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());
+    samples.extend(notify::records());
     samples.extend(operation_records::records());
     samples.extend(restores::records());
     samples.extend(retained::records());
@@ -193,6 +195,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         rotation: None,
         keys: None,
         pool_reports: Vec::new(),
+        findings: Vec::new(),
     }
 }
 

@@ -12,8 +12,8 @@ use godwit_control_plane::state::TIME_TO_JOIN;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, limits};
 use godwit_proto::id::{
-    Epoch, GuestId, ImageId, Incarnation, JobId, MigrationId, PoolId, Revision, TargetId,
-    Timestamp, VolumeId,
+    Epoch, GuestId, ImageId, Incarnation, JobId, MigrationId, PoolId, ReceiverId, Revision,
+    TargetId, Timestamp, VolumeId,
 };
 use godwit_proto::peer::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, NewVolume, Peer, VolumeSource,
@@ -30,8 +30,7 @@ use self::senders::{ALL, Who, outcome};
 use super::*;
 use crate::config::{DataDir, NodeConfig};
 use crate::consensus::raft_link::RaftLink;
-use crate::host::clock::now_millis;
-use crate::host::restart::Restarter;
+use crate::host::{clock::now_millis, restart::Restarter};
 use crate::membership::status::Membership;
 use crate::node::{Node, Opened};
 use crate::vms::agent::AgentLoop;
@@ -223,7 +222,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 48] = [
+const TABLE: [(&str, &str); 50] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -269,6 +268,8 @@ const TABLE: [(&str, &str); 48] = [
     ("data prepare-growth", "+++mm-nd"),
     ("data clone", "+++mm-n+"),
     ("data audit", "+++mm-nd"),
+    ("data receiver-key", "+++mm-nd"),
+    ("data quorum-alert", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
     ("renew-certificate", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
@@ -437,6 +438,8 @@ fn request(
             step: CloneStep::Finish,
         }))),
         "data audit" => data(DataRequest::Audit("{}".into())),
+        "data receiver-key" => data(DataRequest::ReceiverKey(ReceiverId::from_bytes([1; 16]))),
+        "data quorum-alert" => data(DataRequest::QuorumAlert(ReceiverId::from_bytes([1; 16]))),
         "migration-token" => PeerRequest::MigrationToken(Box::new((migration, String::new()))),
         "renew-certificate" => PeerRequest::RenewCertificate(Vec::new()),
         "was-recovered" => PeerRequest::WasRecovered,
@@ -493,6 +496,8 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
             DataRequest::PrepareGrowth(..) => &["data prepare-growth"],
             DataRequest::Clone(_) => &["data clone"],
             DataRequest::Audit(_) => &["data audit"],
+            DataRequest::ReceiverKey(_) => &["data receiver-key"],
+            DataRequest::QuorumAlert(_) => &["data quorum-alert"],
         },
         PeerRequest::MigrationToken(_) => &["migration-token"],
         PeerRequest::RenewCertificate(_) => &["renew-certificate"],

@@ -1,0 +1,140 @@
+//! Free space and certificates. Each node commits what it finds, so that listing problems never waits for a node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use godwit_proto::api::{PoolRoom, ProblemKind as Kind, Time};
+use godwit_proto::cluster::{Credential, HostFinding, Identity, Node, ObjectRef, PoolKind};
+use godwit_proto::id::Timestamp;
+
+use super::Problem;
+use crate::state::State;
+
+/// A pool is filling below the first share of free space, until it has the second.
+const LOW_PERCENT: u128 = 10;
+const RECOVERED_PERCENT: u128 = 12;
+const EXPIRY_NOTICE_MS: u64 = 7 * 86_400_000;
+
+/// What a node measures.
+#[derive(Clone, Debug, Default)]
+pub struct HostFacts {
+    /// The space in its pools.
+    pub pools: Vec<PoolRoom>,
+    /// When the certificate of its dashboard expires.
+    pub dashboard_expiry: Option<Timestamp>,
+    /// When the certificates expire that clients have presented since the daemon started.
+    pub clients: BTreeMap<String, Timestamp>,
+}
+
+/// The findings that `node` should have. What it has not measured again stays as it is.
+#[must_use]
+pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFinding> {
+    let mut found = BTreeSet::new();
+    for pool in &node.pools {
+        let (id, finding) = (pool.to_string(), HostFinding::PoolFilling(*pool));
+        let was_filling = node.findings.contains(&finding);
+        let percent = if was_filling {
+            RECOVERED_PERCENT
+        } else {
+            LOW_PERCENT
+        };
+        let room = facts.pools.iter().find(|room| room.pool == id);
+        if room.map_or(was_filling, |room| {
+            u128::from(room.free_bytes) * 100 < u128::from(room.total_bytes) * percent
+        }) {
+            found.insert(finding);
+        }
+    }
+    let dashboard = facts
+        .dashboard_expiry
+        .filter(|expiry| is_expiring(*expiry, now));
+    found.extend(dashboard.map(HostFinding::DashboardCertificate));
+    let mut clients = facts.clients.clone();
+    for finding in &node.findings {
+        if let HostFinding::ClientCertificate(name, expiry) = finding {
+            clients.entry(name.clone()).or_insert(*expiry);
+        }
+    }
+    // A client that is gone never presents a new certificate.
+    clients.retain(|_, expiry| expiry.as_millis().abs_diff(now.as_millis()) < EXPIRY_NOTICE_MS);
+    found.extend(
+        clients
+            .into_iter()
+            .map(|(name, expiry)| HostFinding::ClientCertificate(name, expiry)),
+    );
+    found.into_iter().take(HostFinding::MAX).collect()
+}
+
+pub(super) fn add_pools(state: &State, found: &mut Vec<Problem>) {
+    for node in state.nodes() {
+        let filling = node
+            .pools
+            .iter()
+            .filter(|id| node.findings.contains(&HostFinding::PoolFilling(**id)));
+        for pool in filling.filter_map(|id| state.pool(*id)) {
+            let problem = Problem::of(Kind::PoolFilling, pool);
+            match pool.kind {
+                PoolKind::Local => found.push(problem.on("node", &node.meta.name)),
+                _ if state.holds_lease(node.id) => found.push(problem),
+                _ => {}
+            }
+        }
+        for (id, status) in &node.pool_reports {
+            if let (Some(pool), Some(error)) = (state.pool(*id), &status.error) {
+                found.push(
+                    Problem::of(Kind::PoolFailed, pool)
+                        .on("node", &node.meta.name)
+                        .because(&error.message),
+                );
+            }
+        }
+    }
+}
+
+pub(super) fn add_certificates(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
+    let mut add = |object, name: String, expiry| {
+        let mut problem = Problem::new(Kind::CertificateExpiring, object, &name);
+        problem.key.part = name;
+        let verb = if expiry <= now { "expired" } else { "expires" };
+        found.push(problem.because(&format!("it {verb} at {}", Time(expiry))));
+    };
+    let mut revoked = BTreeSet::new();
+    for identity in state.objects::<Identity>() {
+        match (&identity.credential, identity.revoked) {
+            (Credential::Certificate(_), None) if is_expiring(identity.expires, now) => {
+                add(
+                    ObjectRef::Identity(identity.id),
+                    format!("identity {}", identity.meta.name),
+                    identity.expires,
+                );
+            }
+            (Credential::ClientName(name), Some(_)) => {
+                revoked.insert(name);
+            }
+            _ => {}
+        }
+    }
+    for node in state.nodes() {
+        for finding in &node.findings {
+            match finding {
+                HostFinding::DashboardCertificate(expiry) => {
+                    add(
+                        ObjectRef::Node(node.id),
+                        format!("the dashboard on node {}", node.meta.name),
+                        *expiry,
+                    );
+                }
+                // A worker could name any client.
+                HostFinding::ClientCertificate(name, expiry)
+                    if !revoked.contains(name) && !node.id.is_worker() =>
+                {
+                    add(ObjectRef::Settings, format!("client {name}"), *expiry);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn is_expiring(expiry: Timestamp, now: Timestamp) -> bool {
+    expiry.as_millis().saturating_sub(now.as_millis()) < EXPIRY_NOTICE_MS
+}

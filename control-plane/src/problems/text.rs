@@ -1,0 +1,289 @@
+//! How problems are worded and grouped.
+
+use std::collections::BTreeMap;
+
+use godwit_proto::api::Severity::{self, Critical, Warning};
+use godwit_proto::api::{self, Affected, Notification, ProblemKind as Kind};
+use godwit_proto::cluster::Receiver;
+use godwit_proto::id::Timestamp;
+
+use super::{Batch, Problem};
+use crate::state::State;
+
+const MAX_NAMED: usize = 10;
+const MAX_DETAIL_BYTES: usize = 400;
+/// ntfy turns a message of more than 4096 bytes into an attachment.
+const MAX_TEXT_BYTES: usize = 3600;
+
+/// The severity, the titles for one object and for several, and the fix. `%` is the name or the number.
+const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static str) {
+    match kind {
+        Kind::StoreFailed => (
+            Critical,
+            "Node % cannot write the cluster state",
+            "% nodes cannot write the cluster state",
+            "Check the disk of its data directory.",
+        ),
+        Kind::NotMember => (
+            Critical,
+            "Node % is not a member",
+            "% nodes are not members",
+            "Check its log, or connect to another node.",
+        ),
+        Kind::NoQuorum => (
+            Critical,
+            "Node % has no quorum",
+            "% nodes have no quorum",
+            "Its HA VMs without a shared disk are paused, and changes are rejected. Start the voters or fix the network; if they are lost for good, see `godwit cluster recover --help`.",
+        ),
+        Kind::Leaving => (
+            Warning,
+            "Node % is leaving the cluster",
+            "% nodes are leaving the cluster",
+            "Its VMs migrate to other nodes first.",
+        ),
+        Kind::NodeLost => (
+            Critical,
+            "Node % is lost",
+            "% nodes are lost",
+            "Check the host and its network.",
+        ),
+        Kind::VmDown => (
+            Critical,
+            "VM % is down",
+            "% VMs are down",
+            "See `godwit vm show`.",
+        ),
+        Kind::VmStalled => (
+            Critical,
+            "VM % is stalled",
+            "% VMs are stalled",
+            "See `godwit vm show`.",
+        ),
+        Kind::Failover => (
+            Warning,
+            "VM % failed over",
+            "% VMs failed over",
+            "Check the services in the guest after the failover.",
+        ),
+        Kind::VmUnprotected => (
+            Warning,
+            "HA VM % is unprotected",
+            "% HA VMs are unprotected",
+            "Failover is not possible now; `godwit vm show` gives the reason.",
+        ),
+        Kind::NoFailoverCapacity => (
+            Warning,
+            "Not enough failover capacity if node % fails",
+            "Not enough failover capacity",
+            "Add a node, or stop or shrink VMs.",
+        ),
+        Kind::DrainBlocked => (
+            Warning,
+            "The drain of node % is blocked",
+            "% drains are blocked",
+            "See `godwit operation list`.",
+        ),
+        Kind::VolumeUnavailable => (
+            Critical,
+            "Volume % is unavailable",
+            "% volumes are unavailable",
+            "No in-sync replica is usable; see `godwit volume show`.",
+        ),
+        Kind::VolumeDamaged => (
+            Critical,
+            "Volume % is damaged",
+            "% volumes are damaged",
+            "Restore or verify the data, then run `godwit volume clear-damage`.",
+        ),
+        Kind::ReplicasDiffer => (
+            Critical,
+            "Volume % has conflicting replicas",
+            "% volumes have conflicting replicas",
+            "Remove the damaged replica with `godwit volume discard-replica`.",
+        ),
+        Kind::ReplicaDamaged => (
+            Warning,
+            "The replica of volume % is damaged or unusable",
+            "% replicas are damaged or unusable",
+            "Check its pool, and see `godwit volume show`.",
+        ),
+        Kind::VolumeDegraded => (
+            Warning,
+            "Volume % is degraded",
+            "% volumes are degraded",
+            "See `godwit volume show`.",
+        ),
+        Kind::PoolFilling => (
+            Warning,
+            "Pool % is nearly full",
+            "% pools are nearly full",
+            "Free or add space: VMs pause when their pool is full.",
+        ),
+        Kind::PoolFailed => (
+            Warning,
+            "Pool % has an error",
+            "% pools have errors",
+            "See `godwit pool list`.",
+        ),
+        Kind::RepositoryDamaged => (
+            Critical,
+            "Backup target % is damaged",
+            "% backup targets are damaged",
+            "Run `godwit backup repair`, then `godwit backup verify`.",
+        ),
+        Kind::BackupOld => (
+            Warning,
+            "The backup of VM % is too old",
+            "% backups are too old",
+            "See `godwit job list` and `godwit backup schedule list`.",
+        ),
+        Kind::BackupFailed => (
+            Warning,
+            "The last backup of VM % failed",
+            "% backups failed",
+            "See `godwit job list`.",
+        ),
+        Kind::BackupMaintenanceFailed => (
+            Warning,
+            "Job % failed",
+            "% backup maintenance jobs failed",
+            "See `godwit job list`, and repeat the job.",
+        ),
+        Kind::CertificateExpiring => (
+            Warning,
+            "The certificate of % is expiring",
+            "% certificates are expiring",
+            "Renew the certificate, or revoke an identity that is no longer used.",
+        ),
+        Kind::ReceiverFailing => (
+            Warning,
+            "Receiver % is failing",
+            "% receivers are failing",
+            "Notifications are retried; check with `godwit notify test`.",
+        ),
+        Kind::Unknown => (Warning, "% has a problem", "% objects have a problem", ""),
+    }
+}
+
+/// One entry for each kind, the most severe first, with at most `max_affected` objects.
+#[must_use]
+pub fn summarize(state: &State, problems: &[Problem], max_affected: usize) -> Vec<api::Problem> {
+    let mut groups: BTreeMap<_, Vec<&Problem>> = BTreeMap::new();
+    for problem in problems {
+        let kind = problem.key.kind;
+        groups
+            .entry((wording(kind).0, kind))
+            .or_default()
+            .push(problem);
+    }
+    let entries = groups.into_iter().map(|((severity, kind), mut group)| {
+        group.sort_by(|a, b| a.name.cmp(&b.name));
+        let (_, one, many, fix) = wording(kind);
+        let (title, detail) = match group[..] {
+            [only] => (
+                one.replace('%', &only.name),
+                capitalize(one_line(&only.detail, MAX_DETAIL_BYTES)),
+            ),
+            _ => (
+                many.replace('%', &group.len().to_string()),
+                names(group.iter().map(|one| &*one.name)),
+            ),
+        };
+        let affected = group.iter().take(max_affected).map(|one| Affected {
+            object: state.public_reference(one.key.object).into(),
+            name: one.name.clone(),
+            detail: one_line(&one.detail, MAX_DETAIL_BYTES),
+        });
+        api::Problem {
+            kind,
+            severity,
+            title,
+            message: match detail.trim_end_matches('.') {
+                "" => fix.into(),
+                detail => format!("{detail}. {fix}"),
+            },
+            count: group.len() as u64,
+            affected: affected.collect(),
+        }
+    });
+    entries.collect()
+}
+
+/// The message that `node` sends for a batch. An empty batch gives a test message.
+#[must_use]
+pub fn notification(state: &State, node: &str, now: Timestamp, batch: &Batch) -> Notification {
+    let problems = summarize(state, &batch.raised, Receiver::MAX_ALERTS);
+    let mut resolved = summarize(state, &batch.resolved, Receiver::MAX_ALERTS);
+    let mut lines = Vec::new();
+    for problem in &problems {
+        let label = match problem.severity {
+            Critical => "Critical",
+            Warning => "Warning",
+        };
+        lines.push(format!("{label}: {}. {}", problem.title, problem.message));
+    }
+    for problem in &mut resolved {
+        problem.message = match problem.count {
+            1 => String::new(),
+            _ => names(problem.affected.iter().map(|one| &*one.name)),
+        };
+        lines.push(format!("Resolved: {}. {}", problem.title, problem.message));
+    }
+    let headline = match (problems.first(), resolved.first()) {
+        (Some(first), _) => first.title.clone(),
+        (None, Some(first)) => format!("Resolved: {}", first.title),
+        (None, None) => {
+            lines.push(format!("This is a test message from Godwit node {node}."));
+            "Test message".into()
+        }
+    };
+    let cluster = state.settings().meta.name.clone();
+    let title = match lines.len() - 1 {
+        0 => format!("[{cluster}] {headline}"),
+        others => format!("[{cluster}] {headline} (and {others} more)"),
+    };
+    let text: Vec<_> = lines
+        .iter()
+        .map(|line| one_line(line, MAX_TEXT_BYTES / lines.len()))
+        .collect();
+    Notification {
+        cluster,
+        node: node.into(),
+        at: now.into(),
+        title: one_line(&title, MAX_DETAIL_BYTES),
+        text: text.join("\n"),
+        problems,
+        resolved,
+    }
+}
+
+/// Text from anywhere as a single line of about `max_bytes` at most.
+#[must_use]
+pub fn one_line(text: &str, max_bytes: usize) -> String {
+    let kept = &text[..text.floor_char_boundary(max_bytes)];
+    let line = kept
+        .trim()
+        .replace(|c: char| c.is_control() || c.is_whitespace(), " ");
+    if kept.len() < text.len() {
+        line + "..."
+    } else {
+        line
+    }
+}
+
+fn capitalize(mut text: String) -> String {
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
+}
+
+fn names<'a>(all: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let others = all.len().saturating_sub(MAX_NAMED);
+    let shown = all.take(MAX_NAMED).collect::<Vec<_>>().join(", ");
+    match others {
+        0 => format!("Affected: {shown}"),
+        _ => format!("Affected: {shown} and {others} more"),
+    }
+}

@@ -1,0 +1,90 @@
+//! Problems, and the receivers that are notified of them.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_proto::api::{self, CreateReceiver, Notification, Problems};
+use godwit_proto::cluster::{Command, NotifyCommand, Receiver};
+use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel, NotFound, Other};
+use godwit_proto::id::ReceiverId;
+use godwit_system::random;
+
+use crate::access::Scoped;
+use crate::collection::{Collection, Deletable};
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoBody, NoQuery};
+use crate::idempotency::Requester;
+use crate::openapi::{Routes, answers, creates};
+use crate::response::{as_of, json};
+use crate::service::{Api, Decision};
+
+impl Collection for Receiver {
+    fn view(&self, _: &Scoped<'_>) -> api::Receiver {
+        api::Receiver {
+            id: self.id.to_string(),
+            name: self.meta.name.clone(),
+            revision: self.meta.revision.get(),
+            created: self.meta.created.into(),
+            kind: self.endpoint.kind,
+            messages: self.messages,
+            error: self.error.clone(),
+        }
+    }
+}
+
+impl Deletable for Receiver {
+    fn delete_command(&self) -> Command {
+        Command::Notify(NotifyCommand::Delete(self.id))
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    let listed = answers::<Problems>(200, "listProblems", "Lists problems, even without quorum.");
+    let created = creates::<api::Receiver>("createReceiver", "Creates a receiver.");
+    let tested = answers::<Notification>(200, "testReceiver", "Sends a test message.");
+    routes
+        .get("/v1/problems", problems, listed.tells_age())
+        .list_objects::<Receiver>("Lists the receivers of notifications.")
+        .show_object::<Receiver>("Shows a receiver.")
+        .delete_object::<Receiver>("Deletes a receiver.")
+        .fails(&[FeatureLevel])
+        .post("/v1/receivers", create, created)
+        .fails(&[Disk, FeatureLevel])
+        .post("/v1/receivers/{receiver}/test", test, tested.reads())
+        .fails(&[NotFound, Other])
+}
+
+async fn problems(api: Api) -> Response {
+    let status = api.cluster.status();
+    let items = api.look(|state| crate::problems::visible(&api, state, &status, usize::MAX));
+    as_of(
+        json(StatusCode::OK, &Problems { items }),
+        status.revision,
+        true,
+    )
+}
+
+async fn create(
+    api: Api,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CreateReceiver>,
+) -> Result<Response, ApiError> {
+    // Every replica keeps the request's digest, against which guesses of the secrets could be tested.
+    let asked = requester.request(&(&request.name, request.kind));
+    let endpoint = api.cluster.seal_receiver(&request)?;
+    let id = ReceiverId::from_bytes(random::id()?);
+    let command = Command::Notify(NotifyCommand::Create(id, request.name, endpoint));
+    let applied = api
+        .commit(&asked, 0, |_| Ok(Decision::again(command.clone())))
+        .await?;
+    Ok(api
+        .written_object::<Receiver>(StatusCode::CREATED, applied)
+        .await)
+}
+
+async fn test(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
+    api.refresh(false).await?;
+    let receiver = api.look(|state| state.resolve::<Receiver>(&name).cloned())?;
+    let sent = api.cluster.test_receiver(receiver).await?;
+    Ok(json(StatusCode::OK, &sent))
+}
