@@ -52,10 +52,8 @@ impl<S: Sync> FromRequestParts<S> for Requester {
             Some(value) => match value.as_bytes() {
                 key if (1..=MAX_KEY_BYTES).contains(&key.len()) && value.to_str().is_ok() => {
                     // No caller can replay the request of another identity, or use up its keys.
-                    let identity = access.and_then(Access::identity);
-                    Some(xxh3_64(
-                        &[identity.as_ref().map_or(&[][..], |id| id.as_bytes()), key].concat(),
-                    ))
+                    let principal = access.map(Access::principal).unwrap_or_default();
+                    Some(xxh3_64(&[principal.as_slice(), key].concat()))
                 }
                 _ => {
                     return Err(ApiError::invalid(format!(

@@ -92,6 +92,15 @@ impl Access {
         }
     }
 
+    /// Distinguishes callers, including the members of one group. Empty for those that have all rights without an identity.
+    pub(super) fn principal(&self) -> Vec<u8> {
+        match &self.basis {
+            Basis::Identity { id, .. } => id.as_bytes().to_vec(),
+            Basis::Groups(user, _) => format!("{}\0{}\0", user.issuer, user.subject).into_bytes(),
+            Basis::Socket | Basis::Client(_) => Vec::new(),
+        }
+    }
+
     /// The identity against which the state checks `command`. If no group allows it, the state rejects it for the first.
     pub(super) fn identity_for(&self, state: &State, command: &Command) -> Option<IdentityId> {
         match &self.basis {

@@ -14,7 +14,7 @@ use axum::response::Response;
 use godwit_proto::api::DryRun;
 use godwit_proto::cluster::Grant;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{IdentityId, RequestId};
+use godwit_proto::id::RequestId;
 use godwit_system::random;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -62,7 +62,7 @@ pub(crate) struct DryRuns(Arc<Mutex<BTreeMap<String, Open>>>);
 struct Open {
     router: Router,
     /// The copy has the roles from when it was taken, so it is closed to a caller whose roles have changed.
-    owner: (Option<IdentityId>, Vec<Grant>),
+    owner: (Vec<u8>, Vec<Grant>),
     /// The project whose limit it counts against, if its owner is a member.
     project: Option<String>,
     last_used: Instant,
@@ -118,7 +118,7 @@ async fn create(api: Api, Query(query): Query<ReadQuery>, _: NoBody) -> Result<R
     }
     let open = Open {
         router: router(Arc::new(ClusterCopy::of(&api.cluster)), api.options),
-        owner: (access.identity(), access.grants.clone()),
+        owner: (access.principal(), access.grants.clone()),
         project,
         last_used: Instant::now(),
     };
@@ -176,7 +176,7 @@ impl DryRuns {
         let mut all = self.lock();
         let found = all
             .get_mut(id)
-            .filter(|open| open.owner.0 == access.identity() && open.owner.1 == access.grants);
+            .filter(|open| open.owner.0 == access.principal() && open.owner.1 == access.grants);
         // `NotFound` would pass for the result of the request that is tried.
         let open = found.ok_or_else(|| {
             CodedError::new(
