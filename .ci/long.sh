@@ -11,7 +11,7 @@ long_steps=(
     rolling_upgrade in_place_upgrade
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_database
     backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model
-    emulated_host chaos_all_operations
+    emulated_host chaos_all_operations chaos_backups
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
 
@@ -172,6 +172,7 @@ run_chaos() {
 }
 
 chaos_all_operations() { run_chaos chaos_all_operations run --all-operations --duration 20m; }
+chaos_backups() { run_chaos chaos_backups run --backups 500; }
 
 # replay_scenario STEP FILE
 replay_scenario() {

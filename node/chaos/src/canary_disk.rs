@@ -15,6 +15,9 @@ const CHECKSUM_WORD: usize = 4;
 pub struct CanaryDisk {
     /// The number of the write in each block, by the block's index.
     writes: BTreeMap<u64, u64>,
+    /// By offset, the index and the checksum of each of those blocks.
+    blocks: BTreeMap<u64, (u64, u64)>,
+    size_bytes: u64,
     /// The blocks that are neither zero nor a whole write.
     pub torn: u64,
 }
@@ -27,19 +30,21 @@ impl CanaryDisk {
     pub fn export(client: &Client, volume: &str) -> Result<Self, CodedError> {
         client.block_on(async {
             let (mut export, mut disk) = (client.export_volume(volume).await?, Self::default());
-            while let Part::Data(_, data) = export.next().await? {
-                disk.add(data);
+            loop {
+                match export.next().await? {
+                    Part::Data(offset, data) => disk.add(offset, data),
+                    Part::End(size_bytes) => return Ok(Self { size_bytes, ..disk }),
+                }
             }
-            Ok(disk)
         })
     }
 
     /// Takes whole blocks.
-    pub fn add(&mut self, data: &[u8]) {
-        for block in data
-            .chunks(BLOCK_BYTES)
-            .filter(|block| *block != [0; BLOCK_BYTES])
-        {
+    fn add(&mut self, offset: u64, data: &[u8]) {
+        let blocks = (offset..)
+            .step_by(BLOCK_BYTES)
+            .zip(data.chunks(BLOCK_BYTES));
+        for (offset, block) in blocks.filter(|(_, block)| **block != [0; BLOCK_BYTES]) {
             let words = Vec::from_iter(
                 block
                     .as_chunks()
@@ -55,11 +60,28 @@ impl CanaryDisk {
                 [MAGIC, index, number, _, sum, ..]
                     if sum == others.fold(words.len() as u64, |sum, (_, word)| mix(sum ^ word)) =>
                 {
-                    _ = self.writes.insert(index, number);
+                    self.writes.insert(index, number);
+                    self.blocks.insert(offset, (index, sum));
                 }
                 _ => self.torn += 1,
             }
         }
+    }
+
+    /// Covers every byte of a disk without torn blocks.
+    pub(crate) fn digest(&self) -> u64 {
+        self.blocks.iter().fold(
+            mix(self.size_bytes) ^ self.torn,
+            |digest, (offset, (_, sum))| mix(mix(digest ^ offset) ^ sum),
+        )
+    }
+
+    /// The number of blocks that are not where the canary has written them.
+    pub(crate) fn misplaced(&self, stride: u64) -> u64 {
+        self.blocks
+            .iter()
+            .filter(|(offset, (index, _))| index.checked_mul(stride) != Some(**offset))
+            .count() as u64
     }
 
     /// The number of the last write.
@@ -116,10 +138,10 @@ mod tests {
     fn an_old_block_and_a_torn_one_are_found() {
         let mut disk = CanaryDisk {
             writes: [(0, 8), (1, 9), (2, 2), (3, 7)].into(),
-            torn: 0,
+            ..CanaryDisk::default()
         };
         assert_eq!((disk.last(), disk.missing(4)), (9, vec![6]));
-        disk.add(&[[0; BLOCK_BYTES], [1; BLOCK_BYTES]].concat());
+        disk.add(0, &[[0; BLOCK_BYTES], [1; BLOCK_BYTES]].concat());
         assert_eq!(disk.torn, 1);
     }
 }

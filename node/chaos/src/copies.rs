@@ -1,47 +1,38 @@
 //! Snapshots, clones, templates, rollbacks and backups of canaries. Requests may have an unknown outcome, so each check looks at what
 //! exists: every new snapshot and image, and every new backup once it is restored, must show one moment of the canary's writes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_client::{Call, Client};
+use godwit_client::Client;
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
-    BackupTarget, BootBackup, CloneGuest, Consistency, CreateBackup, CreateBackupTarget,
-    CreateSnapshot, CreateTemplate, CreateVolume, Guest, Image, Job, JobState, RestoreBackup,
-    Rollback, Snapshot, VerifyBackups, Volume, Written,
+    BootBackup, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, CreateVolume, Guest,
+    Image, Job, JobState, Rollback, Snapshot, VerifyBackups, Volume,
 };
 use godwit_proto::cluster::project_name;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
+use crate::backups::faults::FileKind;
+use crate::backups::{TARGET, latest_backup, restore};
 use crate::canary::QUEUE_DEPTH;
 use crate::canary_disk::CanaryDisk;
-use crate::create::canary_blocks;
+use crate::create::{canary_blocks, canary_stride};
 use crate::journal::{Check, Kind};
 use crate::scenario::CopyKind;
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{data_disks, hot_plug};
 
-const TARGET: &str = "chaos";
 /// The nodes' disks are small.
 const KEPT_SNAPSHOTS: usize = 2;
-/// Deriving the key of a repository takes seconds on a busy machine.
-const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the run has asked for, and what it has verified.
 #[derive(Default)]
 pub(crate) struct Copies {
-    /// Where the repository goes.
-    pub(crate) directory: PathBuf,
     pub(crate) verified: u64,
     requests: u64,
     /// By VM name, the last write that its copies since the last check must have on each disk.
     floors: BTreeMap<String, Vec<u64>>,
-    /// By ID, the writes that each verified backup has on each disk.
-    backups: BTreeMap<String, Vec<u64>>,
-    /// The IDs of the backups whose deletion was requested.
-    deleted_backups: BTreeSet<String>,
     /// By name, the original of each clone and restored VM that was requested, and the backup.
     new_vms: BTreeMap<String, (String, Option<String>)>,
     /// By name, the VM of each image that was requested, and its number of blocks.
@@ -53,6 +44,14 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
+    pub(crate) fn floors_of(&self, vm: &str) -> Option<Vec<u64>> {
+        self.floors.get(vm).cloned()
+    }
+
+    pub(crate) fn may_roll_back(&self, vm: &str) -> bool {
+        self.rollbacks.contains_key(vm)
+    }
+
     fn lower_floor(&mut self, vm: &str, writes: &[u64]) {
         let floors = self.floors.entry(vm.into()).or_insert(writes.into());
         *floors = floors
@@ -87,38 +86,13 @@ fn file_of(api: &Client, volume: &str) -> Result<String, Failure> {
     Ok(api.show::<Volume>(volume).wait()?.file_name().into())
 }
 
-fn export<'a>(
+pub(crate) fn export<'a>(
     api: &Client,
     volumes: impl Iterator<Item = &'a String>,
 ) -> Result<Vec<CanaryDisk>, Failure> {
     volumes
         .map(|volume| CanaryDisk::export(api, volume).map_err(failed))
         .collect()
-}
-
-/// The IDs of a VM's backups, oldest first.
-fn backups_of(api: &Client, vm: &str) -> Result<Vec<String>, Failure> {
-    let all = api.list_backups(TARGET).wait()?.items.into_iter();
-    Ok(all
-        .filter(|backup| backup.vm == vm)
-        .map(|backup| backup.id)
-        .collect())
-}
-
-fn latest_backup(api: &Client, vm: &str) -> Result<String, Failure> {
-    backups_of(api, vm)?
-        .pop()
-        .ok_or(Failure::Step("the VM has no backup".into()))
-}
-
-fn restore(api: &Client, backup: &str, name: &str) -> Call<Written<Job>> {
-    let request = RestoreBackup {
-        backup: backup.into(),
-        name: Some(name.into()),
-        isolated: true,
-        ..RestoreBackup::default()
-    };
-    api.restore_backup(TARGET, &request)
 }
 
 fn snapshots_of(api: &Client, vm: &str) -> Result<Vec<Snapshot>, Failure> {
@@ -128,23 +102,20 @@ fn snapshots_of(api: &Client, vm: &str) -> Result<Vec<Snapshot>, Failure> {
     Ok(snapshots)
 }
 
-/// Queues a job, and waits for it to succeed.
-fn complete(
+/// Waits for a job to end.
+pub(crate) fn await_job(
     target: &mut impl Target,
-    call: &Call<Written<Job>>,
+    id: &str,
     timeout: Duration,
-) -> Result<(), Failure> {
-    let id = call.wait()?.id;
-    let job = retry(target, timeout, |target| {
-        let job: Job = target.api().show(&id).wait()?;
+) -> Result<Job, Failure> {
+    retry(target, timeout, |target| {
+        let job: Job = target.api().show(id).wait()?;
         require(
             matches!(job.state, JobState::Succeeded | JobState::Failed),
             || "the job has not finished".into(),
         )
         .map(|()| job)
-    })?;
-    job.failure
-        .map_or(Ok(()), |failure| Err(Failure::Step(failure.message)))
+    })
 }
 
 impl Workload {
@@ -172,16 +143,7 @@ impl Workload {
                     memory,
                 },
             ),
-            CopyKind::Backup => {
-                self.create_backup_target(&api)?;
-                api.create_backup(
-                    name,
-                    &CreateBackup {
-                        target: TARGET.into(),
-                        full: false,
-                    },
-                )
-            }
+            CopyKind::Backup => return self.back_up(target, &vm, waits).map(|()| String::new()),
             CopyKind::Template => {
                 let (project, local) = project_name::split(name);
                 let image =
@@ -221,12 +183,7 @@ impl Workload {
             ),
             CopyKind::Repair => api.repair_backups(TARGET, &Default::default()),
             CopyKind::Prune => {
-                for old in backups_of(&api, name)?.iter().rev().skip(1) {
-                    if self.copies.backups.contains_key(old) {
-                        self.copies.deleted_backups.insert(old.clone());
-                        api.delete_backup(TARGET, old).wait()?;
-                    }
-                }
+                self.backups.delete_old(&api, name)?;
                 api.prune_backups(TARGET)
             }
             CopyKind::BootTest => {
@@ -262,6 +219,7 @@ impl Workload {
                 ));
                 *was_running &= self.should_run.get(name) == Some(&true);
                 self.copies.lower_floor(name, &complete);
+                self.backups.forget_requests(name);
                 self.canaries.expect_rollback(&vm.id, &complete);
                 api.roll_back(
                     &snapshot,
@@ -272,29 +230,11 @@ impl Workload {
                 )
             }
         };
-        match waits {
-            true => complete(target, &call, self.timeout)?,
-            false => drop(call.wait()?),
+        let id = call.wait()?.id;
+        if waits && let Some(failure) = await_job(target, &id, self.timeout)?.failure {
+            return Err(Failure::Step(failure.message));
         }
         Ok(String::new())
-    }
-
-    fn create_backup_target(&self, api: &Client) -> Result<(), Failure> {
-        if api.list::<BackupTarget>().wait()?.items.is_empty() {
-            let location = self.copies.directory.display().to_string();
-            let request = CreateBackupTarget {
-                name: TARGET.into(),
-                location,
-                endpoint: None,
-                region: None,
-                password: TARGET.into(),
-                access_key: None,
-                secret_key: None,
-                session_token: None,
-            };
-            api.with_timeout(TARGET_TIMEOUT).create(&request).wait()?;
-        }
-        Ok(())
     }
 
     /// Called before a VM is deleted. Another one may get its name.
@@ -305,6 +245,7 @@ impl Workload {
     ) -> Result<(), Failure> {
         if self.copies.requests > 0 {
             self.copies.lower_floor(vm, &[]);
+            self.backups.forget_requests(vm);
             for snapshot in snapshots_of(&target.api(), vm)? {
                 target.api().delete::<Snapshot>(&snapshot.id).wait()?;
             }
@@ -317,12 +258,21 @@ impl Workload {
         &mut self,
         target: &mut impl Target,
         timeout: Duration,
+        is_last: bool,
     ) -> Result<(), CodedError> {
-        if self.copies.floors.is_empty() || self.journal.has_violations() {
+        if self.copies.floors.is_empty() && !self.backups.needs_check()
+            || self.journal.has_violations()
+        {
             return Ok(());
         }
         let (start, before) = (self.journal.seconds(), self.copies.verified);
+        // A scheduled backup could heal or reuse damaged data between the verification and the restores.
+        let mut must_pause = is_last || self.backups.has_damaged(FileKind::Pack);
         let jobs = retry(target, timeout, |target| {
+            if must_pause {
+                self.backups.set_schedule(&target.api(), false)?;
+                must_pause = false;
+            }
             let jobs = target.api().list::<Job>().wait()?.items;
             let unfinished = jobs
                 .iter()
@@ -345,11 +295,15 @@ impl Workload {
         let Some(jobs) = self.judge(jobs, Check::Recovery, timeout)? else {
             return Ok(());
         };
+        let restored = self.check_backups(target, &jobs, timeout);
+        if self.judge(restored, Check::Backups, timeout)?.is_none() {
+            return Ok(());
+        }
         let checked = retry(target, timeout, |target| {
             self.check_snapshots(&target.api())?;
             self.check_templates(&target.api(), &jobs)?;
-            self.check_backups(target, &jobs, timeout)?;
-            self.check_new_vms(&target.api())
+            self.check_new_vms(&target.api())?;
+            self.backups.set_schedule(&target.api(), !is_last)
         });
         if self.judge(checked, Check::Copies, timeout)?.is_some() {
             self.copies.floors.clear();
@@ -391,7 +345,7 @@ impl Workload {
                     let disks = export(api, volumes.take(data_disks::permanent(&vm).len()))?;
                     let complete = self.judge_copy(
                         &format!("snapshot {}", snapshot.name),
-                        (&name, None),
+                        (&name, self.copies.floors_of(&name)),
                         &disks,
                         (canary_blocks(&vm), Some(snapshot.consistency)),
                     );
@@ -428,56 +382,12 @@ impl Workload {
                 .and_then(|job| job.result.as_ref()?.consistency);
             self.judge_copy(
                 &format!("image {}", image.name),
-                (&vm, None),
+                (&vm, self.copies.floors_of(&vm)),
                 &[disk],
                 (blocks, consistency),
             );
             api.delete::<Image>(&image.id).wait()?;
             api.delete::<Volume>(&name).wait()?;
-        }
-        Ok(())
-    }
-
-    fn check_backups(
-        &mut self,
-        target: &mut impl Target,
-        jobs: &[Job],
-        timeout: Duration,
-    ) -> Result<(), Failure> {
-        let api = target.api();
-        let backups = match api.list_backups(TARGET).wait() {
-            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => return Ok(()),
-            list => list?.items,
-        };
-        for id in jobs
-            .iter()
-            .filter_map(|job| job.result.as_ref()?.backup.as_ref())
-            .filter(|id| !self.copies.deleted_backups.contains(*id))
-        {
-            require(backups.iter().any(|backup| backup.id == *id), || {
-                format!("backup {id} has succeeded, but is not in the repository")
-            })?;
-        }
-        for backup in Vec::from_iter(
-            backups
-                .iter()
-                .filter(|backup| !self.copies.backups.contains_key(&backup.id)),
-        ) {
-            let project = project_name::project(&backup.vm);
-            let name = project_name::join(project, &format!("restored-{}", &backup.id[..8]));
-            if api.show::<Guest>(&name).wait().is_err() {
-                complete(target, &restore(&api, &backup.id, &name), timeout)?;
-            }
-            let restored: Guest = api.show(&name).wait()?;
-            let disks = export(&api, restored.disks.iter().map(|disk| &disk.volume.id))?;
-            let complete = self.judge_copy(
-                &format!("backup {} of VM {}", &backup.id[..8], backup.vm),
-                (&backup.vm, None),
-                &disks,
-                (canary_blocks(&restored), backup.consistency),
-            );
-            self.copies.backups.insert(backup.id.clone(), complete);
-            self.delete_copy(&api, &restored)?;
         }
         Ok(())
     }
@@ -488,19 +398,18 @@ impl Workload {
                 let disks = export(api, copy.disks.iter().map(|disk| &disk.volume.id))?;
                 // The original may have been down after a power cut.
                 let shape = (canary_blocks(&copy), Some(Consistency::Stopped));
-                self.judge_copy(
-                    &format!("VM {}", copy.name),
-                    (&vm, backup.as_deref()),
-                    &disks,
-                    shape,
-                );
+                let floors = match backup {
+                    Some(backup) => self.backups.writes_of(&backup),
+                    None => self.copies.floors_of(&vm),
+                };
+                self.judge_copy(&format!("VM {}", copy.name), (&vm, floors), &disks, shape);
                 self.delete_copy(api, &copy)?;
             }
         }
         Ok(())
     }
 
-    fn delete_copy(&mut self, api: &Client, copy: &Guest) -> Result<(), Failure> {
+    pub(crate) fn delete_copy(&mut self, api: &Client, copy: &Guest) -> Result<(), Failure> {
         self.volumes
             .extend(copy.disks.iter().map(|disk| disk.volume.name.clone()));
         api.delete::<Guest>(&copy.id).wait()?;
@@ -510,19 +419,16 @@ impl Workload {
         Ok(())
     }
 
-    /// Judges a copy of a VM, or of one of its verified backups. Returns each disk's last write with none missing before it.
-    fn judge_copy(
+    /// Judges a copy of a VM, which must have the writes up to `floors`. Returns each disk's last write with none missing before it.
+    pub(crate) fn judge_copy(
         &mut self,
         what: &str,
-        (vm, backup): (&str, Option<&str>),
+        (vm, floors): (&str, Option<Vec<u64>>),
         disks: &[CanaryDisk],
         (blocks, consistency): (u64, Option<Consistency>),
     ) -> Vec<u64> {
         self.copies.verified += 1;
-        let floors = match backup {
-            Some(backup) => self.copies.backups.get(backup),
-            None => self.copies.floors.get(vm),
-        };
+        let floors = floors.unwrap_or_default();
         let mut found = Vec::new();
         for (index, disk) in disks.iter().enumerate() {
             let blocks = if index == 0 {
@@ -531,16 +437,20 @@ impl Workload {
                 hot_plug::SPARE_BLOCKS
             };
             let (last, missing) = (disk.last(), disk.missing(blocks));
-            let floor = *floors.and_then(|all| all.get(index)).unwrap_or(&0);
+            let floor = *floors.get(index).unwrap_or(&0);
             let complete = disk.complete(blocks);
             // A power cut leaves gaps among the writes that were not flushed. Only those of the first disk are tracked.
             let may_have_gaps = index > 0
                 || consistency == Some(Consistency::Stopped)
                 || self.canaries.had_gaps(vm, last);
-            let (number, torn, lacking) = (index + 1, disk.torn, missing.len() as u64);
+            let (number, torn, lacking) = (
+                index + 1,
+                disk.torn + disk.misplaced(canary_stride(blocks)),
+                missing.len() as u64,
+            );
             if torn > 0 || complete < floor || lacking > QUEUE_DEPTH && !may_have_gaps {
                 let message = format!(
-                    "disk {number} of {what} has write {last}, {torn} torn blocks, and lacks {lacking} writes after {complete}; {floor} were flushed before it"
+                    "disk {number} of {what} has write {last}, {torn} torn or misplaced blocks, and lacks {lacking} writes after {complete}; {floor} were flushed before it"
                 );
                 self.journal.violation(Check::Copies, message);
             }

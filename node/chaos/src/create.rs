@@ -158,6 +158,14 @@ pub(crate) fn canary_blocks(vm: &Guest) -> u64 {
     }
 }
 
+/// The distance between the blocks of a disk that has this many.
+pub(crate) const fn canary_stride(blocks: u64) -> u64 {
+    match blocks {
+        512 | 4096 => REPLICATED_DISK_BYTES / blocks,
+        _ => PAGE_BYTES,
+    }
+}
+
 /// The node that the scheduler would choose for a new VM. A local volume has to be there first.
 fn schedule(target: &impl Target, guest: &CreateGuest) -> Result<String, Failure> {
     let chosen = target.api().explain_new_guest(guest).wait()?.chosen;

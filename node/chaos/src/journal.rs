@@ -38,6 +38,8 @@ pub enum Check {
     Probe,
     /// After healing, every operation ends.
     Operations,
+    /// Every good backup restores exactly, or a verification reports the injected damage.
+    Backups,
 }
 
 impl Check {
@@ -57,6 +59,7 @@ impl Check {
             Self::Linearizable => "the API is linearizable",
             Self::Panics => "no daemon panics",
             Self::Operations => "every operation ends",
+            Self::Backups => "every good backup restores",
             Self::Probe => "the probe succeeds",
         }
     }

@@ -5,6 +5,7 @@
 //! guest, which verifies its memory and numbers its disk writes. Everything that happens goes into a [journal], from
 //! which the [report] is built.
 
+mod backups;
 mod ca;
 pub mod canary;
 pub mod canary_disk;

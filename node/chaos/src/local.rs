@@ -13,7 +13,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
-use crate::generate::{AllOperations, Generator, Seed};
+use crate::generate::{AllOperations, BackupRounds, Generator, Seed};
 use crate::history::Clients;
 use crate::journal::{Check, Journal, Kind};
 use crate::maintenance::{Binaries, Roll};
@@ -60,6 +60,8 @@ pub enum Plan {
         faults: Vec<FaultKind>,
         /// Whether every type of operation runs, overlapping, on VMs with several replicated disks.
         all_operations: bool,
+        /// Concentrates on backups, and replaces `duration`: the run ends with the round in which this many have succeeded.
+        backups: Option<u64>,
         /// How many of the VMs write as fast as they can.
         unthrottled: usize,
         /// What the nodes keep their files on.
@@ -102,6 +104,9 @@ impl Plan {
             Self::Random {
                 all_operations: true,
                 ..
+            }
+            | Self::Random {
+                backups: Some(_), ..
             } => Duration::from_mins(5),
             _ => Duration::ZERO,
         }
@@ -208,6 +213,11 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             run.workload.operations.ended(),
             "operations",
         ),
+        (
+            Check::Backups,
+            run.workload.backups.counts().restores,
+            "restores",
+        ),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -275,7 +285,7 @@ impl Run {
             lab.use_pool_files()?;
         }
         lab.create_shared_pool()?;
-        self.workload.copies.directory = lab.dir().join("backups");
+        self.workload.backups.directory = lab.dir().join("backups");
         if plan.needs_ceph() {
             self.workload.journal.note("starting Ceph");
             lab.create_rbd_pool()?;
@@ -298,6 +308,7 @@ impl Run {
             .map(|node| lab.socket(node))
             .collect();
         let clients = Clients::start(&sockets);
+        let mut wanted_backups = None;
         let steps: Box<dyn Iterator<Item = Step>> = match plan.clone() {
             Plan::Scenario(scenario) => Box::new(scenario.steps.into_iter()),
             Plan::Random {
@@ -307,12 +318,15 @@ impl Run {
                 vms,
                 mut faults,
                 all_operations,
+                backups,
                 unthrottled,
                 ..
             } => {
                 faults.retain(|kind| can_inject(lab, self.file_system, *kind));
+                wanted_backups = backups;
                 let deadline = Instant::now() + duration;
                 let mut steps: Box<dyn Iterator<Item = Step>> = match all_operations {
+                    _ if backups.is_some() => Box::new(BackupRounds::new(seed, nodes, vms, faults)),
                     true => Box::new(AllOperations::new(seed, nodes, vms, faults)),
                     false => Box::new(Generator::new(seed, nodes, vms, faults)),
                 };
@@ -320,7 +334,8 @@ impl Run {
                     steps = Box::new(pool_files::interleave(steps));
                 }
                 Box::new(
-                    unthrottle(steps, unthrottled).take_while(move |_| Instant::now() < deadline),
+                    unthrottle(steps, unthrottled)
+                        .take_while(move |_| backups.is_some() || Instant::now() < deadline),
                 )
             }
         };
@@ -328,8 +343,13 @@ impl Run {
         for step in steps.take_while(|_| !journal.has_violations()) {
             self.executed.push(step.clone());
             self.step(&step)?;
+            if step.action == Action::Check
+                && wanted_backups.is_some_and(|count| self.workload.backups.counts().good >= count)
+            {
+                break;
+            }
         }
-        self.check()?;
+        self.check(true)?;
         self.api_calls = clients.check(&journal);
         if !journal.has_violations() {
             self.workload.check_disks(&mut self.target, self.timeout)?;
@@ -364,8 +384,14 @@ impl Run {
                 let node = w.resolve(t, node)?;
                 pool_files::perform(t, *change, &node)
             }),
-            Action::Heal => target.heal(),
-            Action::Check => self.check(),
+            Action::Target(change) => workload.step(target, step, change.event_kind(), |w, t| {
+                w.change_target(&t.api(), *change, &step.text)
+            }),
+            Action::Heal => workload
+                .backups
+                .set_away(false)
+                .and_then(|()| target.heal()),
+            Action::Check => self.check(false),
             Action::Operation(operation) => workload.step(target, step, Kind::Operation, |w, t| {
                 w.perform(t, operation)
             }),
@@ -409,7 +435,8 @@ impl Run {
         }
     }
 
-    fn check(&mut self) -> Result<(), CodedError> {
+    fn check(&mut self, is_last: bool) -> Result<(), CodedError> {
+        self.workload.backups.set_away(false)?;
         self.target.heal()?;
         self.has_skipped_fault = false;
         let timeout = self.timeout * self.target.lab.names().len() as u32;
@@ -427,7 +454,8 @@ impl Run {
             .check_operations(&mut self.target, self.timeout)?;
         self.workload
             .check_retained(&mut self.target, self.timeout)?;
-        self.workload.check_copies(&mut self.target, self.timeout)?;
+        self.workload
+            .check_copies(&mut self.target, self.timeout, is_last)?;
         let recovered = self
             .workload
             .check_recovery(&mut self.target, self.timeout)?;

@@ -103,8 +103,11 @@ impl Workload {
             for cause in &error.causes {
                 text += &format!(": {cause}");
             }
-            // No fault affects the repository's directory, so only an operation can have damaged it.
-            match is_verify && error.code() == ErrorCode::SnapshotInvalid {
+            // Without a fault of the target, only an operation can have damaged it.
+            match is_verify
+                && !self.backups.has_faults()
+                && error.code() == ErrorCode::SnapshotInvalid
+            {
                 true => self.journal.violation(Check::Copies, text),
                 false => self.journal.note(&text),
             }

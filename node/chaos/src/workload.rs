@@ -12,6 +12,7 @@ use godwit_proto::api::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{Terms, TimeoutAction};
 
+use crate::backups::Backups;
 use crate::canary::Canaries;
 use crate::copies::Copies;
 use crate::hot_plug::Spare;
@@ -129,6 +130,7 @@ pub(crate) struct Workload {
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
     pub(crate) copies: Copies,
+    pub(crate) backups: Backups,
     pub(crate) spares: Vec<Spare>,
     migrations: BTreeMap<String, Migration>,
     pub(crate) operations: Operations,
@@ -155,6 +157,7 @@ impl Workload {
             usual_resync_rate: None,
             volumes: Vec::new(),
             copies: Copies::default(),
+            backups: Backups::default(),
             spares: Vec::new(),
             migrations: BTreeMap::new(),
             operations: Operations::default(),

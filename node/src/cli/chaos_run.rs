@@ -53,6 +53,10 @@ pub(super) struct Run {
     /// faults are power cuts or, without root, killed nodes
     #[arg(long, conflicts_with = "cluster")]
     all_operations: bool,
+    /// Run until N backups have succeeded, with prunes, retention, restores, repairs and faults on the backup target
+    #[arg(long, value_name = "N", conflicts_with_all = ["cluster", "all_operations", "duration"])]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
+    backups: Option<u64>,
     /// Number of nodes
     #[arg(
         long,
@@ -176,6 +180,7 @@ impl Run {
             nodes: self.nodes.into(),
             vms: self.canaries.into(),
             all_operations: self.all_operations,
+            backups: self.backups,
             unthrottled: self.unthrottled.into(),
             file_system: self.file_system,
             faults: match self.faults.is_empty() {

@@ -111,6 +111,13 @@ fn check_scenario(file: &str) {
     {
         assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
     }
+    if file == "backup-damage.chaos" {
+        assert!(
+            report["backups"]["reported_lost"].as_u64() > Some(0),
+            "{}",
+            ended.stderr
+        );
+    }
     assert!(is_clean(dir.path()), "{file}");
 }
 

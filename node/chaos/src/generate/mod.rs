@@ -1,6 +1,7 @@
 //! Draws scenarios from a seed. A seed fixes the steps; the timing of real processes still varies between runs.
 
 mod all_operations;
+mod backups;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,6 +13,7 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 pub(crate) use all_operations::AllOperations;
+pub(crate) use backups::BackupRounds;
 
 /// Incremented whenever a seed stops producing the steps that it did before.
 const VERSION: u32 = 9;

@@ -27,6 +27,8 @@ pub struct Report {
     pub failed_operations: usize,
     /// The operations of a throwaway cluster, by kind.
     pub operation_kinds: BTreeMap<String, OperationCounts>,
+    /// What became of the backups.
+    pub backups: BackupCounts,
     /// The number of faults by kind.
     pub faults: BTreeMap<String, usize>,
     /// The power cuts, without those of a node that was already off.
@@ -65,6 +67,25 @@ pub struct OperationCounts {
     pub started: u64,
     /// How many of those succeeded.
     pub succeeded: u64,
+}
+
+/// What became of the backups, and of the damage to their target.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct BackupCounts {
+    /// The backups whose job has succeeded.
+    pub good: u64,
+    /// How many of those were restored and compared, and not lost later.
+    pub restored: u64,
+    /// How many of them injected damage has destroyed, as a verification has reported.
+    pub reported_lost: u64,
+    /// How many of them the schedule's retention has deleted.
+    pub expired: u64,
+    /// All compared restores, including the repeated ones after prunes, repairs and damage.
+    pub restores: u64,
+    /// The files of the target that were damaged.
+    pub damaged_files: u64,
+    /// How many of those failed a check's verification. The others were repaired before it, or not needed.
+    pub reported_files: u64,
 }
 
 /// A property, and how much evidence it was checked against.
@@ -145,6 +166,7 @@ impl Report {
             operations: of(Kind::Operation).count(),
             failed_operations: of(Kind::Operation).filter(|event| !event.ok).count(),
             operation_kinds: workload.operations.counts.clone(),
+            backups: workload.backups.counts(),
             faults,
             power_cuts: 0,
             left_out: Vec::new(),
@@ -224,6 +246,21 @@ impl fmt::Display for Report {
             f,
             "\nOperations: {all} total, {failed} failed (faults can cause failures)"
         )?;
+        let backups = &self.backups;
+        if backups.good > 0 {
+            writeln!(
+                f,
+                "Backups: {} good, {} restored, {} reported as damaged; {} expired",
+                backups.good, backups.restored, backups.reported_lost, backups.expired
+            )?;
+        }
+        if backups.damaged_files > 0 {
+            writeln!(
+                f,
+                "Damaged files: {} total, {} failed a check's verification",
+                backups.damaged_files, backups.reported_files
+            )?;
+        }
         if self.power_cuts > 0 {
             writeln!(f, "Power cuts of running nodes: {}", self.power_cuts)?;
         }

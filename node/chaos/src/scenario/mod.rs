@@ -14,6 +14,8 @@ use godwit_proto::api::{CaStage, ReplicationState};
 use godwit_proto::cluster::OperationType;
 use godwit_proto::migrate::{Mode, Transport};
 
+use crate::backups::TargetStep;
+
 pub use file_system::FileSystem;
 pub use parse::{ParseError, parse_duration};
 
@@ -90,6 +92,7 @@ pub(crate) enum Action {
     Operation(Operation),
     Fault(Fault),
     Replica(ReplicaStep),
+    Target(TargetStep),
     Pool(PoolStep, NodeRef),
     Wait(Duration),
     WaitWrites { vm: String, node: Option<NodeRef> },

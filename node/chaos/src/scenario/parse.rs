@@ -17,12 +17,15 @@ use super::{
     NodeRef, Operation, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step,
     Transfer, VERSION,
 };
+use crate::backups::TargetStep;
+use crate::backups::faults::{FileKind, Harm};
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, \
+    schedule-backups, damage-target, unmount-target, mount-target, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
@@ -132,6 +135,7 @@ impl FromStr for Scenario {
             let message = "`repeat` without `end`".into();
             return Err(ParseError { line, message });
         }
+        check_schedule(&steps)?;
         if steps.is_empty() {
             let (line, message) = (1, "the scenario has no steps".into());
             return Err(ParseError { line, message });
@@ -142,6 +146,27 @@ impl FromStr for Scenario {
             file_system,
             steps,
         })
+    }
+}
+
+/// The schedule selects every canary, and the checks know only permanent disks.
+fn check_schedule(steps: &[Step]) -> Result<(), ParseError> {
+    let is_schedule = |step: &&Step| matches!(step.action, Action::Target(TargetStep::Schedule(_)));
+    let has_hot_plug = |step: &Step| {
+        matches!(
+            step.action,
+            Action::Operation(Operation::Create {
+                has_hot_plug: true,
+                ..
+            })
+        )
+    };
+    match steps.iter().find(is_schedule) {
+        Some(step) if steps.iter().any(has_hot_plug) => Err(ParseError {
+            line: step.line,
+            message: "`schedule-backups` excludes VMs with hot-plug=yes".into(),
+        }),
+        _ => Ok(()),
     }
 }
 
@@ -324,6 +349,17 @@ impl Known<'_> {
             "create-pool" => Action::Pool(PoolStep::Create, self.node(args.subject("a node")?)?),
             "grow-pool" => Action::Pool(PoolStep::Grow, self.node(args.subject("a node")?)?),
             "delete-pool" => Action::Pool(PoolStep::Delete, self.node(args.subject("a node")?)?),
+            "schedule-backups" => {
+                Action::Target(TargetStep::Schedule(args.number("keep", 1..=99)? as u32))
+            }
+            "damage-target" => Action::Target(TargetStep::Damage(
+                choice("file", args.subject("a kind of file")?, &FileKind::NAMES)?,
+                args.option("how", |name| choice("damage", name, &Harm::NAMES))?
+                    .unwrap_or(Harm::Altered),
+                args.number("index", 0..=999)?,
+            )),
+            "unmount-target" => Action::Target(TargetStep::Unmount),
+            "mount-target" => Action::Target(TargetStep::Mount),
             "roll" => Action::Roll,
             "upgrade-cluster" => Action::UpgradeCluster,
             "heal" => Action::Heal,
