@@ -32,9 +32,9 @@ pub fn denied(action: &'static str, role: AccessRole, project: Option<&str>) -> 
 }
 
 /// The roles of a command's author.
-struct Author<'a> {
-    state: &'a State,
-    grants: &'a [Grant],
+pub(super) struct Author<'a> {
+    pub(super) state: &'a State,
+    pub(super) grants: &'a [Grant],
 }
 
 impl State {
@@ -233,7 +233,11 @@ impl Author<'_> {
     }
 
     /// A clone may boot from the same host files as its `original`.
-    fn new_guest(&self, new: &NewGuest, original: Option<GuestId>) -> Result<(), Refusal> {
+    pub(super) fn new_guest(
+        &self,
+        new: &NewGuest,
+        original: Option<GuestId>,
+    ) -> Result<(), Refusal> {
         self.creates(&new.name)?;
         let GuestTuning {
             pinned,

@@ -19,7 +19,7 @@ use super::denied;
 use crate::state::{JobPlace, Refusal, State};
 
 /// The longest that a member can make a drain or a host's shutdown wait for a guest.
-pub(super) const MAX_MEMBER_GRACE: Duration = Duration::from_secs(300);
+const MAX_MEMBER_GRACE: Duration = Duration::from_secs(300);
 
 type Checked = Result<(), Refusal>;
 
@@ -270,7 +270,11 @@ impl State {
 }
 
 /// What an operator has given to the VM, which is `before`, may stay or shrink.
-fn check_policy(labels: &Labels, failover: FailoverPolicy, before: Option<&Guest>) -> Checked {
+pub(super) fn check_policy(
+    labels: &Labels,
+    failover: FailoverPolicy,
+    before: Option<&Guest>,
+) -> Checked {
     let priority = |failover| match failover {
         FailoverPolicy::Never => 0,
         FailoverPolicy::Restart { priority } => priority,

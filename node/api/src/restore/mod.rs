@@ -2,15 +2,15 @@
 //!
 //! A warning has no `: `, because the members of a project do not see what follows one.
 
-mod omissions;
+pub(crate) mod omissions;
 
 use godwit_control_plane::scheduler::Purpose;
 use godwit_proto::api::{
     CreateGuest, DiskDefinition, Failover, RestoreBackup, VmDefinition, labels,
 };
 use godwit_proto::cluster::{
-    Guest, GuestPreferences, Network, NewGuest, PlannedVolume, Pool, PoolKind, RestoreDetails,
-    Volume, VolumeDamage, limits,
+    AccessRole, Guest, GuestPreferences, Network, NewGuest, PlannedVolume, Pool, PoolKind,
+    RestoreDetails, Volume, VolumeDamage, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -101,7 +101,10 @@ pub(crate) fn plan(
     wanted.hardware.uuid = wanted.hardware.uuid.or_else(|| original_id.clone());
     let is_same = planner.choose_identity(&mut wanted, &original.name);
     planner.choose_networks(&mut wanted)?;
-    let new = planner.build(wanted, id)?;
+    let mut new = omissions::allowed(state, wanted, (id, None), &mut planner.warnings)?;
+    if state.access.role_in(None) < Some(AccessRole::Operator) {
+        state.keep_placement(&labels(&original.labels), &mut new);
+    }
 
     let mut preview = state.preview(&new);
     preview.template.volumes.clear();
@@ -201,27 +204,6 @@ impl Planner<'_> {
             })?;
         }
         Ok(())
-    }
-
-    fn build(&mut self, mut wanted: CreateGuest, id: GuestId) -> Result<NewGuest, CodedError> {
-        let known = self.warnings.len();
-        let new = omissions::closest(self.state, &wanted, id, &mut self.warnings)?;
-        let groups =
-            |new: &NewGuest| definition::security_groups(self.state, &self.state.preview(new));
-        let with_all_labels = NewGuest {
-            labels: labels(&wanted.labels),
-            ..new.clone()
-        };
-        if new.template.networks.is_empty() || groups(&new) == groups(&with_all_labels) {
-            return Ok(new);
-        }
-        // The omission of a label must not open the VM.
-        wanted.networks.clear();
-        self.warnings.truncate(known);
-        self.warnings.push(
-            "the NICs are not restored, because the VM lacks a label of its security groups".into(),
-        );
-        omissions::closest(self.state, &wanted, id, &mut self.warnings)
     }
 
     fn check_placement(&mut self, vm: &Guest, rules: &[String]) {

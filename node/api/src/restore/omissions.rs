@@ -1,12 +1,12 @@
-//! The settings that a restore leaves out if they are in use, or if the caller's role could not give them to a new VM.
+//! The settings that a restore or a clone leaves out if they are in use, or if the caller's role could not give them to a new VM.
 
-use godwit_proto::api::{CreateGuest, Failover};
-use godwit_proto::cluster::{Command, GuestCommand, NewGuest, PublishedPort};
+use godwit_proto::api::{CreateGuest, Failover, labels};
+use godwit_proto::cluster::{NewGuest, PublishedPort};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::GuestId;
 
 use crate::access::Scoped;
-use crate::definition::without_volumes;
+use crate::definition::{security_groups, without_volumes};
 
 /// A setting that a VM can do without. A NIC is given by its index.
 enum Setting {
@@ -20,34 +20,59 @@ enum Setting {
     StartPriority,
     Pinning,
     CpuWeight,
-    CpuModel,
-    HugePages,
-    NodeSelector,
 }
 
 /// Why a VM cannot be created as it is: a clause for a warning, and the error.
 type Obstacle = (&'static str, CodedError);
 
-/// The VM of `wanted` with as many of its settings as possible. The real checks decide that, so none is repeated here.
-pub(super) fn closest(
+/// The ID of the new VM, and for a clone that of its original.
+type Ids = (GuestId, Option<GuestId>);
+
+/// As [`closest`], but the omission of a label never opens the VM.
+pub(crate) fn allowed(
     state: &Scoped<'_>,
-    wanted: &CreateGuest,
-    id: GuestId,
+    mut wanted: CreateGuest,
+    ids: Ids,
     warnings: &mut Vec<String>,
 ) -> Result<NewGuest, CodedError> {
-    let original_error = match build(state, wanted, &[], id) {
+    let known = warnings.len();
+    let new = closest(state, &wanted, ids, warnings)?;
+    let groups = |new: &NewGuest| security_groups(state, &state.preview(new));
+    let with_all_labels = NewGuest {
+        labels: labels(&wanted.labels),
+        ..new.clone()
+    };
+    if new.template.networks.is_empty() || groups(&new) == groups(&with_all_labels) {
+        return Ok(new);
+    }
+    wanted.networks.clear();
+    warnings.truncate(known);
+    warnings.push(
+        "the NICs are not included, because the VM lacks a label of its security groups".into(),
+    );
+    closest(state, &wanted, ids, warnings)
+}
+
+/// The VM of `wanted` with as many of its settings as possible. The real checks decide that, so none is repeated here.
+fn closest(
+    state: &Scoped<'_>,
+    wanted: &CreateGuest,
+    ids: Ids,
+    warnings: &mut Vec<String>,
+) -> Result<NewGuest, CodedError> {
+    let original_error = match build(state, wanted, &[], ids) {
         Ok(new) => return Ok(new),
         Err((_, error)) => error,
     };
     let mut omitted = Setting::all(wanted);
-    let mut new = build(state, wanted, &omitted, id).map_err(|_| original_error)?;
+    let mut new = build(state, wanted, &omitted, ids).map_err(|_| original_error)?;
     for _ in 0..omitted.len() {
         let setting = omitted.remove(0);
-        match build(state, wanted, &omitted, id) {
+        match build(state, wanted, &omitted, ids) {
             Ok(closer) => new = closer,
             Err((reason, _)) => {
                 warnings.push(format!(
-                    "{} is not restored, because {reason}",
+                    "{} is left out, because {reason}",
                     setting.describe(wanted)
                 ));
                 omitted.push(setting);
@@ -61,7 +86,7 @@ fn build(
     state: &Scoped<'_>,
     wanted: &CreateGuest,
     omitted: &[Setting],
-    id: GuestId,
+    (id, original): Ids,
 ) -> Result<NewGuest, Obstacle> {
     let mut request = wanted.clone();
     omitted
@@ -77,8 +102,7 @@ fn build(
     }
     let new = without_volumes(state, &request, id)
         .map_err(|error| ("it is in use or invalid here", error))?;
-    let create = Command::Guest(GuestCommand::Create(Box::new(new.clone())));
-    match state.authorize(&state.access.grants, &create) {
+    match state.authorize_copy(&state.access.grants, &new, original) {
         Ok(()) => Ok(new),
         Err(refusal) => Err((
             "only an operator of the cluster can set it",
@@ -104,9 +128,6 @@ impl Setting {
             Self::StartPriority,
             Self::Pinning,
             Self::CpuWeight,
-            Self::CpuModel,
-            Self::HugePages,
-            Self::NodeSelector,
         ];
         nics.chain(vm.labels.keys().cloned().map(Self::Label))
             .chain(others)
@@ -130,9 +151,6 @@ impl Setting {
             Self::StartPriority => vm.tuning.start_priority = None,
             Self::Pinning => vm.tuning.pinned = None,
             Self::CpuWeight => vm.tuning.cpu_weight = None,
-            Self::CpuModel => vm.cpu = Default::default(),
-            Self::HugePages => vm.huge_pages = None,
-            Self::NodeSelector => vm.node_selector.clear(),
         }
     }
 
@@ -152,9 +170,6 @@ impl Setting {
             Self::StartPriority => "the start priority".into(),
             Self::Pinning => "pinning".into(),
             Self::CpuWeight => "the CPU weight".into(),
-            Self::CpuModel => "the CPU model".into(),
-            Self::HugePages => "the huge page setting".into(),
-            Self::NodeSelector => "the node selector".into(),
         }
     }
 }

@@ -35,6 +35,7 @@ use super::super::view::{named_guest, named_node, named_volume};
 use super::console;
 use super::jobs::{queue, queues};
 use crate::access::Scoped;
+use crate::restore::omissions;
 
 impl Collection for VmSnapshot {
     fn view(&self, state: &Scoped<'_>) -> api::Snapshot {
@@ -205,8 +206,17 @@ async fn clone(
             .access
             .new_name_beside(&guest.meta.name, &request.name)?;
         remove_identity(&mut copy);
-        let mut new = Box::new(without_volumes(state, &copy, id)?);
-        for warning in state.limit_copy(&state.access.grants, &mut new) {
+        // Unlike a restore, a clone fails for a reason other than its caller's role.
+        without_volumes(state, &copy, id)?;
+        let (labels, mut warnings) = (api::labels(&copy.labels), Vec::new());
+        let mut new = Box::new(omissions::allowed(
+            state,
+            copy,
+            (id, Some(guest.id)),
+            &mut warnings,
+        )?);
+        state.keep_placement(&labels, &mut new);
+        for warning in warnings {
             state.access.warn(warning);
         }
         Ok(Task::Clone {

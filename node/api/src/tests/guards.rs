@@ -179,11 +179,11 @@ async fn what_an_operator_gave_a_vm_does_not_lock_its_team_out() {
     let gifts = [
         (
             json!({"networks": [{"network": "lan", "anti_spoofing": false}]}),
-            "bridged",
+            "network lan",
         ),
         (
             json!({"networks": [{"network": "nat", "anti_spoofing": false, "host_isolation": false}]}),
-            "filters",
+            "host isolation",
         ),
         (
             json!({"failover": {"restart": {"priority": 9}}}),
@@ -191,7 +191,7 @@ async fn what_an_operator_gave_a_vm_does_not_lock_its_team_out() {
         ),
         (
             json!({"tuning": {"pinned": true, "start_priority": 9, "cpu_weight": 200}}),
-            "pinning",
+            "start priority",
         ),
         (json!({"labels": {"stop-grace": "900"}}), "stop-grace"),
         (json!({"labels": {"a": "b"}}), "a=b"),
@@ -303,4 +303,27 @@ async fn the_audit_log_names_destinations_and_granted_roles() {
             .collect();
         assert_eq!(found.join(" "), projects, "{request}");
     }
+}
+
+#[tokio::test]
+async fn a_clone_that_loses_a_label_is_neither_open_nor_free_to_run_anywhere() {
+    let world = with_node_rule().await;
+    let labels = json!({"data": "secret"});
+    let apart =
+        json!({"name": "apart", "guests": labels, "rule": {"anti-affinity": {"scope": "node"}}});
+    world.post("/v1/rules", apart).await.ok();
+    world
+        .put("/v1/guests/red%2Fdb/policy", json!({"labels": labels}))
+        .await
+        .ok();
+    let member = world.member("operator").await;
+    member.put(GROUP, json!({"guests": labels})).await.ok();
+    let job = member
+        .post("/v1/guests/db/clone", json!({"name": "copy"}))
+        .await
+        .ok();
+    world.run_job(job["id"].as_str().unwrap().parse().unwrap());
+    let copy = member.get("/v1/guests/copy").await.ok();
+    assert_eq!(copy["node_selector"], json!({"zone": "a"}));
+    assert_eq!(copy["networks"], json!([]));
 }

@@ -83,7 +83,10 @@ async fn a_restore_returns_every_setting() {
     let (mut before, after, notes) = restore(&changes, json!({}), false).await;
     before.guest.hardware.uuid = std::mem::replace(&mut before.id, after.id.clone());
     assert_eq!(after, before);
-    assert!(!notes.contains("restored"), "{notes}");
+    assert!(
+        !notes.contains("restored") && !notes.contains("left out"),
+        "{notes}"
+    );
 }
 
 #[tokio::test]
