@@ -96,6 +96,7 @@ impl State {
                     replication: replication.map(Box::new),
                     holder: None,
                     inherited_id: None,
+                    restored_from: None,
                 };
                 self.create_volume(context, volume)
             }

@@ -247,6 +247,7 @@ impl State {
             }),
             holder: Some(ObjectRef::RetainedCopy(copy.id)),
             inherited_id: None,
+            restored_from: None,
         };
         if volume.project() != copy.project() {
             return Err(Refusal::invalid(

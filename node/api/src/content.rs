@@ -138,6 +138,7 @@ fn plan(
         content: None,
         holder: None,
         inherited_id: None,
+        restored_from: None,
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;

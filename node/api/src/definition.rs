@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CreateGuest, DiskDefinition, NewDisk, NewNetworkCard, VmDefinition, label_map,
+    CreateGuest, DiskDefinition, Named, NewDisk, NewNetworkCard, VmDefinition, label_map,
 };
 use godwit_proto::cluster::{
     Guest, GuestControls, GuestOptions, GuestPreferences, GuestTemplate, GuestTuning, Meta,
@@ -221,16 +221,18 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         size_bytes: 0,
         data_bytes: 0,
         damage: None,
+        original: None,
     };
     let Some(Volume {
         pool,
         size_bytes,
         replication,
-        // The request has the name. A volume has no labels.
-        meta: _,
+        // A volume has no labels.
+        meta,
+        id,
+        inherited_id,
+        restored_from,
         // These describe the files, which a copy does not share.
-        id: _,
-        inherited_id: _,
         node: _,
         growth: _,
         attached: _,
@@ -241,6 +243,14 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
     else {
         return found;
     };
+    let (id, name) = match restored_from {
+        Some(original) => (original.id, &original.name),
+        None => (inherited_id.unwrap_or(*id), &meta.name),
+    };
+    found.original = state.has_level_4().then(|| Named {
+        id: id.to_string(),
+        name: name.clone(),
+    });
     (found.pool, found.size_bytes) = (view::named_pool(state, *pool).name, *size_bytes);
     if let Some(Replication {
         wanted,

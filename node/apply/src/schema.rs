@@ -151,6 +151,7 @@ pub(crate) const VOLUME: Record = Record {
         "replication",
         "holder",
         "file_id",
+        "restored_from",
         "retained",
     ],
 };

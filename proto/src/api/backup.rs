@@ -443,6 +443,9 @@ pub struct DiskDefinition {
     /// The offset of the first damaged byte and the number of damaged bytes, if its volume was marked as damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<(u64, u64)>,
+    /// Its volume, or the one that this was restored from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<super::Named>,
 }
 
 /// The cluster state, for `godwit cluster backup`.

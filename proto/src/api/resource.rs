@@ -242,6 +242,10 @@ pub struct Volume {
     /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_id: Option<String>,
+    /// The original volume, if this one was created by restoring its VM under the same name. Further restores keep it.
+    /// Requires the request header `Godwit-Feature-Level: 4`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_from: Option<Named>,
     /// The retained copies of the volume that can be restored.
     /// Requires the request header `Godwit-Feature-Level: 4`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

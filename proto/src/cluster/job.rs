@@ -170,6 +170,8 @@ pub struct RestoreDetails {
     pub is_protected: bool,
     /// The damage that each disk was marked with.
     pub damage: Vec<Option<super::VolumeDamage>>,
+    /// The volume that each disk stands for. Empty unless the VM takes the place of the original.
+    pub originals: Vec<Option<super::OriginalVolume>>,
     /// How the new VM differs from the one in the backup.
     pub warnings: Vec<String>,
 }

@@ -80,8 +80,20 @@ pub struct Volume {
     /// The ID that users know it by, if a rollback has put it in the place of another volume (RET-06).
     #[rkyv(with = field::Required<{ field::name("volume.inherited") }, 4>)]
     pub inherited_id: Option<VolumeId>,
+    /// The volume that it stands for, if a restore has brought back that one's VM.
+    #[rkyv(with = field::Required<{ field::name("volume.restored") }, 4>)]
+    pub restored_from: Option<Box<OriginalVolume>>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
+
+/// A volume before its first restore.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct OriginalVolume {
+    /// The ID that users knew it by.
+    pub id: VolumeId,
+    /// Its name.
+    pub name: String,
+}
 
 /// What a volume contains.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]

@@ -125,6 +125,7 @@ impl State {
             ) => {
                 if details.warnings.len() > RestoreDetails::MAX_WARNINGS
                     || details.damage.len() > disks.len()
+                    || details.originals.len() > disks.len()
                 {
                     return Err(Refusal::invalid("details", "do not fit the restore"));
                 }
@@ -132,6 +133,9 @@ impl State {
                     .warnings
                     .iter()
                     .try_for_each(|text| check::text("warning", text))?;
+                for original in details.originals.iter().flatten() {
+                    check::text("volume name", &original.name)?;
+                }
             }
             (Task::BootTest(test), _) => super::boot_tests::check_parameters(test)?,
             (Task::Verify { vm, backup, .. }, _) => vm
@@ -280,6 +284,7 @@ impl State {
                     .map(|node| Box::new(Replication::new(node, planned.pool, 1, context.now))),
                 holder: Some(ObjectRef::Job(id)),
                 inherited_id: None,
+                restored_from: None,
             });
             self.changed(context, ObjectRef::Volume(volume));
             job.volumes.push(volume);

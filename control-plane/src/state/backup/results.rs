@@ -71,6 +71,12 @@ impl State {
                     && let Some(mut guest) = self.guest(new.id).cloned()
                 {
                     guest.controls.is_protected = details.is_protected;
+                    for (id, original) in job.volumes.iter().zip(&details.originals) {
+                        if let Some(mut volume) = self.volume(*id).cloned() {
+                            volume.restored_from = original.clone().map(Box::new);
+                            self.volumes.put(volume);
+                        }
+                    }
                     self.put_guest(context, guest);
                     result.notes.extend(
                         details

@@ -330,6 +330,7 @@ impl State {
             self.deleted(context, ObjectRef::Volume(new.id));
             self.changed(context, ObjectRef::Volume(old.public_id()));
             (new.inherited_id, new.meta.created) = (Some(old.public_id()), old.meta.created);
+            new.restored_from.clone_from(&old.restored_from);
             self.volumes.put(new);
         }
     }

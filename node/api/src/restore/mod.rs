@@ -5,12 +5,13 @@
 pub(crate) mod omissions;
 
 use godwit_control_plane::scheduler::Purpose;
+use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
     CreateGuest, DiskDefinition, Failover, RestoreBackup, VmDefinition, labels,
 };
 use godwit_proto::cluster::{
-    AccessRole, Guest, GuestPreferences, Network, NewGuest, PlannedVolume, Pool, PoolKind,
-    RestoreDetails, Volume, VolumeDamage, limits,
+    AccessRole, Guest, GuestPreferences, Network, NewGuest, OriginalVolume, PlannedVolume, Pool,
+    PoolKind, RestoreDetails, Volume, VolumeDamage, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -140,6 +141,8 @@ pub(crate) fn plan(
     if new.name == original.name {
         planner.check_volume_names(original, &new);
     }
+    let replaced = disks.iter().filter(|_| is_same && !request.isolated);
+    let originals = replaced.map(original_volume).collect();
     let disks = disks.iter().map(|disk| planner.disk(disk));
     let (disks, damage) = disks.collect::<Result<_, _>>()?;
     Ok(Plan {
@@ -147,6 +150,7 @@ pub(crate) fn plan(
         disks,
         details: RestoreDetails {
             is_protected,
+            originals,
             damage,
             warnings: bounded(planner.warnings),
         },
@@ -248,6 +252,7 @@ impl Planner<'_> {
             size_bytes,
             data_bytes,
             damage,
+            original: _,
         } = disk;
         let (state, request, id) = (self.state, self.request, file.trim_end_matches(".raw"));
         let pool = state.resolve::<Pool>(request.pool.as_ref().unwrap_or(old_pool));
@@ -293,6 +298,15 @@ impl Planner<'_> {
             }),
         ))
     }
+}
+
+fn original_volume(disk: &DiskDefinition) -> Option<OriginalVolume> {
+    let original = disk.original.clone()?;
+    check_volume_name(&original.name).ok()?;
+    Some(OriginalVolume {
+        id: original.id.parse().ok()?,
+        name: original.name,
+    })
 }
 
 /// Fits warnings into the log. They quote the repository, which may contain anything.

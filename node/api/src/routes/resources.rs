@@ -57,6 +57,7 @@ impl Collection for Volume {
         let mut volume = view::volume(state, self);
         if !state.access.knows_level_4 {
             volume.file_id = None;
+            volume.restored_from = None;
             volume.retained.clear();
         }
         state.access.redacted(volume)

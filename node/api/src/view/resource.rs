@@ -36,6 +36,10 @@ pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
     api::Volume {
         id: volume.public_id().to_string(),
         file_id: volume.inherited_id.map(|_| volume.id.to_string()),
+        restored_from: volume.restored_from.as_ref().map(|original| api::Named {
+            id: original.id.to_string(),
+            name: original.name.clone(),
+        }),
         retained: state
             .retained_of(volume.public_id())
             .filter(|copy| copy.phase == RetentionPhase::Kept)

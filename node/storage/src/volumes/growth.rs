@@ -258,6 +258,7 @@ mod tests {
             replication: Some(Box::new(replication.clone())),
             holder: None,
             inherited_id: None,
+            restored_from: None,
         };
         let file = directory.join(id.to_string());
         fs::write(&file, [7; 512]).unwrap();

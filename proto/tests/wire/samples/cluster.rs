@@ -430,6 +430,7 @@ fn objects() -> Vec<Sample> {
                 content: None,
                 holder: None,
                 inherited_id: None,
+                restored_from: None,
             },
         ),
         record(

@@ -283,6 +283,7 @@ pub(super) fn volume() -> Volume {
         content: Some(VolumeContent { is_blank: false }),
         holder: None,
         inherited_id: None,
+        restored_from: None,
     }
 }
 

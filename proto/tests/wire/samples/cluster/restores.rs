@@ -4,7 +4,7 @@ use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, GuestBackups, NewGuest, RestoreDetails, TargetBackups, Task,
     VolumeDamage,
 };
-use godwit_proto::id::{JobId, TargetId};
+use godwit_proto::id::{JobId, TargetId, VolumeId};
 
 use super::*;
 
@@ -30,6 +30,10 @@ pub(super) fn records() -> Vec<Sample> {
                 bytes: 4096,
                 offset: 8192,
                 found: NOW,
+            })],
+            originals: vec![Some(godwit_proto::cluster::OriginalVolume {
+                id: VolumeId::from_bytes([0xb3; 16]),
+                name: "root".into(),
             })],
             warnings: vec!["not restored".into()],
         })),
