@@ -99,7 +99,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node", None),
     (
         "deploy/opentofu",
-        Some(&["proto", "client", "connect", "apply"]),
+        Some(&["control-plane", "client", "connect", "apply"]),
     ),
     ("chaos-tests", None),
     ("chaos-tests/bench", None),

@@ -1,14 +1,25 @@
-//! A provider for OpenTofu and Terraform. It reaches the cluster by running the `godwit` program (decision 85).
+//! A provider for OpenTofu and Terraform, built on the planner of `godwit apply` (decision 85).
 //!
-//! `server` and `protocol` speak the plugin protocol, `schema` and `view` describe the resources, `plan` and `change`
-//! decide and act, and `godwit` runs the program.
+//! `server` and `protocol` speak the plugin protocol, and `schema` and `view` describe the resources. `change` makes the changes:
+//! for `plan` on a copy of the cluster, and for `apply` on the real one.
 
+mod apply;
 mod change;
+mod cluster;
+mod devices;
+mod failure;
+mod forecast;
 mod godwit;
+mod interrupt;
+mod invocation;
+mod ledger;
 mod manifest;
 mod plan;
+mod private;
 mod protocol;
 mod provider;
+mod rehearsal;
+mod restored;
 mod schema;
 mod server;
 mod value;

@@ -5,6 +5,14 @@ use serde_json::{Value, json};
 use crate::schema::Kind;
 use crate::value::{is_known, text};
 
+/// The planned values of what is configured. The configuration still has those that `ignore_changes` has kept out of the plan.
+pub(crate) fn configured(config: &Value, planned: &Value) -> Value {
+    let fields = config.as_object().into_iter().flatten();
+    let set = fields.filter(|(_, value)| !value.is_null());
+    set.map(|(name, _)| (name.as_str(), planned[name].clone()))
+        .collect()
+}
+
 /// Has only what is configured and known. `current` is the object to change, if there is one.
 pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> Value {
     let mut manifest = json!({"kind": kind.command()});
@@ -15,6 +23,8 @@ pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> V
         match (name.as_str(), current) {
             ("kernel" | "initrd" | "cmdline", _) => manifest["boot"][name] = value.clone(),
             ("image" | "seed" | "node", Some(_)) if kind == Kind::Volume => {}
+            // The provider removes devices itself.
+            ("disks" | "networks", _) if *value == json!([]) => {}
             ("failover", _) => manifest[name] = failover(text(value)),
             ("labels", Some(vm)) => {
                 // Null removes a label.

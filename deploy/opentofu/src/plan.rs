@@ -1,109 +1,361 @@
-//! Plans a creation or an update. A change that cannot be made in place is an error, never a replacement.
+//! Plans each resource. A change that cannot be made in place is an error, unless the user asks for a replacement.
 
+use godwit_client::api::Node;
 use serde_json::Value;
 
-use crate::godwit::{Failure, Godwit};
-use crate::manifest::manifest;
+use crate::cluster::Cluster;
+use crate::failure::Failure;
+use crate::forecast::Forecast;
+use crate::godwit::{Godwit, local};
+use crate::invocation::Invocation;
+use crate::ledger::{Fate, Ledger};
+use crate::manifest::configured;
+use crate::private::Private;
+use crate::rehearsal::Step;
 use crate::schema::{Attribute, Kind, Rule};
 use crate::value::{is_known, items, text, unknown};
-use crate::view::{self, pair, parse_size};
+use crate::view::{self, parse_size};
+use crate::{change, devices, restored};
 
-/// The planned state of a new object. Its name may still be taken by a tainted one, and its references may not exist yet.
-pub(crate) fn creation(kind: Kind, config: &Value) -> Result<Value, Failure> {
-    check(config)?;
-    if kind == Kind::Image && config["source"].is_null() {
-        return Err(Failure::new(
-            "a new image needs a source",
-            "set it to the path of a file",
-        ));
+/// What the resources of one run share.
+pub(crate) struct Planner {
+    pub(crate) ledger: Ledger,
+    invocation: Invocation,
+    forecast: Option<Forecast>,
+    is_finished: bool,
+}
+
+/// One resource. `prior` is null for a new or a tainted one, and `config` for one that is destroyed.
+pub(crate) struct Resource<'a> {
+    pub(crate) godwit: &'static Godwit,
+    pub(crate) cluster: &'a Cluster<'a>,
+    pub(crate) kind: Kind,
+    pub(crate) prior: &'a Value,
+    pub(crate) config: &'a Value,
+}
+
+impl Default for Planner {
+    fn default() -> Self {
+        Self {
+            ledger: Ledger::default(),
+            invocation: Invocation::of_parent(),
+            forecast: None,
+            is_finished: false,
+        }
     }
+}
+
+impl Planner {
+    /// Ends the validation. An apply plans each resource again, but a copy of the cluster would be out of date by then.
+    pub(crate) fn finish(&mut self) {
+        self.is_finished = true;
+        if let Some(forecast) = self.forecast.take() {
+            forecast.close();
+        }
+    }
+
+    /// The planned state. An unknown ID for an existing object means that it is replaced.
+    pub(crate) fn plan(
+        &mut self,
+        resource: &Resource<'_>,
+        private: &mut Private,
+    ) -> Result<Value, Failure> {
+        let Resource {
+            kind,
+            prior,
+            config,
+            ..
+        } = *resource;
+        if config.is_null() {
+            private.may_defer = !self.invocation.is_destroy();
+            return self.deletion(resource).map(|()| Value::Null);
+        }
+        let mut planned = proposal(kind, prior, config);
+        // The plan that precedes a destroy is discarded.
+        if self.invocation.is_destroy() {
+            return Ok(planned);
+        }
+        check(config)?;
+        if prior.is_null() {
+            let updated = std::mem::take(private).updated;
+            if !self.is_finished {
+                private.may_defer = self.creation(resource, updated.as_deref())?;
+            }
+        } else {
+            tolerate_drift(resource, private, &mut planned)?;
+            planned = self.update(resource, planned)?;
+            private.updated = Some(text(&prior["id"]).into());
+        }
+        private.size = parse_size(text(&config["size"]));
+        private.node = config["node"].as_str().map(String::from);
+        Ok(planned)
+    }
+
+    /// It has a separate dry run, so that no other resource can rely on it.
+    fn deletion(&mut self, resource: &Resource<'_>) -> Result<(), Failure> {
+        let Resource {
+            cluster,
+            kind,
+            prior,
+            ..
+        } = *resource;
+        if prior.is_null() || self.is_finished {
+            return Ok(());
+        }
+        let Some(object) = cluster.tracked(kind, prior)? else {
+            return Ok(());
+        };
+        self.ledger.decide(kind, &object, Fate::Deleted)?;
+        cluster.with_copy(|copy| copy.map_or(Ok(()), |copy| change::delete(copy, kind, &object)))
+    }
+
+    /// Returns whether its name is free.
+    fn creation(
+        &mut self,
+        resource: &Resource<'_>,
+        updated: Option<&str>,
+    ) -> Result<bool, Failure> {
+        let Resource {
+            cluster,
+            kind,
+            config,
+            ..
+        } = *resource;
+        if kind == Kind::Image && config["source"].is_null() {
+            return Err(Failure::new(
+                "a new image needs a source",
+                "set it to the path of a file",
+            ));
+        }
+        let name = text(&config["name"]);
+        let namesake = match kind {
+            _ if name.is_empty() => None,
+            Kind::Volume => restored::volume(&cluster.list(kind)?, &config["name"]).cloned(),
+            _ => cluster.find(kind, name)?,
+        };
+        let is_free = namesake.is_none();
+        let old = match (namesake, updated) {
+            (Some(other), _)
+                if !self.ledger.is_managed(&other)
+                    || updated.is_some_and(|id| other["id"] != id) =>
+            {
+                return Err(change::taken(kind, local(&other["name"])));
+            }
+            (Some(old), _) => Some(old),
+            (None, Some(id)) => cluster.find(kind, id)?,
+            (None, None) => self.renamed_vm(resource)?,
+        };
+        if let Some(old) = &old {
+            if updated.is_some() {
+                self.ledger.reconsider(kind, old);
+            }
+            self.ledger.decide(kind, old, Fate::Replaced)?;
+        }
+        self.ledger.refer(&kind.title(name), config, &Value::Null)?;
+        self.rehearse(resource, old.unwrap_or_default(), config.clone())?;
+        Ok(is_free)
+    }
+
+    /// A tainted VM with another name is known by its disks. If it is not tainted, the ledger reports a conflict.
+    fn renamed_vm(&self, resource: &Resource<'_>) -> Result<Option<Value>, Failure> {
+        if resource.kind != Kind::Vm {
+            return Ok(None);
+        }
+        let volumes = resource.cluster.list(Kind::Volume)?;
+        let mut owners =
+            devices::listed(resource.config, &volumes).map(|volume| &volume["attached"]);
+        let owner = owners.find(|vm| vm.is_object() && self.ledger.is_managed(vm));
+        owner.map_or(Ok(None), |vm| resource.cluster.tracked(Kind::Vm, vm))
+    }
+
+    fn update(&mut self, resource: &Resource<'_>, mut planned: Value) -> Result<Value, Failure> {
+        let Resource {
+            cluster,
+            kind,
+            prior,
+            config,
+            ..
+        } = *resource;
+        let title = kind.title(text(&prior["name"]));
+        let replacement = |reason: String| {
+            cluster
+                .warnings
+                .say(&format!("{title} is replaced, because {reason}"));
+            Ok(proposal(kind, &Value::Null, config))
+        };
+        if let Some(device) = self.ledger.replaced_device(prior, config) {
+            return replacement(format!("its {device} is"));
+        }
+        let mut current = Value::Null;
+        if planned != *prior {
+            current = cluster.existing(kind, prior)?;
+            if let Some(reason) = self.compare(resource, &current, &mut planned) {
+                // The option may mean another resource of this kind, which must not cost data.
+                let has_data = match kind {
+                    Kind::Volume => prior["seed"].is_null() || config["seed"].is_null(),
+                    _ => kind == Kind::Image,
+                };
+                if !has_data && self.invocation.replaces(kind) {
+                    return replacement(reason);
+                }
+                let how = if has_data {
+                    "with its data and create it again, run `tofu taint` on it first"
+                } else {
+                    "and create it again, use `-replace`"
+                };
+                return Err(Failure::new(
+                    format!("{title}: {reason}"),
+                    &format!(
+                        "use the current value, or add another resource. To delete this one {how}"
+                    ),
+                ));
+            }
+        }
+        if !self.is_finished {
+            self.ledger.decide(kind, prior, Fate::Kept)?;
+            self.ledger.refer(&title, &planned, prior)?;
+            if planned != *prior && matches!(kind, Kind::Vm | Kind::Volume) {
+                self.rehearse(resource, current, configured(config, &planned))?;
+            }
+        }
+        if planned != *prior && kind == Kind::Vm {
+            planned["state"] = unknown();
+            planned["current_node"] = unknown();
+            if planned["networks"] != prior["networks"] {
+                planned["addresses"] = unknown();
+            }
+        }
+        Ok(planned)
+    }
+
+    /// Drops the changes that are only another spelling. Returns why the others cannot be made in place.
+    fn compare(
+        &self,
+        resource: &Resource<'_>,
+        current: &Value,
+        planned: &mut Value,
+    ) -> Option<String> {
+        let Resource {
+            cluster,
+            kind,
+            prior,
+            config,
+            ..
+        } = *resource;
+        let as_configured = view::state(kind, config, current);
+        let as_recorded = view::state(kind, prior, current);
+        let title = kind.title(text(&prior["name"]));
+        for Attribute(name, _, rule) in kind.attributes() {
+            let (old, new) = (&prior[name], &config[name]);
+            if new.is_null() || new == old {
+                continue;
+            }
+            let is_met = as_configured[name] == *new;
+            let is_new_image =
+                *name == "image" && self.ledger.fate(Kind::Image, old) == Some(Fate::Replaced);
+            match rule {
+                Rule::Content if old.is_null() => cluster.warnings.add(Failure::new(
+                    format!(
+                        "{title} exists, so its {name} is only recorded and its data stays as it is"
+                    ),
+                    "none is needed after an import",
+                )),
+                Rule::Content if is_known(new) || is_new_image => {
+                    return Some(format!("{name} cannot be changed"));
+                }
+                Rule::Content | Rule::Fixed if !is_known(new) => {
+                    cluster.warnings.say(&format!(
+                        "{title}: {name} is not known yet, and the apply fails if it changes"
+                    ));
+                }
+                // OpenTofu plans again during the apply, when everything is known.
+                _ if !is_known(new) => {}
+                Rule::Changeable | Rule::Fixed
+                    if is_met && !old.is_null() && as_recorded[name] == *old =>
+                {
+                    planned[name] = old.clone();
+                }
+                Rule::Fixed | Rule::Required if !is_met && (kind, *name) != (Kind::Vm, "name") => {
+                    return Some(format!("{name} cannot be changed from {old} to {new}"));
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+
+    fn rehearse(
+        &mut self,
+        resource: &Resource<'_>,
+        old: Value,
+        config: Value,
+    ) -> Result<(), Failure> {
+        let forecast = self
+            .forecast
+            .get_or_insert_with(|| Forecast::open(resource.godwit));
+        let (kind, prior) = (resource.kind, resource.prior.clone());
+        forecast.add(
+            Step {
+                kind,
+                prior,
+                old,
+                config,
+            },
+            &resource.cluster.warnings,
+        )
+    }
+}
+
+/// The configuration, with the prior or an unknown value for what the cluster decides.
+fn proposal(kind: Kind, prior: &Value, config: &Value) -> Value {
     let field = |Attribute(name, _, rule): &Attribute| match (rule, &config[name]) {
         (Rule::Optional | Rule::Content, value) => (*name, value.clone()),
-        (_, Value::Null) => (*name, unknown()),
+        (_, Value::Null) if prior.is_null() => (*name, unknown()),
+        (_, Value::Null) => (*name, prior[name].clone()),
         (_, value) => (*name, value.clone()),
     };
-    Ok(kind.attributes().iter().map(field).collect())
+    kind.attributes().iter().map(field).collect()
 }
 
-pub(crate) fn update(
-    godwit: &Godwit,
-    kind: Kind,
-    prior: &Value,
-    config: &Value,
-    warnings: &mut Vec<Failure>,
-) -> Result<Value, Failure> {
-    check(config)?;
-    let mut planned = prior.clone();
-    for Attribute(name, _, rule) in kind.attributes() {
-        if !config[name].is_null() || matches!(rule, Rule::Optional | Rule::Content) {
-            planned[name] = config[name].clone();
-        }
-    }
-    if planned == *prior {
-        return Ok(planned);
-    }
-
-    let current = godwit.existing(kind, prior)?;
-    let as_configured = view::state(kind, config, &current);
-    let as_recorded = view::state(kind, prior, &current);
+/// Drift that cannot be undone must not block every plan.
+fn tolerate_drift(
+    resource: &Resource<'_>,
+    applied: &Private,
+    planned: &mut Value,
+) -> Result<(), Failure> {
+    let Resource {
+        cluster,
+        kind,
+        prior,
+        config,
+        ..
+    } = *resource;
     let title = kind.title(text(&prior["name"]));
-    for Attribute(name, _, rule) in kind.attributes() {
-        let (old, new) = (&prior[name], &config[name]);
-        // OpenTofu plans again during the apply, when everything is known.
-        if new.is_null() || new == old || !is_known(new) {
-            continue;
-        }
-        let is_met = as_configured[name] == *new;
-        match rule {
-            Rule::Content if old.is_null() => warnings.push(Failure::new(
-                format!(
-                    "{title} exists, so its {name} is only recorded and its data stays as it is"
-                ),
-                "none is needed after an import",
-            )),
-            Rule::Content => return Err(fixed(&title, name, "")),
-            // Another spelling of the same value.
-            Rule::Changeable | Rule::Fixed
-                if is_met && !old.is_null() && as_recorded[name] == *old =>
-            {
-                planned[name] = old.clone();
-            }
-            Rule::Fixed | Rule::Required if !is_met && (kind, *name) != (Kind::Vm, "name") => {
-                return Err(fixed(&title, name, &format!(" from {old} to {new}")));
-            }
-            _ => {}
+    let [wanted, actual] = [config, prior].map(|one| parse_size(text(&one["size"])));
+    if applied.size.is_some() && (applied.size..actual).contains(&wanted) {
+        planned["size"] = prior["size"].clone();
+        cluster.warnings.add(Failure::new(
+            format!("{title} has grown outside OpenTofu, and cannot shrink"),
+            &format!("set `size = {}`", prior["size"]),
+        ));
+    }
+    if let (Kind::Vm, Some(wanted), Some(actual)) =
+        (kind, config["node"].as_str(), prior["node"].as_str())
+        && wanted != actual
+        && applied.node.as_deref() == Some(wanted)
+    {
+        let nodes = cluster.client.list::<Node>().raw().wait()?;
+        let node = items(&nodes["items"])
+            .iter()
+            .find(|node| restored::is_called(node, &config["node"]));
+        if node.is_some_and(|node| node["state"] != "ready" || node["scheduling"] != "enabled") {
+            planned["node"] = prior["node"].clone();
+            cluster.warnings.say(&format!(
+                "{title} stays on node {actual} while node {wanted} is down or cordoned"
+            ));
         }
     }
-    if planned != *prior && matches!(kind, Kind::Vm | Kind::Volume) {
-        godwit.validate(&manifest(
-            kind,
-            &without_new_devices(config, &current),
-            Some(&current),
-        ))?;
-    }
-    if planned != *prior && kind == Kind::Vm {
-        planned["state"] = unknown();
-        planned["current_node"] = unknown();
-        if planned["networks"] != prior["networks"] {
-            planned["addresses"] = unknown();
-        }
-    }
-    Ok(planned)
-}
-
-/// The volumes and networks of new devices may be created by the same apply.
-fn without_new_devices(config: &Value, current: &Value) -> Value {
-    let mut config = config.clone();
-    for list in ["disks", "networks"] {
-        if config[list].is_array() {
-            let devices = items(&config[list])
-                .iter()
-                .zip(pair(list, &config[list], current));
-            let present = devices.filter(|(device, at)| at.is_some() && is_known(device));
-            config[list] = present.map(|(device, _)| device.clone()).collect();
-        }
-    }
-    config
+    Ok(())
 }
 
 fn check(config: &Value) -> Result<(), Failure> {
@@ -136,12 +388,4 @@ fn check(config: &Value) -> Result<(), Failure> {
         ));
     }
     Ok(())
-}
-
-fn fixed(title: &str, name: &str, values: &str) -> Failure {
-    Failure::new(
-        format!("{title}: {name} cannot be changed{values}"),
-        "use the current value, or add another resource. To delete this one with its data and create it again, run \
-         `tofu taint` on it first",
-    )
 }

@@ -32,6 +32,14 @@ pub(crate) struct Schemas {
     pub(crate) provider: Option<Schema>,
     #[prost(btree_map = "string, message", tag = "2")]
     pub(crate) resources: BTreeMap<String, Schema>,
+    #[prost(message, optional, tag = "6")]
+    pub(crate) capabilities: Option<Capabilities>,
+}
+
+#[derive(Message, PartialEq)]
+pub(crate) struct Capabilities {
+    #[prost(bool, tag = "1")]
+    pub(crate) plan_destroy: bool,
 }
 
 #[derive(Message, PartialEq)]
@@ -105,6 +113,8 @@ pub(crate) struct ReadRequest {
     pub(crate) resource: String,
     #[prost(message, optional, tag = "2")]
     pub(crate) state: Option<Dynamic>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) private: Vec<u8>,
 }
 
 /// The response to an upgrade or a read.
@@ -114,6 +124,8 @@ pub(crate) struct StateResponse {
     pub(crate) state: Option<Dynamic>,
     #[prost(message, repeated, tag = "2")]
     pub(crate) diagnostics: Vec<Diagnostic>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) private: Vec<u8>,
 }
 
 /// A request to plan or to apply.
@@ -127,15 +139,32 @@ pub(crate) struct ChangeRequest {
     pub(crate) planned: Option<Dynamic>,
     #[prost(message, optional, tag = "4")]
     pub(crate) config: Option<Dynamic>,
+    #[prost(bytes = "vec", tag = "5")]
+    pub(crate) private: Vec<u8>,
 }
 
-/// The field that forces a replacement is left out on purpose.
+#[derive(Message, PartialEq)]
+pub(crate) struct AttributePath {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) steps: Vec<PathStep>,
+}
+
+#[derive(Message, PartialEq)]
+pub(crate) struct PathStep {
+    #[prost(string, tag = "1")]
+    pub(crate) attribute: String,
+}
+
 #[derive(Message, PartialEq)]
 pub(crate) struct PlanResponse {
     #[prost(message, optional, tag = "1")]
     pub(crate) planned: Option<Dynamic>,
     #[prost(message, repeated, tag = "4")]
     pub(crate) diagnostics: Vec<Diagnostic>,
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) requires_replace: Vec<AttributePath>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) private: Vec<u8>,
 }
 
 #[derive(Message, PartialEq)]
@@ -144,6 +173,8 @@ pub(crate) struct ApplyResponse {
     pub(crate) state: Option<Dynamic>,
     #[prost(message, repeated, tag = "3")]
     pub(crate) diagnostics: Vec<Diagnostic>,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) private: Vec<u8>,
 }
 
 #[derive(Message, PartialEq)]

@@ -1,29 +1,34 @@
 //! Answers the calls of the plugin protocol.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use prost::{DecodeError, Message};
 use serde_json::Value;
 
-use crate::godwit::{self, Failure, Godwit};
+use crate::cluster::Cluster;
+use crate::failure::{Failure, Warnings, lock};
+use crate::godwit::Godwit;
+use crate::plan::{Planner, Resource};
+use crate::private::Private;
 use crate::protocol::{
-    ApplyResponse, ChangeRequest, ConfigureRequest, ConfigureResponse, Diagnostic, Dynamic,
-    ImportRequest, ImportResponse, Imported, PlanResponse, ReadRequest, SEVERITY_ERROR,
-    SEVERITY_WARNING, Schemas, StateResponse, UpgradeRequest,
+    ApplyResponse, AttributePath, Capabilities, ChangeRequest, ConfigureRequest, ConfigureResponse,
+    Diagnostic, ImportRequest, ImportResponse, Imported, PathStep, PlanResponse, ReadRequest,
+    SEVERITY_ERROR, SEVERITY_WARNING, Schemas, StateResponse, UpgradeRequest,
 };
 use crate::schema::{Kind, PROVIDER, conform, describe};
-use crate::value::{decode, encode};
-use crate::{change, plan, view};
+use crate::value::{decode, encode, is_known, text};
+use crate::{apply, interrupt, restored, view};
 
 #[derive(Default)]
 pub(crate) struct Provider {
     godwit: OnceLock<Godwit>,
+    planner: Mutex<Planner>,
 }
 
 impl Provider {
     /// The encoded response, or `None` for a method that the provider does not have.
     pub(crate) fn call(
-        &self,
+        &'static self,
         method: &str,
         request: &[u8],
     ) -> Result<Option<Vec<u8>>, DecodeError> {
@@ -31,37 +36,47 @@ impl Provider {
             "GetProviderSchema" => schemas().encode_to_vec(),
             // Values are checked in the plan, when variables are known.
             "ValidateProviderConfig" | "ValidateResourceConfig" => Vec::new(),
-            "ConfigureProvider" => self.configure(&Message::decode(request)?).encode_to_vec(),
-            "UpgradeResourceState" => with_state(upgrade(&Message::decode(request)?)),
-            "ReadResource" => with_state(self.read(&Message::decode(request)?)),
-            "PlanResourceChange" => {
-                let mut warnings = Vec::new();
-                let (planned, mut diagnostics) =
-                    outcome(self.plan(&Message::decode(request)?, &mut warnings));
-                diagnostics.extend(
-                    warnings
-                        .into_iter()
-                        .map(|one| diagnostic(SEVERITY_WARNING, one)),
-                );
-                PlanResponse {
-                    planned,
+            "ConfigureProvider" => {
+                let request = ConfigureRequest::decode(request)?;
+                let ((), diagnostics) = run(move |_| self.configure(&request));
+                ConfigureResponse { diagnostics }.encode_to_vec()
+            }
+            "UpgradeResourceState" => {
+                let request = UpgradeRequest::decode(request)?;
+                let (state, diagnostics) = run(move |_| {
+                    let state = upgrade(&request)?;
+                    lock(&self.planner).ledger.manage(&state);
+                    Ok(Some(encode(&state)))
+                });
+                StateResponse {
+                    state,
                     diagnostics,
+                    private: Vec::new(),
                 }
                 .encode_to_vec()
             }
-            "ApplyResourceChange" => {
-                let request = ChangeRequest::decode(request)?;
-                let mut state = None;
-                let diagnostics = errors(self.apply(&request, &mut state).err());
-                let state = state.as_ref().map(encode).or(request.prior);
-                ApplyResponse { state, diagnostics }.encode_to_vec()
+            "ReadResource" => {
+                let request = ReadRequest::decode(request)?;
+                let (response, diagnostics) = run(move |warnings| self.read(&request, warnings));
+                StateResponse {
+                    diagnostics,
+                    ..response
+                }
+                .encode_to_vec()
             }
+            "PlanResourceChange" => {
+                let request = ChangeRequest::decode(request)?;
+                let (response, diagnostics) = run(move |warnings| self.plan(&request, warnings));
+                PlanResponse {
+                    diagnostics,
+                    ..response
+                }
+                .encode_to_vec()
+            }
+            "ApplyResourceChange" => self.apply(ChangeRequest::decode(request)?).encode_to_vec(),
             "ImportResourceState" => {
                 let request = ImportRequest::decode(request)?;
-                let (state, diagnostics) = outcome(self.import(&request));
-                let resource = request.resource;
-                let imported = state.is_some().then_some(Imported { resource, state });
-                let imported = imported.into_iter().collect();
+                let (imported, diagnostics) = run(move |warnings| self.import(request, warnings));
                 ImportResponse {
                     imported,
                     diagnostics,
@@ -69,66 +84,130 @@ impl Provider {
                 .encode_to_vec()
             }
             "StopProvider" => {
-                godwit::stop();
+                interrupt::stop();
                 Vec::new()
             }
             _ => return Ok(None),
         }))
     }
 
-    fn configure(&self, request: &ConfigureRequest) -> ConfigureResponse {
-        let connected = decode(request.config.as_ref()).and_then(|config| Godwit::connect(&config));
-        let stored = connected.map(|godwit| self.godwit.get_or_init(|| godwit));
-        let diagnostics = errors(stored.err());
-        ConfigureResponse { diagnostics }
+    pub(crate) fn close(&'static self) {
+        interrupt::stop();
+        run(move |_| {
+            lock(&self.planner).finish();
+            Ok(())
+        });
     }
 
-    fn read(&self, request: &ReadRequest) -> Result<Value, Failure> {
-        let (kind, state) = (kind(&request.resource)?, decode(request.state.as_ref())?);
-        let current = self.godwit()?.tracked(kind, &state)?;
-        Ok(current.map_or(Value::Null, |current| view::state(kind, &state, &current)))
+    fn configure(&self, request: &ConfigureRequest) -> Result<(), Failure> {
+        let godwit = Godwit::connect(&decode(request.config.as_ref())?)?;
+        self.godwit.get_or_init(|| godwit);
+        Ok(())
     }
 
-    fn plan(&self, request: &ChangeRequest, warnings: &mut Vec<Failure>) -> Result<Value, Failure> {
-        let kind = kind(&request.resource)?;
-        match (
-            decode(request.prior.as_ref())?,
-            decode(request.config.as_ref())?,
-        ) {
-            (_, Value::Null) => Ok(Value::Null),
-            (Value::Null, config) => plan::creation(kind, &config),
-            (prior, config) => plan::update(self.godwit()?, kind, &prior, &config, warnings),
+    fn read(&self, request: &ReadRequest, warnings: &Warnings) -> Result<StateResponse, Failure> {
+        let (kind, old) = (kind(&request.resource)?, decode(request.state.as_ref())?);
+        let cluster = Cluster::new(self.godwit()?, warnings)?;
+        let (mut private, mut state) = (Private::decode(&request.private).for_state(), Value::Null);
+        if let Some(current) = restored::follow(&cluster, kind, &old, private.lineage.as_deref())? {
+            state = view::state(kind, &old, &current);
+            lock(&self.planner).ledger.manage(&state);
+            private.lineage = Some(restored::lineage(&current).into());
+            private.size = private.size.or(view::parse_size(text(&old["size"])));
+            private.node = private.node.or(old["node"].as_str().map(String::from));
+        }
+        Ok(StateResponse {
+            state: Some(encode(&state)),
+            diagnostics: Vec::new(),
+            private: private.encode(),
+        })
+    }
+
+    fn plan(
+        &'static self,
+        request: &ChangeRequest,
+        warnings: &Warnings,
+    ) -> Result<PlanResponse, Failure> {
+        let resource = Resource {
+            godwit: self.godwit()?,
+            cluster: &Cluster::new(self.godwit()?, warnings)?,
+            kind: kind(&request.resource)?,
+            prior: &decode(request.prior.as_ref())?,
+            config: &decode(request.config.as_ref())?,
+        };
+        let mut private = Private::decode(&request.private);
+        let planned = lock(&self.planner).plan(&resource, &mut private)?;
+        let is_replaced = !resource.prior.is_null() && !is_known(&planned["id"]);
+        let steps = vec![PathStep {
+            attribute: "id".into(),
+        }];
+        Ok(PlanResponse {
+            planned: Some(encode(&planned)),
+            requires_replace: Vec::from_iter(is_replaced.then_some(AttributePath { steps })),
+            private: private.encode(),
+            diagnostics: Vec::new(),
+        })
+    }
+
+    fn apply(&'static self, request: ChangeRequest) -> ApplyResponse {
+        let planned = Private::decode(&request.private);
+        let (may_defer, private) = (planned.may_defer, planned.for_state().encode());
+        let prior = match decode(request.prior.as_ref()) {
+            Ok(prior) => prior,
+            Err(failure) => {
+                return ApplyResponse {
+                    state: request.prior,
+                    private,
+                    diagnostics: vec![diagnostic(SEVERITY_ERROR, failure)],
+                };
+            }
+        };
+        let result = Arc::new(Mutex::new(prior.clone()));
+        let state = result.clone();
+        let ((), diagnostics) = run(move |warnings| {
+            lock(&self.planner).finish();
+            let (cluster, kind) = (
+                Cluster::new(self.godwit()?, warnings)?,
+                kind(&request.resource)?,
+            );
+            match decode(request.planned.as_ref())? {
+                Value::Null => apply::delete(&cluster, kind, &prior, may_defer)
+                    .map(|()| *lock(&state) = Value::Null),
+                planned => apply::write(
+                    &cluster,
+                    kind,
+                    &state,
+                    &planned,
+                    &decode(request.config.as_ref())?,
+                ),
+            }
+        });
+        let state = Some(encode(&lock(&result)));
+        ApplyResponse {
+            state,
+            private,
+            diagnostics,
         }
     }
 
-    fn apply(&self, request: &ChangeRequest, state: &mut Option<Value>) -> Result<(), Failure> {
-        let (planned, config) = (
-            decode(request.planned.as_ref())?,
-            decode(request.config.as_ref())?,
-        );
-        let state = state.insert(decode(request.prior.as_ref())?);
-        change::apply(
-            self.godwit()?,
-            kind(&request.resource)?,
-            state,
-            &planned,
-            &config,
-        )
-    }
-
-    fn import(&self, request: &ImportRequest) -> Result<Value, Failure> {
-        let kind = kind(&request.resource)?;
-        let found = self
-            .godwit()?
-            .find(kind, &request.reference)?
+    fn import(
+        &self,
+        request: ImportRequest,
+        warnings: &Warnings,
+    ) -> Result<Vec<Imported>, Failure> {
+        let ImportRequest {
+            resource,
+            reference,
+        } = request;
+        let kind = kind(&resource)?;
+        let found = Cluster::new(self.godwit()?, warnings)?
+            .find(kind, &reference)?
             .ok_or_else(|| {
                 let fix = format!("use a name or an ID from `godwit {} list`", kind.command());
-                Failure::new(
-                    format!("there is no {}", kind.title(&request.reference)),
-                    &fix,
-                )
+                Failure::new(format!("there is no {}", kind.title(&reference)), &fix)
             })?;
-        Ok(view::state(kind, &Value::Null, &found))
+        let state = Some(encode(&view::state(kind, &Value::Null, &found)));
+        Ok(vec![Imported { resource, state }])
     }
 
     fn godwit(&self) -> Result<&Godwit, Failure> {
@@ -142,6 +221,7 @@ fn schemas() -> Schemas {
     Schemas {
         provider: Some(describe(PROVIDER)),
         resources: resources.into(),
+        capabilities: Some(Capabilities { plan_destroy: true }),
     }
 }
 
@@ -172,17 +252,20 @@ fn kind(resource: &str) -> Result<Kind, Failure> {
     })
 }
 
-fn with_state(result: Result<Value, Failure>) -> Vec<u8> {
-    let (state, diagnostics) = outcome(result);
-    StateResponse { state, diagnostics }.encode_to_vec()
-}
-
-fn outcome(result: Result<Value, Failure>) -> (Option<Dynamic>, Vec<Diagnostic>) {
-    (result.as_ref().ok().map(encode), errors(result.err()))
-}
-
-fn errors(failure: Option<Failure>) -> Vec<Diagnostic> {
-    Vec::from_iter(failure.map(|failure| diagnostic(SEVERITY_ERROR, failure)))
+/// The result of `work` or an empty one, with its warnings and its error.
+fn run<T: Default + Send + 'static>(
+    work: impl FnOnce(&Warnings) -> Result<T, Failure> + Send + 'static,
+) -> (T, Vec<Diagnostic>) {
+    let warnings = Warnings::default();
+    let shared = warnings.clone();
+    let result = interrupt::run(move || work(&shared));
+    let mut all: Vec<_> = warnings
+        .take()
+        .into_iter()
+        .map(|one| diagnostic(SEVERITY_WARNING, one))
+        .collect();
+    let result = result.map_err(|failure| all.push(diagnostic(SEVERITY_ERROR, failure)));
+    (result.unwrap_or_default(), all)
 }
 
 fn diagnostic(severity: i32, failure: Failure) -> Diagnostic {

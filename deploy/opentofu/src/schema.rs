@@ -55,6 +55,10 @@ pub(crate) const PROVIDER: &[Attribute] = &[
     Attribute("program", Text, Optional),
 ];
 
+/// A VM's lists of devices, and the kind that each device refers to.
+pub(crate) const DEVICES: [(&str, Kind); 2] =
+    [("disks", Kind::Volume), ("networks", Kind::Network)];
+
 const SENSITIVE: [&str; 2] = ["token", "seed"];
 
 const VM: &[Attribute] = &[

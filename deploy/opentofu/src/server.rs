@@ -36,10 +36,15 @@ struct Server {
 /// Serves until OpenTofu asks for a shutdown, or is gone.
 pub(crate) fn run() -> Outcome<()> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    builder.enable_all().build()?.block_on(serve())
+    // An interrupted call may outlive this function.
+    let server: &'static Server = Box::leak(Box::default());
+    let runtime = builder.enable_all().build()?;
+    let outcome = runtime.block_on(serve(server));
+    server.provider.close();
+    outcome
 }
 
-async fn serve() -> Outcome<()> {
+async fn serve(server: &'static Server) -> Outcome<()> {
     // Ctrl-C reaches the whole process group, but OpenTofu still needs the results of the calls in progress.
     let _interrupts = signal(SignalKind::interrupt())?;
     // The directory keeps other users out. OpenTofu's client certificate cannot: it uses P-521, which ring lacks.
@@ -51,17 +56,16 @@ async fn serve() -> Outcome<()> {
     let (acceptor, certificate) = tls()?;
     println!("1|6|unix|{}|grpc|{certificate}", path.display());
 
-    let (server, parent) = (Arc::new(Server::default()), parent_id());
+    let parent = parent_id();
     while parent_id() == parent {
         tokio::select! {
             accepted = listener.accept() => {
-                tokio::spawn(connection(server.clone(), acceptor.clone(), accepted?.0));
+                tokio::spawn(connection(server, acceptor.clone(), accepted?.0));
             }
             () = server.shutdown.notified() => break,
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
         }
     }
-    crate::godwit::stop();
     Ok(())
 }
 
@@ -79,17 +83,21 @@ fn tls() -> Outcome<(TlsAcceptor, String)> {
     Ok((Arc::new(config).into(), text))
 }
 
-async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: UnixStream) -> Outcome<()> {
+async fn connection(
+    server: &'static Server,
+    acceptor: TlsAcceptor,
+    stream: UnixStream,
+) -> Outcome<()> {
     let mut connection = h2::server::handshake(acceptor.accept(stream).await?).await?;
     while let Some(accepted) = connection.accept().await {
         let (request, respond) = accepted?;
-        tokio::spawn(call(server.clone(), request, respond));
+        tokio::spawn(call(server, request, respond));
     }
     Ok(())
 }
 
 async fn call(
-    server: Arc<Server>,
+    server: &'static Server,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
 ) -> Outcome<()> {

@@ -3,7 +3,7 @@
 use rmpv::Value as Packed;
 use serde_json::{Value, json};
 
-use crate::godwit::Failure;
+use crate::failure::Failure;
 use crate::protocol::Dynamic;
 
 /// Marks a value that is known only after the apply. No attribute is a map with a Boolean under this key.

@@ -3,13 +3,15 @@
 use serde_json::{Value, json};
 
 use crate::godwit::split;
-use crate::schema::{Attribute, Kind, Rule, conform};
+use crate::restored::is_called;
+use crate::schema::{Attribute, DEVICES, Kind, Rule, conform};
 use crate::value::{is_known, items, text};
 
 const UNITS: [&str; 5] = ["", "K", "M", "G", "T"];
 
 /// The state of `object`, spelled like `written`, which is an earlier state or a configuration.
 pub(crate) fn state(kind: Kind, written: &Value, object: &Value) -> Value {
+    let object = &without_removed(object);
     let field = |Attribute(name, _, rule): &Attribute| match rule {
         Rule::Content => (*name, written[name].clone()),
         _ => (*name, attribute(kind, name, &written[name], object)),
@@ -18,6 +20,19 @@ pub(crate) fn state(kind: Kind, written: &Value, object: &Value) -> Value {
         kind.attributes(),
         &kind.attributes().iter().map(field).collect(),
     )
+}
+
+/// `vm` without the devices whose removal waits for the guest or a restart.
+pub(crate) fn without_removed(vm: &Value) -> Value {
+    let (mut rest, pending) = (vm.clone(), &vm["pending"]);
+    for (list, _) in DEVICES {
+        if let Some(devices) = rest[list].as_array_mut() {
+            devices.retain(|device| {
+                pending["status"] == "failed" || !items(&pending["remove"]).contains(&device["id"])
+            });
+        }
+    }
+    rest
 }
 
 /// For each wanted disk or NIC the position of the VM's device, paired as `godwit apply` does.
@@ -48,6 +63,7 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
     let pending =
         Some(&object["pending"]).filter(|one| one.is_object() && one["status"] != "failed");
     match name {
+        "name" if is_called(object, written) => written.clone(),
         "name" => split(text(&object["name"])).1.into(),
         "project" => split(text(&object["name"])).0.into(),
         "vcpus" => pending.unwrap_or(object)[name].clone(),
@@ -124,14 +140,7 @@ fn devices(list: &str, written: &Value, vm: &Value) -> Value {
 /// `now`, or `written` if that is the same. A reference can be an ID or a name, and a MAC address can be in upper case.
 fn spelled(written: &Value, now: &Value) -> Value {
     let (short, is_same) = match now["name"].as_str() {
-        Some(name) => {
-            let (project, short) = split(name);
-            let full = format!("{project}/{short}");
-            (
-                short.into(),
-                [text(&now["id"]), full.as_str(), short].contains(&text(written)),
-            )
-        }
+        Some(name) => (split(name).1.into(), is_called(now, written)),
         None => (
             now.clone(),
             now.as_str()
