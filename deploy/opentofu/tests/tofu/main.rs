@@ -1,5 +1,6 @@
 //! The provider under real OpenTofu, against a real cluster. `GODWIT` names another program than the one built beside it.
 
+mod random;
 mod support;
 
 use serde_json::json;
@@ -59,12 +60,12 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         .replace("= 1\n", "= 2\n")
         .replace("2Mi", "4M");
     site.configure(MEMBER, &resources);
-    // A member may not migrate. The volume has grown by then, and the next apply does the rest.
-    site.fails(APPLY, "permission denied");
+    // A member may not migrate.
+    site.fails(PLAN, "permission denied");
     site.configure("project = \"red\"", &resources);
     assert!(
         site.tofu(APPLY, 0)
-            .contains("0 added, 1 changed, 0 destroyed")
+            .contains("0 added, 2 changed, 0 destroyed")
     );
     let changed = web();
     assert_eq!(changed["id"], created["id"]);
@@ -91,7 +92,7 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         ("tick=10000", "tick=1", PLAN, "cmdline cannot be changed"),
         ("hunter2", "hunter3", PLAN, "seed cannot be changed"),
         ("65536K", "64 parsecs", PLAN, "memory is invalid"),
-        ("= 2\n", "= 3\n", APPLY, "quota"),
+        ("= 2\n", "= 3\n", PLAN, "quota"),
     ] {
         site.configure(MEMBER, &resources.replace(from, to));
         assert!(!site.fails(command, error).contains("hunter"));
@@ -105,7 +106,7 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         ("socket = \"absent.sock\"", "absent.sock"),
         ("project = \"default\"", "is in project red"),
         ("project = \"red\"\n token_file = \"stranger.token\"", "red"),
-        ("token = \"hunter2\"", "GODWIT_TOKEN"),
+        ("token = \"hunter2\"", "token"),
         ("token = \"\\n\"", "token is empty"),
     ] {
         site.configure(settings, &resources);
@@ -115,7 +116,7 @@ fn a_project_member_creates_changes_imports_and_destroys() {
     let resources = resources.replace("node = \"a\"", "");
     site.configure(MEMBER, &resources);
     site.tofu("state rm godwit_vm.web", 0);
-    site.fails(APPLY, "tofu import godwit_vm.NAME web");
+    site.fails(PLAN, "tofu import godwit_vm.NAME web");
     site.tofu("import godwit_vm.web web", 0);
     site.tofu(PLAN, 0);
 
@@ -138,6 +139,25 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         (&image["id"], &image["sha256"])
     );
 
+    // A replacement is validated before anything is destroyed, and cannot rely on what another resource releases.
+    let replace = "plan -replace=godwit_vm.web -replace=godwit_volume.seed";
+    for (from, to, error) in [
+        ("vcpus ", "cpu = \"x86_64-v2\"\n vcpus ", "x86-64-v2"),
+        ("godwit_volume.root.id", "\"typo\"", "there is no volume"),
+        ("= 2\n", "= 3\n", "quota"),
+    ] {
+        site.configure(MEMBER, &resources.replace(from, to));
+        site.fails(replace, error);
+    }
+    let second = "resource \"godwit_vm\" \"second\" {\n name = \"second\"\n memory = \"64M\"\n depends_on = [godwit_vm.web]\n}";
+    site.configure(MEMBER, &(resources.replace("= 2\n", "= 1\n") + second));
+    site.fails(PLAN, "quota");
+
+    site.configure(MEMBER, &resources.replace("hunter2", "hunter3"));
+    assert!(
+        site.tofu("plan -replace=godwit_volume.seed", 0)
+            .contains("2 to add, 0 to change, 2 to destroy")
+    );
     site.tofu(DESTROY, 0);
     for kind in ["vm", "volume", "image"] {
         assert_eq!(site.godwit(&format!("{kind} list"))["items"], json!([]));
@@ -213,10 +233,7 @@ fn failures_and_namesakes_never_cost_data() {
     // Even without a refresh, another volume with the name is not the one in the state.
     site.godwit("volume delete data --yes");
     let namesake = site.godwit("volume create data --size 1M")["id"].clone();
-    assert!(
-        site.tofu(PLAN, 2)
-            .contains("1 to add, 0 to change, 0 to destroy")
-    );
+    site.fails(PLAN, "volume data already exists");
     site.tofu(&format!("{DESTROY} -refresh=false"), 0);
     assert_eq!(site.godwit("volume show data")["id"], namesake);
     assert_eq!(site.godwit("vm list")["items"], json!([]));

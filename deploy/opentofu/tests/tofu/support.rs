@@ -1,4 +1,4 @@
-//! A two-node cluster on loopback, and a directory in which OpenTofu works.
+//! A cluster on loopback, and a directory in which OpenTofu works.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const PROVIDER: &str = env!("CARGO_BIN_EXE_terraform-provider-godwit");
-const NODES: [&str; 2] = ["a", "b"];
+pub(crate) const NODES: [&str; 3] = ["a", "b", "c"];
 const HEADER: &str =
     "terraform {\n required_providers {\n godwit = { source = \"godwit/godwit\" }\n }\n}";
 
@@ -23,6 +23,10 @@ pub(crate) struct Site {
 impl Site {
     /// `None` if a program is missing.
     pub(crate) fn start() -> Option<Self> {
+        Self::with_nodes(&NODES[..2])
+    }
+
+    pub(crate) fn with_nodes(nodes: &[&str]) -> Option<Self> {
         let built = Path::new(PROVIDER).with_file_name("godwit");
         let godwit = std::env::var_os("GODWIT").map_or(built, PathBuf::from);
         if !godwit.exists() || Command::new("tofu").arg("-help").output().is_err() {
@@ -34,13 +38,19 @@ impl Site {
             godwit,
             daemons: Vec::new(),
         };
-        let plugins = Path::new(PROVIDER).parent().expect("a parent").display();
+        let beside = site.godwit.with_file_name("terraform-provider-godwit");
+        let provider = if beside.exists() {
+            beside
+        } else {
+            PROVIDER.into()
+        };
+        let plugins = provider.parent().expect("a parent").display();
         let overrides = format!("dev_overrides {{\n \"godwit/godwit\" = \"{plugins}\"\n}}");
         site.write(
             "tofurc",
             &format!("provider_installation {{\n{overrides}\n}}"),
         );
-        for node in NODES {
+        for node in nodes {
             let free = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
             let options = format!(
                 "--data-dir {node} --name {node} --listen {}",
@@ -58,22 +68,50 @@ impl Site {
                 );
                 site.godwit(&format!("cluster join --token-file join {options}"));
             }
-            let line =
-                format!("node --data-dir {node} --socket {node}/api.sock --processor software");
-            let daemon = site
-                .command(&site.godwit, &line)
-                .stderr(Stdio::null())
-                .spawn();
-            site.daemons.push(daemon.expect("a daemon"));
-            site.until("cluster status", |status| {
-                status["nodes"]["ready"] == site.daemons.len()
-                    && status["feature_level"].as_u64() >= Some(3)
-            });
+            site.start_node(node);
         }
         site.until("pool list", |pools| {
-            pools["items"][0]["nodes"][1].is_object()
+            pools["items"][0]["nodes"][nodes.len() - 1].is_object()
         });
         Some(site)
+    }
+
+    pub(crate) fn start_node(&mut self, node: &str) {
+        let line = format!("node --data-dir {node} --socket {node}/api.sock --processor software");
+        let daemon = self
+            .command(&self.godwit, &line)
+            .stderr(Stdio::null())
+            .spawn();
+        self.daemons.push(daemon.expect("a daemon"));
+        self.until("cluster status", |status| {
+            status["nodes"]["ready"] == self.daemons.len()
+                && status["feature_level"].as_u64() >= Some(4)
+        });
+    }
+
+    pub(crate) fn crash_last_node(&mut self) {
+        let mut daemon = self.daemons.pop().expect("a node");
+        daemon
+            .kill()
+            .and_then(|()| daemon.wait())
+            .expect("a running daemon");
+        self.stop_vms(NODES[self.daemons.len()]);
+    }
+
+    fn stop_vms(&self, node: &str) {
+        let vms = fs::read_dir(self.directory.path().join(node).join("guests"));
+        for vm in vms.into_iter().flatten().flatten() {
+            let id = vm.file_name();
+            let line = format!(
+                "vmm-ctl --socket {node}/guests/{}/guest.sock stop",
+                id.display()
+            );
+            let _ = self.command(&self.godwit, &line).output();
+        }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
     }
 
     pub(crate) fn write(&self, name: &str, text: &str) {
@@ -97,14 +135,19 @@ impl Site {
     /// Checks the exit code, and returns the output as one line.
     #[track_caller]
     pub(crate) fn tofu(&self, line: &str, code: i32) -> String {
+        let (found, text) = self.try_tofu(line);
+        assert_eq!(found, Some(code), "tofu {line}:\n{text}");
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    pub(crate) fn try_tofu(&self, line: &str) -> (Option<i32>, String) {
         let mut command = self.command(Path::new("tofu"), line);
         command
             .env("TF_CLI_CONFIG_FILE", "tofurc")
             .env("TF_CLI_ARGS", "-no-color");
         let output = command.output().expect("tofu runs");
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert_eq!(output.status.code(), Some(code), "tofu {line}:\n{text}");
-        text.split_whitespace().collect::<Vec<_>>().join(" ")
+        (output.status.code(), text)
     }
 
     #[track_caller]
@@ -126,7 +169,7 @@ impl Site {
         }
     }
 
-    fn until(&self, line: &str, is_met: impl Fn(&Value) -> bool) {
+    pub(crate) fn until(&self, line: &str, is_met: impl Fn(&Value) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             match self.try_godwit(line) {
@@ -161,15 +204,7 @@ impl Drop for Site {
         }
         // VMs outlive their daemons.
         for node in NODES {
-            let vms = fs::read_dir(self.directory.path().join(node).join("guests"));
-            for vm in vms.into_iter().flatten().flatten() {
-                let id = vm.file_name();
-                let line = format!(
-                    "vmm-ctl --socket {node}/guests/{}/guest.sock stop",
-                    id.display()
-                );
-                let _ = self.command(&self.godwit, &line).output();
-            }
+            self.stop_vms(node);
         }
     }
 }
