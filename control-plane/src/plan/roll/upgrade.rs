@@ -247,7 +247,14 @@ impl Round<'_> {
             Owner::Moving(handoff) => handoff.epoch == expected,
             Owner::Nobody => false,
         };
-        if !is_same || guest.observed.state != ObservedState::Running {
+        let is_healthy = match guest.observed.state {
+            ObservedState::Running => true,
+            ObservedState::Paused if guest.controls.is_paused => true,
+            // Its user may have resumed it a moment ago.
+            ObservedState::Paused if waited < VM_TIMEOUT => return Ok(()),
+            _ => false,
+        };
+        if !is_same || !is_healthy {
             return Err(vm_harmed(name, error));
         }
         let step = error.map_or(VmUpgradeStep::Upgraded, |error| {

@@ -138,7 +138,9 @@ impl Run<'_> {
         } else {
             migration.epoch
         };
-        if now.epoch != Some(epoch) || now.state != GuestState::Running {
+        let is_healthy = now.state == GuestState::Running
+            || now.state == GuestState::Paused && now.pause_requested;
+        if now.epoch != Some(epoch) || !is_healthy {
             return Err(vm_harmed(
                 &guest.name,
                 migration.failure.map(CodedError::from).as_ref(),
