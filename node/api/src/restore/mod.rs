@@ -203,6 +203,10 @@ impl Planner<'_> {
                 ));
                 (nic.network, nic.host_isolation) = (network.clone(), None);
             }
+            // A member does not see the bridged network of its lost VM. That NIC is left out, with a warning.
+            if self.state.access.is_member() && self.request.network.is_none() {
+                continue;
+            }
             find(&nic.network).map_err(|error| {
                 error.with_fix("create it, or choose another one with --network")
             })?;

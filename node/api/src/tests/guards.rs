@@ -265,8 +265,8 @@ async fn the_audit_log_names_destinations_and_granted_roles() {
             "red",
         ),
         (
-            "POST guests/red%2Fdb/start",
-            json!({"node": "b"}),
+            "POST guests",
+            json!({"name": "red/new", "node": "b"}),
             "node b",
             "red",
         ),
