@@ -101,7 +101,7 @@ fn build(
         }
     }
     let new = without_volumes(state, &request, id)
-        .map_err(|error| ("it is in use or invalid here", error))?;
+        .map_err(|error| ("it is in use or unavailable", error))?;
     match state.authorize_copy(&state.access.grants, &new, original) {
         Ok(()) => Ok(new),
         Err(refusal) => Err((

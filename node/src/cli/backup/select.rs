@@ -100,7 +100,7 @@ fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
             last.vm.escape_debug()
         ),
     );
-    error.causes.extend(latest.into_iter().map(|(id, backup)| {
+    let candidates = Vec::from_iter(latest.into_iter().map(|(id, backup)| {
         let whose = if backup.source.foreign {
             "another"
         } else {
@@ -123,6 +123,7 @@ fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
             local_time(backup.time)
         )
     }));
+    error.causes.push(candidates.join("; "));
     Err(error.with_fix("choose one with --vm-id or --backup"))
 }
 
@@ -230,7 +231,7 @@ mod tests {
             };
             let found = which
                 .find(&all, Some("web"))
-                .map_err(|error| error.causes.len());
+                .map_err(|error| error.causes[0].split("; ").count());
             assert_eq!(
                 found,
                 expected.map(|index: usize| &all[index]).ok_or(2),
