@@ -38,14 +38,28 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 impl Directory {
+    /// `None` if `access` finds that its file is not in the repository. An empty mount point says nothing about that.
+    fn if_exists<T>(&self, access: impl Fn() -> io::Result<T>) -> io::Result<Option<T>> {
+        let is_absent = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+        let mut names = Folder::ALL.map(Folder::name).into_iter().chain(["config"]);
+        match access() {
+            Err(error) if is_absent(&error) && names.any(|name| self.0.join(name).exists()) => {}
+            found => return found.map(Some),
+        }
+        // The file system may have returned only after the first attempt.
+        match access() {
+            Err(error) if is_absent(&error) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     fn entries(&self, folder: Folder) -> io::Result<Vec<DirEntry>> {
-        let entries = match fs::read_dir(self.0.join(folder.name())) {
-            // Copying a repository may drop its empty folders.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.is_dir() => {
-                return Ok(Vec::new());
-            }
-            entries => entries?.collect::<io::Result<Vec<_>>>()?,
-        };
+        // Copying a repository may drop its empty folders.
+        let found = self.if_exists(|| fs::read_dir(self.0.join(folder.name())))?;
+        let entries = found
+            .into_iter()
+            .flatten()
+            .collect::<io::Result<Vec<_>>>()?;
         if folder != Folder::Data {
             return Ok(entries);
         }
@@ -123,13 +137,12 @@ impl Store for Directory {
 
     fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
         let path = self.0.join(name);
-        read(&path, range.unwrap_or(0..MAX_FILE_BYTES)).map_err(|error| match error.kind() {
-            // Without its config file, the whole repository is gone, which says nothing about this file.
-            io::ErrorKind::NotFound if name == "config" || self.0.join("config").exists() => {
-                Error::Missing(name.into())
-            }
-            _ => failed("read", &path)(error),
-        })
+        let range = range.unwrap_or(0..MAX_FILE_BYTES);
+        let found = match self.if_exists(|| read(&path, range.clone())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && name == "config" => None,
+            found => found.map_err(failed("read", &path))?,
+        };
+        found.ok_or_else(|| Error::Missing(name.into()))
     }
 
     fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
@@ -153,10 +166,9 @@ impl Store for Directory {
     }
 
     fn remove(&self, path: &str) -> Result<(), Error> {
-        match self.unlink(Path::new(path)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(failed("remove", &self.0.join(path))),
-        }
+        self.if_exists(|| self.unlink(Path::new(path)))
+            .map(drop)
+            .map_err(failed("remove", &self.0.join(path)))
     }
 
     fn clean(&self) {
@@ -172,6 +184,33 @@ impl Store for Directory {
                     .strip_prefix(&self.0)
                     .map(|path| self.unlink(path));
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_mount_point_is_not_an_empty_repository() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Directory(dir.path().into());
+        for is_mounted in [false, true] {
+            for folder in Folder::ALL {
+                let path = folder.path(Id::default());
+                let is_missing = matches!(store.get(&path, None), Err(Error::Missing(_)));
+                assert_eq!(
+                    [
+                        is_missing,
+                        store.list(folder).is_ok(),
+                        store.remove(&path).is_ok()
+                    ],
+                    [is_mounted; 3],
+                    "{path}"
+                );
+            }
+            fs::write(dir.path().join("config"), "").unwrap();
         }
     }
 }
