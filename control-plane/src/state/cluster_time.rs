@@ -1,4 +1,4 @@
-//! Corrects the cluster time after a leader's clock was ahead (CLU-75).
+//! Corrects the cluster time after a leader's clock was ahead (CLU-70).
 //!
 //! The time otherwise only advances, so every period that is measured with it would stall until the real time has caught up.
 

@@ -1,6 +1,6 @@
 //! Describes a VM by the request that would create it, which is how clones and backups copy its configuration.
 //!
-//! No pattern here has `..`: a new field of a VM or a volume does not compile until a backup includes it or omits it on purpose (BAK-31).
+//! No pattern here has `..`: a new field of a VM or a volume does not compile until a backup includes it or omits it on purpose (BAK-29).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The catalog has a copy of each backup's snapshot file (BAK-41). Nothing in restic's format refers to that file, so its loss
+//! The catalog has a copy of each backup's snapshot file (BAK-33). Nothing in restic's format refers to that file, so its loss
 //! would look like a deletion, and the next prune would complete it.
 
 use std::collections::HashSet;

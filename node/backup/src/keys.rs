@@ -1,4 +1,4 @@
-//! Key files. A cluster works without them, but nothing else can open its backups (BAK-40).
+//! Key files. A cluster works without them, but nothing else can open its backups (BAK-32).
 
 use godwit_backup_crypto::KeyFile;
 

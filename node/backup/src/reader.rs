@@ -1,4 +1,4 @@
-//! Reads the files of a backup (BAK-43). Every chunk is checked against its ID, and a prune writes a chunk's new pack before it
+//! Reads the files of a backup (BAK-35). Every chunk is checked against its ID, and a prune writes a chunk's new pack before it
 //! deletes the old one. So a reader needs neither a lock nor an intact index: when a read fails, it looks at the packs again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};

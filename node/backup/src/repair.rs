@@ -1,4 +1,4 @@
-//! Rebuilds what the other files determine (BAK-42). It deletes no pack and no snapshot, so backups can run meanwhile.
+//! Rebuilds what the other files determine (BAK-34). It deletes no pack and no snapshot, so backups can run meanwhile.
 
 use std::collections::{BTreeSet, HashSet};
 

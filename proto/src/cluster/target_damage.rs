@@ -1,4 +1,4 @@
-//! Damage that jobs have found in a backup target (BAK-44).
+//! Damage that jobs have found in a backup target (BAK-36).
 
 use rkyv::{Archive, Deserialize, Serialize};
 

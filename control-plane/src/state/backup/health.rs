@@ -1,4 +1,4 @@
-//! The last good backup of each VM in each target, and whether it is too old (BAK-30).
+//! The last good backup of each VM in each target, and whether it is too old (BAK-28).
 
 use std::collections::BTreeSet;
 

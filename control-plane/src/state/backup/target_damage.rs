@@ -1,4 +1,4 @@
-//! Any job can find damage in its target. Only one that has read everything can show that it is gone (BAK-44).
+//! Any job can find damage in its target. Only one that has read everything can show that it is gone (BAK-36).
 
 use godwit_proto::cluster::{
     BackupTarget, EventKind, Job, JobPhase, ObjectRef, TargetDamage, TargetFindings, Task,

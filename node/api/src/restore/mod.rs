@@ -1,4 +1,4 @@
-//! Plans the VM that a restore creates. Each part of the definition comes back, or a warning names it (BAK-31).
+//! Plans the VM that a restore creates. Each part of the definition comes back, or a warning names it (BAK-29).
 //!
 //! A warning has no `: `, because the members of a project do not see what follows one.
 

@@ -60,7 +60,7 @@ pub(super) enum Order {
 pub(super) struct Access {
     pub(super) location: Location,
     pub(super) key: MasterKey,
-    /// Whether every node knows the catalog (BAK-41).
+    /// Whether every node knows the catalog (BAK-33).
     pub(super) writes_catalog: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Checks the replicas that a job reads without a VM process, before and after it reads them (BAK-33).
+//! Checks the replicas that a job reads without a VM process, before and after it reads them (BAK-31).
 
 use std::path::Path;
 use std::time::Duration;

@@ -75,7 +75,7 @@ impl Which {
     }
 }
 
-/// Fails unless the last of `backups` continues all the others (BAK-32).
+/// Fails unless the last of `backups` continues all the others (BAK-30).
 fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
     let Some(last) = backups.last() else {
         return Ok(());

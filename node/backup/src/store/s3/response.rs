@@ -1,4 +1,4 @@
-//! Interprets the responses of S3 services, which differ in their XML and in the statuses of their errors (BAK-36).
+//! Interprets the responses of S3 services, which differ in their XML and in the statuses of their errors (BAK-25).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Repeats requests during an outage, and after the credentials were replaced (BAK-37, BAK-38).
+//! Repeats requests during an outage, and after the credentials were replaced (BAK-26, BAK-27).
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! The tags that tell which VM a backup is of, and in which order its backups were made (BAK-32).
+//! The tags that tell which VM a backup is of, and in which order its backups were made (BAK-30).
 
 use std::collections::BTreeMap;
 
