@@ -11,11 +11,11 @@ use godwit_system::random;
 use crate::access::Scoped;
 use crate::collection::{Collection, Deletable};
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoBody, NoQuery};
+use crate::extract::{Json, Name, NoBody, NoQuery, Query};
 use crate::idempotency::Requester;
 use crate::openapi::{Routes, answers, creates};
 use crate::response::{as_of, json};
-use crate::service::{Api, Decision};
+use crate::service::{Api, Decision, ReadQuery};
 
 impl Collection for Receiver {
     fn view(&self, _: &Scoped<'_>) -> api::Receiver {
@@ -53,7 +53,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[NotFound, Other])
 }
 
-async fn problems(api: Api) -> Response {
+async fn problems(api: Api, _: Query<ReadQuery>) -> Response {
     let status = api.cluster.status();
     let items = api.look(|state| crate::problems::visible(&api, state, &status, usize::MAX));
     as_of(
