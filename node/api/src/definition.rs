@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CreateGuest, DiskDefinition, Named, NewDisk, NewNetworkCard, VmDefinition, label_map,
+    CpuBaseline, CreateGuest, DiskDefinition, Named, NewDisk, NewNetworkCard, VmDefinition,
+    label_map,
 };
 use godwit_proto::cluster::{
-    Guest, GuestControls, GuestOptions, GuestPreferences, GuestTemplate, GuestTuning, Meta,
-    NetworkAttachment, NewGuest, NicFilter, PublishedPort, Replication, ResourceLimits, Volume,
-    VolumeAttachment, project_name,
+    CpuChoice, Guest, GuestControls, GuestOptions, GuestPreferences, GuestTemplate, GuestTuning,
+    Meta, NetworkAttachment, NewGuest, NicFilter, PublishedPort, Replication, ResourceLimits,
+    Volume, VolumeAttachment, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::device::Queues;
@@ -72,7 +73,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
                 is_rebooting: _,
                 stop_grace: _,
             },
-        // A copy is stopped, has no history, and gets the CPU features of its cluster.
+        // A copy is stopped, has no history, and gets the CPU features of its cluster, with a warning if they differ.
         intent: _,
         leased_from: _,
         ownership: _,
@@ -93,7 +94,17 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         security_groups: security_groups(state, guest),
         placement_rules: placement_rules(state, guest),
         had_pending_change: change.is_some(),
+        cpu_baseline: cpu_baseline(state, guest),
     }
+}
+
+/// See [`VmDefinition::cpu_baseline`].
+pub(super) fn cpu_baseline(state: &State, guest: &Guest) -> Option<CpuBaseline> {
+    let found = &state.baseline(guest.baseline?)?.features;
+    (guest.template.cpu == CpuChoice::Cluster).then(|| CpuBaseline {
+        vendor: found.vendor.clone(),
+        features: found.features.clone(),
+    })
 }
 
 /// See [`VmDefinition::security_groups`].

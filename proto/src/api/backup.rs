@@ -424,6 +424,9 @@ pub struct VmDefinition {
     /// Whether it had a change of hardware that was not in effect yet.
     #[serde(default)]
     pub had_pending_change: bool,
+    /// Its CPU features, if it had the `cluster` CPU model.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_baseline: Option<super::CpuBaseline>,
 }
 
 /// A disk in a [`VmDefinition`].

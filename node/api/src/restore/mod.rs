@@ -7,7 +7,7 @@ pub(crate) mod omissions;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
-    CreateGuest, DiskDefinition, Failover, RestoreBackup, VmDefinition, labels,
+    CpuBaseline, CreateGuest, DiskDefinition, Failover, RestoreBackup, VmDefinition, labels,
 };
 use godwit_proto::cluster::{
     AccessRole, Guest, GuestPreferences, Network, NewGuest, OriginalVolume, PlannedVolume, Pool,
@@ -77,6 +77,7 @@ pub(crate) fn plan(
         security_groups,
         placement_rules,
         had_pending_change,
+        cpu_baseline,
     } = definition;
     let mut planner = Planner {
         state,
@@ -126,6 +127,9 @@ pub(crate) fn plan(
             });
         }
         planner.check_placement(&preview, placement_rules);
+    }
+    if let (Some(old), Some(now)) = (cpu_baseline, definition::cpu_baseline(state, &preview)) {
+        planner.check_cpu(old, &now);
     }
     let is_protected = *delete_protection && is_same && !request.isolated && state.has_level_4();
     if *delete_protection && !is_protected {
@@ -226,6 +230,25 @@ impl Planner<'_> {
             self.warnings.push(
                 "no node can run the VM at present; `godwit vm start` gives the reasons".into(),
             );
+        }
+    }
+
+    fn check_cpu(&mut self, old: &CpuBaseline, now: &CpuBaseline) {
+        if old.vendor != now.vendor {
+            self.warnings.push(format!(
+                "the CPU vendor is {} instead of {}",
+                now.vendor, old.vendor
+            ));
+        }
+        for (verb, with, without) in [("loses", old, now), ("gains", now, old)] {
+            let mut names = with.features.clone();
+            names.retain(|name| !without.features.contains(name));
+            if !names.is_empty() {
+                self.warnings.push(format!(
+                    "with the cluster's CPU baseline, the VM {verb} {}",
+                    godwit_backup::summarize(&names)
+                ));
+            }
         }
     }
 

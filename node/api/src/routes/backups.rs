@@ -1,17 +1,19 @@
 //! Backups: make, list, restore, verify, boot, delete, prune; and the dump of the cluster's own state.
 
+use std::collections::BTreeMap;
+
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, RepairBackups,
+    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, PoolRoom, RepairBackups,
     RestoreBackup, VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, BackupTarget, BootTest, Command, Job, NewGuest, Node, PlannedVolume,
-    Project, Scheduling, Task, project_name,
+    Pool, PoolKind, Project, Scheduling, Task, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -253,13 +255,14 @@ async fn boot_test(
         isolated: true,
         ..RestoreBackup::default()
     };
+    let rooms = measure_pools(&api).await;
     queue(&api, &requester.request(&request), |state| {
         let Plan { new, disks, .. } = plan(state, &definition, &restore, id, Vec::new())?;
         Ok(Task::BootTest(Box::new(BootTest {
             target,
             backup: request.backup.clone(),
             vm: definition.guest.name.clone(),
-            node: restoring_node(state, &new, &disks, &restore)?,
+            node: restoring_node(state, &new, &disks, &restore, &rooms)?,
             new,
             disks,
             expect: request.expect.clone().unwrap_or_else(|| "login:".into()),
@@ -283,6 +286,7 @@ async fn restore(
         JobId::from_bytes(random::id()?),
         GuestId::from_bytes(random::id()?),
     );
+    let rooms = measure_pools(&api).await;
     let decide = |state: &Scoped<'_>| {
         plan(
             state,
@@ -303,7 +307,7 @@ async fn restore(
         let task = Task::Restore {
             target,
             backup: request.backup.clone(),
-            node: restoring_node(state, &new, &disks, &request)?,
+            node: restoring_node(state, &new, &disks, &request, &rooms)?,
             new: Box::new(new),
             disks,
             details: state.has_level_4().then(|| Box::new(details)),
@@ -330,12 +334,49 @@ async fn restore(
     Ok(response.map(|_| json(StatusCode::ACCEPTED, &written).into_body()))
 }
 
-/// A node that has the pools, and preferably the one where the VM would start.
+/// The space in the pools of each node that responds, less what is reserved for running VMs.
+type Rooms = BTreeMap<NodeId, Vec<PoolRoom>>;
+
+async fn measure_pools(api: &Api) -> Rooms {
+    let mut rooms = Rooms::new();
+    for (node, usage) in crate::usage::ask_nodes(&api.cluster).await {
+        let mut pools = usage.node.pools;
+        for room in &mut pools {
+            if let Some(space) = usage
+                .space
+                .as_ref()
+                .and_then(|all| all.pools.get(&room.pool))
+            {
+                room.free_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
+            }
+        }
+        rooms.insert(node, pools);
+    }
+    rooms
+}
+
+/// The most bytes that one of a node's pools may lack for `disks`; `None` if it has not reported one of them.
+fn shortage(disks: &[&PlannedVolume], rooms: &[PoolRoom]) -> Option<u64> {
+    disks.iter().try_fold(0_u64, |most, disk| {
+        let pool = disk.pool.to_string();
+        let room = rooms
+            .iter()
+            .find(|room| room.pool == pool && room.total_bytes > 0)?;
+        let together = disks.iter().filter(|other| other.pool == disk.pool);
+        let needed = together
+            .map(|other| other.data_bytes)
+            .fold(0, u64::saturating_add);
+        Some(most.max(needed.saturating_sub(room.free_bytes)))
+    })
+}
+
+/// A node that has the pools and the space, and preferably the one where the VM would start.
 fn restoring_node(
     state: &Scoped<'_>,
     new: &NewGuest,
     disks: &[PlannedVolume],
     request: &RestoreBackup,
+    rooms: &Rooms,
 ) -> Result<NodeId, CodedError> {
     if let Some(name) = &request.node {
         return Ok(find::node(state, name)?.id);
@@ -343,7 +384,7 @@ fn restoring_node(
     let mut preview = state.preview(new);
     preview.template.volumes.clear();
     let best = placing::node(state, &preview, Purpose::Start, None).ok();
-    able_node(state, disks, best).ok_or_else(|| {
+    able_node(state, disks, best, rooms).ok_or_else(|| {
         CodedError::new(
             Unschedulable,
             "no node that is up has the pools of all disks",
@@ -353,7 +394,17 @@ fn restoring_node(
 }
 
 /// The node that is best able to restore `disks`. The VM would start on `best`.
-fn able_node(state: &State, disks: &[PlannedVolume], best: Option<NodeId>) -> Option<NodeId> {
+fn able_node(
+    state: &State,
+    disks: &[PlannedVolume],
+    best: Option<NodeId>,
+    rooms: &Rooms,
+) -> Option<NodeId> {
+    let local = Vec::from_iter(disks.iter().filter(|disk| {
+        state
+            .object::<Pool>(disk.pool)
+            .is_some_and(|pool| pool.kind == PoolKind::Local)
+    }));
     let is_able = |node: &&Node| {
         state.holds_lease(node.id) && disks.iter().all(|disk| node.pools.contains(&disk.pool))
     };
@@ -361,6 +412,9 @@ fn able_node(state: &State, disks: &[PlannedVolume], best: Option<NodeId>) -> Op
         (
             // An honest worker would fail, and another could report a success without having read the backup.
             !node.may_have_backup_keys(),
+            // Only a measurement moves a restore away from the best node.
+            shortage(&local, rooms.get(&node.id).map_or(&[][..], Vec::as_slice))
+                .unwrap_or(if Some(node.id) == best { 0 } else { u64::MAX }),
             Some(node.id) != best,
             node.scheduling != Scheduling::Enabled,
         )
@@ -402,6 +456,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_disks_of_a_restore_share_the_space_of_their_pool() {
+        let disk = PlannedVolume {
+            pool: godwit_proto::id::PoolId::from_bytes([1; 16]),
+            size_bytes: 99,
+            data_bytes: 6,
+            replicas: 1,
+        };
+        let rooms = [PoolRoom {
+            pool: disk.pool.to_string(),
+            total_bytes: 99,
+            free_bytes: 10,
+            largest_file_bytes: None,
+        }];
+        assert_eq!(shortage(&[&disk], &rooms), Some(0));
+        assert_eq!(shortage(&[&disk, &disk], &rooms), Some(2));
+        assert_eq!(shortage(&[&disk], &[]), None);
+    }
+
+    #[test]
     fn a_restore_avoids_a_worker_without_backup_keys() {
         let size = Size {
             nodes: 1,
@@ -428,7 +501,10 @@ mod tests {
             workload.apply(Command::Node(command)).unwrap();
         }
         for best in [None, Some(node)] {
-            assert_eq!(able_node(&workload.state, &disks, best), Some(host));
+            assert_eq!(
+                able_node(&workload.state, &disks, best, &Rooms::new()),
+                Some(host)
+            );
         }
 
         let allow = NodeCommand::SetLabels {
@@ -437,6 +513,9 @@ mod tests {
             expected: None,
         };
         workload.apply(Command::Node(allow)).unwrap();
-        assert_eq!(able_node(&workload.state, &disks, Some(node)), Some(node));
+        assert_eq!(
+            able_node(&workload.state, &disks, Some(node), &Rooms::new()),
+            Some(node)
+        );
     }
 }

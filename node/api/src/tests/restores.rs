@@ -158,6 +158,12 @@ async fn a_restore_names_what_it_cannot_return() {
             "a placement rule",
             1,
         ),
+        (
+            "cpu_baseline",
+            json!({"vendor": "other", "features": ["rare"]}),
+            "loses rare",
+            1,
+        ),
         ("had_pending_change", json!(true), "pending", 1),
         ("disks.0.damage", json!([0, 4096]), "damaged", 1),
     ] {
