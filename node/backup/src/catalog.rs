@@ -11,7 +11,7 @@ use crate::parallel::{for_each, locked};
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot};
 
-/// Exists from the deletion of the last snapshot until the next prune.
+/// Exists from the deletion of the last snapshot until the next prune or backup.
 pub(crate) const EMPTIED: &str = "catalog/emptied";
 
 /// The snapshots that a repository should have.
@@ -19,8 +19,10 @@ pub(crate) const EMPTIED: &str = "catalog/emptied";
 pub(crate) struct Inventory {
     /// Those that can be read, if only from the catalog; oldest first.
     pub(crate) snapshots: Vec<Snapshot>,
-    /// Those of them whose own file is missing or damaged.
+    /// Those of them whose own file is damaged, or is missing with all the others.
     pub(crate) only_in_catalog: Vec<Id>,
+    /// The copies of further snapshots, whose files another program may have deleted on purpose.
+    pub(crate) absent: Vec<Snapshot>,
     /// Those without a readable file.
     pub(crate) unreadable: Vec<Id>,
     /// Copies of snapshots that restic has pruned or renamed.
@@ -30,6 +32,14 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
+    pub(crate) fn count_absent_as_lost(&mut self) {
+        self.only_in_catalog
+            .extend(self.absent.iter().map(|copy| copy.id));
+        self.snapshots.append(&mut self.absent);
+        self.snapshots
+            .sort_by_key(|snapshot| (snapshot.time, snapshot.id));
+    }
+
     /// What a repair can rebuild.
     pub(crate) fn damage(&self) -> Vec<String> {
         let files = self
@@ -83,6 +93,32 @@ impl Repository {
             Err(Error::Missing(_)) => Ok(false),
             found => if_intact(found).map(|_| true),
         }
+    }
+
+    /// Reads first, because a versioned bucket stores even the deletion of a file that does not exist.
+    pub(crate) fn remove_if_exists(&self, path: &str) -> Result<(), Error> {
+        match self.exists(path)? {
+            true => self.store.remove(path),
+            false => Ok(()),
+        }
+    }
+
+    /// After another program's prune, the index agrees with the packs, and lacks the tree or some of its data.
+    fn is_pruned(&self, index: &Index, tree: Id) -> Result<bool, Error> {
+        if index.files.is_empty() && !index.sizes.is_empty() {
+            return Ok(false);
+        }
+        if index.find(Kind::Tree, tree).is_empty() {
+            return Ok(!index.missing_trees.contains(&tree));
+        }
+        let mut is_whole = true;
+        let walked = index.walk(self, tree, |kind, id| {
+            is_whole &= !index.find(kind, id).is_empty();
+        });
+        let agrees = index.missing.is_empty()
+            && index.damaged_files.is_empty()
+            && index.packs.len() == index.sizes.len();
+        Ok(if_intact(walked)?.is_some() && !is_whole && agrees)
     }
 
     pub(crate) fn copy_snapshot(&self, id: Id, from: Folder, to: Folder) -> Result<(), Error> {
@@ -158,23 +194,25 @@ impl Repository {
             .map(|snapshot| snapshot.tree)
             .collect();
         for copy in missing {
-            // After `restic prune`, the index agrees with the packs and lacks the tree.
-            let is_pruned = index.find(Kind::Tree, copy.tree).is_empty()
-                && !index.missing_trees.contains(&copy.tree);
-            if is_pruned || !trees.insert(copy.tree) {
+            if self.is_pruned(&index, copy.tree)? || !trees.insert(copy.tree) {
                 found.obsolete.push(copy.id);
             } else {
-                found.only_in_catalog.push(copy.id);
-                found.snapshots.push(copy);
+                found.absent.push(copy);
             }
         }
         found
             .snapshots
             .sort_by_key(|snapshot| (snapshot.time, snapshot.id));
-        found.has_vanished = found.snapshots.is_empty()
-            && index.trees().next().is_some()
+        found.absent.sort_by_key(|copy| copy.id);
+        // No retention policy deletes every snapshot.
+        let are_all_lost = found.snapshots.is_empty()
+            && (index.trees().next().is_some() || !found.absent.is_empty())
             && self.ids(Folder::Snapshots)?.is_empty()
             && !self.exists(EMPTIED)?;
+        if are_all_lost {
+            found.has_vanished = found.absent.is_empty();
+            found.count_absent_as_lost();
+        }
         Ok((found, index))
     }
 }

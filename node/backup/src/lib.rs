@@ -15,6 +15,7 @@
 
 #![forbid(unsafe_code)]
 
+mod absent;
 pub mod calendar;
 mod catalog;
 mod error;
@@ -37,6 +38,7 @@ mod tree;
 mod verify;
 mod writer;
 
+pub use absent::ABSENT_DAYS;
 pub use error::{Error, summarize};
 pub use godwit_backup_crypto::MasterKey;
 pub use id::Id;

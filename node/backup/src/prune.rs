@@ -30,6 +30,8 @@ pub struct Pruned {
     pub stored_bytes: u64,
     /// Why some packs that are mostly unused were not rewritten.
     pub unfinished: Option<Error>,
+    /// The backups whose snapshot files are gone, and whose data is still kept.
+    pub absent: Vec<Id>,
 }
 
 type Key = (Kind, Id);
@@ -78,8 +80,12 @@ impl Repository {
             )
         };
         let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
+        let mut absent = Vec::new();
         for _ in 0..MAX_BATCHES {
-            match self.prune_batch(&lock, limit, progress)? {
+            let (mut inventory, index) = self.inventory()?;
+            self.expire_absent(&mut inventory)?;
+            absent = inventory.absent.iter().map(|copy| copy.id).collect();
+            match self.prune_batch(&lock, &inventory, index, limit, progress)? {
                 Batch::Last => {
                     unfinished = None;
                     break;
@@ -100,13 +106,20 @@ impl Repository {
             freed_bytes: before.saturating_sub(stored_bytes),
             stored_bytes,
             unfinished,
+            absent,
         })
     }
 
     /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones.
-    fn prune_batch(&self, lock: &Lock, limit: u64, progress: Progress<'_>) -> Result<Batch, Error> {
-        let (inventory, mut index) = self.inventory()?;
-        let used = self.used_blobs(&inventory, &index)?;
+    fn prune_batch(
+        &self,
+        lock: &Lock,
+        inventory: &Inventory,
+        mut index: Index,
+        limit: u64,
+        progress: Progress<'_>,
+    ) -> Result<Batch, Error> {
+        let used = self.used_blobs(inventory, &index)?;
         let is_used = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
         let mut spare = index.remove_unlisted();
         spare.retain(is_used);
@@ -370,7 +383,7 @@ impl Repository {
         }
         let mut lost: Vec<String> = inventory.unreadable.iter().map(Id::short).collect();
         let mut used = [HashSet::new(), HashSet::new()];
-        for snapshot in &inventory.snapshots {
+        for snapshot in inventory.snapshots.iter().chain(&inventory.absent) {
             let mut is_whole = true;
             let walked = index.walk(self, snapshot.tree, |kind: Kind, id| {
                 is_whole &= !index.find(kind, id).is_empty();

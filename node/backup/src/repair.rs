@@ -38,6 +38,14 @@ impl Repository {
         }
         let lock = self.lock(false)?;
         let (mut inventory, index) = self.inventory()?;
+        if !inventory.absent.is_empty() {
+            // A later loss gets the whole period. A target that rejects this also rejects prunes.
+            match self.remove_if_exists(crate::absent::ABSENT) {
+                Err(error) if error.is_unwritable() => {}
+                removed => removed?,
+            }
+        }
+        inventory.count_absent_as_lost();
         for id in &inventory.only_in_catalog {
             self.copy_snapshot(*id, Folder::Catalog, Folder::Snapshots)?;
         }

@@ -26,6 +26,8 @@ pub struct Verified {
     pub bad_files: Vec<String>,
     /// The missing or damaged packs. They matter only to the `affected` backups.
     pub bad_packs: Vec<String>,
+    /// The selected backups whose snapshot files are gone, perhaps on purpose. They were not read.
+    pub absent: Vec<Id>,
     /// The files that a repair has rebuilt or removed.
     pub repaired: Vec<String>,
 }
@@ -203,6 +205,8 @@ impl Repository {
         let reads_all = selected.len() == inventory.snapshots.len();
         let scan = Scan::run(self, index, &selected, reads_all, progress)?;
         let mut verified = scan.result(self, &inventory, selected.len())?;
+        let absent = inventory.absent.iter().filter(|copy| is_selected(copy));
+        verified.absent = absent.map(|copy| copy.id).collect();
         if lock.is_none() && !verified.bad_packs.is_empty() {
             // A prune deletes index files before packs.
             let files: HashMap<Id, u64> = self.store.list(Folder::Index)?.into_iter().collect();

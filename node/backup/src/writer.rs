@@ -332,6 +332,8 @@ impl Writer {
         let snapshot = Snapshot { id, ..snapshot };
         // The backup is complete without the copy, which the next verification or prune adds.
         let _ = self.repository.add_to_catalog(&snapshot);
+        // If it stayed, a prune would take the loss of all snapshots for a deletion.
+        let _ = self.repository.remove_if_exists(crate::catalog::EMPTIED);
         if !self.index.missing.is_empty() && self.repository.check_deletable().is_ok() {
             // Otherwise restic would keep reporting a pack whose data is all stored again. The next backup tries again.
             let _ = self.index.drop_packs(&self.repository, |pack| {

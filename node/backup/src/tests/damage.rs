@@ -142,7 +142,10 @@ fn verify(repository: &Repository) -> Verified {
 }
 
 fn is_clean(found: &Verified) -> bool {
-    found.affected.is_empty() && found.bad_files.is_empty() && found.bad_packs.is_empty()
+    found.affected.is_empty()
+        && found.bad_files.is_empty()
+        && found.bad_packs.is_empty()
+        && found.absent.is_empty()
 }
 
 /// Damages a file of the second of three backups, of which the third is deleted. `seed` selects the byte.
@@ -367,6 +370,47 @@ fn files_that_were_unreadable_for_a_while_cost_no_backup() {
         assert!(is_clean(&verify(&repository)), "{denied}");
         assert!(restore(&repository, backup).unwrap() == small_disk(1));
     }
+}
+
+#[test]
+fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while() {
+    for (days, is_kept) in [(-400, true), (13, true), (15, false)] {
+        let (_dir, mut repository) = repository();
+        let [_, gone] = [1, 2].map(|seed| back_up_small(&repository, seed));
+        let store = repository.store.clone();
+        store.remove(&Folder::Snapshots.path(gone)).unwrap();
+        let found = verify(&repository);
+        assert!(found.absent == [gone] && found.bad_files.is_empty());
+        assert_eq!(repository.prune(&|_, _| {}).unwrap().absent, [gone]);
+
+        store.get(crate::absent::ABSENT, None).unwrap();
+        let since = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * days);
+        let sealed = repository
+            .key
+            .seal(&crate::repository::json(&[(gone, since)]));
+        store.put(crate::absent::ABSENT, &sealed).unwrap();
+        assert_eq!(
+            repository.prune(&|_, _| {}).unwrap().freed_bytes == 0,
+            is_kept
+        );
+        assert!(is_clean(
+            &repository.repair(repository.id(), &|_, _| {}).unwrap()
+        ));
+        assert_eq!(restore(&repository, gone).is_ok(), is_kept);
+    }
+}
+
+#[test]
+fn an_earlier_deletion_of_all_backups_does_not_explain_a_later_loss() {
+    let (dir, repository) = repository();
+    let repository = repository.with_catalog(false);
+    repository.forget(back_up_small(&repository, 1)).unwrap();
+    back_up_small(&repository, 2);
+    fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
+    assert!(matches!(
+        repository.prune(&|_, _| {}),
+        Err(Error::NeedsRepair(_))
+    ));
 }
 
 #[test]

@@ -64,7 +64,7 @@ fn run(
     })
 }
 
-/// The report of a verification, if it has failed because of damage.
+/// The report of a verification, if it has failed because of damage or asks for a repair.
 fn verify(
     target: &mut impl Target,
     backup: Option<&String>,
@@ -75,7 +75,10 @@ fn verify(
         backup: backup.cloned(),
     };
     let job = run(target, timeout, &|api| api.verify_backups(TARGET, &request))?;
-    Ok((error_code(&job) == Some(SnapshotInvalid)).then(|| output(&job)))
+    let report = output(&job);
+    let has_damage =
+        error_code(&job) == Some(SnapshotInvalid) || report.contains("`godwit backup repair`");
+    Ok(has_damage.then_some(report))
 }
 
 impl Backups {

@@ -224,7 +224,9 @@ impl Restore {
         let target = self.target.find(session)?;
         let list = backups(session, &target)?;
         let vm = session.stored_name(&self.vm)?;
-        let backup = self.which.find(&list.items, Some(&vm))?;
+        let backup = self
+            .which
+            .find(&list.items, Some(&vm), |text| session.warn(&[text]))?;
         let request = RestoreBackup {
             backup: backup.id.clone(),
             name: self.name.clone(),
@@ -261,7 +263,10 @@ impl Verify {
         let only = self
             .which
             .is_given()
-            .then(|| self.which.find(&list.items, vm))
+            .then(|| {
+                self.which
+                    .find(&list.items, vm, |text| session.warn(&[text]))
+            })
             .transpose()?;
         let call = session.client.verify_backups(
             &target,

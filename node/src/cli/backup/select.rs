@@ -39,6 +39,7 @@ impl Which {
         &self,
         all: &'a [Backup],
         vm: Option<&str>,
+        warn: impl FnOnce(String),
     ) -> Result<&'a Backup, CodedError> {
         let own = Vec::from_iter(
             all.iter()
@@ -59,7 +60,7 @@ impl Which {
                 && self.at.is_none_or(|at| timestamp(backup.time) <= at)
         };
         let found = Vec::from_iter(own.iter().filter(matches).copied());
-        check_one_vm(&found)?;
+        check_one_vm(&found, warn)?;
         found.last().copied().ok_or_else(|| {
             not_found(match own.first() {
                 Some(oldest) => format!(
@@ -75,8 +76,8 @@ impl Which {
     }
 }
 
-/// Fails unless the last of `backups` continues all the others (BAK-30).
-fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
+/// Warns unless the last of `backups` continues all the others, and fails if it may be another cluster's VM (BAK-30).
+fn check_one_vm(backups: &[&Backup], warn: impl FnOnce(String)) -> Result<(), CodedError> {
     let Some(last) = backups.last() else {
         return Ok(());
     };
@@ -92,13 +93,10 @@ fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
     }
     let mut latest = BTreeMap::new();
     latest.extend(backups.iter().map(|backup| (&backup.source.vm_id, backup)));
-    let mut error = CodedError::new(
-        ErrorCode::Usage,
-        format!(
-            "{} VMs in this target had the name {}",
-            latest.len(),
-            last.vm.escape_debug()
-        ),
+    let text = format!(
+        "{} VMs in this target had the name {}",
+        latest.len(),
+        last.vm.escape_debug()
     );
     let candidates = Vec::from_iter(latest.into_iter().map(|(id, backup)| {
         let whose = if backup.source.foreign {
@@ -123,6 +121,21 @@ fn check_one_vm(backups: &[&Backup]) -> Result<(), CodedError> {
             local_time(backup.time)
         )
     }));
+    // In one cluster, the VMs had the name in turn. Backups of earlier versions name no cluster.
+    let is_replaced = |earlier: &BackupSource| {
+        earlier.cluster == last.source.cluster || earlier.cluster.is_none() && !last.source.foreign
+    };
+    if backups
+        .iter()
+        .all(|backup| is_continued(&backup.source) || is_replaced(&backup.source))
+    {
+        warn(format!(
+            "{text}; using the last one, unless you give --vm-id: {}",
+            candidates.join("; ")
+        ));
+        return Ok(());
+    }
+    let mut error = CodedError::new(ErrorCode::Usage, text);
     error.causes.push(candidates.join("; "));
     Err(error.with_fix("choose one with --vm-id or --backup"))
 }
@@ -201,8 +214,11 @@ mod tests {
             ("1 21a", None, Some(1)),
             ("11a 21b", None, None),
             ("11a 22b", None, None),
-            ("11a 22a", None, None),
-            ("1 2", None, None),
+            ("11a 22a", None, Some(1)),
+            ("1 2", None, Some(1)),
+            ("1 2 32a", None, Some(2)),
+            ("1 22b", None, None),
+            ("11a 2", None, None),
             ("11a 22b", Some("1"), Some(0)),
         ] {
             let all = Vec::from_iter(history.split(' ').zip(0..).map(|(code, number)| Backup {
@@ -229,9 +245,11 @@ mod tests {
                 backup: None,
                 vm_id: vm_id.map(Into::into),
             };
+            let mut has_warned = false;
             let found = which
-                .find(&all, Some("web"))
+                .find(&all, Some("web"), |_| has_warned = true)
                 .map_err(|error| error.causes[0].split("; ").count());
+            assert_eq!(has_warned, ["11a 22a", "1 2", "1 2 32a"].contains(&history));
             assert_eq!(
                 found,
                 expected.map(|index: usize| &all[index]).ok_or(2),

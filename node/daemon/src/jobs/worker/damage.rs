@@ -1,6 +1,6 @@
 //! Verifies and repairs a repository, and reports the damage that any job finds in it.
 
-use godwit_backup::{Error, Id, Repository, Snapshot, Verified, summarize};
+use godwit_backup::{ABSENT_DAYS, Error, Id, Repository, Snapshot, Verified, summarize};
 use godwit_proto::cluster::{TargetDamage, TargetFindings, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -31,11 +31,11 @@ pub(super) fn verify(
         report_files(daemon, &verified.bad_packs)?;
     }
     match verified.selected {
-        0 => Err(
-            CodedError::new(ErrorCode::NotFound, "there is no such backup")
-                .with_fix("see `godwit backup list`")
-                .into(),
-        ),
+        0 => {
+            let mut error = CodedError::new(ErrorCode::NotFound, "there is no such backup");
+            error.causes.extend(describe_absent(&verified.absent));
+            Err(error.with_fix("see `godwit backup list`").into())
+        }
         _ => Ok(outcome),
     }
 }
@@ -58,6 +58,16 @@ pub(super) fn repair(
         &verified,
         (!needs_password).then_some(UNREPAIRED_FIX),
     )
+}
+
+pub(super) fn describe_absent(backups: &[Id]) -> Option<String> {
+    let names = summarize(&Vec::from_iter(backups.iter().map(Id::short)));
+    (!backups.is_empty()).then(|| {
+        format!(
+            "the snapshot files of backups {names} are lost, or another program has deleted them; \
+             prunes keep their data for {ABSENT_DAYS} days, and until then `godwit backup repair` brings them back"
+        )
+    })
 }
 
 /// Reports the damage, if any, that makes a job fail.
@@ -103,19 +113,20 @@ fn conclude(daemon: &Daemon, verified: &Verified, fix: Option<&str>) -> Result<O
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
     };
     let repaired = line("repaired files", repaired);
+    let absent = describe_absent(&verified.absent);
     if !affected.is_empty() {
         let mut error = coded(&Error::Lost(affected.clone())).with_fix(LOST_FIX);
         error.causes.extend(line(
             "missing or damaged files",
             &[&bad_files[..], bad_packs].concat(),
         ));
-        error.causes.extend(repaired);
+        error.causes.extend(repaired.into_iter().chain(absent));
         return Err(error.into());
     }
     if !bad_files.is_empty() {
         let cause = Error::NeedsRepair(bad_files.clone());
         let mut error = coded(&cause).with_fix(fix.unwrap_or(cause.fix()));
-        error.causes.extend(repaired);
+        error.causes.extend(repaired.into_iter().chain(absent));
         return Err(error.into());
     }
     let mut outcome = Outcome::default();
@@ -123,6 +134,7 @@ fn conclude(daemon: &Daemon, verified: &Verified, fix: Option<&str>) -> Result<O
     let notes = &mut outcome.result.notes;
     notes.push(format!("backups verified: {}", verified.selected));
     notes.extend(repaired);
+    notes.extend(absent.map(|text| format!("warning: {text}")));
     notes.extend(line(
         "warning: missing or damaged files that these backups do not need",
         bad_packs,

@@ -150,6 +150,7 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
         "the repository now has {}",
         bytes(pruned.stored_bytes)
     )];
+    notes.extend(damage::describe_absent(&pruned.absent).map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
 let reason: String = super::coded(&error).to_string().chars().filter(|c| !c.is_control()).take(300).collect();
 format!("warning: some unused data remains, so free up space on the target and prune again: {reason}")
