@@ -18,6 +18,7 @@ use godwit_system::shell;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::ansible_user;
 use super::session::{Reach, Session};
 use super::vm::ssh_user;
 
@@ -57,9 +58,7 @@ struct Host {
     #[serde(skip_serializing_if = "Option::is_none")]
     ansible_ssh_common_args: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    godwit_user: Option<String>,
-    #[serde(flatten)]
-    extra_args: BTreeMap<String, String>,
+    ansible_user: Option<String>,
 }
 
 impl Inventory {
@@ -96,6 +95,7 @@ impl Inventory {
 
 /// The running VMs by host name.
 fn hosts(session: &Session, program: &str) -> Result<BTreeMap<String, Host>, CodedError> {
+    let chosen = ansible_user::chosen();
     let mut users = BTreeMap::new();
     let mut hosts = BTreeMap::new();
     for vm in session.fetch(session.client.list::<Guest>())?.items {
@@ -114,7 +114,7 @@ fn hosts(session: &Session, program: &str) -> Result<BTreeMap<String, Host>, Cod
         ];
         let user = users.entry((host.godwit_project.clone(), labels));
         if let Some(user) = user.or_insert_with(|| ssh_user::default(session, &vm)) {
-            host.default_to_user(user);
+            host.ansible_user = chosen.clone().or_else(|| Some(user.clone()));
         }
         hosts.insert(host.name(), host);
     }
@@ -165,8 +165,7 @@ impl Host {
             godwit_labels: labels,
             ansible_host: None,
             ansible_ssh_common_args: None,
-            godwit_user: None,
-            extra_args: BTreeMap::new(),
+            ansible_user: None,
         })
     }
 
@@ -194,19 +193,6 @@ impl Host {
         names
             .map(|name| name.replace(|c: char| !c.is_ascii_alphanumeric(), "_"))
             .collect()
-    }
-
-    /// `ansible_user` would override `-u` and `remote_user`. Ansible puts those before these options, and ssh takes the first.
-    fn default_to_user(&mut self, user: &str) {
-        let option = format!("-o User={}", shell::word(user));
-        self.godwit_user = Some(user.into());
-        if let Some(common) = &mut self.ansible_ssh_common_args {
-            *common = format!("{common} {option}");
-        } else {
-            // The common arguments stay free for a jump host.
-            let names = ["ssh", "scp", "sftp"].map(|tool| format!("ansible_{tool}_extra_args"));
-            self.extra_args = names.map(|name| (name, option.clone())).into();
-        }
     }
 
     fn connect_through(&mut self, program: &str) {
@@ -286,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_overrides_neither_a_name_nor_the_user_of_ansible() {
+    fn a_vm_takes_no_name_that_ansible_reserves() {
         for (name, expected) in [
             ("localhost", "localhost.default"),
             ("all", "all.default"),
@@ -294,24 +280,6 @@ mod tests {
             ("red/localhost", "localhost.red"),
         ] {
             assert_eq!(host(name, &[]).name(), expected);
-        }
-        for (is_nat, variable) in [
-            (true, "ansible_ssh_common_args"),
-            (false, "ansible_sftp_extra_args"),
-        ] {
-            let mut host = host("web", &[]);
-            if is_nat {
-                host.connect_through("godwit");
-            }
-            host.default_to_user("debian");
-            let variables = json!(host);
-            assert!(variables["ansible_user"].is_null());
-            assert!(
-                variables[variable]
-                    .as_str()
-                    .unwrap()
-                    .ends_with("-o User=debian")
-            );
         }
     }
 

@@ -1,6 +1,7 @@
 //! The command line. Results go to stdout, everything else to stderr. An error is one line with its
 //! cause and a fix.
 
+mod ansible_user;
 mod apply;
 mod audit;
 mod backup;

@@ -346,6 +346,6 @@ fn ansible_reads_the_inventory_of_running_vms() {
         assert_eq!(listed[group]["hosts"], hosts, "{listed}\n{warnings}");
     }
     // Some versions of Ansible wrap text in an object.
-    let user = &listed["_meta"]["hostvars"]["web"]["godwit_user"];
+    let user = &listed["_meta"]["hostvars"]["web"]["ansible_user"];
     assert!(user.to_string().contains("\"deploy\""), "{listed}");
 }
