@@ -58,7 +58,7 @@ impl Client {
             shared: Arc::new(shared),
             timeout: DEFAULT_TIMEOUT,
             retry_for: Some(Duration::ZERO),
-            allows_open: false,
+            allows_open: true,
             authorization: None,
             project: None,
             dry_run: None,
@@ -94,7 +94,7 @@ impl Client {
         }
     }
 
-    /// The same client, whose requests may take the last security group from a VM. By default, that is rejected.
+    /// The same client, whose requests may take the last security group from a VM or not. By default they may, with a warning.
     #[must_use]
     pub fn allowing_open(&self, allows_open: bool) -> Self {
         Self {
@@ -129,8 +129,8 @@ impl Client {
         let value = |text: &str| {
             HeaderValue::from_str(text).map_err(|error| SendError::Request(error.into()))
         };
-        if self.allows_open {
-            headers.insert(ALLOW_OPEN, HeaderValue::from_static("true"));
+        if !self.allows_open {
+            headers.insert(ALLOW_OPEN, HeaderValue::from_static("false"));
         }
         if let Some(Secret(text)) = &self.authorization {
             let mut authorization = value(text)?;

@@ -35,6 +35,7 @@ pub(crate) async fn forward(
     *request.method_mut() = parts.method.clone();
     *request.uri_mut() = parts.uri;
     *request.headers_mut() = only(&parts.headers, &REQUEST_HEADERS);
+    let client = client.allowing_open(false);
     let forwarded = async { client.forward(request).await.map_err(CodedError::from) };
     let response = match parts.method {
         Method::GET => timeout(READ_TIMEOUT, forwarded).await.unwrap_or_else(|_| {

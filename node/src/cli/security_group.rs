@@ -1,5 +1,7 @@
 //! `godwit security-group`.
 
+use std::io::{self, IsTerminal};
+
 use clap::{ArgGroup, Args, Subcommand};
 use godwit_client::Client;
 use godwit_proto::api::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
@@ -36,14 +38,16 @@ pub(super) enum Command {
 /// The option of the commands that can take a VM out of its groups.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(super) struct AllowOpen {
-    /// Proceed even if a VM loses its last security group, and then accepts all traffic
+    /// Proceed even if a VM loses its last security group, and then accepts all traffic; implied without a terminal
     #[arg(long)]
     allow_open: bool,
 }
 
 impl AllowOpen {
     pub(super) fn client(self, session: &Session) -> Client {
-        session.client.allowing_open(self.allow_open)
+        // Scripts for earlier releases lack the option. They get a warning.
+        let is_script = !io::stdin().is_terminal() || !io::stderr().is_terminal();
+        session.client.allowing_open(self.allow_open || is_script)
     }
 }
 

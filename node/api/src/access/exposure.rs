@@ -27,7 +27,7 @@ impl super::Access {
 }
 
 impl Scoped<'_> {
-    /// Rejects a command that opens a VM, unless the caller has allowed that.
+    /// Rejects a command that opens a VM, if the caller has asked for that.
     pub(crate) fn check_exposure(&self, command: &Command) -> Result<(), CodedError> {
         if let Command::Backup(BackupCommand::CreateJob(_, task)) = command
             && let Some((original, new)) = task

@@ -18,8 +18,8 @@ VMs, volumes, images, snapshots and security groups belong to projects. Their na
 a path, or `NAME` in the project `default`. The header `Godwit-Project` confines a request to one project, in which names \
 without a project are then looked up.
 
-A request that would take the last security group from a VM with a NIC is rejected with status 409, unless it has the header \
-`Godwit-Allow-Open: true`.
+A request that takes the last security group from a VM gets a warning. With the header `Godwit-Allow-Open: false`, it is \
+rejected with status 409 if the VM has a NIC.
 
 VMs are called `guest` in paths and schemas. Path parameters such as `{guest}` accept a name or an ID. Fields omitted \
 from a `PUT` or `PATCH` request are unchanged. A `revision` in a request is the object revision that the client last \

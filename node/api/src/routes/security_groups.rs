@@ -37,7 +37,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .list_objects::<SecurityGroup>("Lists security groups.")
         .show_object::<SecurityGroup>("Shows a security group.")
         .delete_object::<SecurityGroup>("Deletes a security group.")
-        .note("If it is the last group of a VM, this needs the header `Godwit-Allow-Open: true`.")
+        .note("If it is the last group of a VM, the response has a warning. The header `Godwit-Allow-Open: false` makes that an error.")
         .fails(&[InUse, FeatureLevel])
         .post(
             "/v1/security-groups",

@@ -23,13 +23,13 @@ async fn with_node_rule() -> World {
 }
 
 #[tokio::test]
-async fn a_vm_loses_its_last_security_group_only_on_request() {
+async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
     for (method, path, body) in [
         ("DELETE", GROUP, ""),
         ("PUT", GROUP, r#"{"guests": {"role": "other"}}"#),
         ("PUT", "/v1/guests/db/policy", r#"{"labels": {}}"#),
     ] {
-        for has_other in [false, true] {
+        for (has_other, header) in [(false, None), (false, Some("true")), (true, Some("false"))] {
             let member = World::with_teams().await.member("operator").await;
             let labels = json!({"role": "db"});
             member
@@ -40,15 +40,21 @@ async fn a_vm_loses_its_last_security_group_only_on_request() {
             let narrowed = member.put(GROUP, json!({"guests": labels})).await.ok();
             assert!(narrowed["warnings"].to_string().contains("red/web"));
 
-            let rejected = member.with_body(method, path, body, None).await;
-            assert!(rejected.refused(409, 66).error().contains("red/db"));
+            for value in ["false", "no"] {
+                let careful = member.with_header(ALLOW_OPEN, value);
+                let rejected = careful.with_body(method, path, body, None).await;
+                assert!(rejected.refused(409, 66).error().contains("red/db"));
+            }
             if has_other {
                 member
                     .post("/v1/security-groups", json!({"name": "all"}))
                     .await
                     .ok();
             }
-            let member = member.with_header(ALLOW_OPEN, &(!has_other).to_string());
+            let member = match header {
+                Some(value) => member.with_header(ALLOW_OPEN, value),
+                None => member,
+            };
             let done = member.with_body(method, path, body, None).await.ok();
             assert_eq!(done["warnings"].to_string().contains("red/db"), !has_other);
         }
