@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use godwit_control_plane::feature_level::requirement;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     Applied, Command, Entry, EntryHeader, FeatureLevel, Heartbeat, HeartbeatAnswer, LeaseAnswer,
@@ -163,8 +164,24 @@ impl ClusterLog {
                     .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
                 response.into_result()
             }
-            PeerResponse::Error(error) => Err(error),
+            PeerResponse::Error(error) => Err(self.explain_unreadable(&entry.command, error)),
             _ => Err(wrong_answer()),
+        }
+    }
+
+    /// A leader with an older version cannot decode a new command, so it cannot name the missing feature level.
+    fn explain_unreadable(&self, command: &Command, error: CodedError) -> CodedError {
+        match self.with_state(|state| requirement(state, command)) {
+            Some(needed) if error.message.starts_with("malformed log entry") => {
+                let text = format!(
+                    "{} requires feature level {} on every node",
+                    needed.feature, needed.level
+                );
+                CodedError::new(ErrorCode::FeatureLevel, text).with_fix(
+                    "upgrade and start all nodes (`godwit doctor` lists them), then try again",
+                )
+            }
+            _ => error,
         }
     }
 
