@@ -77,8 +77,8 @@ impl State {
             .objects::<Identity>()
             .filter(|one| one.meta.created > now);
         for mut identity in Vec::from_iter(future.cloned()) {
-            // It keeps the validity that was requested, instead of gaining the clock's lead.
-            let lead_ms = identity.meta.created.as_millis() - now.as_millis();
+            // It keeps the validity that it has left, so an expired one stays expired.
+            let lead_ms = self.now.as_millis().saturating_sub(now.as_millis());
             identity.expires =
                 Timestamp::from_millis(identity.expires.as_millis().saturating_sub(lead_ms));
             (identity.meta.created, identity.meta.revision) = (now, context.revision);
@@ -100,19 +100,19 @@ impl State {
         self.admitted
             .values_mut()
             .for_each(|machine| limit(&mut machine.since));
-        self.redate(|snapshot: &mut VmSnapshot| limit(&mut snapshot.meta.created));
+        self.redate_in_order::<VmSnapshot>(now, |one, time| one.meta.created = time);
+        self.redate_in_order::<Node>(now, |one, time| one.meta.created = time);
+        self.redate_in_order::<Guest>(now, |one, time| one.meta.created = time);
         self.redate(|schedule: &mut BackupSchedule| {
             limit(&mut schedule.meta.created);
             limit(&mut schedule.last_due);
         });
         self.redate(|node: &mut Node| {
-            limit(&mut node.meta.created);
             if let Some(certificate) = &mut node.rotation {
                 limit(&mut certificate.renewed);
             }
         });
         self.redate(|guest: &mut Guest| {
-            limit(&mut guest.meta.created);
             limit(&mut guest.observed.at);
             if let Some(stall) = &mut guest.observed.stall {
                 limit(&mut stall.since);
@@ -181,6 +181,21 @@ impl State {
                 outage.until = outage.until.min(Timestamp::from_millis(latest));
             }
         });
+    }
+
+    /// Age decides a node's address in the mesh, the VM that gets a contested port, and the latest snapshot.
+    fn redate_in_order<T: Object>(
+        &mut self,
+        now: Timestamp,
+        set_created: impl Fn(&mut T, Timestamp),
+    ) {
+        let future = self.objects::<T>().filter(|one| one.meta().created > now);
+        let mut future = Vec::from_iter(future.cloned());
+        future.sort_by_key(|one| one.meta().created);
+        for (rank, mut object) in (1_u64..).zip(future) {
+            set_created(&mut object, Timestamp::from_millis(now.as_millis() + rank));
+            self.table_mut::<T>().put(object);
+        }
     }
 
     /// The revisions stay, because they order the objects whose times are now equal.

@@ -228,16 +228,25 @@ fn nothing_waits_for_the_future_after_the_time_was_set_back() {
     let has_future =
         |cluster: &Cluster| format!("{:?}", restored(cluster.state())).contains("7777777000");
     assert!(has_future(&cluster));
+    let expiry = |cluster: &Cluster| cluster.state().object::<Identity>(id).unwrap().expires;
+    let left_ms = expiry(&cluster).as_millis() - cluster.state().now().as_millis();
+
+    let mut late = cluster.clone();
+    for number in [5, 4] {
+        late.workload.apply_after(HOUR, LEAD).unwrap();
+        late.join(number, |_| {});
+    }
+    assert!(set_back(&mut late, 2, real, real));
+    assert!(expiry(&late) < real, "an expired identity is valid again");
+    let created = |number| late.state().node(node(number)).unwrap().meta.created;
+    assert!(created(5) < created(4));
 
     assert!(set_back(&mut cluster, 2, real, real));
     let state = cluster.state();
     assert_eq!(invariants::check(state), []);
     assert!(!has_future(&cluster), "{state:?}");
     assert!(state.backup_problems(real).is_empty());
-    assert_eq!(
-        state.object::<Identity>(id).unwrap().expires,
-        after(&cluster, 1)
-    );
+    assert_eq!(expiry(&cluster).as_millis(), real.as_millis() + left_ms);
     assert_eq!(
         state.object::<BackupSchedule>(SCHEDULE).unwrap().last_due,
         real

@@ -15,6 +15,8 @@ use crate::host::poll::next_poll;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after the leader's clock has disagreed with this node's.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(30);
+/// 2025-01-01. After a power cut, hosts without a clock battery agree on a time before it.
+const EARLIEST_CLOCK_MS: u64 = 1_735_689_600_000;
 
 impl Jobs {
     pub(crate) async fn lead(self: Arc<Self>) {
@@ -23,6 +25,7 @@ impl Jobs {
         loop {
             next_poll(POLL_INTERVAL).await;
             if Instant::now() >= correct_from
+                && now().as_millis() >= EARLIEST_CLOCK_MS
                 && let Some(command) = self
                     .log
                     .with_state(|state| state.time_correction(self.me, now()))

@@ -29,6 +29,8 @@ const MAX_TEXT_BYTES: usize = 2048;
 const MAX_TOKENS: usize = 1024;
 const UNKNOWN: IdentityError =
     IdentityError::Token("the join token is unknown to this node or has already been used");
+/// Allows for a small correction of the clock, and for the clock of a file server.
+const MAX_AHEAD: Duration = Duration::from_secs(300);
 /// The bytes before the addresses.
 const FIXED_BYTES: usize = 32 + 16 + 8;
 
@@ -175,7 +177,7 @@ impl IssuedTokens {
     /// # Errors
     /// As [`IssuedTokens::redeem`], but the token is not used up by this call.
     pub fn look_up(&self, secret: &[u8; 16]) -> Result<NodeId, IdentityError> {
-        let text = fs::read_to_string(self.path(secret)).map_err(|_| UNKNOWN)?;
+        let text = read(&self.path(secret)).map_err(|_| UNKNOWN)?;
         check_end(&text)?;
         let digest = sha256(&[b"godwit node ", secret.as_slice()].concat());
         let id = digest.first_chunk().expect("a digest is longer than an id");
@@ -193,7 +195,7 @@ impl IssuedTokens {
     /// The token is unknown, was used before, or has expired.
     pub fn redeem(&self, secret: &[u8; 16]) -> Result<(), IdentityError> {
         let path = self.path(secret);
-        let text = fs::read_to_string(&path).map_err(|_| UNKNOWN)?;
+        let text = read(&path).map_err(|_| UNKNOWN)?;
         // If two machines use the token at once, only one of them removes the file.
         match fs::remove_file(&path) {
             Ok(()) => {}
@@ -211,7 +213,7 @@ impl IssuedTokens {
         })?;
         let mut left = 0;
         for entry in entries.flatten() {
-            let text = fs::read_to_string(entry.path()).unwrap_or_default();
+            let text = read(&entry.path()).unwrap_or_default();
             if check_end(&text).is_ok() {
                 left += 1;
             } else {
@@ -226,6 +228,15 @@ impl IssuedTokens {
     fn path(&self, secret: &[u8; 16]) -> PathBuf {
         self.0.join(HEXLOWER.encode(&sha256(secret)))
     }
+}
+
+/// Reads the file of a token. One that was written while the clock was ahead would be valid that much longer, so it is
+/// removed, and reads as expired.
+fn read(path: &Path) -> io::Result<String> {
+    if fs::metadata(path)?.modified()? > SystemTime::now() + MAX_AHEAD {
+        return fs::remove_file(path).map(|()| String::new());
+    }
+    fs::read_to_string(path)
 }
 
 /// Checks that a token is still valid, by the content of its file.
@@ -277,6 +288,17 @@ mod tests {
         for text in ["", "godwit1_x", &format!("{PREFIX}{}", "A".repeat(5000))] {
             assert!(text.parse::<JoinToken>().is_err());
         }
+    }
+
+    #[test]
+    fn a_token_from_a_clock_that_was_ahead_has_expired() {
+        let (_dir, tokens) = tokens();
+        let token = tokens.issue(NODE, b"a", 3 * MAX_AHEAD, Vec::new()).unwrap();
+        let file = fs::File::open(tokens.path(&token.secret)).unwrap();
+        file.set_modified(SystemTime::now() + 2 * MAX_AHEAD)
+            .unwrap();
+        assert!(tokens.look_up(&token.secret).is_err());
+        assert!(tokens.redeem(&token.secret).is_err());
     }
 
     #[test]
