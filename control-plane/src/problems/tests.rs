@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use godwit_proto::api::{PoolRoom, ProblemKind as Kind, ReceiverType};
 use godwit_proto::cluster::{
-    Command, NotifyCommand, ObjectRef, ObservedState, Receiver, ReplicaChange, SealedEndpoint,
+    Command, GuestCommand, NotifyCommand, ObjectRef, ObservedState, Receiver, ReplicaChange,
+    SealedEndpoint,
 };
 use godwit_proto::id::{GuestId, ReceiverId, Timestamp};
 use proptest::prelude::*;
@@ -125,6 +126,16 @@ fn each_problem_is_listed_from_its_cause_until_its_fix() {
         (
             Kind::Failover,
             |c| c.lapse(1).and(c.fail_over(2)).unwrap(),
+            |c| c.grant(1).unwrap(),
+        ),
+        (
+            Kind::Failover,
+            |c| {
+                c.lapse(1).unwrap();
+                c.apply(Command::Guest(GuestCommand::Release { guest: VM }))
+                    .unwrap();
+                c.start(2).unwrap();
+            },
             |c| c.grant(1).unwrap(),
         ),
         (
@@ -321,6 +332,26 @@ fn a_problem_that_ends_while_the_receiver_is_down_is_still_sent() {
     run.is_down = false;
     run.pass(140, &[]);
     assert_eq!(run.titles, ["Node x0 is lost", "Resolved: Node x0 is lost"]);
+}
+
+#[test]
+fn the_removal_of_a_lost_node_resolves_what_it_may_have_sent() {
+    let mut cluster = Cluster::running(3);
+    let resolved = vec![Problem::new(Kind::NodeLost, ObjectRef::Node(node(3)), "c")];
+    let batch = Batch {
+        raised: Vec::new(),
+        resolved,
+    };
+    let ends_quorum_alert = |cluster: &Cluster| {
+        let message = notification(cluster.state(), "a", later(cluster, 0), &batch);
+        message
+            .resolved
+            .iter()
+            .any(|one| one.kind == Kind::NoQuorum)
+    };
+    assert!(!ends_quorum_alert(&cluster));
+    cluster.lapse(3).and(cluster.remove(3, true)).unwrap();
+    assert!(ends_quorum_alert(&cluster));
 }
 
 proptest! {

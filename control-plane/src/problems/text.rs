@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use godwit_proto::api::Severity::{self, Critical, Warning};
 use godwit_proto::api::{self, Affected, Notification, ProblemKind as Kind};
-use godwit_proto::cluster::Receiver;
+use godwit_proto::cluster::{ObjectRef, Receiver};
 use godwit_proto::id::Timestamp;
 
 use super::{Batch, Problem};
@@ -221,7 +221,15 @@ pub fn notification(state: &State, node: &str, now: Timestamp, batch: &Batch) ->
             Critical => "Critical",
             Warning => "Warning",
         };
-        lines.push(format!("{label}: {}. {}", problem.title, problem.message));
+        // Only a leader sends this, and the lost node's last message may have said the opposite.
+        let quorum = match problem.kind {
+            Kind::NodeLost => " The cluster has a quorum.",
+            _ => "",
+        };
+        lines.push(format!(
+            "{label}: {}. {}{quorum}",
+            problem.title, problem.message
+        ));
     }
     for problem in &mut resolved {
         problem.message = match problem.count {
@@ -243,6 +251,14 @@ pub fn notification(state: &State, node: &str, now: Timestamp, batch: &Batch) ->
         0 => format!("[{cluster}] {headline}"),
         others => format!("[{cluster}] {headline} (and {others} more)"),
     };
+    let orphaned = of_removed_nodes(state, &batch.resolved);
+    if !orphaned.is_empty() {
+        lines.push("The removal of a node also ends the alerts that it sent about itself.".into());
+        for mut problem in summarize(state, &orphaned, Receiver::MAX_ALERTS) {
+            problem.message.clear();
+            resolved.push(problem);
+        }
+    }
     let text: Vec<_> = lines
         .iter()
         .map(|line| one_line(line, MAX_TEXT_BYTES / lines.len()))
@@ -256,6 +272,20 @@ pub fn notification(state: &State, node: &str, now: Timestamp, batch: &Batch) ->
         problems,
         resolved,
     }
+}
+
+/// What the lost nodes that were removed may have sent about themselves. Only they knew, and they cannot resolve it.
+fn of_removed_nodes(state: &State, resolved: &[Problem]) -> Vec<Problem> {
+    let removed = resolved.iter().filter(|one| {
+        one.key.kind == Kind::NodeLost
+            && matches!(one.key.object, ObjectRef::Node(id) if !id.is_worker() && state.node(id).is_none())
+    });
+    removed
+        .flat_map(|one| {
+            [Kind::NoQuorum, Kind::StoreFailed]
+                .map(|kind| Problem::new(kind, one.key.object, &one.name))
+        })
+        .collect()
 }
 
 /// Text from anywhere as a single line of about `max_bytes` at most.

@@ -348,10 +348,14 @@ impl State {
             self.enforce_ports(&guest, node, Purpose::Start)?;
             guest.meta.generation = guest.meta.generation.next();
         }
-        let message = format!("starting VM {} on {}", guest.meta.name, self.name_of(node));
+        let start = format!("starting VM {} on {}", guest.meta.name, self.name_of(node));
+        let (kind, message) = match self.awaits_failover(&guest) {
+            true => (EventKind::FailedOver, start + " because its node was lost"),
+            false => (EventKind::Started, start),
+        };
         self.give(context, guest, node)?;
         let object = ObjectRef::Guest(id);
-        self.happened(context, object, EventKind::Started, message);
+        self.happened(context, object, kind, message);
         Ok(object)
     }
 

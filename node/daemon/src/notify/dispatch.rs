@@ -89,7 +89,13 @@ impl Notifier {
             let is_lasting =
                 now >= healthy_at + self.log.with_state(|state| quorum_delay(state, self.me));
             let leads = status.leader == Some(self.me) && own.is_none();
-            let problems = leads.then(|| self.log.with_state(|state| list.of(state)));
+            // Followers track what a failing receiver is owed, because one of them may lead when it is back.
+            let is_healthy = own.is_none();
+            let tracks = |receiver: &Receiver| leads || is_healthy && receiver.error.is_some();
+            let problems = receivers
+                .iter()
+                .any(tracks)
+                .then(|| self.log.with_state(|state| list.of(state)));
             for receiver in receivers {
                 let [of_node, of_cluster] = channels.entry(receiver.id).or_default();
                 of_node.is_covered &= own
@@ -104,13 +110,17 @@ impl Notifier {
                         .delivery
                         .spawn(self.clone().deliver_own(receiver.clone(), batch));
                 }
-                if let Some(problems) = &problems {
-                    if let Some(batch) = of_cluster.poll(now, problems, &receiver.alerts) {
+                if let Some(problems) = problems.as_ref().filter(|_| tracks(&receiver)) {
+                    if let Some(batch) = of_cluster.poll(now, problems, &receiver.alerts)
+                        && leads
+                    {
                         of_cluster
                             .delivery
                             .spawn(self.clone().deliver(receiver, batch));
                     }
-                } else if status.leader.is_some_and(|leader| leader != self.me) {
+                } else if receiver.error.is_none()
+                    && status.leader.is_some_and(|leader| leader != self.me)
+                {
                     of_cluster.outbox = Outbox::default();
                 }
             }

@@ -36,11 +36,13 @@ fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
             .flat_map(receive)
             .try_for_each(|message| sender.send(message))
     });
-    let expect = |kind: &str| {
-        while !messages.recv_timeout(MESSAGE_TIMEOUT).expect(kind)["problems"]
-            .to_string()
-            .contains(kind)
-        {}
+    // A slow election is reported as a lost quorum before the lost node is, and may then not be repeated.
+    let mut received = String::new();
+    let mut expect = |kind: &str| {
+        while !received.contains(kind) {
+            let message = messages.recv_timeout(MESSAGE_TIMEOUT).expect(kind);
+            received.push_str(&message["problems"].to_string());
+        }
     };
 
     let mut cluster = Cluster::of(3);
