@@ -83,7 +83,7 @@ impl Planner {
             }
         } else {
             tolerate_drift(resource, private, &mut planned)?;
-            planned = self.update(resource, planned)?;
+            planned = self.update(resource, planned, private)?;
             private.updated = Some(text(&prior["id"]).into());
         }
         private.size = parse_size(text(&config["size"]));
@@ -168,7 +168,12 @@ impl Planner {
         owner.map_or(Ok(None), |vm| resource.cluster.tracked(Kind::Vm, vm))
     }
 
-    fn update(&mut self, resource: &Resource<'_>, mut planned: Value) -> Result<Value, Failure> {
+    fn update(
+        &mut self,
+        resource: &Resource<'_>,
+        mut planned: Value,
+        private: &mut Private,
+    ) -> Result<Value, Failure> {
         let Resource {
             cluster,
             kind,
@@ -177,26 +182,29 @@ impl Planner {
             ..
         } = *resource;
         let title = kind.title(text(&prior["name"]));
-        let replacement = |reason: String| {
+        if let Some(device) = self.ledger.replaced_device(prior, config) {
             cluster
                 .warnings
-                .say(&format!("{title} is replaced, because {reason}"));
-            Ok(proposal(kind, &Value::Null, config))
-        };
-        if let Some(device) = self.ledger.replaced_device(prior, config) {
-            return replacement(format!("its {device} is"));
+                .say(&format!("{title} is replaced, because its {device} is"));
+            return Ok(proposal(kind, &Value::Null, config));
         }
         let mut current = Value::Null;
         if planned != *prior {
             current = cluster.existing(kind, prior)?;
             if let Some(reason) = self.compare(resource, &current, &mut planned) {
-                // The option may mean another resource of this kind, which must not cost data.
                 let has_data = match kind {
                     Kind::Volume => prior["seed"].is_null() || config["seed"].is_null(),
                     _ => kind == Kind::Image,
                 };
                 if !has_data && self.invocation.replaces(kind) {
-                    return replacement(reason);
+                    // Only OpenTofu knows whether the option means this resource. If so, it turns the update into a replacement.
+                    let message = format!("{title}: {reason}");
+                    cluster.warnings.add(Failure::new(
+                        message.clone(),
+                        "none is needed if `-replace` names this resource. Otherwise its update will fail",
+                    ));
+                    private.refusal = Some(message);
+                    return Ok(planned);
                 }
                 let how = if has_data {
                     "with its data and create it again, run `tofu taint` on it first"

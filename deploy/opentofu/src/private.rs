@@ -11,6 +11,10 @@ pub(crate) struct Private {
     pub(crate) node: Option<String>,
     /// See [`crate::restored::lineage`].
     pub(crate) lineage: Option<String>,
+    /// The restored volume that existed when the user chose to import its original instead.
+    pub(crate) declined: Option<String>,
+    /// In a plan: why an update must fail. Planning a replacement clears it.
+    pub(crate) refusal: Option<String>,
     /// In a plan: the ID of the object, for the second call that plans its replacement.
     pub(crate) updated: Option<String>,
     /// In a plan: whether the old object may outlive its destruction, because nothing needs its name.
@@ -28,6 +32,7 @@ impl Private {
 
     pub(crate) fn for_state(self) -> Self {
         Self {
+            refusal: None,
             updated: None,
             may_defer: false,
             ..self

@@ -199,4 +199,6 @@ pub(crate) struct Imported {
     pub(crate) resource: String,
     #[prost(message, optional, tag = "2")]
     pub(crate) state: Option<Dynamic>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) private: Vec<u8>,
 }

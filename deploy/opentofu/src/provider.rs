@@ -109,7 +109,7 @@ impl Provider {
         let (kind, old) = (kind(&request.resource)?, decode(request.state.as_ref())?);
         let cluster = Cluster::new(self.godwit()?, warnings)?;
         let (mut private, mut state) = (Private::decode(&request.private).for_state(), Value::Null);
-        if let Some(current) = restored::follow(&cluster, kind, &old, private.lineage.as_deref())? {
+        if let Some(current) = restored::follow(&cluster, kind, &old, &private)? {
             state = view::state(kind, &old, &current);
             lock(&self.planner).ledger.manage(&state);
             private.lineage = Some(restored::lineage(&current).into());
@@ -151,6 +151,7 @@ impl Provider {
 
     fn apply(&'static self, request: ChangeRequest) -> ApplyResponse {
         let planned = Private::decode(&request.private);
+        let refusal = planned.refusal.clone();
         let (may_defer, private) = (planned.may_defer, planned.for_state().encode());
         let prior = match decode(request.prior.as_ref()) {
             Ok(prior) => prior,
@@ -166,6 +167,12 @@ impl Provider {
         let state = result.clone();
         let ((), diagnostics) = run(move |warnings| {
             lock(&self.planner).finish();
+            if let Some(message) = refusal {
+                return Err(Failure::new(
+                    message,
+                    "use the current value, or name this resource in `-replace`",
+                ));
+            }
             let (cluster, kind) = (
                 Cluster::new(self.godwit()?, warnings)?,
                 kind(&request.resource)?,
@@ -200,14 +207,22 @@ impl Provider {
             reference,
         } = request;
         let kind = kind(&resource)?;
-        let found = Cluster::new(self.godwit()?, warnings)?
-            .find(kind, &reference)?
-            .ok_or_else(|| {
-                let fix = format!("use a name or an ID from `godwit {} list`", kind.command());
-                Failure::new(format!("there is no {}", kind.title(&reference)), &fix)
-            })?;
+        let cluster = Cluster::new(self.godwit()?, warnings)?;
+        let found = cluster.find(kind, &reference)?.ok_or_else(|| {
+            let fix = format!("use a name or an ID from `godwit {} list`", kind.command());
+            Failure::new(format!("there is no {}", kind.title(&reference)), &fix)
+        })?;
         let state = Some(encode(&view::state(kind, &Value::Null, &found)));
-        Ok(vec![Imported { resource, state }])
+        let mut private = Private::default();
+        if kind == Kind::Volume {
+            private.declined = restored::latest(&cluster.list(kind)?, restored::lineage(&found))
+                .map(|one| text(&one["id"]).into());
+        }
+        Ok(vec![Imported {
+            resource,
+            state,
+            private: private.encode(),
+        }])
     }
 
     fn godwit(&self) -> Result<&Godwit, Failure> {

@@ -1,12 +1,13 @@
-//! Follows VMs and volumes through a restore, which gives them new IDs. A name alone is never evidence.
+//! Follows VMs and volumes through a restore, which gives them new IDs. A name or a UUID alone is never evidence.
 
 use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::failure::Failure;
 use crate::godwit::split;
+use crate::private::Private;
 use crate::schema::Kind;
-use crate::value::text;
+use crate::value::{items, text};
 
 /// What a restore keeps: a VM's UUID, or the ID of a volume's original.
 pub(crate) fn lineage(object: &Value) -> &str {
@@ -16,28 +17,46 @@ pub(crate) fn lineage(object: &Value) -> &str {
     kept.unwrap_or(text(&object["id"]))
 }
 
-/// The object of a state, or what a restore has put in its place. `known` is its lineage at the last refresh.
+/// The object of a state, or what a restore has put in its place.
 pub(crate) fn follow(
     cluster: &Cluster<'_>,
     kind: Kind,
     state: &Value,
-    known: Option<&str>,
+    private: &Private,
 ) -> Result<Option<Value>, Failure> {
     let tracked = cluster.tracked(kind, state)?;
     let wanted = match (kind, &tracked) {
-        (Kind::Vm | Kind::Volume, None) => known.unwrap_or(text(&state["id"])),
+        (Kind::Vm | Kind::Volume, None) => private.lineage.as_deref().unwrap_or(text(&state["id"])),
         // Deleting a VM keeps its volumes.
         (Kind::Volume, Some(volume)) if volume["attached"].is_null() => lineage(volume),
         _ => return Ok(tracked),
     };
     let all = cluster.list(kind)?;
-    let restored = all
-        .iter()
-        .filter(|one| lineage(one) == wanted && one["id"] != wanted);
-    let Some(found) = current(restored).filter(|found| found["id"] != state["id"]) else {
+    let is_new = |found: &&Value| {
+        found["id"] != state["id"] && found["id"].as_str() != private.declined.as_deref()
+    };
+    let Some(found) = latest(&all, wanted).filter(is_new) else {
         return Ok(tracked);
     };
     let (title, name) = (kind.title(text(&state["name"])), text(&found["name"]));
+    let vm = if kind == Kind::Vm {
+        found
+    } else {
+        &found["attached"]
+    };
+    let is_successor = vm.is_object()
+        && cluster
+            .tracked(Kind::Vm, vm)?
+            .is_some_and(|vm| is_restored(&vm, &state["name"]));
+    if !is_successor {
+        if tracked.is_some() {
+            cluster.warnings.add(Failure::new(
+                format!("{title} has a restored copy, {name}, which is not managed. A disk that refers to the volume by name gets that copy"),
+                "delete the copy, import it instead, or refer to the volume by its `id`",
+            ));
+        }
+        return Ok(tracked);
+    }
     cluster.warnings.say(&format!(
         "{title} was restored from a backup; the resource now manages the restored {}",
         kind.title(name)
@@ -52,6 +71,25 @@ pub(crate) fn follow(
         ));
     }
     cluster.tracked(kind, found)
+}
+
+/// The current one of the objects that descend from `original`.
+pub(crate) fn latest<'a>(all: &'a [Value], original: &str) -> Option<&'a Value> {
+    current(
+        all.iter()
+            .filter(|one| lineage(one) == original && one["id"] != original),
+    )
+}
+
+/// Any VM can be given a UUID, and an isolated restore keeps it too. Only a restore that replaces a VM marks its volumes.
+fn is_restored(vm: &Value, name: &Value) -> bool {
+    vm["hardware"]["uuid"].is_string()
+        && match items(&vm["disks"]) {
+            [] => is_called(vm, name),
+            disks => disks
+                .iter()
+                .any(|disk| disk["volume"]["restored_from"].is_object()),
+        }
 }
 
 /// The volume that a configuration means by an ID or a name.
@@ -72,4 +110,27 @@ pub(crate) fn is_called(object: &Value, reference: &Value) -> bool {
 fn current<'a>(candidates: impl Iterator<Item = &'a Value>) -> Option<&'a Value> {
     let candidates = candidates.filter(|one| one["deleting"] != true);
     candidates.max_by_key(|&one| (one["attached"].is_object(), text(&one["created"])))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_uuid_or_a_name_alone_is_not_a_restore() {
+        let marked = json!([{"volume": {"restored_from": {"id": "1"}}}]);
+        let (plain, none) = (json!([{"volume": {}}]), json!([]));
+        for (name, uuid, disks, expected) in [
+            ("earlier-name", Some("u"), &marked, true),
+            ("web", Some("u"), &none, true),
+            ("web", Some("u"), &plain, false),
+            ("other", Some("u"), &none, false),
+            ("web", None, &marked, false),
+        ] {
+            let vm = json!({"name": name, "hardware": {"uuid": uuid}, "disks": disks});
+            assert_eq!(is_restored(&vm, &json!("web")), expected, "{vm}");
+        }
+    }
 }

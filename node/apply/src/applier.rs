@@ -103,7 +103,13 @@ impl<'a> Applier<'a> {
             });
         }
         let rehearse = |order| {
-            let dry_run = self.dry_run()?;
+            let dry_run = match self.dry_run() {
+                // The long plans of others must not block an apply.
+                Err(error) if error.code() == ErrorCode::Busy => {
+                    return Err(CodedError::new(ErrorCode::TimedOut, error.message.clone()));
+                }
+                result => result?,
+            };
             dry_run
                 .map(|dry_run| dry_run.rehearse(objects, &changes, order))
                 .transpose()

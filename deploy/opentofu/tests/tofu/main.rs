@@ -154,6 +154,10 @@ fn a_project_member_creates_changes_imports_and_destroys() {
     site.fails(PLAN, "quota");
 
     site.configure(MEMBER, &resources.replace("hunter2", "hunter3"));
+    site.fails(
+        &format!("{APPLY} -replace=godwit_volume.other"),
+        "seed cannot be changed",
+    );
     assert!(
         site.tofu("plan -replace=godwit_volume.seed", 0)
             .contains("2 to add, 0 to change, 2 to destroy")
