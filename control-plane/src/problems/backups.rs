@@ -31,7 +31,20 @@ pub(super) fn add(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
         }
     }
     for target in state.objects::<BackupTarget>() {
-        if let Some(damage) = &target.damage {
+        let Some(damage) = &target.damage else {
+            continue;
+        };
+        // An alert for each file, so that one that was accepted does not hide the next.
+        for file in &damage.absent {
+            let risk = match file.starts_with("keys/") {
+                true => "your password may no longer open the backups",
+                false => "a prune will delete the data of that backup",
+            };
+            let mut problem = Problem::of(Kind::RepositoryFileMissing, target);
+            problem.key.part.clone_from(file);
+            found.push(problem.because(&format!("{file} is gone, so {risk}")));
+        }
+        if damage.is_certain() {
             let detail = match damage.backups.is_empty() {
                 true => format!("these files need a repair: {}", damage.files.join(", ")),
                 false => format!(

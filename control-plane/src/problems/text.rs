@@ -132,6 +132,12 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% backup targets are damaged",
             "Run `godwit backup repair`, then `godwit backup verify`.",
         ),
+        Kind::RepositoryFileMissing => (
+            Warning,
+            "A file is missing from backup target %",
+            "% files are missing from backup targets",
+            "Run `godwit backup repair --password-file FILE`, or `restic prune` if you deleted the snapshot.",
+        ),
         Kind::BackupOld => (
             Warning,
             "The backup of VM % is too old",

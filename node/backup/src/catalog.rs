@@ -79,7 +79,7 @@ impl Repository {
         Ok(())
     }
 
-    fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {
+    pub(crate) fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {
         Ok(self
             .store
             .list(folder)?

@@ -1,11 +1,16 @@
 //! Key files. A cluster works without them, but nothing else can open its backups (BAK-32).
 
+use std::collections::HashSet;
+
 use godwit_backup_crypto::KeyFile;
 
+use crate::error::if_intact;
 use crate::repository::{json, read};
 use crate::store::{Folder, Store};
 use crate::{Error, Id, MasterKey, Repository};
 
+/// The key files that jobs have seen. If this file is lost, the list begins again.
+const SEEN: &str = "catalog/keys";
 /// restic tries as many.
 const MAX_KEYS: usize = 20;
 /// 64 MiB of scrypt.
@@ -68,6 +73,28 @@ impl KeyFiles {
 }
 
 impl Repository {
+    /// Records the key files, and returns the earlier ones that are gone. The remaining ones may all have other passwords.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn track_keys(&self) -> Result<Vec<Id>, Error> {
+        let seen: HashSet<Id> = if_intact(self.read(SEEN, None))?
+            .and_then(|sealed| serde_json::from_slice(&self.key.open(&sealed)?).ok())
+            .unwrap_or_default();
+        let present = self.ids(Folder::Keys)?;
+        if self.writes_catalog && !present.is_subset(&seen) {
+            // A verification needs no write access, and the next job tries again.
+            let _ = self.record_keys(&(&seen | &present));
+        }
+        let mut absent = Vec::from_iter(seen.difference(&present).copied());
+        absent.sort_unstable();
+        Ok(absent)
+    }
+
+    fn record_keys(&self, ids: &HashSet<Id>) -> Result<(), Error> {
+        self.store.put(SEEN, &self.key.seal(&json(ids)))
+    }
+
     /// Replaces lost key files with one for `password`. If none is lost, this only checks the password.
     ///
     /// # Errors
@@ -81,7 +108,7 @@ impl Repository {
         };
         let files = load(&*self.store)?;
         if !opens(&files) {
-            if files.damage().is_empty() {
+            if files.damage().is_empty() && self.track_keys()?.is_empty() {
                 return Err(Error::WrongPassword(url.into()));
             }
             self.store.create()?;
@@ -97,6 +124,10 @@ impl Repository {
             .try_for_each(|(id, error)| match error.is_denied() {
                 true => Err(error),
                 false => self.store.remove(&Folder::Keys.path(id)),
-            })
+            })?;
+        match self.track_keys()?.is_empty() {
+            true => Ok(()),
+            false => self.record_keys(&self.ids(Folder::Keys)?),
+        }
     }
 }

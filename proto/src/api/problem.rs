@@ -111,6 +111,8 @@ pub enum ProblemKind {
     PoolFailed,
     /// A backup repository is damaged.
     RepositoryDamaged,
+    /// A snapshot or key file of a backup repository is lost, or another program has deleted it.
+    RepositoryFileMissing,
     /// A VM's last good backup on a target is too old.
     BackupOld,
     /// A VM's last backup to a target failed.

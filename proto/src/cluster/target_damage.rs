@@ -15,11 +15,19 @@ pub struct TargetDamage {
     pub backups: Vec<String>,
     /// Files of the repository that need a repair.
     pub files: Vec<String>,
+    /// Snapshot and key files that are lost, or that another program has deleted. They fail no job.
+    pub absent: Vec<String>,
 }
 
 impl TargetDamage {
-    /// The most backups, and the most files, that are stored.
+    /// The most names that each list stores.
     pub const MAX_NAMES: usize = 32;
+
+    /// Whether there is more than absent files.
+    #[must_use]
+    pub const fn is_certain(&self) -> bool {
+        !self.backups.is_empty() || !self.files.is_empty()
+    }
 }
 
 /// What a job has found in its target.
@@ -40,4 +48,6 @@ pub struct TargetFindings {
     pub backups: Vec<String>,
     /// As [`TargetDamage::files`].
     pub files: Vec<String>,
+    /// As [`TargetDamage::absent`].
+    pub absent: Vec<String>,
 }

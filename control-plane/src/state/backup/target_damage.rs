@@ -23,6 +23,7 @@ impl State {
             .backups
             .iter()
             .chain(&findings.files)
+            .chain(&findings.absent)
             .try_for_each(|name| check::text("findings", name))?;
 
         let reads_all = matches!(
@@ -36,13 +37,14 @@ impl State {
         );
         let (object, old) = (ObjectRef::Target(target.id), target.damage.take());
         // The job may have read a file before another job found it damaged.
-        let kept = old
-            .as_ref()
-            .filter(|old| !reads_all || old.revision > job.meta.revision);
-        let is_clean = *findings == TargetFindings::default();
-        if is_clean && (old.is_none() || kept.is_some()) {
-            return Ok(object);
-        }
+        let kept_unless = |is_complete: bool| {
+            old.as_ref()
+                .filter(|old| !is_complete || old.revision > job.meta.revision)
+        };
+        let is_clean = findings.backups.is_empty() && findings.files.is_empty();
+        // A prune that finds no damage has looked for all snapshot and key files.
+        let lists_all = reads_all || is_clean && matches!(job.task, Task::Prune { .. });
+        let (kept, kept_absent) = (kept_unless(reads_all), kept_unless(lists_all));
         let merge = |new: &[String], kept: Option<&Vec<String>>| {
             let kept = kept
                 .into_iter()
@@ -54,24 +56,32 @@ impl State {
                 .cloned()
                 .collect()
         };
-        target.damage = (!is_clean).then(|| TargetDamage {
+        let new = TargetDamage {
             since: old.as_ref().map_or(context.now, |old| old.since),
             revision: context.revision,
             backups: merge(&findings.backups, kept.map(|kept| &kept.backups)),
             files: merge(&findings.files, kept.map(|kept| &kept.files)),
-        });
+            absent: merge(&findings.absent, kept_absent.map(|kept| &kept.absent)),
+        };
+        let was_damaged = old.as_ref().is_some_and(TargetDamage::is_certain);
+        let is_damaged = new.is_certain();
+        let old_absent = old.map(|old| old.absent).unwrap_or_default();
+        if is_clean && is_damaged == was_damaged && new.absent == old_absent {
+            return Ok(object);
+        }
+        target.damage = (is_damaged || !new.absent.is_empty()).then_some(new);
         target.meta.revision = context.revision;
         let name = target.meta.name.clone();
         self.table_mut::<BackupTarget>().put(target);
         self.changed(context, object);
-        if is_clean {
+        if was_damaged && !is_damaged {
             self.happened(
                 context,
                 object,
                 EventKind::Updated,
                 format!("backup target {name} is intact again"),
             );
-        } else if old.is_none() {
+        } else if is_damaged && !was_damaged {
             self.happened(
                 context,
                 object,
@@ -85,9 +95,12 @@ impl State {
     /// What the user of a job that succeeds should know about its target.
     pub(super) fn target_warning(&self, job: &Job) -> Option<String> {
         let target = self.object::<BackupTarget>(job.task.target()?)?;
-        target.damage.as_ref()?;
+        let advice = match target.damage.as_ref()?.is_certain() {
+            true => "is marked as damaged; run `godwit backup repair`",
+            false => "has missing files; see `godwit cluster status`",
+        };
         Some(format!(
-            "warning: backup target {} is marked as damaged; run `godwit backup repair`",
+            "warning: backup target {} {advice}",
             target.meta.name
         ))
     }

@@ -9,6 +9,7 @@ use super::replicated::Cluster;
 fn report(cluster: &mut Cluster, job: JobId, files: &[&str]) -> Option<Vec<String>> {
     let findings = Box::new(TargetFindings {
         backups: Vec::new(),
+        absent: Vec::new(),
         files: files.iter().map(ToString::to_string).collect(),
     });
     cluster
@@ -57,5 +58,44 @@ fn damage_stays_until_a_later_job_has_read_everything() {
         assert!(report(&mut cluster, earlier, &[]).is_some());
         let later = cluster.begin(task).unwrap();
         assert_eq!(report(&mut cluster, later, &[]).is_none(), clears);
+    }
+}
+
+#[test]
+fn an_absent_file_stays_until_a_job_has_looked_for_all() {
+    let mut cluster = Cluster::new(3);
+    let target = cluster.create_target();
+    for (task, files, stays) in [
+        (verify(target, Some("web")), vec![], true),
+        (Task::Prune { target }, vec![], false),
+        (Task::Prune { target }, vec!["index/"], true),
+        (verify(target, None), vec!["index/"], false),
+        (Task::Repair { target }, vec![], false),
+    ] {
+        let job = cluster.begin(Task::Prune { target }).unwrap();
+        let findings = Box::new(TargetFindings {
+            absent: vec!["snapshots/1a2b3c4d".into()],
+            ..TargetFindings::default()
+        });
+        cluster
+            .apply(Command::Backup(BackupCommand::ReportFindings {
+                job,
+                attempt: 1,
+                findings,
+            }))
+            .unwrap();
+        cluster.finish(job).unwrap();
+        let later = cluster.begin(task).unwrap();
+        report(&mut cluster, later, &files);
+        let damage = cluster
+            .state()
+            .object::<BackupTarget>(target)
+            .unwrap()
+            .damage
+            .clone();
+        assert_eq!(
+            damage.is_some_and(|damage| !damage.absent.is_empty()),
+            stays
+        );
     }
 }

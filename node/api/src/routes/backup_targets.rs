@@ -54,11 +54,15 @@ impl Collection for BackupTarget {
             endpoint: self.access.endpoint.clone().filter(|_| is_shown),
             region: self.access.region.clone(),
             repository: self.access.repository.clone(),
-            damage: self.damage.as_ref().map(|damage| api::TargetDamage {
-                since: damage.since.into(),
-                backups: Vec::from_iter(damage.backups.iter().filter(|_| is_shown).cloned()),
-                files: Vec::from_iter(damage.files.iter().filter(|_| is_shown).cloned()),
-            }),
+            damage: self
+                .damage
+                .as_ref()
+                .filter(|damage| damage.is_certain())
+                .map(|damage| api::TargetDamage {
+                    since: damage.since.into(),
+                    backups: Vec::from_iter(damage.backups.iter().filter(|_| is_shown).cloned()),
+                    files: Vec::from_iter(damage.files.iter().filter(|_| is_shown).cloned()),
+                }),
         }
     }
 }

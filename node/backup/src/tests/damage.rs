@@ -435,3 +435,22 @@ fn a_backup_that_restic_has_tagged_is_not_missed_before_or_after_its_deletion() 
     repository.forget(new).unwrap();
     assert!(is_clean(&verify(&repository)));
 }
+
+#[test]
+fn a_key_file_is_missed_until_a_password_is_confirmed_or_added_again() {
+    for (password, files) in [("other", 1), (PASSWORD, 2)] {
+        let (_dir, repository) = repository();
+        let store = &repository.store;
+        let first = store.list(Folder::Keys).unwrap()[0].0;
+        assert!(repository.track_keys().unwrap().is_empty());
+        crate::keys::add(&**store, &repository.key, "other").unwrap();
+        store.remove(&Folder::Keys.path(first)).unwrap();
+        for _ in 0..2 {
+            assert_eq!(repository.track_keys().unwrap(), [first]);
+        }
+        repository.repair_keys("", password).unwrap();
+        assert!(repository.track_keys().unwrap().is_empty());
+        assert_eq!(store.list(Folder::Keys).unwrap().len(), files);
+        Repository::unlock_store(store, "", password).unwrap();
+    }
+}

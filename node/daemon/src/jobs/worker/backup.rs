@@ -28,7 +28,10 @@ pub(super) fn run(
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
-    damage::report_files(daemon, &writer.bad_files()?)?;
+    let (files, absent) = (writer.bad_files()?, damage::absent_files(repository, &[])?);
+    if !files.is_empty() || !absent.is_empty() {
+        damage::report(daemon, &[], &files, &absent)?;
+    }
     write(daemon, repository, &writer, disks, order).inspect_err(|_| writer.abandon())
 }
 

@@ -25,7 +25,7 @@ pub(super) fn verify(
     let verified = repository.verify(is_selected, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
-    let outcome = conclude(daemon, &verified, None)?;
+    let outcome = conclude(daemon, repository, &verified, None)?;
     if vm.is_some() || backup.is_some() {
         // Other backups may need them.
         report_files(daemon, &verified.bad_packs)?;
@@ -55,6 +55,7 @@ pub(super) fn repair(
         .any(|file| file.starts_with("keys/"));
     conclude(
         daemon,
+        &repository,
         &verified,
         (!needs_password).then_some(UNREPAIRED_FIX),
     )
@@ -74,7 +75,7 @@ pub(super) fn describe_absent(backups: &[Id]) -> Option<String> {
 pub(super) fn failure(daemon: &Daemon, error: Error) -> JobError {
     // This fails only if the job has ended.
     let _ = match &error {
-        Error::Lost(backups) => report(daemon, backups, &[]),
+        Error::Lost(backups) => report(daemon, backups, &[], &[]),
         Error::NeedsRepair(files) => report_files(daemon, files),
         _ => Ok(()),
     };
@@ -85,22 +86,44 @@ pub(super) fn failure(daemon: &Daemon, error: Error) -> JobError {
 pub(super) fn report_files(daemon: &Daemon, files: &[String]) -> Result<(), JobError> {
     match files.is_empty() {
         true => Ok(()),
-        false => report(daemon, &[], files),
+        false => report(daemon, &[], files, &[]),
     }
 }
 
-fn report(daemon: &Daemon, backups: &[String], files: &[String]) -> Result<(), JobError> {
-    let [backups, files] = [backups, files].map(|names| {
+/// The names of the absent key files, and of the files of the absent `backups`.
+pub(super) fn absent_files(repository: &Repository, backups: &[Id]) -> Result<Vec<String>, Error> {
+    let keys = repository.track_keys()?;
+    let keys = keys.iter().map(|id| format!("keys/{}", id.short()));
+    let snapshots = backups.iter().map(|id| format!("snapshots/{}", id.short()));
+    Ok(keys.chain(snapshots).collect())
+}
+
+pub(super) fn report(
+    daemon: &Daemon,
+    backups: &[String],
+    files: &[String],
+    absent: &[String],
+) -> Result<(), JobError> {
+    let [backups, files, absent] = [backups, files, absent].map(|names| {
         let first = names.iter().take(TargetDamage::MAX_NAMES);
         first
             .map(|name| name[..name.floor_char_boundary(limits::MAX_TEXT_BYTES)].to_owned())
             .collect()
     });
-    daemon.ask(Question::Findings(TargetFindings { backups, files }))
+    daemon.ask(Question::Findings(TargetFindings {
+        backups,
+        files,
+        absent,
+    }))
 }
 
 /// `fix` replaces the advice for files that need a repair.
-fn conclude(daemon: &Daemon, verified: &Verified, fix: Option<&str>) -> Result<Outcome, JobError> {
+fn conclude(
+    daemon: &Daemon,
+    repository: &Repository,
+    verified: &Verified,
+    fix: Option<&str>,
+) -> Result<Outcome, JobError> {
     let Verified {
         affected,
         bad_files,
@@ -108,7 +131,12 @@ fn conclude(daemon: &Daemon, verified: &Verified, fix: Option<&str>) -> Result<O
         repaired,
         ..
     } = verified;
-    report(daemon, affected, bad_files)?;
+    report(
+        daemon,
+        affected,
+        bad_files,
+        &absent_files(repository, &verified.absent)?,
+    )?;
     let line = |text: &str, names: &[String]| {
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
     };

@@ -146,6 +146,8 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
         })
         .map_err(|error| damage::failure(daemon, error))?;
+    let absent = damage::absent_files(repository, &pruned.absent)?;
+    damage::report(daemon, &[], &[], &absent)?;
     let mut notes = vec![format!(
         "the repository now has {}",
         bytes(pruned.stored_bytes)

@@ -16,6 +16,7 @@ pub(super) fn records() -> Vec<Sample> {
     let findings = Box::new(TargetFindings {
         backups: vec!["1a2b3c4d".into()],
         files: vec!["config".into()],
+        absent: vec!["keys/5e6f7a8b".into()],
     });
     let damaged = BackupTarget {
         id: target,
@@ -31,6 +32,7 @@ pub(super) fn records() -> Vec<Sample> {
             revision: meta.revision,
             backups: findings.backups.clone(),
             files: findings.files.clone(),
+            absent: findings.absent.clone(),
         }),
         meta,
     };
