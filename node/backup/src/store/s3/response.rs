@@ -30,6 +30,10 @@ impl From<ureq::Error> for Failure {
                 format!("{tls}; a private CA must be in the trust store of every node"),
                 None,
             ),
+            Some(tls @ rustls::Error::InvalidMessage(_)) => (
+                format!("{tls}; the server may not use HTTPS on this port"),
+                Some(Duration::ZERO),
+            ),
             _ => (error.to_string(), Some(Duration::ZERO)),
         };
         Self {
