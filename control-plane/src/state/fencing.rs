@@ -11,9 +11,6 @@ use super::ownership::as_restarted;
 use super::{Context, Refusal, State, backup};
 use crate::scheduler::Purpose;
 
-/// Ends the event of a VM whose failover has to wait.
-const RESTARTS_LATER: &str = "; it restarts once a node that can run it has all of its disks";
-
 impl State {
     /// Checks whether a guest can be taken from its owner.
     ///
@@ -122,32 +119,18 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let guest = self.guests.want(id)?;
         self.check_fenced(guest)?;
-        let (fenced, before) = (self.as_fenced(guest), guest.ownership);
+        let (mut fenced, before) = (self.as_fenced(guest), guest.ownership);
+        fenced.controls.awaits_failover = self.has_level_4() && fenced.intent == RunIntent::Running;
         self.release(context, &fenced, ObservedState::Stopped);
         self.leave_lost_nodes(context, id, before);
         let next = match fenced.intent {
             RunIntent::Stopped => "",
-            RunIntent::Running => RESTARTS_LATER,
+            RunIntent::Running => "; it restarts once a node that can run it has all of its disks",
         };
         let message = format!("VM {} stopped with its lost node{next}", fenced.meta.name);
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::Stopped, message);
         Ok(object)
-    }
-
-    /// Whether the next start of a VM completes a failover.
-    pub(super) fn awaits_failover(&self, guest: &Guest) -> bool {
-        let started = self.last_start(guest.id).map(|event| event.revision);
-        self.has_level_4()
-            && guest.intent == RunIntent::Running
-            && self
-                .events()
-                .rev()
-                .take_while(|event| Some(event.revision) > started)
-                .filter(|event| {
-                    event.kind == EventKind::Stopped && event.object == ObjectRef::Guest(guest.id)
-                })
-                .any(|event| event.message.ends_with(RESTARTS_LATER))
     }
 
     fn as_fenced(&self, guest: &Guest) -> Guest {

@@ -349,7 +349,8 @@ impl State {
             guest.meta.generation = guest.meta.generation.next();
         }
         let start = format!("starting VM {} on {}", guest.meta.name, self.name_of(node));
-        let (kind, message) = match self.awaits_failover(&guest) {
+        let is_failover = guest.controls.awaits_failover && guest.intent == RunIntent::Running;
+        let (kind, message) = match is_failover {
             true => (EventKind::FailedOver, start + " because its node was lost"),
             false => (EventKind::Started, start),
         };

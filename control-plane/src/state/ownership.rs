@@ -118,7 +118,7 @@ impl State {
             revives: None,
             lingers: guest.ownership.lingers,
         };
-        guest.intent = RunIntent::Running;
+        (guest.intent, guest.controls.awaits_failover) = (RunIntent::Running, false);
         guest.observed = Observed {
             state: ObservedState::Starting,
             generation: guest.meta.generation,

@@ -67,6 +67,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
             },
         controls:
             GuestControls {
+                awaits_failover: _,
                 is_protected,
                 change,
                 is_paused: _,

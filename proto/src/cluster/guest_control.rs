@@ -22,6 +22,9 @@ pub struct GuestControls {
     /// The grace period of the request by which it is being stopped, if that has one.
     #[rkyv(with = Required<{ field::name("vm.stop_grace") }, 4>)]
     pub stop_grace: Option<Duration>,
+    /// Whether it was released from a lost node while it should run, and has not started since.
+    #[rkyv(with = Required<{ field::name("vm.failing_over") }, 4>)]
+    pub awaits_failover: bool,
 }
 
 impl GuestControls {

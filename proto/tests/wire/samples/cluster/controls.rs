@@ -52,6 +52,7 @@ fn changing(status: ChangeStatus) -> Guest {
     Guest {
         template: with_hardware(),
         controls: GuestControls {
+            awaits_failover: false,
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,
             is_protected: true,
