@@ -306,6 +306,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "POST",
+            "/v1/receivers",
+            json!({"name": "x", "type": "webhook", "url": "https://a.test"}),
+        ),
+        (
+            "POST",
             "/v1/backup-schedules",
             json!({"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}),
         ),

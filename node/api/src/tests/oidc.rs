@@ -12,7 +12,6 @@ const ISSUER: &str = "https://login.example";
 
 async fn world() -> World {
     let world = World::with_teams().await;
-    world.fake.raise_level();
     for (name, claim, value, role) in [
         (
             "reds",

@@ -9,7 +9,10 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 28] = [
+const WITHOUT: [&str; 31] = [
+    "/dry-runs",
+    "/dry-runs/{}/requests",
+    "/receivers/{}/test",
     "/identities/{}/revoke",
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
