@@ -10,7 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 pub(super) struct Confirm {
     /// Skip the confirmation prompt. There is no prompt without a terminal
     #[arg(short, long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl Confirm {
@@ -61,7 +61,7 @@ mod tests {
 pub(super) struct MustConfirm {
     /// Skip the confirmation prompt; required without a terminal
     #[arg(short, long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl MustConfirm {

@@ -98,6 +98,9 @@ impl<T: Managed> ResourceArgs<T> {
             Command::Delete(name, confirm, open) => {
                 let (kind, name) = (T::KIND, session.find::<T>(name, Purpose::End)?);
                 confirm.ask(&format!("Delete {kind} {name}?"))?;
+                let open = AllowOpen {
+                    allow_open: open.allow_open || confirm.yes,
+                };
                 let deleted = session.change(open.client(session).delete::<T>(&name))?;
                 session.done(
                     &deleted,

@@ -40,7 +40,7 @@ pub(super) enum Command {
 pub(super) struct AllowOpen {
     /// Proceed even if a VM loses its last security group, and then accepts all traffic; implied without a terminal
     #[arg(long)]
-    allow_open: bool,
+    pub(super) allow_open: bool,
 }
 
 impl AllowOpen {
