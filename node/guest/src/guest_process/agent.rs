@@ -17,7 +17,8 @@ const DELIMITER: u8 = 0xff;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The most interfaces, addresses of each, and characters of a text that are passed on.
 const MAX_ITEMS: usize = 64;
-const NO_RESPONSE: &str = "the guest agent did not respond in time";
+/// Precedes the text of an error response.
+const REJECTED: &str = "the guest agent reports";
 
 /// What is known about file systems whose thaw is unconfirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +27,17 @@ pub(super) enum Frozen {
     Possibly,
     /// The agent has confirmed the freeze.
     Certainly,
+}
+
+impl Frozen {
+    /// What an outcome of [`Agent::frozen`] leaves to thaw.
+    pub(super) const fn after(outcome: &Result<bool, String>, had_agent: bool) -> Option<Self> {
+        match outcome {
+            Ok(false) => Some(Self::Certainly),
+            Err(_) if had_agent => Some(Self::Possibly),
+            _ => None,
+        }
+    }
 }
 
 /// The connection to an agent.
@@ -119,7 +131,7 @@ impl<'a, C: Channel> Agent<'a, C> {
                 Ok(status) if status == "frozen" => {}
                 Ok(_) => return true,
                 // An agent that rejects the command does not freeze either.
-                Err(reason) => return reason != NO_RESPONSE,
+                Err(reason) => return reason.starts_with(REJECTED),
             }
         }
         agent.call("guest-fsfreeze-thaw", QUERY_TIMEOUT).is_ok()
@@ -194,7 +206,7 @@ impl<'a, C: Channel> Agent<'a, C> {
                 None if is_parse_error || is_null => {}
                 None => {
                     return Err(format!(
-                        "the guest agent reports: {}",
+                        "{REJECTED}: {}",
                         printable(&response["error"]["desc"])
                     ));
                 }
@@ -229,7 +241,7 @@ impl<'a, C: Channel> Agent<'a, C> {
                 .filter(Value::is_object)
                 .unwrap_or_default());
         }
-        Err(NO_RESPONSE.into())
+        Err("the guest agent did not respond in time".into())
     }
 }
 

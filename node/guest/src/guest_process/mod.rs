@@ -30,3 +30,4 @@ mod screen;
 pub mod server;
 mod session;
 pub mod spawn;
+mod thaw;

@@ -14,11 +14,10 @@ use super::GuestSlot;
 use crate::guest_process::agent::{Agent, Frozen};
 use crate::guest_process::capture::{Captured, CapturedDisk};
 use crate::guest_process::changes::ChangeRecord;
+use crate::guest_process::thaw::{self, Thaw};
 
 /// How long the replicas may take to confirm the writes before a capture.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The first and the longest pause between attempts to thaw.
-const THAW_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
 /// What captures need besides the VM.
 #[derive(Default)]
@@ -31,6 +30,19 @@ pub(super) struct Captures {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Thaw for GuestSlot {
+    fn pending_thaw(&self) -> MutexGuard<'_, Option<Frozen>> {
+        locked(&self.captures.agent)
+    }
+
+    fn try_thaw(&self, frozen: Frozen) -> bool {
+        let Ok(guest) = self.lease() else {
+            return true;
+        };
+        guest.is_running() && Agent::thaw(guest.agent(), frozen)
+    }
 }
 
 impl GuestSlot {
@@ -59,10 +71,8 @@ impl GuestSlot {
                 None => Agent::frozen(guest.agent(), || guest.capture(scratch, None)),
             };
             drop(agent);
-            match frozen {
-                Ok(false) => self.ensure_thawed(Frozen::Certainly),
-                Err(_) if had_agent => self.ensure_thawed(Frozen::Possibly),
-                _ => {}
+            if let Some(left) = Frozen::after(&frozen, had_agent) {
+                self.ensure_thawed(left);
             }
             Ok((capture?, frozen))
         })?;
@@ -106,39 +116,9 @@ impl GuestSlot {
 
     /// Repeats the thaw in the background, until the agent confirms it or the VM has left this process (BAK-09).
     pub(super) fn ensure_thawed(self: &Arc<Self>, frozen: Frozen) {
-        if !self.lease().is_ok_and(|guest| guest.agent().is_some()) {
-            return;
+        if self.lease().is_ok_and(|guest| guest.agent().is_some()) {
+            thaw::repeat(self, frozen);
         }
-        let mut pending = locked(&self.captures.agent);
-        let slot = Arc::downgrade(self);
-        let repeat = move || {
-            let (mut pause, longest) = THAW_INTERVALS;
-            loop {
-                std::thread::sleep(pause);
-                if slot.upgrade().is_none_or(|slot| slot.try_thaw()) {
-                    return;
-                }
-                pause = longest.min(2 * pause);
-            }
-        };
-        if pending.is_none()
-            && let Err(error) = std::thread::Builder::new()
-                .name("thaw".into())
-                .spawn(repeat)
-        {
-            return tracing::warn!(%error, "cannot repeat the thaw of the guest's file systems");
-        }
-        *pending = (*pending).max(Some(frozen));
-    }
-
-    /// Returns whether no further attempt is needed.
-    fn try_thaw(&self) -> bool {
-        let Ok(guest) = self.lease() else {
-            return true;
-        };
-        let mut pending = locked(&self.captures.agent);
-        pending.take_if(|frozen| guest.is_running() && Agent::thaw(guest.agent(), *frozen));
-        pending.is_none()
     }
 
     pub(super) fn is_ending(&self) -> bool {
