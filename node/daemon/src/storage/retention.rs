@@ -139,6 +139,34 @@ impl Notices {
     }
 }
 
+/// When each copy's lifetime ends by elapsed time. It is fixed when the copy is first seen, so no later jump of a clock shortens it.
+#[derive(Default)]
+struct Lifetimes(BTreeMap<RetainedCopyId, Instant>);
+
+impl Lifetimes {
+    /// `periods` has the times at which each copy was created and expires.
+    fn update(
+        &mut self,
+        periods: impl Iterator<Item = (RetainedCopyId, Timestamp, Timestamp)>,
+        clock: Timestamp,
+        now: Instant,
+    ) {
+        self.0 = periods
+            .map(|(id, created, expires)| {
+                let left_ms = expires
+                    .as_millis()
+                    .saturating_sub(clock.max(created).as_millis());
+                let end = now + Duration::from_millis(left_ms);
+                (id, self.0.get(&id).copied().unwrap_or(end))
+            })
+            .collect();
+    }
+
+    fn has_run_out(&self, id: RetainedCopyId, now: Instant) -> bool {
+        self.0.get(&id).is_some_and(|end| now >= *end)
+    }
+}
+
 /// The work on one pool. It ends when this node has no copies there.
 struct Retention {
     me: NodeId,
@@ -175,6 +203,7 @@ impl Retention {
     async fn follow_log(&self) {
         let mut rescan_at = Instant::now();
         let mut notices = Notices::default();
+        let mut lifetimes = Lifetimes::default();
         let mut known: Vec<RetainedCopy> = Vec::new();
         while let Some((pool, copies)) = self.look() {
             if Instant::now() >= rescan_at
@@ -186,13 +215,19 @@ impl Retention {
                     .iter()
                     .filter_map(|copy| Some((copy.id, copy.expires()?)));
                 notices.update(expiries, now(), Instant::now());
+                let periods = copies
+                    .iter()
+                    .filter_map(|copy| Some((copy.id, copy.meta.created, copy.expires()?)));
+                // The cluster time has dated the copies, and may be behind this node's clock.
+                let clock = now().min(self.log.with_state(State::now));
+                lifetimes.update(periods, clock, Instant::now());
                 rescan_at = Instant::now()
                     + if pool.rbd.is_some() {
                         RBD_INTERVAL
                     } else {
                         RESCAN_INTERVAL
                     };
-                if let Err(error) = self.settle(pool, copies, &notices).await {
+                if let Err(error) = self.settle(pool, copies, &notices, &lifetimes).await {
                     tracing::warn!(%error, pool = %self.pool, "cannot rename, restore or delete retained copies; retrying");
                     sleep(RESCAN_INTERVAL).await;
                 }
@@ -206,6 +241,7 @@ impl Retention {
         pool: Pool,
         copies: Vec<RetainedCopy>,
         notices: &Notices,
+        lifetimes: &Lifetimes,
     ) -> io::Result<()> {
         // A cluster that was recovered without this node may be using the files again.
         if pool.kind != PoolKind::Local {
@@ -219,6 +255,7 @@ impl Retention {
                 Ok(Some(change)) => change,
                 Ok(None)
                     if notices.has_run_out(copy.id, Instant::now())
+                        && lifetimes.has_run_out(copy.id, Instant::now())
                         && self.log.with_state(|state| has_expired(state, copy, now())) =>
                 {
                     RetentionChange::Expire
@@ -250,6 +287,29 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_clock_that_jumps_forward_shortens_no_lifetime() {
+        let (id, began) = (RetainedCopyId::from_bytes([1; 16]), Instant::now());
+        let hour = |number: u64| Timestamp::from_millis(number * 3_600_000);
+        for (first_seen, hours_left) in [(100, 24), (0, 24), (120, 4), (130, 0)] {
+            let mut lifetimes = Lifetimes::default();
+            for elapsed in 0..30 {
+                let now = began + Duration::from_hours(elapsed);
+                let clock = hour(if elapsed == 0 {
+                    first_seen
+                } else {
+                    720 + elapsed
+                });
+                lifetimes.update([(id, hour(100), hour(124))].into_iter(), clock, now);
+                assert_eq!(
+                    lifetimes.has_run_out(id, now),
+                    elapsed >= hours_left,
+                    "{first_seen} {elapsed}"
+                );
+            }
+        }
+    }
 
     #[test]
     fn a_clock_that_is_briefly_ahead_expires_no_copy() {
