@@ -8,11 +8,11 @@
 use godwit_proto::cluster::{
     Command, ObjectRef, ReplicaChange, Volume, VolumeReplica, WriterReport,
 };
-use godwit_proto::id::NodeId;
+use godwit_proto::id::{NodeId, Timestamp};
 
 use super::files::{Files, replica_command, replication};
 use super::setup::NODES;
-use super::world::World;
+use super::world::{Proposer, World};
 
 const MAX_DOWN: usize = 2;
 
@@ -28,6 +28,22 @@ impl World {
         host.attempts.clear();
         self.leader.take_if(|_| self.state.leader() == Some(node));
         Some(())
+    }
+
+    /// A new leader's clock is a month ahead for two rounds. Then it is corrected, and so is the cluster time (CLU-70).
+    pub(super) fn jump_clock(&mut self) {
+        self.note(|| "the leader's clock is ahead".into());
+        (self.leader, self.clock_lead) = (None, 30 * 86_400);
+        self.round();
+        self.round();
+        self.clock_lead = 0;
+        let clock = Timestamp::from_millis(self.now * 1000);
+        let correction = NODES
+            .into_iter()
+            .find_map(|node| self.state.time_correction(node, clock));
+        let command = Command::Cluster(correction.expect("a node corrects the time"));
+        self.commit(Proposer::Node, command).unwrap();
+        assert_eq!(self.state.now(), clock);
     }
 
     pub(super) fn destroy(&mut self, node: NodeId) -> Option<()> {

@@ -116,6 +116,7 @@ impl World {
         Self {
             state: Rc::new(workload.state),
             now: 0,
+            clock_lead: 0,
             random: Random::new(seed),
             hosts: Default::default(),
             leader: None,

@@ -300,3 +300,17 @@ fn every_operation_survives_each_disturbance_at_each_step() {
     }
     assert_none(&failures);
 }
+
+#[test]
+fn every_operation_survives_a_clock_that_is_ahead_and_then_corrected() {
+    let (base, mut failures) = (World::with_vm(FeatureLevel::SUPPORTED, 0, 2), Vec::new());
+    for &kind in Type::ALL {
+        for (step, mut world) in steps(&base, kind).into_iter().enumerate() {
+            world.jump_clock();
+            world.check_state();
+            world.recover();
+            failures.extend(world.failure(&format!("step {step} of {kind:?}")));
+        }
+    }
+    assert_none(&failures);
+}

@@ -58,6 +58,8 @@ pub(super) struct World {
     pub(super) state: Rc<State>,
     /// In seconds.
     pub(super) now: u64,
+    /// How far the leader's time of day is ahead, in seconds.
+    pub(super) clock_lead: u64,
     pub(super) random: Random,
     pub(super) hosts: [Host; NODES.len()],
     pub(super) leader: Option<(Controller, JobWatch, roll::Memory)>,
@@ -215,7 +217,7 @@ impl World {
             return Err(CodedError::new(ErrorCode::WrongState, needed.feature));
         }
         let header = EntryHeader {
-            now: Timestamp::from_millis(self.now * 1000),
+            now: Timestamp::from_millis((self.now + self.clock_lead) * 1000),
             actor: "simulation".into(),
             request: None,
             identity: None,
