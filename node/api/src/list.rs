@@ -5,7 +5,7 @@ use std::str::FromStr;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::Page;
-use godwit_proto::cluster::{Labels, Object};
+use godwit_proto::cluster::Object;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,8 @@ pub(super) struct ListQuery {
 pub(super) struct Part<I> {
     after: Option<I>,
     limit: usize,
-    labels: Labels,
+    /// Not a map, which would drop one of two values for a key.
+    labels: Vec<(String, String)>,
 }
 
 impl ListQuery {
@@ -72,19 +73,13 @@ impl ListQuery {
                 .collect::<Option<Vec<_>>>()
                 .ok_or_else(|| invalid("label must be KEY=VALUE[,KEY=VALUE...]".into()))
         })?;
-        let selector: Labels = labels.iter().copied().collect();
-        if labels
-            .iter()
-            .any(|(key, value)| selector.value(key) != Some(*value))
-        {
-            return Err(invalid(
-                "label has two values for one key, but all labels must match".into(),
-            ));
-        }
         Ok(Part {
             after: after.transpose()?,
             limit,
-            labels: selector,
+            labels: labels
+                .into_iter()
+                .map(|(key, value)| (key.into(), value.into()))
+                .collect(),
         })
     }
 }
@@ -103,7 +98,12 @@ impl<I: Ord + ToString> Part<I> {
                     .as_ref()
                     .is_none_or(|after| object.public_id() > *after)
             })
-            .filter(|object| object.labels().matches(&self.labels));
+            .filter(|object| {
+                let found = object.labels();
+                self.labels
+                    .iter()
+                    .all(|(key, value)| found.value(key) == Some(value.as_str()))
+            });
         let mut items = Vec::new();
         let mut last = None;
         for object in objects.by_ref().take(self.limit) {

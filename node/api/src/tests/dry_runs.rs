@@ -148,7 +148,6 @@ async fn no_operation_ignores_a_parameter_or_a_field() {
             r#"{"name":"v","labels":{"a":"1","a":"2"}}"#,
         ),
         ("POST", "/v1/guests", r#"{"name":"v","name":"w"}"#),
-        ("GET", "/v1/guests?label=a=1,a=2", ""),
         ("GET", "/v1/guests?label=a=1&label=b=2", ""),
     ] {
         assert_eq!(

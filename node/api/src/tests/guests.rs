@@ -418,6 +418,7 @@ async fn guests_are_listed_in_parts_by_node_and_by_label() {
     };
     assert_eq!(count("label=tier=web").await, 3);
     assert_eq!(count("label=tier=web,zone=a").await, 0);
+    assert_eq!(count("label=tier=db,tier=web").await, 0);
     assert_eq!(count("node=a").await + count("node=b").await, 5);
     for bad in [
         "limit=0",
