@@ -179,7 +179,15 @@ impl GuestSlot {
             CodedError::new(ErrorCode::Busy, "the guest agent is busy")
                 .with_fix("try again in a moment")
         };
-        let _agent = self.captures.agent.try_lock().map_err(|_| busy())?;
+        // The check for frozen file systems after a migration takes a moment.
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let _agent = loop {
+            match self.captures.agent.try_lock() {
+                Ok(agent) => break agent,
+                Err(_) if Instant::now() >= deadline => return Err(busy()),
+                Err(_) => std::thread::sleep(Duration::from_millis(20)),
+            }
+        };
         Ok(Agent::describe(guest.agent()))
     }
 
