@@ -1,6 +1,6 @@
 //! Decides when one receiver is notified, and of what.
 //!
-//! The outbox has only timers. What was sent is stored elsewhere, so a new leader starts with an empty outbox and repeats nothing.
+//! The outbox has only timers. What was sent or is owed is in the state, so a new leader starts with an empty outbox and repeats nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -146,6 +146,24 @@ impl Outbox {
         (is_allowed && now >= gathered_at.max(self.retry_at)).then_some(batch)
     }
 
+    /// Takes over the problems that an earlier leader could not deliver.
+    pub fn adopt(&mut self, now: Duration, owed: &[Alert]) {
+        for alert in owed {
+            self.track(now, alert).stage = Stage::Owed;
+        }
+    }
+
+    /// The command that records the undelivered problems, if the state has others.
+    #[must_use]
+    pub fn record_owed(&self, now: Duration, receiver: &Receiver) -> Option<NotifyCommand> {
+        let owed = Vec::from_iter(self.pending(now).raised.iter().map(Problem::to_alert));
+        (self.failures > 0 && owed != receiver.owed).then_some(NotifyCommand::Owe(
+            receiver.id,
+            receiver.messages,
+            owed,
+        ))
+    }
+
     /// The receiver has accepted a message.
     pub fn delivered(&mut self, now: Duration) {
         (self.failures, self.due_since) = (0, None);
@@ -161,6 +179,17 @@ impl Outbox {
         self.failures = self.failures.saturating_add(1);
     }
 
+    fn track(&mut self, now: Duration, Alert { key, name }: &Alert) -> &mut Tracked {
+        self.tracked.entry(key.clone()).or_insert_with(|| {
+            let problem = Problem {
+                key: key.clone(),
+                name: name.clone(),
+                detail: String::new(),
+            };
+            Tracked::new(problem, now)
+        })
+    }
+
     fn observe(&mut self, now: Duration, problems: &[Problem], sent: &[Alert]) {
         for problem in problems {
             let entry = self.tracked.entry(problem.key.clone());
@@ -172,15 +201,8 @@ impl Outbox {
             tracked.absent_since = None;
             tracked.problem.clone_from(problem);
         }
-        for Alert { key, name } in sent {
-            let problem = || Problem {
-                key: key.clone(),
-                name: name.clone(),
-                detail: String::new(),
-            };
-            self.tracked
-                .entry(key.clone())
-                .or_insert_with(|| Tracked::new(problem(), now));
+        for alert in sent {
+            self.track(now, alert);
         }
         let present: BTreeSet<_> = problems.iter().map(|problem| &problem.key).collect();
         let sent: BTreeSet<_> = sent.iter().map(|alert| &alert.key).collect();

@@ -233,11 +233,15 @@ impl Run {
             self.now += Duration::from_secs(5);
             let state = self.cluster.state();
             let receiver: &Receiver = state.object(RECEIVER).unwrap();
+            self.outbox.adopt(self.now, &receiver.owed);
             let Some(batch) = self.outbox.poll(self.now, problems, &receiver.alerts) else {
                 continue;
             };
             if self.is_down {
                 self.outbox.failed(self.now);
+                if let Some(owed) = self.outbox.record_owed(self.now, receiver) {
+                    self.cluster.apply(Command::Notify(owed)).unwrap();
+                }
                 continue;
             }
             assert!(
@@ -329,6 +333,8 @@ fn a_problem_that_ends_while_the_receiver_is_down_is_still_sent() {
     };
     run.pass(60, &[problem(Kind::NodeLost, 0)]);
     run.pass(9000, &[]);
+    // A new leader.
+    run.outbox = Outbox::default();
     run.is_down = false;
     run.pass(140, &[]);
     assert_eq!(run.titles, ["Node x0 is lost", "Resolved: Node x0 is lost"]);

@@ -26,6 +26,7 @@ impl State {
                     meta: new_meta(context, name),
                     endpoint: endpoint.clone(),
                     alerts: Vec::new(),
+                    owed: Vec::new(),
                     messages: 0,
                     error: None,
                 };
@@ -43,6 +44,10 @@ impl State {
                     return Err(Refusal::invalid("delivery", "is outdated"));
                 }
                 receiver.alerts = merge(&receiver.alerts, raised, resolved)?;
+                let sent = &receiver.alerts;
+                receiver
+                    .owed
+                    .retain(|owed| sent.binary_search_by(|one| one.key.cmp(&owed.key)).is_err());
                 receiver.messages += 1;
                 receiver.error = None;
                 Ok(self.put_receiver(context, receiver))
@@ -51,6 +56,14 @@ impl State {
                 check::filled("error", error)?;
                 let mut receiver = self.table::<Receiver>().want(*id)?.clone();
                 receiver.error = Some(error.clone());
+                Ok(self.put_receiver(context, receiver))
+            }
+            NotifyCommand::Owe(id, after, owed) => {
+                let mut receiver = self.table::<Receiver>().want(*id)?.clone();
+                if receiver.messages != *after {
+                    return Err(Refusal::invalid("delivery", "is outdated"));
+                }
+                receiver.owed = merge(&[], owed, &[])?;
                 Ok(self.put_receiver(context, receiver))
             }
             NotifyCommand::Report(node, findings) => self.put_findings(context, *node, findings),

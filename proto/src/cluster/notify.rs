@@ -19,6 +19,8 @@ pub struct Receiver {
     pub endpoint: SealedEndpoint,
     /// The problems that it was notified of, and not yet of their end, sorted by key.
     pub alerts: Vec<Alert>,
+    /// The problems that could not be delivered yet. They are sent even if they have ended.
+    pub owed: Vec<Alert>,
     /// The number of recorded deliveries.
     pub messages: u64,
     /// Why the last delivery failed.
@@ -118,5 +120,7 @@ pub enum NotifyCommand {
     Failed(ReceiverId, String),
     /// Replace the findings of a node.
     Report(NodeId, Vec<HostFinding>),
+    /// Replace [`Receiver::owed`], if [`Receiver::messages`] still has this value.
+    Owe(ReceiverId, u64, Vec<Alert>),
 }
 record!(NotifyCommand, Kind::NotifyCommand, version = 1);

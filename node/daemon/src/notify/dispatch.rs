@@ -34,7 +34,7 @@ struct Channel {
 enum Outcome {
     Delivered,
     Failed,
-    /// Nothing was sent, because this node's state may be old.
+    /// Nothing was sent, for example because this node's state may be old.
     Postponed,
     Covered,
 }
@@ -89,13 +89,7 @@ impl Notifier {
             let is_lasting =
                 now >= healthy_at + self.log.with_state(|state| quorum_delay(state, self.me));
             let leads = status.leader == Some(self.me) && own.is_none();
-            // Followers track what a failing receiver is owed, because one of them may lead when it is back.
-            let is_healthy = own.is_none();
-            let tracks = |receiver: &Receiver| leads || is_healthy && receiver.error.is_some();
-            let problems = receivers
-                .iter()
-                .any(tracks)
-                .then(|| self.log.with_state(|state| list.of(state)));
+            let problems = leads.then(|| self.log.with_state(|state| list.of(state)));
             for receiver in receivers {
                 let [of_node, of_cluster] = channels.entry(receiver.id).or_default();
                 of_node.is_covered &= own
@@ -110,21 +104,28 @@ impl Notifier {
                         .delivery
                         .spawn(self.clone().deliver_own(receiver.clone(), batch));
                 }
-                if let Some(problems) = problems.as_ref().filter(|_| tracks(&receiver)) {
-                    if let Some(batch) = of_cluster.poll(now, problems, &receiver.alerts)
-                        && leads
-                    {
+                if let Some(problems) = &problems {
+                    of_cluster.outbox.adopt(now, &receiver.owed);
+                    if let Some(batch) = of_cluster.poll(now, problems, &receiver.alerts) {
                         of_cluster
                             .delivery
                             .spawn(self.clone().deliver(receiver, batch));
+                    } else if of_cluster.delivery.is_empty()
+                        && let Some(command) = of_cluster.outbox.record_owed(now, &receiver)
+                    {
+                        of_cluster.delivery.spawn(self.clone().record_owed(command));
                     }
-                } else if receiver.error.is_none()
-                    && status.leader.is_some_and(|leader| leader != self.me)
-                {
+                } else if status.leader.is_some_and(|leader| leader != self.me) {
                     of_cluster.outbox = Outbox::default();
                 }
             }
         }
+    }
+
+    async fn record_owed(self: Arc<Self>, command: NotifyCommand) -> Outcome {
+        // If this fails, the next round proposes it again.
+        drop(self.log.propose_as_node(Command::Notify(command)).await);
+        Outcome::Postponed
     }
 
     async fn deliver(self: Arc<Self>, receiver: Receiver, batch: Batch) -> Outcome {

@@ -40,7 +40,8 @@ pub(super) fn records() -> Vec<Sample> {
         id,
         meta: meta("mail"),
         endpoint: endpoint.clone(),
-        alerts,
+        alerts: alerts.clone(),
+        owed: alerts.clone(),
         messages: 5,
         error: Some("timeout".into()),
     };
@@ -52,6 +53,7 @@ pub(super) fn records() -> Vec<Sample> {
         ),
         record("notify-delete", NotifyCommand::Delete(id)),
         record("notify-delivered", delivered),
+        record("notify-owe", NotifyCommand::Owe(id, 5, alerts)),
         record("notify-failed", NotifyCommand::Failed(id, "timeout".into())),
         record(
             "notify-report",
