@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use godwit_proto::cluster::{Command, EventKind, ObjectRef, Owner, RunIntent};
-use godwit_proto::id::GuestId;
+use godwit_proto::cluster::{Command, Event, EventKind, ObjectRef, Owner, RunIntent};
+use godwit_proto::id::{GuestId, Timestamp};
 
 use super::Controller;
 use super::in_flight::Subject;
@@ -62,7 +62,7 @@ impl Controller {
             self.restarts.forget_others();
             return;
         }
-        let failures = failures(state);
+        let failures = failures(state.events(), state.now());
         let mut gate = self
             .boots
             .gate(now, state, |node| self.heard.contains_key(&node));
@@ -82,19 +82,25 @@ impl Controller {
 }
 
 /// The number of recent failures in quick succession of each guest, by the state's clock.
-fn failures(state: &State) -> BTreeMap<GuestId, u32> {
-    let since = state.now().as_millis().saturating_sub(REMEMBERED_MS);
+fn failures<'a>(
+    events: impl DoubleEndedIterator<Item = &'a Event>,
+    now: Timestamp,
+) -> BTreeMap<GuestId, u32> {
+    let since = now.as_millis().saturating_sub(REMEMBERED_MS);
     let mut failures = BTreeMap::new();
-    // The time of the earliest failure so far, and the guests whose earlier events do not count.
+    // The time of the failure that has ended a run, and the guests whose earlier events do not count.
     let (mut failed_at, mut stable) = (BTreeMap::new(), BTreeSet::new());
     // Event times come from several clocks, so an older event can have a later time. It counts in that case.
-    let recent = state.events().rev();
+    let recent = events.rev();
     for event in recent.take_while(|event| event.at.as_millis() >= since) {
         let at = event.at.as_millis();
         match (event.kind, event.object) {
             (EventKind::Failed, ObjectRef::Guest(guest)) if !stable.contains(&guest) => {
-                *failures.entry(guest).or_insert(0) += 1;
-                failed_at.insert(guest, at);
+                // A VM crashes once per start. Its other failures are those of jobs, such as backups.
+                failed_at.entry(guest).or_insert_with(|| {
+                    *failures.entry(guest).or_insert(0) += 1;
+                    at
+                });
             }
             (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) => {
                 let failed = failed_at.remove(&guest);
@@ -104,4 +110,30 @@ fn failures(state: &State) -> BTreeMap<GuestId, u32> {
         }
     }
     failures
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::id::Revision;
+
+    use super::*;
+
+    #[test]
+    fn failed_backups_do_not_delay_a_restart() {
+        let guest = GuestId::from_bytes([1; 16]);
+        let event = |second: u64, kind| Event {
+            revision: Revision::default(),
+            at: Timestamp::from_millis(second * 1000),
+            object: ObjectRef::Guest(guest),
+            kind,
+            actor: String::new(),
+            message: String::new(),
+        };
+        let mut events = vec![event(0, EventKind::Failed), event(1, EventKind::Started)];
+        events.extend((2..20).map(|second| event(second, EventKind::Failed)));
+        assert_eq!(
+            failures(events.iter(), Timestamp::from_millis(20_000))[&guest],
+            1
+        );
+    }
 }
