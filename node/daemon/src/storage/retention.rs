@@ -10,7 +10,7 @@ use godwit_control_plane::volumes::has_expired;
 use godwit_proto::cluster::{
     Command, Pool, PoolKind, ResourceCommand, RetainedCopy, RetentionChange, RetentionPhase,
 };
-use godwit_proto::id::{NodeId, PoolId, RetainedCopyId, Timestamp};
+use godwit_proto::id::{NodeId, PoolId, RetainedCopyId};
 use godwit_storage::Storage;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -30,8 +30,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A pool is measured again before writes at this rate could make it run short.
 const MAX_BYTES_PER_MS: u64 = 2 << 20;
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
-/// The elapsed time for which an expiry must have been near. A clock that has jumped ahead can be corrected meanwhile.
-const EXPIRY_NOTICE: Duration = Duration::from_hours(1);
+/// The elapsed time before which no copy expires (RET-03).
+const LIFETIME: Duration = Duration::from_hours(24);
 
 /// Runs as long as the daemon.
 pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) {
@@ -113,52 +113,15 @@ fn own(state: &State, me: NodeId) -> impl Iterator<Item = &RetainedCopy> {
         .filter(move |copy| state.node_of_retained(copy) == Some(me))
 }
 
-/// The copies that expire within [`EXPIRY_NOTICE`], and since when this daemon has seen that.
-#[derive(Default)]
-struct Notices(BTreeMap<RetainedCopyId, Instant>);
-
-impl Notices {
-    fn update(
-        &mut self,
-        expiries: impl Iterator<Item = (RetainedCopyId, Timestamp)>,
-        clock: Timestamp,
-        now: Instant,
-    ) {
-        let near = expiries.filter(|(_, at)| {
-            Duration::from_millis(at.as_millis().saturating_sub(clock.as_millis())) <= EXPIRY_NOTICE
-        });
-        self.0 = near
-            .map(|(id, _)| (id, self.0.get(&id).copied().unwrap_or(now)))
-            .collect();
-    }
-
-    fn has_run_out(&self, id: RetainedCopyId, now: Instant) -> bool {
-        self.0
-            .get(&id)
-            .is_some_and(|since| now >= *since + EXPIRY_NOTICE)
-    }
-}
-
-/// When each copy's lifetime ends by elapsed time. It is fixed when the copy is first seen, so no later jump of a clock shortens it.
+/// When each copy's lifetime ends by elapsed time. It counts from when this daemon first saw the copy, because any clock may be wrong.
 #[derive(Default)]
 struct Lifetimes(BTreeMap<RetainedCopyId, Instant>);
 
 impl Lifetimes {
-    /// `periods` has the times at which each copy was created and expires.
-    fn update(
-        &mut self,
-        periods: impl Iterator<Item = (RetainedCopyId, Timestamp, Timestamp)>,
-        clock: Timestamp,
-        now: Instant,
-    ) {
-        self.0 = periods
-            .map(|(id, created, expires)| {
-                let left_ms = expires
-                    .as_millis()
-                    .saturating_sub(clock.max(created).as_millis());
-                let end = now + Duration::from_millis(left_ms);
-                (id, self.0.get(&id).copied().unwrap_or(end))
-            })
+    fn update(&mut self, copies: impl Iterator<Item = RetainedCopyId>, now: Instant) {
+        let end = now + LIFETIME;
+        self.0 = copies
+            .map(|id| (id, self.0.get(&id).copied().unwrap_or(end)))
             .collect();
     }
 
@@ -202,7 +165,6 @@ impl Retention {
 
     async fn follow_log(&self) {
         let mut rescan_at = Instant::now();
-        let mut notices = Notices::default();
         let mut lifetimes = Lifetimes::default();
         let mut known: Vec<RetainedCopy> = Vec::new();
         while let Some((pool, copies)) = self.look() {
@@ -211,23 +173,14 @@ impl Retention {
                 || copies.iter().any(|copy| copy.phase != RetentionPhase::Kept)
             {
                 known.clone_from(&copies);
-                let expiries = copies
-                    .iter()
-                    .filter_map(|copy| Some((copy.id, copy.expires()?)));
-                notices.update(expiries, now(), Instant::now());
-                let periods = copies
-                    .iter()
-                    .filter_map(|copy| Some((copy.id, copy.meta.created, copy.expires()?)));
-                // The cluster time has dated the copies, and may be behind this node's clock.
-                let clock = now().min(self.log.with_state(State::now));
-                lifetimes.update(periods, clock, Instant::now());
+                lifetimes.update(copies.iter().map(|copy| copy.id), Instant::now());
                 rescan_at = Instant::now()
                     + if pool.rbd.is_some() {
                         RBD_INTERVAL
                     } else {
                         RESCAN_INTERVAL
                     };
-                if let Err(error) = self.settle(pool, copies, &notices, &lifetimes).await {
+                if let Err(error) = self.settle(pool, copies, &lifetimes).await {
                     tracing::warn!(%error, pool = %self.pool, "cannot rename, restore or delete retained copies; retrying");
                     sleep(RESCAN_INTERVAL).await;
                 }
@@ -240,7 +193,6 @@ impl Retention {
         &self,
         pool: Pool,
         copies: Vec<RetainedCopy>,
-        notices: &Notices,
         lifetimes: &Lifetimes,
     ) -> io::Result<()> {
         // A cluster that was recovered without this node may be using the files again.
@@ -254,8 +206,7 @@ impl Retention {
             let change = match report {
                 Ok(Some(change)) => change,
                 Ok(None)
-                    if notices.has_run_out(copy.id, Instant::now())
-                        && lifetimes.has_run_out(copy.id, Instant::now())
+                    if lifetimes.has_run_out(copy.id, Instant::now())
                         && self.log.with_state(|state| has_expired(state, copy, now())) =>
                 {
                     RetentionChange::Expire
@@ -289,47 +240,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_jumps_forward_shortens_no_lifetime() {
+    fn a_copy_lasts_for_a_day_of_elapsed_time() {
         let (id, began) = (RetainedCopyId::from_bytes([1; 16]), Instant::now());
-        let hour = |number: u64| Timestamp::from_millis(number * 3_600_000);
-        for (first_seen, hours_left) in [(100, 24), (0, 24), (120, 4), (130, 0)] {
-            let mut lifetimes = Lifetimes::default();
-            for elapsed in 0..30 {
-                let now = began + Duration::from_hours(elapsed);
-                let clock = hour(if elapsed == 0 {
-                    first_seen
-                } else {
-                    720 + elapsed
-                });
-                lifetimes.update([(id, hour(100), hour(124))].into_iter(), clock, now);
-                assert_eq!(
-                    lifetimes.has_run_out(id, now),
-                    elapsed >= hours_left,
-                    "{first_seen} {elapsed}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn a_clock_that_is_briefly_ahead_expires_no_copy() {
-        let (id, began, mut notices) = (
-            RetainedCopyId::from_bytes([1; 16]),
-            Instant::now(),
-            Notices::default(),
-        );
-        let hour = |number: u64| Timestamp::from_millis(number * 3_600_000);
-        for (elapsed, clock, expected) in [
-            (0, 720, false),
-            (1, 1, false),
-            (2, 720, false),
-            (3, 3, false),
-            (23, 23, false),
-            (24, 24, true),
-        ] {
-            let now = began + Duration::from_hours(elapsed);
-            notices.update([(id, hour(24))].into_iter(), hour(clock), now);
-            assert_eq!(notices.has_run_out(id, now), expected, "{elapsed}");
+        let mut lifetimes = Lifetimes::default();
+        for hours in 0..30 {
+            let now = began + Duration::from_hours(hours);
+            lifetimes.update([id].into_iter(), now);
+            assert_eq!(lifetimes.has_run_out(id, now), hours >= 24);
         }
     }
 }
