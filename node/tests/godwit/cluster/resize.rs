@@ -99,6 +99,8 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
         });
     }
     cluster.fails(0, "vm start red/web", "godwit volume resize red/data");
+    // The cluster would repeat the start during the clone.
+    cluster.run(0, "vm stop red/web --force");
     cluster.fails(0, "volume resize red/data --size 3M", "quota");
     // There is room for a copy of the volume, but not of its file.
     cluster.run(0, "project set red --disk 4M");
