@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
     ResourceCommand, RunIntent, WriterReport, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, NetworkId, VolumeId};
+use godwit_proto::id::{GuestId, NetworkId, NodeId, VolumeId};
 
 use super::{Context, State};
 use crate::feature_level::requirement;
@@ -72,6 +72,15 @@ impl DryRun {
             _ => {}
         }
         Ok(applied)
+    }
+
+    /// Records that a node is known to lack the bridge of a network.
+    pub fn disconnect(&mut self, host: NodeId, network: NetworkId) {
+        self.update_hosts(|node| {
+            let is_meant = node.id == host;
+            node.networks.retain(|id| !is_meant || *id != network);
+            is_meant
+        });
     }
 
     /// Every host is assumed to have the bridge, unless another network shows which do.

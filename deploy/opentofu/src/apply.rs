@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::failure::{Failure, Warnings, lock};
 use crate::manifest::{configured, manifest};
-use crate::schema::{Attribute, DEVICES, Kind};
+use crate::schema::{ADOPTION_PENDING, Attribute, DEVICES, Kind};
 use crate::value::{is_known, items, text};
-use crate::{change, devices, view};
+use crate::{change, devices, restored, view};
 
 /// A VM takes one change at a time, including those of its volumes.
 static TURNS: Mutex<BTreeMap<String, Arc<Mutex<()>>>> = Mutex::new(BTreeMap::new());
@@ -67,6 +67,10 @@ pub(crate) fn delete(
     let Some(object) = cluster.tracked(kind, state)? else {
         return Ok(());
     };
+    // A plan does not see every deletion: a tainted object with a new name looks like a creation.
+    if state[ADOPTION_PENDING] == true {
+        return Err(restored::unadopted(&kind.title(text(&state["name"]))));
+    }
     if kind == Kind::Vm {
         // A VM whose deletion is going to be rejected must keep running.
         cluster
@@ -144,8 +148,7 @@ fn rehearse(
 fn release(cluster: &Cluster<'_>, vm: &Value) -> Result<(), Failure> {
     let mut result = Ok(());
     lock(&DEFERRED).retain(|(kind, object)| {
-        let mut devices = DEVICES.iter().flat_map(|(list, _)| items(&vm[list]));
-        if !devices.any(|device| device[kind.command()]["id"] == object["id"]) {
+        if !devices::has(vm, *kind, object) {
             return true;
         }
         let Err(failure) = change::delete(cluster, *kind, object) else {

@@ -32,7 +32,8 @@ pub(crate) fn create(cluster: &Cluster<'_>, kind: Kind, config: &Value) -> Resul
     let name = text(&config["name"]);
     let title = kind.title(name);
     if cluster.find(kind, name)?.is_some() {
-        return Err(taken(kind, name));
+        return Err(taken(kind, name)
+            .with_note("If this resource replaces it, remove `create_before_destroy` instead."));
     }
     // An object whose creation was not confirmed may be someone else's. In the state it would be tainted, and then deleted.
     let unconfirmed = |failure: Failure| match cluster.find(kind, name) {

@@ -131,6 +131,12 @@ pub(crate) fn gather(cluster: &Cluster<'_>, config: &Value, vm: &Value) -> Resul
     Ok(())
 }
 
+/// Whether a device of `vm` uses this volume or network.
+pub(crate) fn has(vm: &Value, kind: Kind, object: &Value) -> bool {
+    let mut devices = DEVICES.iter().flat_map(|(list, _)| items(&vm[list]));
+    devices.any(|device| device[kind.command()]["id"] == object["id"])
+}
+
 /// Whether no VM has the volume, except one that an interrupted move has left.
 pub(crate) fn is_free(volume: &Value) -> bool {
     volume["attached"].is_null() || local(&volume["attached"]["name"]) == carrier(volume)

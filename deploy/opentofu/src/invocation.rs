@@ -3,6 +3,7 @@
 //! Both `destroy` and `-replace` begin with an ordinary plan, which the protocol does not tell from any other. Only OpenTofu's
 //! command line does. If that is unreadable, the provider is stricter, and never more destructive.
 
+use std::collections::BTreeSet;
 use std::os::unix::process::parent_id;
 
 use crate::schema::Kind;
@@ -24,19 +25,31 @@ impl Invocation {
         Self(words.map(word).collect())
     }
 
-    pub(crate) fn is_destroy(&self) -> bool {
+    pub(crate) fn is_command(&self, name: &str) -> bool {
         let command = self.0.iter().find(|word| !word.starts_with('-'));
-        command.is_some_and(|command| command == "destroy")
-            || self.0.iter().any(|word| word == "-destroy")
+        command.is_some_and(|command| command == name)
     }
 
-    /// Whether `-replace` names a resource of this kind. The provider never learns which one has that address.
-    pub(crate) fn replaces(&self, kind: Kind) -> bool {
-        let mut addresses = self.0.windows(2).filter_map(|pair| match pair[0].as_str() {
+    pub(crate) fn is_destroy(&self) -> bool {
+        self.is_command("destroy") || self.0.iter().any(|word| word == "-destroy")
+    }
+
+    /// Whether the plan leaves resources out.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.0
+            .iter()
+            .any(|word| word.starts_with("-target") || word.starts_with("-exclude"))
+    }
+
+    /// How many resources of this kind `-replace` names. The provider never learns which ones have those addresses.
+    pub(crate) fn replacements(&self, kind: Kind) -> usize {
+        let addresses = self.0.windows(2).filter_map(|pair| match pair[0].as_str() {
             "-replace" => Some(pair[1].as_str()),
             _ => pair[1].strip_prefix("-replace="),
         });
-        addresses.any(|address| address.split('.').any(|part| part == kind.resource()))
+        let own =
+            addresses.filter(|address| address.split('.').any(|part| part == kind.resource()));
+        own.collect::<BTreeSet<_>>().len()
     }
 }
 
@@ -56,7 +69,7 @@ mod tests {
         ] {
             let found = Invocation::parse(&line.replace(' ', "\0"));
             assert_eq!(
-                (found.is_destroy(), found.replaces(Kind::Vm)),
+                (found.is_destroy(), found.replacements(Kind::Vm) == 1),
                 expected,
                 "{line}"
             );

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 use crate::godwit::local;
-use crate::schema::{DEVICES, Kind};
+use crate::restored;
+use crate::schema::{ADOPTION_PENDING, DEVICES, Kind};
 use crate::value::{is_known, items, text};
 
 pub(crate) const TWO_APPLIES: &str = "release it in one apply, and use it in the next. If only a resource's address has changed, add a `moved` block";
@@ -25,6 +26,10 @@ pub(crate) enum Fate {
 pub(crate) struct Ledger {
     /// The IDs in the state. OpenTofu shows a tainted object before it plans the replacement as a creation.
     managed: BTreeSet<String>,
+    /// Those of the restored objects that no apply has adopted.
+    unadopted: BTreeSet<String>,
+    /// The objects that are replaced or have to be, by ID. The latter have the reason.
+    replacements: BTreeMap<Reference, Option<String>>,
     fates: BTreeMap<Reference, Fate>,
     /// What an object needs after the apply, and that object's title.
     needed: BTreeMap<Reference, String>,
@@ -35,6 +40,34 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn manage(&mut self, state: &Value) {
         self.managed.insert(text(&state["id"]).into());
+        if state[ADOPTION_PENDING] == true {
+            self.unadopted.insert(text(&state["id"]).into());
+        }
+    }
+
+    /// Fails if an object has to be replaced, and the `named` addresses of `-replace` may all mean others.
+    pub(crate) fn count_replacement(
+        &mut self,
+        kind: Kind,
+        object: &Value,
+        reason: Option<String>,
+        named: usize,
+    ) -> Result<(), Failure> {
+        self.replacements
+            .entry((kind, text(&object["id"]).into()))
+            .or_insert(reason);
+        let own = self.replacements.iter().filter(|(key, _)| key.0 == kind);
+        let reasons: Vec<_> = own.clone().filter_map(|(_, why)| why.as_deref()).collect();
+        if reasons.is_empty() || own.count() <= named {
+            return Ok(());
+        }
+        Err(Failure::new(
+            reasons.join("; "),
+            &format!(
+                "use the current value, or name every {} that is to be replaced in `-replace`",
+                kind.resource()
+            ),
+        ))
     }
 
     pub(crate) fn is_managed(&self, object: &Value) -> bool {
@@ -52,6 +85,9 @@ impl Ledger {
 
     pub(crate) fn decide(&mut self, kind: Kind, object: &Value, fate: Fate) -> Result<(), Failure> {
         let title = kind.title(local(&object["name"]));
+        if fate != Fate::Kept && self.unadopted.contains(text(&object["id"])) {
+            return Err(restored::unadopted(&title));
+        }
         if self
             .fate(kind, &object["id"])
             .is_some_and(|other| other != fate || fate == Fate::Replaced)
@@ -147,6 +183,39 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_restore_is_kept_until_it_is_adopted() {
+        for fate in [Fate::Kept, Fate::Replaced, Fate::Deleted] {
+            let (mut ledger, vm) = (
+                Ledger::default(),
+                json!({"id": "1", ADOPTION_PENDING: true}),
+            );
+            ledger.manage(&vm);
+            assert_eq!(
+                ledger.decide(Kind::Vm, &vm, fate).is_ok(),
+                fate == Fate::Kept
+            );
+        }
+    }
+
+    #[test]
+    fn one_address_does_not_replace_two_objects() {
+        let changed = Some("changed");
+        for (calls, named, is_valid) in [
+            ([("a", changed), ("a", None)], 1, true),
+            ([("a", changed), ("b", None)], 1, false),
+            ([("b", None), ("a", changed)], 1, false),
+            ([("b", None), ("a", changed)], 2, true),
+            ([("a", None), ("b", None)], 0, true),
+        ] {
+            let mut ledger = Ledger::default();
+            let result = calls.into_iter().try_for_each(|(id, why)| {
+                ledger.count_replacement(Kind::Vm, &json!({"id": id}), why.map(String::from), named)
+            });
+            assert_eq!(result.is_ok(), is_valid, "{calls:?}");
+        }
+    }
 
     #[test]
     fn a_conflict_is_found_in_both_orders() {

@@ -14,6 +14,7 @@ mod interrupt;
 mod invocation;
 mod ledger;
 mod manifest;
+mod obstacles;
 mod plan;
 mod private;
 mod protocol;
@@ -24,6 +25,7 @@ mod schema;
 mod server;
 mod value;
 mod view;
+mod workspace;
 
 use std::process::ExitCode;
 

@@ -15,11 +15,13 @@ use crate::rehearsal::Step;
 use crate::schema::{Attribute, Kind, Rule};
 use crate::value::{is_known, items, text, unknown};
 use crate::view::{self, parse_size};
-use crate::{change, devices, restored};
+use crate::{change, devices, obstacles, restored, workspace};
 
 /// What the resources of one run share.
 pub(crate) struct Planner {
     pub(crate) ledger: Ledger,
+    /// A destroy refreshes in one process, and then plans in another, in the order of its deletions.
+    pub(crate) has_refreshed: bool,
     invocation: Invocation,
     forecast: Option<Forecast>,
     is_finished: bool,
@@ -34,11 +36,25 @@ pub(crate) struct Resource<'a> {
     pub(crate) config: &'a Value,
 }
 
+impl Resource<'_> {
+    /// That of the existing object.
+    fn title(&self) -> String {
+        self.kind.title(text(&self.prior["name"]))
+    }
+
+    fn warn(&self, text: &str, fix: &str) {
+        self.cluster
+            .warnings
+            .add(Failure::new(format!("{} {text}", self.title()), fix));
+    }
+}
+
 impl Default for Planner {
     fn default() -> Self {
         Self {
             ledger: Ledger::default(),
             invocation: Invocation::of_parent(),
+            has_refreshed: false,
             forecast: None,
             is_finished: false,
         }
@@ -68,7 +84,7 @@ impl Planner {
         } = *resource;
         if config.is_null() {
             private.may_defer = !self.invocation.is_destroy();
-            return self.deletion(resource).map(|()| Value::Null);
+            return self.deletion(resource, private).map(|()| Value::Null);
         }
         let mut planned = proposal(kind, prior, config);
         // The plan that precedes a destroy is discarded.
@@ -84,6 +100,9 @@ impl Planner {
         } else {
             tolerate_drift(resource, private, &mut planned)?;
             planned = self.update(resource, planned, private)?;
+            if self.invocation.replacements(kind) > 0 || !is_known(&planned["id"]) {
+                obstacles::warn_of_replacement(resource, prior, &self.invocation);
+            }
             private.updated = Some(text(&prior["id"]).into());
         }
         private.size = parse_size(text(&config["size"]));
@@ -92,7 +111,7 @@ impl Planner {
     }
 
     /// It has a separate dry run, so that no other resource can rely on it.
-    fn deletion(&mut self, resource: &Resource<'_>) -> Result<(), Failure> {
+    fn deletion(&mut self, resource: &Resource<'_>, private: &mut Private) -> Result<(), Failure> {
         let Resource {
             cluster,
             kind,
@@ -106,6 +125,10 @@ impl Planner {
             return Ok(());
         };
         self.ledger.decide(kind, &object, Fate::Deleted)?;
+        let is_last = self.invocation.is_destroy() && !self.has_refreshed;
+        private.may_defer |=
+            obstacles::check_holders(resource, &object, &self.ledger, &self.invocation, is_last)?
+                && kind == Kind::Volume;
         cluster.with_copy(|copy| copy.map_or(Ok(()), |copy| change::delete(copy, kind, &object)))
     }
 
@@ -136,8 +159,7 @@ impl Planner {
         let is_free = namesake.is_none();
         let old = match (namesake, updated) {
             (Some(other), _)
-                if !self.ledger.is_managed(&other)
-                    || updated.is_some_and(|id| other["id"] != id) =>
+                if !self.is_managed(&other) || updated.is_some_and(|id| other["id"] != id) =>
             {
                 return Err(change::taken(kind, local(&other["name"])));
             }
@@ -150,10 +172,25 @@ impl Planner {
                 self.ledger.reconsider(kind, old);
             }
             self.ledger.decide(kind, old, Fate::Replaced)?;
+            let named = self.invocation.replacements(kind);
+            self.ledger.count_replacement(kind, old, None, named)?;
+            obstacles::check_holders(resource, old, &self.ledger, &self.invocation, false)?;
+            if !is_free {
+                obstacles::check_order(resource, old)?;
+            }
+            obstacles::warn_of_replacement(resource, old, &self.invocation);
         }
         self.ledger.refer(&kind.title(name), config, &Value::Null)?;
         self.rehearse(resource, old.unwrap_or_default(), config.clone())?;
         Ok(is_free)
+    }
+
+    /// With `create_before_destroy`, an apply sets the old object aside unseen and plans the new one again. That has to pass,
+    /// because OpenTofu puts the old one back only if the creation itself fails.
+    fn is_managed(&self, object: &Value) -> bool {
+        let may_be_applying = self.invocation.is_command("apply") && !self.has_refreshed;
+        self.ledger.is_managed(object)
+            || (may_be_applying && workspace::state_with(object).is_some())
     }
 
     /// A tainted VM with another name is known by its disks. If it is not tainted, the ledger reports a conflict.
@@ -164,7 +201,7 @@ impl Planner {
         let volumes = resource.cluster.list(Kind::Volume)?;
         let mut owners =
             devices::listed(resource.config, &volumes).map(|volume| &volume["attached"]);
-        let owner = owners.find(|vm| vm.is_object() && self.ledger.is_managed(vm));
+        let owner = owners.find(|vm| vm.is_object() && self.is_managed(vm));
         owner.map_or(Ok(None), |vm| resource.cluster.tracked(Kind::Vm, vm))
     }
 
@@ -181,7 +218,7 @@ impl Planner {
             config,
             ..
         } = *resource;
-        let title = kind.title(text(&prior["name"]));
+        let title = resource.title();
         if let Some(device) = self.ledger.replaced_device(prior, config) {
             cluster
                 .warnings
@@ -196,9 +233,12 @@ impl Planner {
                     Kind::Volume => prior["seed"].is_null() || config["seed"].is_null(),
                     _ => kind == Kind::Image,
                 };
-                if !has_data && self.invocation.replaces(kind) {
+                let named = self.invocation.replacements(kind);
+                if !has_data && named > 0 {
                     // Only OpenTofu knows whether the option means this resource. If so, it turns the update into a replacement.
                     let message = format!("{title}: {reason}");
+                    self.ledger
+                        .count_replacement(kind, prior, Some(message.clone()), named)?;
                     cluster.warnings.add(Failure::new(
                         message.clone(),
                         "none is needed if `-replace` names this resource. Otherwise its update will fail",
@@ -252,7 +292,7 @@ impl Planner {
         } = *resource;
         let as_configured = view::state(kind, config, current);
         let as_recorded = view::state(kind, prior, current);
-        let title = kind.title(text(&prior["name"]));
+        let title = resource.title();
         for Attribute(name, _, rule) in kind.attributes() {
             let (old, new) = (&prior[name], &config[name]);
             if new.is_null() || new == old {
@@ -262,12 +302,10 @@ impl Planner {
             let is_new_image =
                 *name == "image" && self.ledger.fate(Kind::Image, old) == Some(Fate::Replaced);
             match rule {
-                Rule::Content if old.is_null() => cluster.warnings.add(Failure::new(
-                    format!(
-                        "{title} exists, so its {name} is only recorded and its data stays as it is"
-                    ),
+                Rule::Content if old.is_null() => resource.warn(
+                    &format!("exists, so its {name} is only recorded and its data stays as it is"),
                     "none is needed after an import",
-                )),
+                ),
                 Rule::Content if is_known(new) || is_new_image => {
                     return Some(format!("{name} cannot be changed"));
                 }
@@ -317,6 +355,7 @@ impl Planner {
 /// The configuration, with the prior or an unknown value for what the cluster decides.
 fn proposal(kind: Kind, prior: &Value, config: &Value) -> Value {
     let field = |Attribute(name, _, rule): &Attribute| match (rule, &config[name]) {
+        (Rule::Marker, _) => (*name, Value::Null),
         (Rule::Optional | Rule::Content, value) => (*name, value.clone()),
         (_, Value::Null) if prior.is_null() => (*name, unknown()),
         (_, Value::Null) => (*name, prior[name].clone()),
@@ -331,25 +370,20 @@ fn tolerate_drift(
     applied: &Private,
     planned: &mut Value,
 ) -> Result<(), Failure> {
-    let Resource {
-        cluster,
-        kind,
-        prior,
-        config,
-        ..
-    } = *resource;
-    let title = kind.title(text(&prior["name"]));
+    let (cluster, prior, config) = (resource.cluster, resource.prior, resource.config);
     let [wanted, actual] = [config, prior].map(|one| parse_size(text(&one["size"])));
     if applied.size.is_some() && (applied.size..actual).contains(&wanted) {
         planned["size"] = prior["size"].clone();
-        cluster.warnings.add(Failure::new(
-            format!("{title} has grown outside OpenTofu, and cannot shrink"),
+        resource.warn(
+            "has grown outside OpenTofu, and cannot shrink",
             &format!("set `size = {}`", prior["size"]),
-        ));
+        );
     }
-    if let (Kind::Vm, Some(wanted), Some(actual)) =
-        (kind, config["node"].as_str(), prior["node"].as_str())
-        && wanted != actual
+    if let (Kind::Vm, Some(wanted), Some(actual)) = (
+        resource.kind,
+        config["node"].as_str(),
+        prior["node"].as_str(),
+    ) && wanted != actual
         && applied.node.as_deref() == Some(wanted)
     {
         let nodes = cluster.client.list::<Node>().raw().wait()?;
@@ -359,7 +393,8 @@ fn tolerate_drift(
         if node.is_some_and(|node| node["state"] != "ready" || node["scheduling"] != "enabled") {
             planned["node"] = prior["node"].clone();
             cluster.warnings.say(&format!(
-                "{title} stays on node {actual} while node {wanted} is down or cordoned"
+                "{} stays on node {actual} while node {wanted} is down or cordoned",
+                resource.title()
             ));
         }
     }

@@ -15,7 +15,7 @@ use crate::protocol::{
     Diagnostic, ImportRequest, ImportResponse, Imported, PathStep, PlanResponse, ReadRequest,
     SEVERITY_ERROR, SEVERITY_WARNING, Schemas, StateResponse, UpgradeRequest,
 };
-use crate::schema::{Kind, PROVIDER, conform, describe};
+use crate::schema::{ADOPTION_PENDING, Kind, PROVIDER, conform, describe};
 use crate::value::{decode, encode, is_known, text};
 use crate::{apply, interrupt, restored, view};
 
@@ -109,8 +109,12 @@ impl Provider {
         let (kind, old) = (kind(&request.resource)?, decode(request.state.as_ref())?);
         let cluster = Cluster::new(self.godwit()?, warnings)?;
         let (mut private, mut state) = (Private::decode(&request.private).for_state(), Value::Null);
+        lock(&self.planner).has_refreshed = true;
         if let Some(current) = restored::follow(&cluster, kind, &old, &private)? {
             state = view::state(kind, &old, &current);
+            if state["id"] != old["id"] {
+                state[ADOPTION_PENDING] = true.into();
+            }
             lock(&self.planner).ledger.manage(&state);
             private.lineage = Some(restored::lineage(&current).into());
             private.size = private.size.or(view::parse_size(text(&old["size"])));

@@ -17,7 +17,7 @@ use crate::restored::{self, is_called};
 use crate::schema::{DEVICES, Kind};
 use crate::value::{is_known, items, text, unknown};
 use crate::view::{self, pair, parse_size};
-use crate::{change, devices};
+use crate::{change, devices, obstacles};
 
 const SECTOR_BYTES: u64 = 512;
 const LATER: &str = "The plan cannot be sure of this, so the apply checks it again.";
@@ -55,12 +55,14 @@ pub(crate) struct Rehearsal {
     created: BTreeSet<String>,
     /// Those of the volumes that stand in for an unknown one.
     guessed: BTreeSet<String>,
+    /// The new bridged networks.
+    bridged: Vec<Value>,
     /// Whether the copy lacks a new object.
     is_incomplete: bool,
 }
 
 impl Step {
-    fn is_replacement(&self) -> bool {
+    pub(crate) fn is_replacement(&self) -> bool {
         self.prior.is_null() && !self.old.is_null()
     }
 }
@@ -89,7 +91,9 @@ impl Rehearsal {
             return without_copy(real, step);
         };
         let mut doubt = Doubt::None;
+        let nics = step.config["networks"].clone();
         let result = self.run(copy, &mut step, &mut doubt);
+        let has_run = result.is_ok();
         match result {
             Err(failure)
                 if self.is_incomplete
@@ -105,7 +109,26 @@ impl Rehearsal {
                 Err(failure.with_note("What other resources release in this plan does not count; apply those changes first."))
             }
             result => result,
+        }?;
+        let mut node = step.old["node"].clone();
+        if has_run
+            && step.kind == Kind::Vm
+            && let Some(vm) = copy.find(Kind::Vm, text(&step.config["name"]))?
+        {
+            node = vm["node"].clone();
         }
+        let may_use = |network: &&Value| {
+            !is_known(&nics)
+                || items(&nics)
+                    .iter()
+                    .any(|nic| is_called(network, &nic["network"]))
+        };
+        let mut bridged = self
+            .bridged
+            .iter()
+            .filter(|_| node.is_object())
+            .filter(may_use);
+        bridged.try_for_each(|network| obstacles::check_bridge(real, network, &node, &step))
     }
 
     fn run(
@@ -145,15 +168,19 @@ impl Rehearsal {
         };
         let is_filtered = |vm: &Value| !items(&vm["security_groups"]).is_empty();
         if step.is_replacement() && is_filtered(&step.old) && !is_filtered(&object) {
-            copy.warnings.add(Failure::new(
+            // OpenTofu does not show the warnings about a replacement.
+            return Err(Failure::new(
                 format!(
-                    "the new VM {} has no security group, and will accept all traffic",
+                    "the new VM {} has no security group, and would accept all traffic",
                     local(&object["name"])
                 ),
-                "configure the labels by which the groups select the old one",
+                "configure the labels by which the groups select the old one, or take it out of its groups first",
             ));
         }
         reserve(copy, kind, &step.old, &object);
+        if kind == Kind::Network && object["subnet"].is_null() {
+            self.bridged.push(object);
+        }
         Ok(())
     }
 

@@ -58,7 +58,7 @@ pub(crate) fn follow(
         return Ok(tracked);
     }
     cluster.warnings.say(&format!(
-        "{title} was restored from a backup; the resource now manages the restored {}",
+        "{title} was restored from a backup; the resource now manages the restored {}, and cannot delete it until an apply has adopted it",
         kind.title(name)
     ));
     if let Some(old) = &tracked {
@@ -71,6 +71,16 @@ pub(crate) fn follow(
         ));
     }
     cluster.tracked(kind, found)
+}
+
+/// Why a restored object is not deleted. Its data may be the only copy, and someone else's work.
+pub(crate) fn unadopted(title: &str) -> Failure {
+    Failure::new(
+        format!(
+            "{title} was restored from a backup, and cannot be deleted until an apply has adopted it"
+        ),
+        "first apply a plan that keeps it, after `tofu untaint` if it is tainted. To leave it alone, use `tofu state rm`",
+    )
 }
 
 /// The current one of the objects that descend from `original`.

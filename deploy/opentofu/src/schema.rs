@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use self::Rule::{Changeable, Content, Fixed, Identity, Optional, Required, Status};
+use self::Rule::{Changeable, Content, Fixed, Identity, Marker, Optional, Required, Status};
 use self::Type::{Flag, Map, Number, Object, Objects, Text, Texts};
 use crate::protocol::{self, Block, NESTING_LIST, NESTING_SINGLE, Nested, Schema};
 
@@ -42,7 +42,12 @@ pub(crate) enum Rule {
     Identity,
     /// Exported, and may differ after an update.
     Status,
+    /// Exported. A refresh sets it, and only an applied update clears it.
+    Marker,
 }
+
+/// True while the resource follows a restore that the user has not applied.
+pub(crate) const ADOPTION_PENDING: &str = "adoption_pending";
 
 pub(crate) const PROVIDER: &[Attribute] = &[
     Attribute("api", Text, Optional),
@@ -85,6 +90,7 @@ const VM: &[Attribute] = &[
     Attribute("state", Text, Status),
     Attribute("current_node", Text, Status),
     Attribute("addresses", Texts, Status),
+    Attribute(ADOPTION_PENDING, Flag, Marker),
 ];
 
 const DISK: &[Attribute] = &[
@@ -111,6 +117,7 @@ const VOLUME: &[Attribute] = &[
     Attribute("node", Text, Optional),
     Attribute("image", Text, Content),
     Attribute("seed", Object(SEED), Content),
+    Attribute(ADOPTION_PENDING, Flag, Marker),
 ];
 
 const SEED: &[Attribute] = &[
@@ -218,7 +225,7 @@ fn describe_attribute(Attribute(name, shape, rule): &Attribute) -> protocol::Att
         json_type: json_type.into(),
         required: *rule == Required,
         optional: matches!(rule, Optional | Changeable | Fixed | Content),
-        computed: matches!(rule, Changeable | Fixed | Identity | Status),
+        computed: matches!(rule, Changeable | Fixed | Identity | Status | Marker),
         sensitive: SENSITIVE.contains(name),
         nested,
     }

@@ -13,7 +13,7 @@ const UNITS: [&str; 5] = ["", "K", "M", "G", "T"];
 pub(crate) fn state(kind: Kind, written: &Value, object: &Value) -> Value {
     let object = &without_removed(object);
     let field = |Attribute(name, _, rule): &Attribute| match rule {
-        Rule::Content => (*name, written[name].clone()),
+        Rule::Content | Rule::Marker => (*name, written[name].clone()),
         _ => (*name, attribute(kind, name, &written[name], object)),
     };
     conform(

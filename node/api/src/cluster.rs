@@ -56,6 +56,11 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
     /// The state of this node in its cluster. Does not wait.
     fn status(&self) -> ClusterStatus;
 
+    /// Whether this node is known to be unable to connect a VM to a host bridge.
+    fn lacks_bridge(&self, _bridge: &str) -> bool {
+        false
+    }
+
     /// [`ClusterStatus::quorum`] alone, which every request of an identity needs.
     fn has_quorum(&self) -> bool {
         self.status().quorum

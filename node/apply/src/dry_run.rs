@@ -210,7 +210,7 @@ impl Drop for DryRun<'_> {
 fn assumption(change: &Change<'_>) -> Option<String> {
     let text = match change.steps.first()? {
         Step::CreateNetwork(network) if network.bridge != BRIDGE => {
-            "a dry run assumes that the nodes have its bridge"
+            "a dry run assumes that the other nodes have its bridge"
         }
         Step::CreatePool(_) => "a dry run assumes that the nodes can set it up",
         _ => return None,

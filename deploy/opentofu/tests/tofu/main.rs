@@ -188,15 +188,20 @@ fn failures_and_namesakes_never_cost_data() {
           networks = [{ network = godwit_network.lan.name }]
           delete_protection = true
         }"#;
-    // No node has the bridge, so the VM is created and cannot start.
+    // No node has the bridge. The plan knows that of its own node; on another, the VM is created and cannot start.
     site.configure("", resources);
-    site.fails(APPLY, "tofu untaint");
+    site.fails(PLAN, "add the bridge");
+    site.configure("", &resources.replace("size =", "node = \"b\"\n size ="));
+    assert!(
+        site.fails(APPLY, "tofu untaint")
+            .contains("node b has not reported")
+    );
     let data = site.godwit("volume show data")["id"].clone();
     let resources = resources.replace("running", "stopped");
     site.configure("", &resources);
     assert!(
         site.tofu(APPLY, 0)
-            .contains("1 added, 0 changed, 1 destroyed")
+            .contains("1 added, 1 changed, 1 destroyed")
     );
     assert_eq!(site.godwit("vm show db")["disks"][0]["volume"]["id"], data);
     site.fails(DESTROY, "protected against deletion");
@@ -227,6 +232,10 @@ fn failures_and_namesakes_never_cost_data() {
     assert_eq!((&db["disks"], &db["networks"]), (&json!([]), &json!([])));
     assert_eq!(db["failover"]["restart"]["priority"], 7);
     assert_eq!(site.godwit("volume show data")["id"], data);
+
+    site.godwit("vm create foreign --memory 64M --no-start --disk data");
+    site.fails("plan -destroy", "in use by VM foreign");
+    site.godwit("vm delete foreign --yes");
 
     // The way to ask for a re-creation.
     site.configure("", &resources.replace("\"1M\"", "\"512K\""));

@@ -174,6 +174,7 @@ fn operate(site: &mut Site, operation: &str, name: &str, nodes: &[&str]) {
                 ));
             }
             run(&format!("backup restore VM --backup {backup}"));
+            site.fails(super::DESTROY, "first apply a plan that keeps it");
         }
         "failover" if nodes.len() > 2 && vm["intent"] == "running" => {
             if node != "c" {

@@ -8,7 +8,8 @@ use godwit_backup::{Id, S3Credentials};
 use godwit_control_plane::state::{DryRun, State};
 use godwit_proto::api;
 use godwit_proto::cluster::{
-    Applied, Command, Entry, EntryHeader, RbdPool, Receiver, SealedEndpoint, TargetAccess,
+    Applied, Command, Entry, EntryHeader, ObjectRef, RbdPool, Receiver, SealedEndpoint,
+    TargetAccess,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
@@ -91,6 +92,16 @@ impl Cluster for ClusterCopy {
         };
         let mut copy = lock(&self.copy);
         let applied = copy.apply(&Entry { header, command });
+        if let Ok(Applied {
+            object: ObjectRef::Network(id),
+            ..
+        }) = &applied
+            && copy.state().network(*id).is_some_and(|network| {
+                network.bridge != godwit_network::BRIDGE && self.real.lacks_bridge(&network.bridge)
+            })
+        {
+            copy.disconnect(self.real.status().node, *id);
+        }
         self.revision.send_replace(copy.state().revision());
         Box::pin(ready(applied))
     }

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::metrics::{HostCollector, VmCollector};
 use crate::node::Node;
+use crate::vms::processes::net;
 use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
 
 /// A voter that has not answered the leader for so long cannot be reached. It is asked several times a second.
@@ -96,6 +97,10 @@ impl Cluster for ApiBackend {
             held_up: self.0.membership.held_up(),
             fault: self.0.replica.fault().map(|fault| fault.to_string()),
         }
+    }
+
+    fn lacks_bridge(&self, bridge: &str) -> bool {
+        !net::has_bridge(bridge) || net::may_make_taps().is_err()
     }
 
     fn has_quorum(&self) -> bool {
