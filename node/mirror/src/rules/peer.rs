@@ -30,12 +30,23 @@ pub(super) enum Stage {
     Synced,
 }
 
+/// The marks that a first copy has left (REP-30). A time is the limit for clearing them.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CopyMarks {
+    Set(Duration),
+    /// They are cleared, but a power cut may bring them back.
+    Unsynced(Duration),
+    /// They no longer delay the admission once the replica has applied this ticket.
+    Cleared(u64),
+}
+
 #[derive(Debug)]
 pub(super) struct Peer {
     /// The replica in the log.
     pub(super) logged: VolumeReplica,
     pub(super) link: LinkId,
     pub(super) stage: Stage,
+    pub(super) copy_marks: CopyMarks,
     /// When the last connection was opened or lost.
     pub(super) since: Duration,
     /// When to connect again, or to compare the next chunk.
@@ -97,6 +108,7 @@ impl Peer {
             },
             logged,
             stage: Stage::Down,
+            copy_marks: CopyMarks::Cleared(0),
             since: now,
             next_at: now,
             last_error: "it does not respond".into(),
@@ -138,6 +150,11 @@ impl Peer {
         self.is_member() || self.stage >= Stage::Joining
     }
 
+    /// Whether its admission must wait (REP-30).
+    pub(super) const fn has_copy_marks(&self) -> bool {
+        !matches!(self.copy_marks, CopyMarks::Cleared(ticket) if self.applied >= ticket)
+    }
+
     pub(super) fn send(&mut self, request: Request) {
         self.queued.add(&request);
         self.outbox.push(request);
@@ -174,6 +191,7 @@ impl Peer {
             .collect();
         self.link.attempt += 1;
         self.outbox.clear();
+        self.copy_marks = CopyMarks::Cleared(0);
         (self.backlog, self.share, self.busy, self.busy_before) = Default::default();
         (self.stage, self.queued, self.applied, self.pass) =
             (Stage::Down, Weight::default(), 0, None);

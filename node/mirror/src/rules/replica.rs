@@ -147,10 +147,15 @@ impl<M: Medium> Replica<M> {
                     keep.insert(Self::regions_of(&(self.size..self.medium.size())));
                 }
                 self.digests.before_clear(&keep)?;
+                let was_full = self.metadata.marks.covers(&(0..self.regions()));
                 self.metadata.marks.intersect(&keep);
                 self.written_marks.clone_from(&self.metadata.marks);
                 self.written_marks.extend(&self.staged);
                 self.medium.store_marks(0, &self.written_marks.0)?;
+                // A power cut must not bring back the marks of a first copy (REP-30).
+                if was_full && self.is_following {
+                    self.medium.sync_metadata()?;
+                }
             }
             Request::Seal => {
                 self.medium.sync()?;

@@ -327,6 +327,13 @@ fn a_final_flush_that_only_a_late_replica_has_is_retained() {
         world.connections.clear();
         *world.disk(restored) = old;
         newer.borrow_mut().cut_power();
+        // An earlier flush has completed, and the new one has reached no disk.
+        let place = |disk: &Disk| disk.metadata.flushes.encode()[..16].to_vec();
+        if place(&newer.borrow()) == place(&world.disk(restored))
+            && newer.borrow().durable == world.disk(restored).durable
+        {
+            continue;
+        }
         let flushed = newer.borrow().durable;
         if let Some(replica) = fail_over(&mut world) {
             assert!(replica.is_discarded, "seed {seed}");
@@ -597,5 +604,38 @@ fn a_resync_does_not_overwrite_a_replica_from_a_region_that_fails_its_digest() {
             committed(&world.log).replica(id).unwrap().is_disputed
         });
         assert!(is_retained && other.borrow().cached == intact);
+    }
+}
+
+#[test]
+fn a_power_cut_right_after_a_first_copy_does_not_spread_bit_rot() {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed, false);
+        world.write_interval = u64::MAX;
+        let mut new = 2;
+        // A third replica, which is copied while the second is present or absent.
+        if seed % 3 > 0 {
+            world.recover();
+            if seed % 3 == 2 {
+                world.cut_power(world.disks[&2].0);
+            }
+            world.change(ReplicaChange::SetWanted(3));
+            new = 3;
+        }
+        assert!((0..100_000).any(|_| {
+            world.step();
+            committed(&world.log).in_sync().any(|one| one.id == new)
+        }));
+        let (rotten, other) = if seed % 2 == 0 { (new, 1) } else { (1, new) };
+        let other = world.disks[&other].1.clone();
+        let intact = other.borrow().durable;
+        world.rot(rotten);
+        if seed % 2 == 0 {
+            fail_over(&mut world);
+        } else {
+            (0..NODES).for_each(|node| world.cut_power(node));
+        }
+        world.settle();
+        assert_eq!(other.borrow().cached, intact, "seed {seed}");
     }
 }

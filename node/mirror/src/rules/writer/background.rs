@@ -178,6 +178,7 @@ impl<M: Medium> Writer<M> {
     #[must_use]
     pub fn next_job_at(&self) -> Option<Duration> {
         let is_due = self.is_vote_due()
+            || self.is_clearing_urgent()
             || self.read_repairs.is_due()
             || self.catch_up.as_ref().is_some_and(CatchUp::is_due);
         is_due
@@ -198,6 +199,7 @@ impl<M: Medium> Writer<M> {
                 let turn = now.saturating_sub(self.background.began) * COMPARISON_TURNS;
                 self.background.turn_end = now + turn.min(LONGEST_TURN);
                 self.send_generation(*generation);
+                self.note_round();
             }
             (Err(error), Task::Compare { span, .. }) => self.comparison_failed(span, error, now),
             (Ok(Outcome::Audited(finding)), _) => self.take_finding(finding, now),
@@ -402,7 +404,10 @@ impl<M: Medium> Writer<M> {
             done.keep.union(&background.recent);
             let clear = self.clear_request(done.keep);
             match self.primary.handle(&clear) {
-                Ok(_) => self.broadcast(&clear),
+                Ok(_) => {
+                    self.broadcast(&clear);
+                    self.note_clearing();
+                }
                 Err(error) => self.write_failed(&error, now),
             }
             return None;

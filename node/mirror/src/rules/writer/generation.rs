@@ -57,6 +57,11 @@ impl Generations {
         self.rounds_due = ROUNDS;
     }
 
+    /// Lets another round begin without the usual pause.
+    pub(super) fn hurry(&mut self) {
+        (self.next_at, self.rounds_due) = (Duration::ZERO, self.rounds_due.max(1));
+    }
+
     /// Whether every state from the time of generation `then` is recognized as old. If not, more rounds follow.
     pub(super) fn have_passed(&mut self, then: DataGeneration) -> bool {
         let have_passed = self.current.all >= then.all.saturating_add(ROUNDS);
@@ -105,6 +110,13 @@ impl<M: Medium> Writer<M> {
     /// Whether all replicas can store a generation.
     pub(super) fn has_generations(&self) -> bool {
         self.peers.iter().all(|peer| !peer.is_legacy)
+    }
+
+    /// Whether all replicas are ready for the round after [`Generations::hurry`].
+    pub(super) fn is_hurried_round_due(&self) -> bool {
+        let rounds = &self.generations;
+        let is_ready = |peer: &Peer| peer.stage == Stage::Synced && peer.applied >= rounds.ticket;
+        rounds.next_at.is_zero() && self.has_generations() && self.peers.iter().all(is_ready)
     }
 
     /// Begins a round if one is due. The caller syncs the primary's metadata, and then calls [`Self::send_generation`].

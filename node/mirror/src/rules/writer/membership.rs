@@ -87,6 +87,7 @@ impl<M: Medium> Writer<M> {
             }
             self.check_limits(index, now);
         }
+        self.check_copy_marks(now);
         self.update_record(false);
     }
 
@@ -100,7 +101,7 @@ impl<M: Medium> Writer<M> {
             .is_some_and(|(_, since)| now >= since + STALL_LIMIT);
         let awaits_response = match &peer.pass {
             Some(pass) => pass.ready().is_none() || !peer.backlog.admits_repairs(),
-            None => !matches!(peer.stage, Stage::Down | Stage::Synced),
+            None => !matches!(peer.stage, Stage::Down | Stage::Synced) || peer.has_copy_marks(),
         };
         if !awaits_response && !peer.is_reading && peer.queued == Default::default() {
             peer.active_at = now;
@@ -172,7 +173,7 @@ impl<M: Medium> Writer<M> {
     pub fn is_busy(&self, now: Duration) -> bool {
         self.peers.iter().any(|peer| match peer.stage {
             Stage::Down | Stage::Opening => now < peer.since + 2 * STALL_LIMIT,
-            Stage::Synced => {
+            Stage::Synced if !peer.has_copy_marks() => {
                 Self::stalled_since(peer).is_some_and(|since| now > since + STALL_LIMIT / 2)
             }
             _ => true,
@@ -214,7 +215,7 @@ impl<M: Medium> Writer<M> {
                 }
             } else if peer.divergence.is_some() && !peer.logged.is_discarded {
                 reports.extend(peer.divergence.clone());
-            } else if peer.stage == Stage::Synced && may_admit {
+            } else if peer.stage == Stage::Synced && may_admit && !peer.has_copy_marks() {
                 peer.is_proposed = true;
                 reports.push(WriterReport::Admit {
                     replica,

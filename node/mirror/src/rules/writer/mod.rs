@@ -7,6 +7,7 @@
 mod audit;
 mod background;
 mod catch_up;
+mod copy_marks;
 mod equality;
 mod flow;
 mod flushes;
@@ -69,6 +70,8 @@ pub struct Writer<M> {
     catch_up: Option<catch_up::CatchUp>,
     /// Whether a guest may have read the primary.
     is_in_use: bool,
+    /// Whether the primary may have had direct writes since the last clearing. Only the marks of new replicas cover those.
+    has_unmarked_writes: bool,
     prediction: prediction::Prediction,
     /// Why the primary cannot be used any more.
     failure: Option<String>,
@@ -99,6 +102,10 @@ impl<M: Medium> Writer<M> {
             read_repairs: read_repair::ReadRepairs::default(),
             catch_up: None,
             is_in_use: true,
+            has_unmarked_writes: view
+                .replicas
+                .iter()
+                .all(|one| one.id == me.replica || one.sync == SyncState::New),
             primary,
             me: VolumeWriter {
                 certificate: Some(certificate),
@@ -142,6 +149,7 @@ impl<M: Medium> Writer<M> {
     pub fn allow_bypass(&mut self, ranges: &[Range<u64>]) -> bool {
         let is_alone = self.peers.is_empty() && self.failure.is_none();
         if is_alone {
+            self.has_unmarked_writes = true;
             (self.seal, self.prediction.ticket) = (0, None);
         }
         is_alone && self.note_direct_writes(ranges)
@@ -377,6 +385,7 @@ impl<M: Medium> Writer<M> {
                     Stage::Joining => {
                         peer.stage = Stage::Synced;
                         self.background.clear_soon();
+                        self.await_clearing(index, now);
                     }
                     _ => {}
                 }
