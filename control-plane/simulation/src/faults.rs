@@ -419,6 +419,9 @@ impl World {
                     use_reserve: false,
                     stopped_vms: self.truth.supports_offline_migration(),
                     move_replicas: false,
+                    stop_blocked_s: (self.truth.has_level_4()
+                        && self.truth.revision().get().is_multiple_of(2))
+                    .then_some(5),
                 }))
             }
             3 => {

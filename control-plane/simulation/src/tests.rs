@@ -118,6 +118,7 @@ impl World {
                     id: TargetId::from_bytes([1; 16]),
                     name: "target".into(),
                     access,
+                    expected: None,
                 }))
                 .unwrap();
         }

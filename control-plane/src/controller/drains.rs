@@ -92,6 +92,8 @@ impl Controller {
             let operation = state.operation(*id);
             operation.is_some_and(|operation| !operation.state.is_finished())
         });
+        self.blocked_since
+            .retain(|id, _| drains.iter().any(|drain| drain.id == *id));
         if !drains.is_empty() || !returning.is_empty() {
             let failures = failures(state);
             for drain in drains {
@@ -117,9 +119,13 @@ impl Controller {
         let remaining = || state.guests_on(node).chain(stopped.iter().copied());
         let mut later = BTreeSet::new();
         let mut failed = Vec::new();
+        let mut given_up = Vec::new();
         for ((id, way, guest), failures) in failures {
             let is_there = remaining().any(|there| there.id == *guest);
             let of_drain = (*id, *way) == (drain.id, DrainWay::Out);
+            if of_drain && failures.count >= super::parking::MAX_FAILURES {
+                given_up.push(*guest);
+            }
             if of_drain && is_there && !self.moves.is_due(*guest, failures.count, now) {
                 later.insert(*guest);
                 failed.push(Blocker {
@@ -142,6 +148,7 @@ impl Controller {
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
         let round = plan::drain_round(state, space, node, planned, &later);
+        self.park_blocked(now, state, drain, (&round.plan.blocked, given_up), commands);
         let terms = planned.map_or_else(Terms::default, |plan| plan.terms.clone());
         self.start_moves(now, state, drain.id, &round.plan, &terms, commands);
         let mut blockers = round.plan.blocked;

@@ -27,6 +27,7 @@ mod failover;
 mod in_flight;
 mod jobs;
 mod migrations;
+mod parking;
 mod patience;
 mod rebalance;
 mod replicas;
@@ -91,7 +92,9 @@ pub struct Controller {
     repairs: replicas::Repairs,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
-    /// When blockers can be reported that had to wait.
+    /// Since when each VM has blocked a drain that may shut it down.
+    blocked_since: BTreeMap<OperationId, BTreeMap<GuestId, Duration>>,
+    /// When blockers that had to wait can be reported or shut down.
     tell_at: Option<Duration>,
     /// The space in local pools; `None` while it is being measured.
     space: Option<Space>,
@@ -132,6 +135,7 @@ impl Controller {
             source_deadlines: BTreeMap::new(),
             repairs: replicas::Repairs::default(),
             blockers_told: BTreeMap::new(),
+            blocked_since: BTreeMap::new(),
             tell_at: None,
             space: Some(Space::default()),
             volume_blocker: None,

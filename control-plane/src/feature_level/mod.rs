@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl, Identity,
     Image, Job, MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
-    ReplicaChange, SecurityGroup, Task, WriterReport,
+    ReplicaChange, SecurityGroup, SecurityGroupCommand, Task, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -22,6 +22,7 @@ use crate::state::State;
 /// The most nodes that an error names.
 const MAX_NAMED: usize = 8;
 const MIGRATING_VOLUMES: &str = "migrating a VM with local volumes";
+const STOP_BLOCKED: (FeatureLevel, &str) = (FeatureLevel::OPERATIONS, "stopping VMs for a drain");
 
 /// What a command needs that not every version has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +82,18 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Roll(_) => godwit_proto::cluster::Roll::REQUIRES.unwrap_or(NOTHING),
         Command::Notify(_) => godwit_proto::cluster::Receiver::REQUIRES.unwrap_or(NOTHING),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
+        Command::SecurityGroup(SecurityGroupCommand::ConfirmOpen(_)) => {
+            (FeatureLevel::OPERATIONS, "confirming an open VM")
+        }
+        Command::Node(NodeCommand::Drain {
+            stop_blocked_s: Some(_),
+            ..
+        }) => STOP_BLOCKED,
+        Command::Guest(GuestCommand::Control { control, .. })
+            if matches!(**control, GuestControl::Park(_)) =>
+        {
+            STOP_BLOCKED
+        }
         Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
         Command::Access(_) => Identity::REQUIRES.unwrap_or(NOTHING),

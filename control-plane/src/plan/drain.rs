@@ -15,8 +15,7 @@ use crate::scheduler::{Purpose, Rejection, Space};
 use crate::state::{State, VmAction, truncate_error};
 
 /// The migrations away from `node` that can start now within the limits on migrations, the largest
-/// guests first. Guests that cannot be moved are listed as blocked, with the reason. No guest is
-/// stopped for a drain.
+/// guests first. Guests that cannot be moved are listed as blocked, with the reason.
 #[must_use]
 pub fn drain(state: &State, node: NodeId) -> Plan {
     drain_round(state, &Space::default(), node, None, &BTreeSet::new()).plan

@@ -96,6 +96,7 @@ pub fn check_room_to_drain(
             use_reserve: false,
             stopped_vms: false,
             move_replicas,
+            stop_blocked_s: None,
         }),
     )
 }

@@ -85,7 +85,7 @@ proptest! {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
         let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = NodeCommand::Drain { node, operation, plan: None, use_reserve: false, stopped_vms: false, move_replicas: false };
+        let drain_node = NodeCommand::Drain { node, operation, plan: None, use_reserve: false, stopped_vms: false, move_replicas: false, stop_blocked_s: None };
         workload.apply(Command::Node(drain_node)).unwrap();
         let mut round = 0_u32;
         let blocked = loop {
@@ -156,6 +156,7 @@ fn a_plan_that_is_out_of_date_is_refused_step_by_step_and_does_no_harm() {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     };
     workload.apply(Command::Node(drain_node)).unwrap();
     let plan = drain(&workload.state, node);
@@ -186,6 +187,7 @@ fn a_drain_keeps_within_the_limits_on_migrations() {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         };
         workload.apply(Command::Node(drain_node)).unwrap();
         workload

@@ -36,6 +36,9 @@ pub fn of_cluster(
         .min();
     for vm in state.guests() {
         found.extend(outage(vm));
+        if state.is_open_unconfirmed(vm) && !vm.template.networks.is_empty() {
+            found.push(Problem::of(Kind::VmOpen, vm));
+        }
         found.extend(failover(state, vm, now, first_loss));
     }
     let unprotected = unprotected.iter().filter_map(|id| state.guest(*id));

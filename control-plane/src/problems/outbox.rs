@@ -33,6 +33,7 @@ const fn delay(kind: Kind) -> Duration {
         | Kind::VolumeUnavailable
         | Kind::VmUnprotected
         | Kind::NoFailoverCapacity
+        | Kind::VmOpen
         | Kind::PoolFailed => 30,
         Kind::DrainBlocked | Kind::ReceiverFailing => 60,
         Kind::VolumeDegraded => 300,

@@ -82,7 +82,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "The drain of node % is blocked",
             "% drains are blocked",
-            "See `godwit operation list`.",
+            "See `godwit operation list`. `godwit node drain --stop-blocked` shuts down the VMs that cannot migrate.",
         ),
         Kind::VolumeUnavailable => (
             Critical,
@@ -167,6 +167,12 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "Receiver % is failing",
             "% receivers are failing",
             "Notifications are retried; check with `godwit notify test`.",
+        ),
+        Kind::VmOpen => (
+            Warning,
+            "VM % has lost its last security group",
+            "% VMs have lost their last security group",
+            "All inbound traffic is accepted. Add a group, or confirm with `godwit vm set NAME --allow-open`.",
         ),
         Kind::Unknown => (Warning, "% has a problem", "% objects have a problem", ""),
     }

@@ -372,7 +372,13 @@ impl State {
         }
         let mut guest = self.guests.want_at(id, expected)?.clone();
         let object = ObjectRef::Guest(id);
-        let cancels_restart = self.keep_off_after_rollback(context, &guest);
+        let mut cancels_restart = self.keep_off_after_rollback(context, &guest);
+        let mut grace = grace;
+        if let Some(parked) = &mut guest.controls.parked {
+            cancels_restart |= std::mem::take(&mut parked.restarts);
+            // The operator's grace period stays.
+            grace = guest.controls.stop_grace;
+        }
         if guest.intent == RunIntent::Stopped && !cancels_restart {
             return Err(Refusal::GuestState {
                 name: guest.meta.name,
@@ -380,6 +386,18 @@ impl State {
                 fix: "",
             });
         }
+        let message = format!("stopping VM {}", guest.meta.name);
+        self.put_stopping(context, guest, grace);
+        self.happened(context, object, EventKind::Updated, message);
+        Ok(object)
+    }
+
+    pub(super) fn put_stopping(
+        &mut self,
+        context: &Context<'_>,
+        mut guest: Guest,
+        grace: Option<Duration>,
+    ) {
         guest.intent = RunIntent::Stopped;
         guest.controls.stop_grace = grace.filter(|_| guest.ownership.owner != Owner::Nobody);
         (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
@@ -387,10 +405,7 @@ impl State {
             self.apply_pending_change(context, &mut guest);
         }
         guest.meta.generation = guest.meta.generation.next();
-        let message = format!("stopping VM {}", guest.meta.name);
         self.put_guest(context, guest);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
     }
 
     fn report(

@@ -65,6 +65,7 @@ impl State {
                 self.continue_change(&mut guest, (*node, *epoch))?;
                 None
             }
+            GuestControl::Park(node) => return self.park(context, guest, *node),
             GuestControl::UseVolume(node, epoch, volume) => {
                 self.use_volume(&guest, (*node, *epoch), *volume)?;
                 // A new generation would invalidate the change that the node is applying.

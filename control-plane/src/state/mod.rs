@@ -47,6 +47,7 @@ mod objects;
 mod offline_migration;
 mod operations;
 mod ownership;
+mod parking;
 mod pending_change;
 mod pool_options;
 mod rbd;
@@ -214,7 +215,9 @@ impl State {
             identity: header.identity,
         };
         self.check_access(&context, &entry.command)?;
+        let opened = self.opened_by(&entry.command);
         let object = self.apply_command(&context, &entry.command)?;
+        self.record_opened(&context, &opened);
         self.resize_migrated_vms(&context);
         self.track_operations(&context);
         self.revision = context.revision;

@@ -79,17 +79,39 @@ impl State {
             ),
             NodeCommand::Drain {
                 node,
+                move_replicas,
+                stop_blocked_s: Some(grace_s),
+                ..
+            } if let Some(drain) = self
+                .drain_of(*node)
+                .filter(|drain| drain.move_replicas || !move_replicas)
+                .cloned() =>
+            {
+                self.set_stop_blocked(context, drain, *grace_s)
+            }
+            NodeCommand::Drain {
+                node,
                 operation,
                 plan,
                 stopped_vms,
                 move_replicas,
+                stop_blocked_s,
                 ..
             } => self.with_plan(
                 plan.as_deref(),
                 |_, plan| {
                     (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
                 },
-                |state| state.drain(context, *node, *operation, *stopped_vms, *move_replicas),
+                |state| {
+                    state.drain(
+                        context,
+                        *node,
+                        *operation,
+                        *stopped_vms,
+                        *move_replicas,
+                        *stop_blocked_s,
+                    )
+                },
             ),
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
@@ -428,7 +450,9 @@ impl State {
         node.scheduling = Scheduling::Enabled;
         node.meta.generation = node.meta.generation.next();
         self.end_return(id);
-        Ok(self.update_node(context, node, "was uncordoned"))
+        let object = self.update_node(context, node, "was uncordoned");
+        self.unpark(context, id);
+        Ok(object)
     }
 
     fn drain(
@@ -438,7 +462,9 @@ impl State {
         operation: OperationId,
         stopped_vms: bool,
         move_replicas: bool,
+        stop_blocked_s: Option<u32>,
     ) -> Result<ObjectRef, Refusal> {
+        super::parking::check_grace(stop_blocked_s)?;
         let mut node = self.nodes.want(id)?.clone();
         if let Scheduling::Draining { operation } = node.scheduling {
             return Err(self.in_use(
@@ -474,6 +500,7 @@ impl State {
             stopped_vms,
             move_replicas,
             volume_blockers: Vec::new(),
+            stop_blocked_s,
         };
         self.drain_plans.remove(&id);
         self.put_operation(context, drain);
@@ -574,6 +601,7 @@ impl State {
                 },
             );
         }
+        self.unpark(context, id);
         self.drain_plans.remove(&id);
         self.leases.remove(&id);
         self.deleted(context, ObjectRef::Lease(id));

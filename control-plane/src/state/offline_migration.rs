@@ -63,7 +63,11 @@ impl State {
     #[must_use]
     pub fn stopped_to_drain(&self, node: NodeId) -> Vec<&Guest> {
         match self.drains_stopped_vms(node) {
-            true => self.stopped_on(node),
+            true => self
+                .stopped_on(node)
+                .into_iter()
+                .filter(|vm| !self.leaves_disks(node, vm.id))
+                .collect(),
             false => Vec::new(),
         }
     }
@@ -71,7 +75,9 @@ impl State {
     /// Whether the drain of `node` waits for volumes that are there or are arriving.
     pub(crate) fn drain_awaits_volumes(&self, node: NodeId) -> bool {
         self.drains_stopped_vms(node)
-            && (self.volume_users(node).next().is_some()
+            && (self
+                .volume_users(node)
+                .any(|vm| !self.leaves_disks(node, vm))
                 || self.offline_migrations().any(|found| found.target == node))
             || self.drain_awaits_replicas(node)
             || self.drain_of(node).is_some()
@@ -84,7 +90,7 @@ impl State {
         self.drain_of(node).is_some_and(|drain| drain.stopped_vms)
     }
 
-    fn volume_users(&self, node: NodeId) -> impl Iterator<Item = GuestId> {
+    pub(super) fn volume_users(&self, node: NodeId) -> impl Iterator<Item = GuestId> {
         let local = self
             .volumes()
             .filter(move |volume| volume.node == Some(node));

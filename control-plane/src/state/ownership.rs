@@ -119,6 +119,7 @@ impl State {
             lingers: guest.ownership.lingers,
         };
         (guest.intent, guest.controls.awaits_failover) = (RunIntent::Running, false);
+        guest.controls.parked = None;
         guest.observed = Observed {
             state: ObservedState::Starting,
             generation: guest.meta.generation,

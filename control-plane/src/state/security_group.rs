@@ -62,6 +62,7 @@ impl State {
                 Ok(self.replace_security_group(context, group))
             }
             SecurityGroupCommand::Delete(id) => self.delete_object::<SecurityGroup>(context, *id),
+            SecurityGroupCommand::ConfirmOpen(vms) => self.confirm_open(context, vms),
         }
     }
 

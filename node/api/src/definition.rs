@@ -68,6 +68,8 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         controls:
             GuestControls {
                 awaits_failover: _,
+                parked: _,
+                has_lost_groups: _,
                 is_protected,
                 change,
                 is_paused: _,

@@ -3,7 +3,7 @@
 use godwit_control_plane::plan::DrainedVolume;
 use godwit_control_plane::state::State;
 use godwit_proto::api::DrainEffect;
-use godwit_proto::cluster::{NodeState, Scheduling};
+use godwit_proto::cluster::{Blocker, NodeState, Scheduling};
 use godwit_proto::id::NodeId;
 
 use crate::cluster::ClusterStatus;
@@ -44,7 +44,10 @@ pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> V
         let were_skipped = state.is_drained(node) && state.stopped_to_drain(node).is_empty();
         were_skipped.then_some("drain the node without --skip-stopped")
     };
-    let stopped = state.stopped_on(node).into_iter();
+    let stopped = state
+        .stopped_on(node)
+        .into_iter()
+        .filter(|vm| vm.controls.parked.is_none());
     let stopped: Vec<&str> = stopped.map(|vm| vm.meta.name.as_str()).collect();
     if let Some(fix) = fix
         && !stopped.is_empty()
@@ -55,6 +58,44 @@ pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> V
         ));
     }
     warnings
+}
+
+/// The VMs that `--stop-blocked` would shut down, or has left on `node`.
+pub(crate) fn blocked_warnings(state: &State, node: NodeId, blocked: &[Blocker]) -> Vec<String> {
+    let name = named_node(state, node).name;
+    let can_stop = state.has_level_4() && state.holds_lease(node);
+    let running = state
+        .guests_on(node)
+        .filter(|vm| can_stop && blocked.iter().any(|one| one.guest == vm.id));
+    let (restarting, stopped): (Vec<_>, Vec<_>) = state
+        .parked_on(node)
+        .partition(|vm| vm.controls.parked.is_some_and(|parked| parked.restarts));
+    let groups = [
+        (
+            running.collect(),
+            format!(
+                "these VMs block the drain, unless --stop-blocked shuts them down until node {name} is uncordoned"
+            ),
+        ),
+        (
+            restarting,
+            format!(
+                "these VMs were shut down, and start again when node {name} is uncordoned or restored"
+            ),
+        ),
+        (
+            stopped,
+            format!("these stopped VMs could not migrate from node {name}"),
+        ),
+    ];
+    groups
+        .into_iter()
+        .filter(|(vms, _)| !vms.is_empty())
+        .map(|(vms, text)| {
+            let names = list(vms.iter().map(|vm| vm.meta.name.as_str()).collect());
+            format!("{text}: {names}")
+        })
+        .collect()
 }
 
 /// The replicated volumes that lose a replica while `node` is down.

@@ -244,12 +244,21 @@ impl Api {
                 state.check_exposure(&command)
             })?;
             let identity = self.look(|state| self.access.identity_for(state, &command));
+            let confirmation = self.look(|state| state.confirmation_of(&command));
             let proposed = self
                 .cluster
                 .propose(command, asked.actor.clone(), identity, id);
             let refused = match proposed.await {
                 Ok(applied) => {
                     self.access.committed(applied.revision);
+                    if let Some(confirm) = confirmation
+                        && let Err(error) = self
+                            .cluster
+                            .propose(confirm, asked.actor.clone(), identity, None)
+                            .await
+                    {
+                        self.access.warn(format!("the open VMs were not confirmed: {error}; run `godwit vm set NAME --allow-open`"));
+                    }
                     return Ok(applied);
                 }
                 Err(refused) => refused,

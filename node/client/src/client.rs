@@ -23,7 +23,7 @@ pub struct Client {
     pub(crate) timeout: Duration,
     /// `None` sends each request exactly once.
     pub(crate) retry_for: Option<Duration>,
-    allows_open: bool,
+    allows_open: Option<bool>,
     authorization: Option<Secret>,
     project: Option<Arc<str>>,
     pub(crate) dry_run: Option<Arc<str>>,
@@ -58,7 +58,7 @@ impl Client {
             shared: Arc::new(shared),
             timeout: DEFAULT_TIMEOUT,
             retry_for: Some(Duration::ZERO),
-            allows_open: true,
+            allows_open: None,
             authorization: None,
             project: None,
             dry_run: None,
@@ -98,7 +98,16 @@ impl Client {
     #[must_use]
     pub fn allowing_open(&self, allows_open: bool) -> Self {
         Self {
-            allows_open,
+            allows_open: (!allows_open).then_some(false),
+            ..self.clone()
+        }
+    }
+
+    /// The same client, whose requests confirm that the VMs which they leave without a security group are meant to be open.
+    #[must_use]
+    pub fn confirming_open(&self) -> Self {
+        Self {
+            allows_open: Some(true),
             ..self.clone()
         }
     }
@@ -129,8 +138,8 @@ impl Client {
         let value = |text: &str| {
             HeaderValue::from_str(text).map_err(|error| SendError::Request(error.into()))
         };
-        if !self.allows_open {
-            headers.insert(ALLOW_OPEN, HeaderValue::from_static("false"));
+        if let Some(allows) = self.allows_open {
+            headers.insert(ALLOW_OPEN, value(&allows.to_string())?);
         }
         if let Some(Secret(text)) = &self.authorization {
             let mut authorization = value(text)?;

@@ -59,6 +59,11 @@ pub(super) struct Drain {
     /// Also move all replicas of local volumes to other nodes, so that none is degraded while the node is down
     #[arg(long, conflicts_with_all = ["skip_stopped", "pause", "resume", "abort"])]
     move_replicas: bool,
+    /// Shut down the VMs that cannot migrate, and force them off after SECONDS (default 120). They keep their disks, and start
+    /// again when their node is uncordoned or restored
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "120")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=86_400), conflicts_with_all = ["pause", "resume", "abort"])]
+    stop_blocked: Option<u32>,
     /// Return once the drain has started, without waiting for the node to be empty
     #[arg(long, alias = "no-wait", conflicts_with_all = ["wait", "timeout"])]
     detach: bool,
@@ -143,6 +148,7 @@ impl Drain {
                 transport: session.transport(self.transport.and_then(TransportArg::requested))?,
                 ..Terms::default()
             },
+            stop_blocked_seconds: self.stop_blocked,
         };
         let drain = session
             .client
@@ -240,8 +246,12 @@ pub(super) fn follow(
             told = standing;
         }
         let paused = operation.state == OperationState::Paused;
-        let all_held = operation.blockers.len() as u64 >= now.guests && now.guests > 0
-            || drain_volumes::are_all_blocked(&operation, now.guests);
+        let will_stop = operation.stop_blocked_seconds.is_some()
+            && now.state != NodeState::Lost
+            && (running > 0 || operation.replicas_left.is_none());
+        let all_held =
+            !will_stop && operation.blockers.len() as u64 >= now.guests && now.guests > 0
+                || drain_volumes::are_all_blocked(&operation, now.guests);
         if !all_held && !paused {
             moved_at = Instant::now();
         }
@@ -340,7 +350,8 @@ fn held_up(name: &str, node: &Node, running: u64, operation: &Operation) -> Code
     error.causes = held_up_by(Some(operation)).collect();
     error.with_fix(format!(
         "resolve the blockers; the drain then continues automatically. Follow it with \
-         `godwit node drain {name}`, or add --abort to abort it{skip}"
+         `godwit node drain {name}`, or add --abort to abort it. With --stop-blocked, it shuts down the VMs that \
+         cannot migrate until the node is uncordoned{skip}"
     ))
 }
 

@@ -98,10 +98,12 @@ impl<T: Managed> ResourceArgs<T> {
             Command::Delete(name, confirm, open) => {
                 let (kind, name) = (T::KIND, session.find::<T>(name, Purpose::End)?);
                 confirm.ask(&format!("Delete {kind} {name}?"))?;
-                let open = AllowOpen {
-                    allow_open: open.allow_open || confirm.yes,
+                // Scripts always pass --yes, so it does not state that a VM is meant to be open.
+                let client = match confirm.yes && !open.allow_open {
+                    true => session.client.allowing_open(true),
+                    false => open.client(session),
                 };
-                let deleted = session.change(open.client(session).delete::<T>(&name))?;
+                let deleted = session.change(client.delete::<T>(&name))?;
                 session.done(
                     &deleted,
                     &format!("deleted {kind} {name}{}", T::AFTER_DELETE),

@@ -38,7 +38,8 @@ pub(super) enum Command {
 /// The option of the commands that can take a VM out of its groups.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(super) struct AllowOpen {
-    /// Proceed even if a VM loses its last security group, and then accepts all traffic; implied without a terminal
+    /// Confirm that a VM may be without a security group, and accept all traffic. Otherwise, taking its last group fails at a
+    /// terminal, and is listed as a problem in a script
     #[arg(long)]
     pub(super) allow_open: bool,
 }
@@ -47,7 +48,10 @@ impl AllowOpen {
     pub(super) fn client(self, session: &Session) -> Client {
         // Scripts for earlier releases lack the option. They get a warning.
         let is_script = !io::stdin().is_terminal() || !io::stderr().is_terminal();
-        session.client.allowing_open(self.allow_open || is_script)
+        match self.allow_open {
+            true => session.client.confirming_open(),
+            false => session.client.allowing_open(is_script),
+        }
     }
 }
 

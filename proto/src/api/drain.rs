@@ -150,6 +150,10 @@ pub struct StartDrain {
     /// feature level 3.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub move_replicas: bool,
+    /// Shut down the VMs that cannot migrate, and force them off after this many seconds, at most 86400. They start again when
+    /// their node is uncordoned. Requires feature level 4. A drain in progress adopts this option.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_blocked_seconds: Option<u32>,
     /// Options for every migration.
     pub terms: Terms,
 }

@@ -129,7 +129,8 @@ pub use usage::{
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The header that confines a request to one project, in which names without a project are then looked up.
 pub const PROJECT: &str = "godwit-project";
-/// The header that lets a request take the last security group from a VM, if it is `true` or absent.
+/// The header that lets a request take the last security group from a VM, if it is `true` or absent. Only `true` confirms that the VM
+/// is meant to be open.
 pub const ALLOW_OPEN: &str = "godwit-allow-open";
 /// The header with the feature level whose fields the client knows. Without it, VMs and volumes have only the top-level
 /// fields of level 3, because that version of `godwit apply` rejects an exported document with any other.

@@ -46,6 +46,9 @@ pub struct Operation {
     /// The first few volumes whose replicas cannot move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_blockers: Vec<VolumeBlocker>,
+    /// The grace period of the VMs that cannot migrate. Only present if the drain shuts them down.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_blocked_seconds: Option<u32>,
 }
 
 /// A VM whose target node differs from the original plan.

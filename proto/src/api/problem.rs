@@ -123,6 +123,8 @@ pub enum ProblemKind {
     CertificateExpiring,
     /// Notifications cannot be delivered.
     ReceiverFailing,
+    /// A VM has lost its last security group, and nobody has confirmed that.
+    VmOpen,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

@@ -29,6 +29,10 @@ pub struct StartRoll {
     /// Proceed even if failover capacity (N+1) is lacking.
     #[serde(default)]
     pub force: bool,
+    /// Shut down the VMs that cannot migrate, and force them off after this many seconds, at most 86400. They start again when
+    /// their node is uncordoned. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_blocked_seconds: Option<u32>,
 }
 
 /// A report from the driver of a roll.

@@ -6,8 +6,8 @@ use super::{GuestTemplate, ImageContent, JobResult, Labels, Meta, Task};
 use crate::codes::CodedError;
 use crate::field::{self, Required};
 use crate::id::{
-    BaselineId, Epoch, GuestId, JobId, NodeId, ScheduleId, SnapshotId, TargetId, Timestamp,
-    VolumeId,
+    BaselineId, Epoch, GuestId, JobId, NodeId, Revision, ScheduleId, SnapshotId, TargetId,
+    Timestamp, VolumeId,
 };
 use crate::record;
 use crate::record::Kind;
@@ -157,6 +157,9 @@ pub enum BackupCommand {
         name: String,
         /// How to reach it. The repository must stay the same.
         access: Box<TargetAccess>,
+        /// If set, the target with this ID must exist, at this revision.
+        #[rkyv(with = Required<{ field::name("target.expected") }, 4>)]
+        expected: Option<Revision>,
     },
     /// Forget a target. Its backups stay.
     DeleteTarget(TargetId),

@@ -229,6 +229,9 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         /// Whether to move all replicas to other nodes too.
         #[rkyv(with = Required<{ field::name("drain.replicas") }, 3>)]
         move_replicas: bool,
+        /// If set, the VMs that cannot migrate are shut down, with this grace period. A drain in progress adopts it.
+        #[rkyv(with = Required<{ field::name("drain.stop") }, 4>)]
+        stop_blocked_s: Option<u32>,
     },
     /// Remove a node.
     Remove {

@@ -25,6 +25,12 @@ pub struct GuestControls {
     /// Whether it was released from a lost node while it should run, and has not started since.
     #[rkyv(with = Required<{ field::name("vm.failing_over") }, 4>)]
     pub awaits_failover: bool,
+    /// Set while it stays off because a drain could not migrate it.
+    #[rkyv(with = Required<{ field::name("vm.parked") }, 4>)]
+    pub parked: Option<Parked>,
+    /// Whether it has lost its last security group, and nobody has confirmed that since.
+    #[rkyv(with = Required<{ field::name("vm.lost_groups") }, 4>)]
+    pub has_lost_groups: bool,
 }
 
 impl GuestControls {
@@ -35,6 +41,15 @@ impl GuestControls {
             .as_ref()
             .is_some_and(|change| change.status == ChangeStatus::Applying)
     }
+}
+
+/// A VM that a drain could not migrate stays off, with its disks in place, until the node is uncordoned.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Parked {
+    /// The drained node.
+    pub node: NodeId,
+    /// Whether it starts then: the drain has shut it down, and no user has stopped it since.
+    pub restarts: bool,
 }
 
 /// A change of a running VM. Its template has what is added from the beginning, and what is removed until the end.
@@ -85,6 +100,8 @@ pub enum GuestControl {
     Progress(NodeId, Epoch),
     /// Its owner has the file of an added volume, and is about to let the guest write to it. Requires feature level 4.
     UseVolume(NodeId, Epoch, VolumeId),
+    /// From the leader: the drain of this node cannot migrate it, so it is [`Parked`]. Requires feature level 4.
+    Park(NodeId),
 }
 
 /// The hardware of a VM's process after a change.

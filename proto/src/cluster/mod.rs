@@ -127,7 +127,7 @@ pub use guest::{
 };
 pub use guest_control::{
     ChangeStatus, DesiredControls, GuestControl, GuestControls, HardwareChange, HardwareReport,
-    HardwareTarget,
+    HardwareTarget, Parked,
 };
 pub use guest_note::{Forced, GuestFact, GuestNote, GuestStall};
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};

@@ -31,14 +31,16 @@ pub struct Operation {
     /// The first few volumes whose replicas cannot move.
     #[rkyv(with = Required<{ field::name("op.volumes") }, 3>)]
     pub volume_blockers: Vec<VolumeBlocker>,
+    /// If set, the VMs that cannot migrate are shut down, with this grace period.
+    #[rkyv(with = Required<{ field::name("op.stop") }, 4>)]
+    pub stop_blocked_s: Option<u32>,
 }
 record!(Operation, Kind::Operation, version = 1);
 
 /// The kind of an operation.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationKind {
-    /// All guests are migrated away from a node. A guest is never stopped because its migration
-    /// failed.
+    /// All guests are migrated away from a node. None is stopped unless an operator asks for that.
     Drain {
         /// The node.
         node: NodeId,

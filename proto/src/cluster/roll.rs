@@ -48,6 +48,9 @@ pub struct RollOptions {
     pub settle_s: u32,
     /// Whether to proceed without failover capacity (N+1).
     pub force: bool,
+    /// If set, the VMs that cannot migrate are shut down, with this grace period.
+    #[rkyv(with = Required<{ field::name("roll.stop") }, 4>)]
+    pub stop_blocked_s: Option<u32>,
 }
 
 /// A command that the driver runs for each node. Its text may contain secrets, and is not stored.

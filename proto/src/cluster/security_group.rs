@@ -104,6 +104,8 @@ pub enum SecurityGroupCommand {
     },
     /// Delete a group.
     Delete(SecurityGroupId),
+    /// State that these VMs are meant to have no group. Requires feature level 4.
+    ConfirmOpen(Vec<crate::id::GuestId>),
 }
 record!(
     SecurityGroupCommand,

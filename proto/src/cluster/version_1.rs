@@ -149,6 +149,7 @@ impl<Cpu> NodeCommand<Cpu> {
                 use_reserve,
                 stopped_vms,
                 move_replicas,
+                stop_blocked_s,
             } => NodeCommand::Drain {
                 node,
                 operation,
@@ -156,6 +157,7 @@ impl<Cpu> NodeCommand<Cpu> {
                 use_reserve,
                 stopped_vms,
                 move_replicas,
+                stop_blocked_s,
             },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
             Self::OwnCordon { node, change } => NodeCommand::OwnCordon { node, change },

@@ -180,6 +180,7 @@ impl World {
                 use_reserve: false,
                 stopped_vms: true,
                 move_replicas: option,
+                stop_blocked_s: self.stop_blocked_s(),
             }),
             Type::Rebalance => {
                 let moves = vec![RebalanceMove {

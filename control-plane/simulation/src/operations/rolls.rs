@@ -28,6 +28,7 @@ impl World {
             timeout_s: 60,
             settle_s: 1,
             force: self.is_unlucky(2),
+            stop_blocked_s: self.stop_blocked_s().filter(|_| !is_upgrade),
         };
         let change = RollChange::Start(options, nodes.iter().map(|node| vec![*node]).collect());
         let roll = OperationId::from_bytes(self.new_id());
@@ -37,6 +38,11 @@ impl World {
             (host.is_outdated, host.outdated_processes) = (true, host.begun.clone());
         }
         Some(())
+    }
+
+    /// Every other drain shuts down the VMs that it cannot migrate.
+    pub(super) fn stop_blocked_s(&self) -> Option<u32> {
+        (self.state.has_level_4() && self.state.revision().get().is_multiple_of(2)).then_some(5)
     }
 
     pub(super) fn resume_roll(&mut self) -> Option<()> {

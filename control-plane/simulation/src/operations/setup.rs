@@ -70,6 +70,7 @@ impl World {
                 id: TARGET,
                 name: "offsite".into(),
                 access,
+                expected: None,
             }),
         ];
         for (id, name) in POOLS.into_iter().zip(["first", "second"]) {

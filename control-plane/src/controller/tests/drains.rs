@@ -34,6 +34,7 @@ impl Drained {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         }));
         Self {
             world,
@@ -130,6 +131,7 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;
@@ -153,6 +155,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;

@@ -3,6 +3,7 @@
 
 mod boot_order;
 mod drains;
+mod parking;
 mod rebalances;
 mod replicas;
 mod speed;
@@ -314,6 +315,7 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     }));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
@@ -364,6 +366,7 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     }));
     world.settle();
     let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {

@@ -109,13 +109,14 @@ impl Round<'_> {
         for &node in batch {
             for blocked in evacuate(self.state, &self.facts.space, node, false).blocked {
                 // Stopped VMs stay on their node.
-                if self
-                    .state
-                    .guests_on(node)
-                    .any(|guest| guest.id == blocked.guest)
+                if self.roll.options.stop_blocked_s.is_none()
+                    && self
+                        .state
+                        .guests_on(node)
+                        .any(|guest| guest.id == blocked.guest)
                 {
                     reasons.push(format!(
-                        "{} cannot migrate: {}",
+                        "{} cannot migrate: {}; --stop-blocked shuts it down",
                         self.vm_name(blocked.guest),
                         blocked.error
                     ));
@@ -210,8 +211,8 @@ impl Round<'_> {
         let (code, problem) = match drain.blockers.first().filter(|_| causes.len() >= left) {
             _ if drain.state == OperationState::Paused => (ErrorCode::WrongState, "paused"),
             Some(_) if !state.holds_lease(node.id) => (ErrorCode::NodeNotReady, "blocked"),
-            Some(first) => (first.error.code(), "blocked"),
-            None => return Ok(()),
+            Some(first) if state.stop_blocked_s(drain).is_none() => (first.error.code(), "blocked"),
+            _ => return Ok(()),
         };
         let limit = match drain
             .blockers
@@ -229,7 +230,9 @@ impl Round<'_> {
             format!("the drain of node {name} is {problem}; VMs left: {left}"),
             causes,
         );
-        Err(error.with_fix(format!("see `godwit node drain {name}`")))
+        Err(error.with_fix(format!(
+            "see `godwit node drain {name}`; --stop-blocked shuts down the VMs that cannot migrate"
+        )))
     }
 
     fn grant(&mut self, node: &RollNode, batch: &[NodeId]) -> Outcome {

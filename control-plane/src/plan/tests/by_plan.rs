@@ -42,6 +42,7 @@ fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     });
     workload.apply(begin).unwrap();
 }

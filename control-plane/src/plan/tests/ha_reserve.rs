@@ -99,6 +99,7 @@ impl Trio {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         })
     }
 

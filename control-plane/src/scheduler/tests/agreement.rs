@@ -56,6 +56,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
                 use_reserve: false,
                 stopped_vms: false,
                 move_replicas: false,
+                stop_blocked_s: None,
             },
             2 => NodeCommand::LapseLease {
                 node,

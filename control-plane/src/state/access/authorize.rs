@@ -70,6 +70,9 @@ impl State {
             Command::Image(ImageCommand::Delete { id } | ImageCommand::SetStartup { id, .. }) => {
                 author.operates(ObjectRef::Image(*id))
             }
+            Command::SecurityGroup(SecurityGroupCommand::ConfirmOpen(vms)) => vms
+                .iter()
+                .try_for_each(|vm| author.operates(ObjectRef::Guest(*vm))),
             Command::SecurityGroup(SecurityGroupCommand::Create { name, .. }) => {
                 author.creates(name)
             }
@@ -208,6 +211,7 @@ impl Author<'_> {
                 }
                 GuestControl::Report(_)
                 | GuestControl::Progress(..)
+                | GuestControl::Park(_)
                 | GuestControl::UseVolume(..) => self.needs(THIS, Admin, None),
             },
             GuestCommand::Report(_)

@@ -117,7 +117,7 @@ impl State {
         self.check_mobility(&before.labels(), wanted, Some(before))
     }
 
-    /// A drain never stops a VM, so one that has nowhere to go blocks it.
+    /// By default a drain stops no VM, so one that has nowhere to go blocks it.
     fn check_mobility(
         &self,
         labels: &Labels,
@@ -232,10 +232,11 @@ impl State {
                     .guests_on(node)
                     .chain(self.stopped_to_drain(node))
                     .any(|vm| vm.id == id)
-                && !drain
-                    .blockers
-                    .iter()
-                    .any(|one| one.guest == id && one.error.code() == ErrorCode::Unschedulable)
+                && (self.stop_blocked_s(drain).is_some()
+                    || !drain
+                        .blockers
+                        .iter()
+                        .any(|one| one.guest == id && one.error.code() == ErrorCode::Unschedulable))
         });
         let is_upgrading = self
             .active_roll()

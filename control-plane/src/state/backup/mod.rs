@@ -48,7 +48,16 @@ impl State {
         command: &BackupCommand,
     ) -> Result<ObjectRef, Refusal> {
         match command {
-            BackupCommand::PutTarget { id, name, access } => {
+            BackupCommand::PutTarget {
+                id,
+                name,
+                access,
+                expected,
+            } => {
+                if expected.is_some() {
+                    self.table::<godwit_proto::cluster::BackupTarget>()
+                        .want_at(*id, *expected)?;
+                }
                 self.put_target(context, *id, name, access)
             }
             BackupCommand::DeleteTarget(id) => self.delete_target(context, *id),

@@ -279,6 +279,14 @@ impl State {
             result.notes.push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
         }
         (guest.intent, guest.meta.generation) = (RunIntent::Stopped, guest.meta.generation.next());
+        if let Some(parked) = &mut guest.controls.parked
+            && std::mem::replace(&mut parked.restarts, start)
+            && !start
+        {
+            result
+                .notes
+                .push("the VM now stays off after the maintenance of its node".into());
+        }
         guest.controls.change = None;
         end_tracking(&mut guest);
         let message = format!(
@@ -299,7 +307,8 @@ impl State {
                 // Something has changed since the check. The controller starts the VM wherever it can.
                 Err(refusal)
                     if self.has_level_4()
-                        && let Some(guest) = self.guest(id).cloned() =>
+                        && let Some(guest) = self.guest(id).cloned()
+                        && guest.controls.parked.is_none() =>
                 {
                     self.put_guest(
                         context,

@@ -224,6 +224,13 @@ impl State {
     }
 
     fn check_roll(&self, options: &RollOptions, batches: &[Vec<NodeId>]) -> Result<(), Refusal> {
+        super::parking::check_grace(options.stop_blocked_s)?;
+        if options.is_upgrade && options.stop_blocked_s.is_some() {
+            return Err(Refusal::invalid(
+                "upgrade",
+                "cannot stop VMs, because it drains no node",
+            ));
+        }
         if options.timeout_s == 0 {
             return Err(Refusal::invalid("timeout", "must be at least 1 s"));
         }

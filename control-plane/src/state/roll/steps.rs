@@ -170,6 +170,7 @@ impl State {
                 use_reserve: true,
                 stopped_vms: false,
                 move_replicas: false,
+                stop_blocked_s: None,
             }),
             // A second restore would forget the VMs that are on their way back.
             RollStep::Restoring if !is_open => Some(NodeCommand::Uncordon { node, plan }),

@@ -41,6 +41,7 @@ fn scheduled(mut cluster: Cluster, minutes: &[u16], weekdays: u8) -> Cluster {
             id: NEAR,
             name: "near".into(),
             access,
+            expected: None,
         },
         BackupCommand::PutSchedule {
             id: SCHEDULE,

@@ -41,6 +41,7 @@ fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         },
     )
 }

@@ -35,6 +35,7 @@ impl Cluster {
             id,
             name: "offsite".into(),
             access,
+            expected: None,
         }))
         .unwrap();
         id
@@ -492,4 +493,22 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         (is_erasing, cluster.state().guest(TEST_VM)),
         ([true, false, false], None)
     );
+}
+
+#[test]
+fn new_credentials_do_not_recreate_a_deleted_target() {
+    let mut cluster = Cluster::new(1);
+    let id = cluster.create_target();
+    let target: godwit_proto::cluster::BackupTarget = cluster.state().object(id).cloned().unwrap();
+    let put = Command::Backup(BackupCommand::PutTarget {
+        id,
+        name: target.meta.name,
+        access: Box::new(target.access),
+        expected: Some(target.meta.revision),
+    });
+    cluster.clone().apply(put.clone()).unwrap();
+    cluster
+        .apply(Command::Backup(BackupCommand::DeleteTarget(id)))
+        .unwrap();
+    assert!(matches!(cluster.apply(put), Err(Refusal::NotFound { .. })));
 }

@@ -133,6 +133,7 @@ fn a_drain_waits_until_a_stopped_vm_has_migrated_or_is_deleted() {
             use_reserve: false,
             stopped_vms,
             move_replicas: false,
+            stop_blocked_s: None,
         };
         apply(&mut world, Command::Node(drain)).unwrap();
         assert_eq!(is_done(&world), !stopped_vms);
@@ -185,6 +186,7 @@ fn a_stopped_vm_waits_for_the_running_ones() {
         use_reserve: false,
         stopped_vms: true,
         move_replicas: false,
+        stop_blocked_s: None,
     };
     apply(&mut world, Command::Node(drain)).unwrap();
     let state = &world.workload.state;

@@ -185,6 +185,7 @@ impl Commands {
                 use_reserve: false,
                 stopped_vms: false,
                 move_replicas: false,
+                stop_blocked_s: None,
             },
             _ => NodeCommand::Remove {
                 node,

@@ -176,6 +176,7 @@ impl Cluster {
             use_reserve: false,
             stopped_vms: true,
             move_replicas,
+            stop_blocked_s: None,
         }))
     }
 

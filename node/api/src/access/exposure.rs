@@ -1,7 +1,7 @@
 //! Keeps a request from taking the last security group from a VM by accident (FWL-09).
 
 use godwit_control_plane::feature_level::list;
-use godwit_proto::cluster::{BackupCommand, Command, Guest};
+use godwit_proto::cluster::{BackupCommand, Command, Guest, GuestCommand, SecurityGroupCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 
@@ -47,7 +47,7 @@ impl Scoped<'_> {
             .iter()
             .filter(|(vm, is_last)| *is_last && has_nic(vm));
         let opened: Vec<&str> = opened.map(|(vm, _)| vm.meta.name.as_str()).collect();
-        if !opened.is_empty() && !self.access.allows_open {
+        if !opened.is_empty() && self.access.allows_open == Some(false) {
             let text = format!(
                 "these VMs would lose their last security group, and accept all traffic: {}",
                 list(&opened)
@@ -58,6 +58,24 @@ impl Scoped<'_> {
         }
         lock(&self.access.notices).ungrouped = leaving.iter().map(|(vm, _)| vm.id).collect();
         Ok(())
+    }
+
+    /// The command that follows `command` if the caller has stated that its VMs are meant to be open (FWL-12).
+    pub(crate) fn confirmation_of(&self, command: &Command) -> Option<Command> {
+        if self.access.allows_open != Some(true) {
+            return None;
+        }
+        let mut vms = self.opened_by(command);
+        if let Command::Guest(GuestCommand::SetPolicy { guest, .. }) = command
+            && self
+                .guest(*guest)
+                .is_some_and(|vm| self.is_open_unconfirmed(vm))
+        {
+            vms.push(*guest);
+        }
+        (!vms.is_empty()).then_some(Command::SecurityGroup(SecurityGroupCommand::ConfirmOpen(
+            vms,
+        )))
     }
 
     /// The warnings of a request that has made its changes.

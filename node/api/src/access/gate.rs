@@ -102,7 +102,7 @@ pub(crate) async fn admit(
     access.allows_open = request
         .headers()
         .get(ALLOW_OPEN)
-        .is_none_or(|value| value == "true");
+        .map(|value| value == "true");
     let named = request
         .headers()
         .get(PROJECT)

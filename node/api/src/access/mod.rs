@@ -70,7 +70,7 @@ pub(super) struct Access {
     /// The project in which the request creates a copy.
     receiving_project: Mutex<Option<String>>,
     /// See [`godwit_proto::api::ALLOW_OPEN`].
-    allows_open: bool,
+    allows_open: Option<bool>,
     notices: Mutex<exposure::Notices>,
 }
 
@@ -87,7 +87,7 @@ impl Access {
             saw_quorum: Mutex::new(Instant::now()),
             record: Mutex::default(),
             receiving_project: Mutex::default(),
-            allows_open: false,
+            allows_open: Some(false),
             notices: Mutex::default(),
         }
     }

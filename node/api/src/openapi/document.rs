@@ -19,7 +19,7 @@ a path, or `NAME` in the project `default`. The header `Godwit-Project` confines
 without a project are then looked up.
 
 A request that takes the last security group from a VM gets a warning. With the header `Godwit-Allow-Open: false`, it is \
-rejected with status 409 if the VM has a NIC.
+rejected with status 409 if the VM has a NIC. Unless the header is `true`, such a VM is then listed as a problem.
 
 VMs are called `guest` in paths and schemas. Path parameters such as `{guest}` accept a name or an ID. Fields omitted \
 from a `PUT` or `PATCH` request are unchanged. A `revision` in a request is the object revision that the client last \

@@ -188,6 +188,7 @@ async fn create_target(
             id,
             name: name.clone(),
             access: access.clone(),
+            expected: None,
         })))
     };
     let applied = api.commit(&asked, 0, put).await?;
@@ -241,9 +242,10 @@ async fn set_credentials(
         ..target.access.clone()
     };
     let put = |state: &Scoped<'_>| {
-        if with_secret(state.resolve::<BackupTarget>(&name)?) != with_secret(&target) {
+        let current = state.resolve::<BackupTarget>(&name)?;
+        if current.id != target.id || with_secret(current) != with_secret(&target) {
             return Err(
-                CodedError::new(Busy, "the target's location was changed meanwhile")
+                CodedError::new(Busy, "the target was moved or replaced meanwhile")
                     .with_fix("try again"),
             );
         }
@@ -251,6 +253,8 @@ async fn set_credentials(
             id: target.id,
             name: target.meta.name.clone(),
             access: Box::new(with_secret(&target)),
+            // Otherwise the command would recreate a target that is deleted first.
+            expected: state.has_level_4().then_some(current.meta.revision),
         })))
     };
     let applied = api.commit(&asked, 0, put).await?;

@@ -121,6 +121,9 @@ pub(in super::super) async fn begin(
             );
             return Err(error.with_fix("review the new plan"));
         }
+        if request.stop_blocked_seconds.is_some() && state.drain_of(node).is_some() {
+            state.access.warn(format!("node {name} was already being drained; that drain now shuts down blocked VMs, and keeps its other options"));
+        }
         let stopped_vms =
             (request.stopped_vms || request.move_replicas) && state.supports_offline_migration();
         let moves = planned
@@ -148,6 +151,7 @@ pub(in super::super) async fn begin(
             use_reserve: query.force,
             stopped_vms,
             move_replicas: request.move_replicas,
+            stop_blocked_s: request.stop_blocked_seconds,
         };
         Ok(Decision::again(Command::Node(drain)))
     };

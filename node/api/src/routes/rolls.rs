@@ -179,6 +179,7 @@ fn options(request: &StartRoll) -> RollOptions {
         timeout_s: request.timeout_seconds,
         settle_s: request.settle_seconds,
         force: request.force,
+        stop_blocked_s: request.stop_blocked_seconds,
     }
 }
 

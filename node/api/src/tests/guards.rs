@@ -57,6 +57,15 @@ async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
             };
             let done = member.with_body(method, path, body, None).await.ok();
             assert_eq!(done["warnings"].to_string().contains("red/db"), !has_other);
+            let has = async |path, text| member.get(path).await.ok().to_string().contains(text);
+            assert_eq!(
+                has("/v1/events", "red/db has lost its last").await,
+                !has_other
+            );
+            assert_eq!(has("/v1/problems", "vm-open").await, header.is_none());
+            let confirming = member.with_header(ALLOW_OPEN, "true");
+            confirming.put("/v1/guests/db/policy", json!({})).await.ok();
+            assert!(!has("/v1/problems", "vm-open").await);
         }
     }
 }

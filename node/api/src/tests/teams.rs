@@ -40,6 +40,7 @@ impl World {
                 repository: "1".into(),
                 secret_digest: [0; 32],
             }),
+            expected: None,
         };
         world.fake.apply(Command::Backup(target)).unwrap();
         for (number, prefix) in (1..).zip(["red/", "blue/hidden-", "hidden-"]) {

@@ -238,6 +238,7 @@ async fn operations_are_shown() {
         use_reserve: false,
         stopped_vms: false,
         move_replicas: false,
+        stop_blocked_s: None,
     };
     world.fake.apply(Command::Node(drain)).unwrap();
     let page = world.get("/v1/operations").await.ok();

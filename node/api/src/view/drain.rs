@@ -14,7 +14,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
 use super::super::cluster::ClusterStatus;
-use super::super::drain_warnings::{moves_vote, volume_warnings, warnings};
+use super::super::drain_warnings::{blocked_warnings, moves_vote, volume_warnings, warnings};
 use super::super::forecast::{PastMoves, together};
 use super::{named_guest, named_node, named_volume};
 
@@ -81,6 +81,7 @@ pub(in super::super) fn drain_plan(
         stopped_guests: state.stopped_on(node).len() as u64,
         warnings: [
             warnings(state, status, node),
+            blocked_warnings(state, node, &planned.blocked),
             volume_warnings(state, node, &planned.volumes),
         ]
         .concat(),

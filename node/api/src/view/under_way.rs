@@ -132,5 +132,6 @@ pub(in super::super) fn operation(state: &State, operation: &Operation) -> api::
         replicas_left: (operation.move_replicas && !operation.state.is_finished())
             .then(|| state.volumes_on(node).count() as u64),
         volume_blockers: super::drain::volume_blockers(state, &operation.volume_blockers),
+        stop_blocked_seconds: state.stop_blocked_s(operation),
     }
 }

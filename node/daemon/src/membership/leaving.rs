@@ -124,6 +124,7 @@ impl Leaving {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         };
         self.log
             .propose_as_node(Command::Node(drain))

@@ -97,6 +97,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
         Command::Guest(GuestCommand::Control { control, .. }) => match &**control {
             GuestControl::Report(report) => itself(report.node, "report"),
+            GuestControl::Park(_) => leader("stop a VM for a drain"),
             GuestControl::Progress(node, _) | GuestControl::UseVolume(node, ..) => {
                 itself(*node, "report")
             }

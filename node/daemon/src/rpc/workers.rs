@@ -257,7 +257,12 @@ impl Worker<'_> {
             }
             NodeCommand::Uncordon { node, plan: None } => *node == self.id && is_shut_down,
             // A later restore brings the VMs of the plan to the worker.
-            NodeCommand::Drain { node, plan, .. } => {
+            NodeCommand::Drain {
+                node,
+                plan,
+                stop_blocked_s: None,
+                ..
+            } => {
                 *node == self.id
                     && plan
                         .iter()

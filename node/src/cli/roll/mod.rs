@@ -62,6 +62,11 @@ pub(super) struct Roll {
     /// Proceed even if failover capacity (N+1) is lacking; quorum and replicas are still checked
     #[arg(long)]
     force: bool,
+    /// Shut down the VMs that cannot migrate, and force them off after SECONDS (default 120). They keep their disks, and start
+    /// again when their node is uncordoned or restored
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "120")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=86_400), conflicts_with_all = ["abort"])]
+    stop_blocked: Option<u32>,
     /// Show the plan without changing anything
     #[arg(long, visible_alias = "dry-run")]
     plan: bool,
@@ -157,6 +162,11 @@ impl Roll {
     fn roll(&self, session: &Session, driver: u32) -> Result<(), CodedError> {
         let commands = &Commands::new(&self.run, self.reboots)?;
         let unfinished = Unfinished::fetch(session)?;
+        if self.stop_blocked.is_some() && unfinished.uses_labels {
+            let text = "--stop-blocked requires a roll that starts at feature level 4";
+            return Err(CodedError::new(ErrorCode::FeatureLevel, text)
+                .with_fix("upgrade all nodes, or stop those VMs yourself"));
+        }
         if self.resume && !self.plan && !unfinished.uses_labels && acknowledge_latest(session)? {
             return session.done(
                 &json!({ "batches": [] }),
@@ -171,6 +181,7 @@ impl Roll {
             self.by,
             commands,
             self.force,
+            self.stop_blocked.is_some(),
         )?;
         if self.plan {
             return session.done(&plan, &plan.to_string());
@@ -238,6 +249,7 @@ impl Roll {
             timeout_seconds: self.timeout,
             settle_seconds: self.settle,
             force: self.force,
+            stop_blocked_seconds: self.stop_blocked,
         }
     }
 

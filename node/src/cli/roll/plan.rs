@@ -29,6 +29,9 @@ pub(super) struct Batch {
     /// Whether a roll that is resumed stopped at these nodes.
     started: bool,
     blockers: Vec<String>,
+    /// The VMs that `--stop-blocked` would shut down.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stops: Vec<Named>,
 }
 
 impl Plan {
@@ -40,6 +43,7 @@ impl Plan {
         unit: Unit,
         commands: &Commands,
         force: bool,
+        stop_blocked: bool,
     ) -> Result<Self, CodedError> {
         let cluster = Snapshot::fetch(client)?;
         let mut batches = Vec::new();
@@ -53,9 +57,11 @@ impl Plan {
                 vms: members.iter().map(|node| node.guests).sum(),
                 started: members.iter().any(|node| started.contains(&node.id)),
                 blockers: Vec::new(),
+                stops: Vec::new(),
             };
             if !batch.started {
-                batch.blockers = blockers(client, &cluster, &batch.nodes, force)?;
+                let stops = stop_blocked.then_some(&mut batch.stops);
+                batch.blockers = blockers(client, &cluster, &batch.nodes, force, stops)?;
             }
             batches.push(batch);
         }
@@ -76,12 +82,13 @@ impl Plan {
     }
 }
 
-/// Why `batch` cannot be drained and stopped now.
+/// Why `batch` cannot be drained and stopped now. The VMs that cannot migrate go into `stops` instead, if that is given.
 pub(super) fn blockers(
     client: &Client,
     cluster: &Snapshot,
     batch: &[Named],
     force: bool,
+    mut stops: Option<&mut Vec<Named>>,
 ) -> Result<Vec<String>, CodedError> {
     let mut reasons = cluster.safety.against_draining(&ids(batch)?);
     let lacking = cluster
@@ -96,8 +103,15 @@ pub(super) fn blockers(
         let running = client.list::<Guest>().on_node(Some(&node.id)).wait()?.items;
         for blocked in drain.blocked {
             if running.iter().any(|vm| vm.id == blocked.guest.id) {
+                if let Some(stops) = &mut stops {
+                    stops.push(blocked.guest);
+                    continue;
+                }
                 let error = CodedError::from(blocked.failure);
-                reasons.push(format!("{} cannot migrate: {error}", blocked.guest.name));
+                reasons.push(format!(
+                    "{} cannot migrate: {error}; --stop-blocked shuts it down",
+                    blocked.guest.name
+                ));
             }
         }
         let rejected = drain.refused.filter(|_| !force);
@@ -142,7 +156,8 @@ impl fmt::Display for Plan {
         for (number, batch) in (1..).zip(&self.batches) {
             let status = match &batch.blockers[..] {
                 [] if batch.started => "started".into(),
-                [] => "ready".into(),
+                [] if batch.stops.is_empty() => "ready".into(),
+                [] => format!("ready; shuts down {}", names(&batch.stops, ", ")),
                 blockers => format!("blocked: {}", blockers.join("; ")),
             };
             let nodes = names(&batch.nodes, ", ");

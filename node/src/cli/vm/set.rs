@@ -81,7 +81,7 @@ impl Set {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let changes_labels =
             !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
-        let changes_policy = self.failover.is_some() || changes_labels;
+        let changes_policy = self.failover.is_some() || changes_labels || self.open.allow_open;
         let changes_hardware = self.changes_size()
             || self.cancel_pending
             || !self.hardware.request().is_empty()

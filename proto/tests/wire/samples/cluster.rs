@@ -34,6 +34,7 @@ mod migration_resize;
 mod notify;
 mod operation_records;
 mod origins;
+mod parking;
 mod pool_options;
 mod rebalancing;
 mod replicas;
@@ -67,6 +68,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(backups::template_and_boot_test_records());
     samples.extend(controls::records());
     samples.extend(typed_fields::records());
+    samples.extend(parking::records());
     samples.extend(growth::records());
     samples.extend(pool_options::records());
     samples.extend(rebalancing::records());
@@ -316,6 +318,7 @@ fn operation(state: OperationState) -> Operation {
         kind: OperationKind::Drain { node: NODE },
         state,
         blockers: vec![blocker()],
+        stop_blocked_s: None,
     }
 }
 

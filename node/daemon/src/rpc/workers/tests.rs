@@ -77,6 +77,7 @@ fn a_worker_proposes_nothing_about_other_nodes_or_their_vms() {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         })
     };
     let remove = |node, force| Command::Node(NodeCommand::Remove { node, force });

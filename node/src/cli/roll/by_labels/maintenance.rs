@@ -43,7 +43,7 @@ impl Maintenance<'_> {
         {
             self.wait(&format!("{} cannot be drained", names(batch, ", ")), || {
                 let cluster = Snapshot::fetch(self.client())?;
-                plan::blockers(self.client(), &cluster, batch, self.force)
+                plan::blockers(self.client(), &cluster, batch, self.force, None)
             })?;
         }
         self.drain(&unmaintained)?;

@@ -58,6 +58,7 @@ pub(super) fn records() -> Vec<Sample> {
                 use_reserve: false,
                 stopped_vms: true,
                 move_replicas: false,
+                stop_blocked_s: None,
             },
         ),
         record(
@@ -77,6 +78,7 @@ pub(super) fn records() -> Vec<Sample> {
                 use_reserve: false,
                 stopped_vms: true,
                 move_replicas: true,
+                stop_blocked_s: None,
             },
         ),
         record(
@@ -386,6 +388,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 use_reserve,
                 stopped_vms: false,
                 move_replicas: false,
+                stop_blocked_s: None,
             }),
         ),
         (

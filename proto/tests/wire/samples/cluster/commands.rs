@@ -81,6 +81,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
             use_reserve: false,
             stopped_vms: false,
             move_replicas: false,
+            stop_blocked_s: None,
         },
         NodeCommand::Remove {
             node: NODE,

@@ -53,6 +53,8 @@ fn changing(status: ChangeStatus) -> Guest {
         template: with_hardware(),
         controls: GuestControls {
             awaits_failover: false,
+            parked: None,
+            has_lost_groups: false,
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,
             is_protected: true,
@@ -102,6 +104,7 @@ fn controls() -> Vec<GuestControl> {
         }),
         GuestControl::Progress(NODE, Epoch::new(8)),
         GuestControl::UseVolume(NODE, Epoch::new(8), VOLUME),
+        GuestControl::Park(NODE),
     ]
 }
 
@@ -117,5 +120,6 @@ fn name(control: &GuestControl) -> &'static str {
         GuestControl::Report(_) => "report",
         GuestControl::Progress(..) => "progress",
         GuestControl::UseVolume(..) => "use-volume",
+        GuestControl::Park(_) => "park",
     }
 }

@@ -76,7 +76,7 @@ pub(super) fn records() -> Vec<Sample> {
     commands.chain([record("roll", roll())]).collect()
 }
 
-fn roll() -> Roll {
+pub(super) fn roll() -> Roll {
     use RollStep::*;
     let steps = [
         Pending,
@@ -129,6 +129,7 @@ fn options() -> RollOptions {
         timeout_s: 1800,
         settle_s: 10,
         force: true,
+        stop_blocked_s: None,
     }
 }
 
