@@ -312,6 +312,10 @@ impl Medium for LockedFiles {
         if files.is_in_place && extents::may_share_first_block(self.metadata()) {
             files.has_moved_record.store(true, Ordering::Release);
         }
+        // No sync follows, and a crash of all nodes that loses this record can cost a full copy.
+        if record.is_complete() {
+            self.start_record();
+        }
         Ok(())
     }
 

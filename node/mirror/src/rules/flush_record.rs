@@ -1,7 +1,7 @@
 //! What a replica stores about the latest flushes of its volume (REP-19).
 
 const GAPS: usize = 4;
-const NUMBERS: usize = 5 + 4 * GAPS;
+const NUMBERS: usize = 5 + 6 * GAPS;
 
 /// A place in the history of a volume. The default means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +18,8 @@ struct Gap {
     term: u64,
     /// [`FlushRecord::connection`] at `after`.
     connection: u64,
+    /// The last flush whose data the content is known to have. A record can be durable before its data.
+    certain: FlushPoint,
 }
 
 impl Gap {
@@ -55,14 +57,48 @@ impl FlushRecord {
             return;
         }
         let same = self.gaps.pop_if(|last| last.after == after);
-        let connection = same.map_or(connection, |gap| gap.connection);
+        let (connection, certain) =
+            same.map_or((connection, after), |gap| (gap.connection, gap.certain));
         // The first gaps are those for which a replica is awaited.
         self.gaps.truncate(GAPS - 1);
         self.gaps.push(Gap {
             after,
             term,
             connection,
+            certain,
         });
+    }
+
+    /// Records that the current term follows a crash, or a restore from the middle of a flush, which looks the same.
+    pub(super) fn note_crash(&mut self) {
+        // A server that has outlived its connection has all data that preceded its record.
+        if let Some(gap) = self.gaps.last_mut().filter(|gap| gap.connection % 2 == 0) {
+            gap.certain = gap.certain.min(self.completed);
+        }
+    }
+
+    /// Whether both have started a flush, of which this content may have only the record.
+    pub(super) fn may_lack_data_of(&self, other: &Self) -> bool {
+        let was_compared = |gap: &Gap| other.gaps.iter().any(|theirs| theirs.term == gap.term);
+        self.gaps.iter().any(|gap| {
+            gap.certain < other.started.min(gap.after)
+                && other.started.changes > 0
+                && other.started.term < gap.term
+                && !was_compared(gap)
+        })
+    }
+
+    /// Whether the content of this replica, which may have crashed, has every flush that can have completed on `other`.
+    pub(super) fn supersedes(&self, other: &Self) -> bool {
+        let mut next = self.clone();
+        next.begin_term(u64::MAX);
+        next.note_crash();
+        !next.may_lack_flush_of(other) && !next.may_lack_data_of(other)
+    }
+
+    /// Whether no flush is in progress.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.completed == self.started
     }
 
     /// Whether the content lacks a flush that has completed according to `other`. No crash causes that.
@@ -83,7 +119,7 @@ impl FlushRecord {
 
     /// Whether this has started a later flush, or has finished the one that `other` has only started.
     pub(super) fn is_ahead_of(&self, other: &Self) -> bool {
-        let progress = |record: &Self| (record.started, record.completed == record.started);
+        let progress = |record: &Self| (record.started, record.is_complete());
         progress(self) > progress(other)
     }
 
@@ -109,6 +145,7 @@ impl FlushRecord {
         numbers.push(self.connection);
         for gap in &self.gaps {
             numbers.extend([gap.after.term, gap.after.changes, gap.term, gap.connection]);
+            numbers.extend([gap.certain.term, gap.certain.changes]);
         }
         numbers.resize(NUMBERS, 0);
         let mut bytes: Vec<_> = numbers.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -124,10 +161,11 @@ impl FlushRecord {
             term: numbers[index],
             changes: numbers[index + 1],
         };
-        let gaps = (5..NUMBERS).step_by(4).map(|index| Gap {
+        let gaps = (5..NUMBERS).step_by(6).map(|index| Gap {
             after: point(index),
             term: numbers[index + 2],
             connection: numbers[index + 3],
+            certain: point(index + 4),
         });
         let record = Self {
             started: point(0),

@@ -88,6 +88,8 @@ pub(super) struct Peer {
     pub(super) unreported_bytes: u64,
     /// Whether a read is waiting for its response.
     pub(super) is_reading: bool,
+    /// Whether it has equaled the primary before the guest started.
+    pub(super) was_compared: bool,
     /// Whether its server has format version 3.
     pub(super) is_legacy: bool,
     /// What to report if its last resync was stopped, to keep data that only it has.
@@ -133,6 +135,7 @@ impl Peer {
             conflict_bytes: 0,
             unreported_bytes: 0,
             is_reading: false,
+            was_compared: false,
             is_legacy: false,
             divergence: None,
             is_proposed: false,

@@ -51,7 +51,7 @@ impl World {
         self.digest_check()
     }
 
-    fn primary(&self) -> ReplicaId {
+    pub(super) fn primary(&self) -> ReplicaId {
         committed(&self.log).writer.replica
     }
 
@@ -80,7 +80,7 @@ impl World {
     }
 
     /// A VM that has written to `count` replicas, which have passed a scrub.
-    fn with_replicas(seed: u64, count: u8) -> Self {
+    pub(super) fn with_replicas(seed: u64, count: u8) -> Self {
         let mut world = Self::new(seed, false);
         world.change(ReplicaChange::SetWanted(count));
         world.write_for(3000);
@@ -282,7 +282,7 @@ fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
 }
 
 /// Loses the primary's node until the VM runs on the other replica, and returns the old primary once it has been checked.
-fn fail_over(world: &mut World) -> Option<VolumeReplica> {
+pub(super) fn fail_over(world: &mut World) -> Option<VolumeReplica> {
     let old = world.primary();
     let node = world.disks[&old].0;
     world.cut_power(node);

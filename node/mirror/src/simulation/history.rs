@@ -10,6 +10,7 @@ use super::disk::{Content, SIZE};
 /// The epoch in which a guest booted, and the number of its writes since.
 pub(super) type Point = (Epoch, u64);
 
+#[derive(Clone)]
 pub(super) struct History {
     /// The disk as a guest saw it, from the last acknowledged flush on.
     contents: BTreeMap<Point, Content>,
@@ -42,6 +43,10 @@ impl History {
             self.checked.clear();
             self.check_boots();
         }
+    }
+
+    pub(super) fn has_flushed_writes(&self, content: &Content) -> bool {
+        lost_byte(&self.contents.values(), content).is_none()
     }
 
     /// Checks that each byte of an in-sync replica has its flushed value or a later one.

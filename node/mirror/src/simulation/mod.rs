@@ -10,6 +10,7 @@ mod damage;
 mod disk;
 mod guest;
 mod history;
+mod images;
 mod load;
 mod network;
 mod process;

@@ -92,7 +92,11 @@ impl<M: Medium> Job<M> {
     /// Runs the job.
     pub fn run(self) -> Finished<M> {
         let result = match &self.task {
-            Task::Sync { .. } => self.primary.sync().map(|()| Outcome::Synced),
+            Task::Sync { .. } => self
+                .primary
+                .write_out_record(false)
+                .and_then(|()| self.primary.sync())
+                .map(|()| Outcome::Synced),
             Task::Compare {
                 span, seed, limit, ..
             } => span
@@ -221,6 +225,7 @@ impl<M: Medium> Writer<M> {
                     (&mut self.background.clearing, task)
                 {
                     clearing.is_primary_synced |= *ticket >= clearing.ticket;
+                    self.flushes.own_synced = *ticket;
                 }
             }
         }
@@ -419,6 +424,7 @@ impl<M: Medium> Writer<M> {
                 || !self.primary.marks().is_subset(&keep)
             {
                 let ticket = self.send_flush();
+                self.await_flush(ticket);
                 self.background.clearing = Some(Clearing {
                     ticket,
                     keep,

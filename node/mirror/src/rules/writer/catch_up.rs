@@ -1,7 +1,7 @@
 //! Before a guest uses the primary, copies to it from an in-sync replica that has started a later flush (REP-19).
 //!
 //! After an ordinary crash either content would do. But a primary that has gone back in time by less than two generations looks
-//! the same, and only the other replica has all flushed writes then.
+//! the same, and only the other replica has all flushed writes then. If either of them may have gone back, they are only compared.
 
 use std::io;
 use std::ops::Range;
@@ -25,6 +25,8 @@ pub(super) struct CatchUp {
     wanted: Vec<Range<u64>>,
     data: Option<Bytes>,
     is_pool_full: bool,
+    /// If not, each replica may have data of a completed flush that the other lacks.
+    may_overwrite: bool,
 }
 
 impl CatchUp {
@@ -51,8 +53,13 @@ impl CatchUp {
 
 impl<M: Medium> Writer<M> {
     /// Declares that no guest reads the primary before [`Writer::begin_use`].
-    pub const fn allow_catch_up(&mut self) {
+    pub fn allow_catch_up(&mut self) {
         self.is_in_use = false;
+        if self.seal == 0 {
+            let mut record = self.primary.record().clone();
+            record.note_crash();
+            self.primary.set_record(record);
+        }
     }
 
     /// Whether every in-sync replica that responds has been checked for a later flush.
@@ -92,7 +99,7 @@ impl<M: Medium> Writer<M> {
     /// A dispute is left to the user, and a successor relies on the content that it has.
     pub(super) fn should_catch_up(&self, index: usize, record: &FlushRecord) -> bool {
         !self.is_in_use
-            && record.is_ahead_of(self.primary.record())
+            && (record.is_ahead_of(self.primary.record()) || self.may_lack_data_of(index, record))
             && self.peers[index].logged.is_in_sync()
             && !self.view.has_dispute()
             && !self.view.is_handover_open
@@ -114,6 +121,7 @@ impl<M: Medium> Writer<M> {
         self.peers[index].send(Request::Size(size));
         self.catch_up = Some(CatchUp {
             source,
+            may_overwrite: !self.can_retain() || record.supersedes(self.primary.record()),
             record,
             pass: Pass::new(regions, size),
             wanted: Vec::new(),
@@ -132,7 +140,7 @@ impl<M: Medium> Writer<M> {
                 self.fail_peer(index, "it does not respond", now);
                 return true;
             }
-            let result = self.copy_chunk(index, &mut catch_up);
+            let result = self.copy_chunk(index, &mut catch_up, now);
             catch_up.is_pool_full = result.is_err();
             result.unwrap_or_else(|error| {
                 self.write_failed(&error, now);
@@ -151,8 +159,13 @@ impl<M: Medium> Writer<M> {
         }
     }
 
-    /// Returns whether the copy is complete.
-    fn copy_chunk(&mut self, index: usize, catch_up: &mut CatchUp) -> io::Result<bool> {
+    /// Returns whether the copy has ended.
+    fn copy_chunk(
+        &mut self,
+        index: usize,
+        catch_up: &mut CatchUp,
+        now: Duration,
+    ) -> io::Result<bool> {
         if let (Some(data), Some(all)) = (&catch_up.data, catch_up.requested()) {
             self.seal = 0;
             for range in &catch_up.wanted {
@@ -165,6 +178,10 @@ impl<M: Medium> Writer<M> {
         let (peer, seed) = (&mut self.peers[index], self.seed);
         if let Some(span) = catch_up.pass.ready().filter(|_| catch_up.wanted.is_empty()) {
             let found = span.compare(self.primary.medium(), seed, u64::MAX)?;
+            if !catch_up.may_overwrite && !found.repairs.is_empty() {
+                self.retain_unconfirmed(index, now);
+                return Ok(true);
+            }
             catch_up.pass.advance(found.read.end);
             catch_up.wanted = found.repairs.iter().map(Change::range).collect();
             if let Some(range) = catch_up.requested() {
@@ -177,7 +194,10 @@ impl<M: Medium> Writer<M> {
         let is_complete = catch_up.pass.is_finished() && catch_up.wanted.is_empty();
         if is_complete {
             self.primary.medium().sync()?;
-            self.continue_from(catch_up.record.clone());
+            self.peers[index].was_compared = true;
+            if catch_up.may_overwrite || catch_up.record.is_ahead_of(self.primary.record()) {
+                self.continue_from(catch_up.record.clone());
+            }
         }
         Ok(is_complete)
     }

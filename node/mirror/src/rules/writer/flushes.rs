@@ -12,7 +12,9 @@ use crate::rules::flush_record::{FlushPoint, FlushRecord};
 pub(super) struct Flushes {
     /// The number of mirrored changes in this term.
     pub(super) changes: u64,
-    /// The guest's unfinished flushes, by ticket. Each follows a change, and the disk's queues limit them.
+    /// The highest ticket of the writer's own flushes that the primary has finished.
+    pub(super) own_synced: u64,
+    /// The unfinished flushes, by ticket. Each follows a change, and the disk's queues limit them.
     pending: VecDeque<(u64, FlushPoint)>,
 }
 
@@ -22,11 +24,16 @@ impl<M: Medium> Writer<M> {
     pub fn flush(&mut self) -> u64 {
         let predicted = self.prediction.note_flush();
         let ticket = predicted.unwrap_or_else(|| self.send_flush());
+        self.await_flush(ticket);
+        ticket
+    }
+
+    /// Makes the record show when this flush has completed.
+    pub(super) fn await_flush(&mut self, ticket: u64) {
         let (point, pending) = (self.primary.record().started, &mut self.flushes.pending);
         if pending.back().is_none_or(|(_, last)| *last != point) {
             pending.push_back((ticket, point));
         }
-        ticket
     }
 
     /// The primary's storage.
@@ -70,21 +77,18 @@ impl<M: Medium> Writer<M> {
         now: Duration,
     ) -> bool {
         let (own, logged) = (self.primary.record().clone(), &self.peers[index].logged);
-        let (id, is_new) = (logged.id, logged.sync == SyncState::New);
+        let is_new = logged.sync == SyncState::New;
         if !is_new && own.lacks_flush_of(found) {
             let reason =
                 "it has flushed writes that the primary has lost, and the VM started without them";
             self.keep_peer(index, reason, now);
             return false;
         }
-        // The log has generations from feature level 4 on. Below it, no replica can be retained.
-        if !is_new && self.view.generation.lineage != 0 && own.may_lack_flush_of(found) {
-            self.fail_peer(
-                index,
-                "it has an unconfirmed flush that the primary lacks",
-                now,
-            );
-            self.peers[index].divergence = Some(WriterReport::UnconfirmedFlush(id));
+        if !is_new
+            && (self.can_retain() && own.may_lack_flush_of(found)
+                || self.may_lack_data_of(index, found))
+        {
+            self.retain_unconfirmed(index, now);
             return false;
         }
         let Some(record) = own.reconnected(found) else {
@@ -100,6 +104,27 @@ impl<M: Medium> Writer<M> {
         self.peers[index].stage == Stage::Opening
     }
 
+    /// The log has generations from feature level 4 on. Below it, no replica can be retained.
+    pub(super) const fn can_retain(&self) -> bool {
+        self.view.generation.lineage != 0
+    }
+
+    pub(super) fn may_lack_data_of(&self, index: usize, found: &FlushRecord) -> bool {
+        self.can_retain()
+            && !self.peers[index].was_compared
+            && self.primary.record().may_lack_data_of(found)
+    }
+
+    pub(super) fn retain_unconfirmed(&mut self, index: usize, now: Duration) {
+        self.fail_peer(
+            index,
+            "it has an unconfirmed flush that the primary may lack",
+            now,
+        );
+        let peer = &mut self.peers[index];
+        peer.divergence = Some(WriterReport::UnconfirmedFlush(peer.logged.id));
+    }
+
     /// Stores the record on all replicas, if it has changed.
     pub(super) fn update_record(&mut self, starts_flush: bool) {
         let mut record = self.primary.record().clone();
@@ -109,7 +134,8 @@ impl<M: Medium> Writer<M> {
                 changes: self.flushes.changes,
             };
         }
-        let (done, pending) = (self.flushed().min(self.synced), &mut self.flushes.pending);
+        let synced = self.synced.max(self.flushes.own_synced);
+        let (done, pending) = (self.flushed().min(synced), &mut self.flushes.pending);
         while let Some((_, point)) = pending.pop_front_if(|(ticket, _)| *ticket <= done) {
             record.completed = point;
         }

@@ -359,6 +359,7 @@ impl<M: Medium> Writer<M> {
                     marks
                 };
                 let own_size = self.primary.size();
+                peer.was_compared |= regions == Regions::default();
                 if regions != Regions::default() && self.should_catch_up(index, &flushes) {
                     self.begin_catch_up(index, flushes, regions, size.min(own_size), now);
                     return Some(());
