@@ -258,7 +258,10 @@ pub fn nodes(
     taken: &BTreeSet<u16>,
 ) -> BTreeMap<NodeId, Ipv4Addr> {
     let numbers = range.nodes();
-    let mut taken = taken.clone();
+    let mut is_taken = vec![false; 1 << 16];
+    for number in taken {
+        is_taken[usize::from(*number)] = true;
+    }
     let mut addresses = BTreeMap::new();
     for node in nodes {
         // Ids are random. Begin with a number that depends on nothing else, so that it seldom changes.
@@ -267,10 +270,10 @@ pub fn nodes(
         let from_start = numbers.clone().skip(usize::from(start));
         let free = from_start
             .chain(numbers.clone())
-            .find(|number| taken.insert(*number));
-        if let Some(number) = free {
-            addresses.insert(node, range.host(u32::from(number)));
-        }
+            .find(|number| !std::mem::replace(&mut is_taken[usize::from(*number)], true));
+        // Each further node would search the whole range in vain.
+        let Some(number) = free else { break };
+        addresses.insert(node, range.host(u32::from(number)));
     }
     addresses
 }

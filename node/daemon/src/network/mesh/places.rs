@@ -26,10 +26,10 @@ pub(crate) struct Neighbours(HashMap<String, bool>);
 impl Neighbours {
     /// This node and those that share its bridge.
     pub(crate) fn here(&mut self, me: NodeId, state: &State) -> BTreeSet<NodeId> {
-        self.0.retain(|address, _| {
-            let mut nodes = state.nodes();
-            nodes.any(|node| node.address == *address)
-        });
+        if self.0.len() > state.nodes().len() {
+            let current: BTreeSet<_> = state.nodes().map(|node| &node.address).collect();
+            self.0.retain(|address, _| current.contains(address));
+        }
         let nodes = state.nodes().filter(|node| {
             let known = self.0.get(&node.address).copied();
             node.id == me

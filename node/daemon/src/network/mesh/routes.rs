@@ -21,6 +21,8 @@ use crate::network::nat_activation::NatActivation;
 const PAUSE: Duration = Duration::from_millis(10);
 /// How often to look if nothing changes: some things are true for a while only.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// With more nodes, a change of one waits for the next periodic look. Each look visits all nodes under the state's lock.
+const MANY_NODES: usize = 100;
 
 /// Tells `mesh` and the host's firewall of every change as long as the daemon runs.
 pub(crate) async fn run(
@@ -83,9 +85,13 @@ struct Seen {
 impl Seen {
     /// Whether guests may be somewhere else than at the last look.
     fn look(&mut self, state: &State, now: Instant) -> bool {
+        let can_wait =
+            |object| matches!(object, ObjectRef::Node(_)) && state.nodes().len() > MANY_NODES;
         // The state remembers a bounded number of changes.
         let has_moved = match state.changes_since(self.revision, usize::MAX) {
-            Watch::Changes { changes, .. } => changes.iter().any(|c| is_about_places(c.object)),
+            Watch::Changes { changes, .. } => changes
+                .iter()
+                .any(|c| is_about_places(c.object) && !can_wait(c.object)),
             Watch::Resync { .. } => true,
         };
         self.revision = state.revision();
