@@ -12,6 +12,7 @@ mod error;
 mod irq;
 mod kick;
 mod power_on;
+pub(crate) mod slots;
 mod tsc;
 mod vcpu;
 mod vcpu_attr;

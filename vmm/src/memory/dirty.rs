@@ -29,6 +29,8 @@ const ARM_CHUNK_PAGES: u64 = 16 * 1024;
 /// How long vCPUs can have the lock after that many pages were protected. Without a break they stand still until all
 /// memory is protected, because the lock is not fair.
 const ARM_BREAK: Duration = Duration::from_micros(50);
+/// How long vCPUs run undisturbed after the log of a large slot was started or stopped, which takes about as long.
+const SLOT_BREAK: Duration = Duration::from_millis(1);
 /// How many times in a row a reset of the rings may reset no page before it counts as failed.
 const MAX_RESETS_IN_VAIN: u32 = 1000;
 
@@ -36,6 +38,8 @@ const MAX_RESETS_IN_VAIN: u32 = 1000;
 pub struct DirtyLog {
     vm: Arc<Vm>,
     ram: Arc<GuestRam>,
+    /// The slots of the vCPUs' log. The devices' log follows the mappings of `ram`, which may be larger.
+    slots: Vec<MemorySlot>,
     rings: Mutex<Rings>,
     suspension: SuspensionSlot,
 }
@@ -61,6 +65,7 @@ impl DirtyLog {
             rings,
         };
         Self {
+            slots: vm.slots(&ram),
             vm,
             ram,
             rings: Mutex::new(rings),
@@ -74,7 +79,7 @@ impl DirtyLog {
         self.ram.untracked_writers().suspend()
     }
 
-    /// Starts logging. The guest may be running.
+    /// Starts logging, one slot at a time. The guest may be running.
     ///
     /// # Errors
     /// [`ProcessorError::Kvm`].
@@ -85,7 +90,7 @@ impl DirtyLog {
                 .take_device_log(slot, || region.get_mmap().bitmap().take());
         }
         self.rings().written.fill(0);
-        self.vm.attach(&self.ram, true)
+        self.vm.attach(&self.ram, true, SLOT_BREAK)
     }
 
     /// Stops logging; the guest runs at full speed again.
@@ -94,7 +99,7 @@ impl DirtyLog {
     /// [`ProcessorError::Kvm`].
     pub fn stop(&self) -> Result<(), ProcessorError> {
         self.suspension.end();
-        self.vm.attach(&self.ram, false)
+        self.vm.attach(&self.ram, false, SLOT_BREAK)
     }
 
     /// Adds every page to `into` that was written since it was last armed.
@@ -112,11 +117,11 @@ impl DirtyLog {
         }
         if self.vm.ring_entries() > 0 {
             let mut rings = self.rings();
-            rings.drain(&self.vm, self.ram.slots())?;
+            rings.drain(&self.vm, &self.slots)?;
             into.union(&rings.drained);
             rings.drained.clear();
         } else {
-            for slot in self.ram.slots() {
+            for slot in &self.slots {
                 into.insert_words(slot.first_page, &self.vm.dirty_bitmap(slot)?);
             }
         }
@@ -149,7 +154,7 @@ impl DirtyLog {
     /// # Errors
     /// [`ProcessorError::Kvm`].
     pub(crate) fn drain_rings(&self) -> Result<(), ProcessorError> {
-        self.rings().drain(&self.vm, self.ram.slots())
+        self.rings().drain(&self.vm, &self.slots)
     }
 
     fn rings(&self) -> std::sync::MutexGuard<'_, Rings> {
@@ -165,7 +170,7 @@ impl DirtyLog {
             return Ok(());
         }
         let mut protected = 0;
-        for slot in self.ram.slots() {
+        for slot in &self.slots {
             arm_slot(&self.vm, slot, pages, &mut protected)?;
         }
         Ok(())

@@ -7,6 +7,8 @@ mod choice;
 mod vcpu;
 mod vm;
 
+use std::time::Duration;
+
 use godwit_proto::cluster::{HostTsc, NodeProcessor};
 
 use crate::config::MAX_VCPUS;
@@ -153,7 +155,7 @@ impl Hypervisor {
                 let vm = Vm::Kvm(vm, kvm.msr_indices()?);
                 // Add memory before the interrupt controllers. They replace in-kernel devices, and adding a memory
                 // slot waits some milliseconds for the kernel to free the old list of these.
-                vm.attach(ram, false)?;
+                vm.attach(ram, false, Duration::ZERO)?;
                 vm.create_irqchip(ram.platform())?;
                 Ok(vm)
             }

@@ -1,6 +1,7 @@
 //! A machine of KVM or of the software processor: memory and its dirty log, interrupt controllers, clock.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use godwit_proto::state::clock::ClockState;
 use godwit_proto::state::irqchip::IrqchipState;
@@ -122,18 +123,34 @@ impl Vm {
         }
     }
 
-    /// Maps `ram` into the guest, or changes whether writes to it are logged.
+    /// The slots in which this machine maps `ram` and logs writes to it.
+    pub(crate) fn slots(&self, ram: &GuestRam) -> Vec<MemorySlot> {
+        match self {
+            Self::Kvm(..) => kvm::slots::split(ram.slots()),
+            Self::Software(_) => ram.slots().to_vec(),
+        }
+    }
+
+    /// Maps `ram` into the guest, or changes whether writes to it are logged. Sleeps for `pause` after each full slot.
     ///
     /// # Errors
     /// [`ProcessorError::Kvm`].
     #[allow(unsafe_code)]
-    pub(crate) fn attach(&self, ram: &GuestRam, log_writes: bool) -> Result<(), ProcessorError> {
-        for slot in ram.slots() {
+    pub(crate) fn attach(
+        &self,
+        ram: &GuestRam,
+        log_writes: bool,
+        pause: Duration,
+    ) -> Result<(), ProcessorError> {
+        for slot in self.slots(ram) {
             match self {
-                // SAFETY: the mapping is owned by `ram`, which the guest keeps until its `Vm` is gone;
+                // SAFETY: the slot is inside a mapping of `ram`, which the guest keeps until its `Vm` is gone;
                 // all access goes through vm-memory's volatile slices, never a reference.
-                Self::Kvm(vm, _) => unsafe { vm.set_memory(slot, log_writes) }?,
+                Self::Kvm(vm, _) => unsafe { vm.set_memory(&slot, log_writes) }?,
                 Self::Software(vm) => vm.set_logging(log_writes),
+            }
+            if slot.len == kvm::slots::MAX_SLOT_BYTES {
+                std::thread::sleep(pause);
             }
         }
         Ok(())

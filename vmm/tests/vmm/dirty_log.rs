@@ -167,3 +167,36 @@ fn a_reset_leaves_no_page_out_of_the_log() {
     log.collect(&mut dirty).unwrap();
     assert_eq!(dirty.count(), ram.bytes() / PAGE);
 }
+
+#[test]
+fn writes_on_both_sides_of_a_slot_boundary_are_logged() {
+    // High RAM starts at 4 GiB, and a slot has 8 GiB.
+    const START: u64 = (12 << 30) - 8 * PAGE;
+    for tracking in [DirtyTracking::Bitmap, DirtyTracking::Ring] {
+        if tracking == DirtyTracking::Ring && !has_rings() {
+            skipped!("this KVM has no dirty ring");
+            continue;
+        }
+        let mut spec = spec(&format!(
+            "every=20 dirty=64K,at:{START},rate:2000,pattern:seq"
+        ));
+        spec.memory.size_bytes = 12 << 30;
+        let mut guest = Running::build_with(&spec, tracking);
+        guest.guest.resume().unwrap();
+        let (ram, log) = (guest.guest.ram().clone(), guest.guest.dirty_log().clone());
+        let high = ram.slots().last().unwrap();
+        let first = high.first_page + (START - high.guest_address) / PAGE;
+        log.start().unwrap();
+        let mut dirty = PageSet::empty(ram.bytes() / PAGE);
+        log.collect(&mut dirty).unwrap();
+        log.arm(&dirty).unwrap();
+        dirty.clear();
+        let is_logged = (0..1000).any(|_| {
+            guest.line("dirty id=0 cpu=");
+            log.collect(&mut dirty).unwrap();
+            (first..first + 16).all(|page| dirty.contains(page))
+        });
+        assert!(is_logged, "{tracking:?}");
+        assert!(dirty.count() < 10_000, "{}", dirty.count());
+    }
+}
