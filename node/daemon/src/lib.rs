@@ -42,6 +42,8 @@ use godwit_raft::{InitializeError, Limits, Member, Replica, ReplicaConfig, Timin
 use godwit_storage::Storage;
 use tokio::task::JoinSet;
 
+pub use self::consensus::{backoff::Backoff, leader_client::LeaderClient};
+
 use self::audit::AuditLog;
 use self::config::{DataDir, NodeConfig};
 use self::consensus::broken_store;

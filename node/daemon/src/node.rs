@@ -118,7 +118,7 @@ impl Node {
             levels.clone(),
             config.makes_cluster.clone(),
         );
-        let leader_client = Arc::new(LeaderClient::new(
+        let leader_client = Arc::new(LeaderClient::of_replica(
             id,
             peers.clone(),
             replica.clone(),

@@ -1,4 +1,5 @@
-//! What a leader takes that leads thousands of agents: first they only live, then guests are placed on them.
+//! What a leader takes that leads thousands of agents: first they only live, then guests are placed on them. Finally
+//! the leader fails.
 
 use std::io::ErrorKind;
 use std::thread;
@@ -21,27 +22,10 @@ const ROUND: Duration = Duration::from_secs(10);
 const GUESTS_PER_SECOND: usize = 5;
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let count = match std::env::var("GODWIT_BENCH_AGENTS") {
-        Err(_) => bench.repeats(500, 5000),
-        Ok(text) => (text.parse().ok().filter(|count| *count > 0)).ok_or_else(|| {
-            system("parse GODWIT_BENCH_AGENTS as a number of agents")(
-                ErrorKind::InvalidInput.into(),
-            )
-        })?,
-    };
-    let nodes = Nodes::start(&godwit::program()?, VOTERS, Leases::Default)?;
-    nodes.wait("all nodes are voters", |nodes| {
-        let status = nodes.ask(0, &["cluster", "status"]).ok()?;
-        let voters = status["voters"].as_array()?.len();
-        (voters == VOTERS).then_some(())
-    })?;
+    let count = agent_count(bench.repeats(500, 5000))?;
+    let mut nodes = start_voters()?;
     let alone = taken(&nodes, ROUND)?;
-    let began = Instant::now();
-    let swarm = Swarm::start(&nodes, VOTERS, count)?;
-    nodes.wait_for(Duration::from_secs(600), "all agents ready", |_| {
-        (swarm.ready() >= count).then_some(())
-    })?;
-    eprintln!("bench: {count} agents in {:.0?}", began.elapsed());
+    let swarm = join(&nodes, count)?;
     // Until the last of them lives like the others.
     thread::sleep(ROUND);
     let heartbeats = swarm.heartbeats();
@@ -59,6 +43,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         eprintln!("bench: VM placement did not complete: {error}");
     }
     let lost = count - swarm.ready().min(count);
+    let (mut expired, mut margin) = (Samples::new(), Samples::new());
+    let (leases, least_left) = fail_leader(&mut nodes, &swarm)?;
+    expired.push(leases as f64);
+    margin.push(least_left.as_secs_f64());
     let what = |doing: &str| format!("leader of {count} agents, {doing}");
     let each = |samples: &Samples| samples.median().unwrap_or(0.0) - alone.memory;
     let mut per_node = Samples::new();
@@ -89,7 +77,62 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         ),
         Row::new(what("memory"), "MiB resident", &memory, Aim::Nothing),
         Row::new("leader memory per agent", "KiB", &per_node, Aim::Nothing),
+        Row::new(
+            what("killed: expired leases"),
+            "leases",
+            &expired,
+            Aim::AtMost(0.0),
+        ),
+        Row::new(
+            what("killed: least time left of a lease"),
+            "s",
+            &margin,
+            Aim::Nothing,
+        ),
     ])
+}
+
+fn agent_count(default: usize) -> Result<usize, BenchError> {
+    let Ok(text) = std::env::var("GODWIT_BENCH_AGENTS") else {
+        return Ok(default);
+    };
+    let invalid = system("parse GODWIT_BENCH_AGENTS as a number of agents");
+    text.parse()
+        .ok()
+        .filter(|count| *count > 0)
+        .ok_or_else(|| invalid(ErrorKind::InvalidInput.into()))
+}
+
+fn start_voters() -> Result<Nodes, BenchError> {
+    let nodes = Nodes::start(&godwit::program()?, VOTERS, Leases::Default)?;
+    nodes.wait("all nodes are voters", |nodes| {
+        let status = nodes.ask(0, &["cluster", "status"]).ok()?;
+        let voters = status["voters"].as_array()?.len();
+        (voters == VOTERS).then_some(())
+    })?;
+    Ok(nodes)
+}
+
+fn join(nodes: &Nodes, count: usize) -> Result<Swarm, BenchError> {
+    let began = Instant::now();
+    let swarm = Swarm::start(nodes, VOTERS, count)?;
+    nodes.wait_for(Duration::from_secs(600), "all agents ready", |_| {
+        (swarm.ready() >= count).then_some(())
+    })?;
+    eprintln!("bench: {count} agents in {:.0?}", began.elapsed());
+    Ok(swarm)
+}
+
+/// Kills the leader. Returns how many agents' leases expire, and the least time that is left of any lease.
+fn fail_leader(nodes: &mut Nodes, swarm: &Swarm) -> Result<(usize, Duration), BenchError> {
+    let leader = nodes.wait("a leader is elected", Nodes::leader)?;
+    swarm.take_lease_margins();
+    nodes.kill(leader);
+    // Two leases long: the first renewal is relayed, and the agents connect to the new leader afterwards.
+    thread::sleep(2 * ROUND);
+    let margins = swarm.take_lease_margins();
+    let expired = margins.iter().filter(|left| left.is_zero()).count();
+    Ok((expired, margins.into_iter().min().unwrap_or_default()))
 }
 
 /// What the leader's daemon takes.
@@ -165,4 +208,20 @@ fn place(
         placed.told.push_ms(told.saturating_duration_since(*at));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a release build and an idle host"]
+    fn no_lease_expires_when_the_leader_of_many_agents_fails() {
+        let mut nodes = start_voters().unwrap();
+        let swarm = join(&nodes, agent_count(5000).unwrap()).unwrap();
+        thread::sleep(ROUND);
+        let (expired, least_left) = fail_leader(&mut nodes, &swarm).unwrap();
+        eprintln!("least time left of a lease: {least_left:.1?}");
+        assert_eq!(expired, 0);
+    }
 }

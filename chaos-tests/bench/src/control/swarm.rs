@@ -1,8 +1,9 @@
 //! Agents by the thousand, in this process: admitted, heard and told like those of real nodes, over the same
 //! protocol with a certificate and a socket each. They fetch the log and keep none of it; they learn what
-//! they are to do, and do nothing.
+//! they are to do, and do nothing. They find the leader with the daemon's own code.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,24 +12,26 @@ use std::time::{Duration, Instant, SystemTime};
 use godwit_control_plane::agent::Agent;
 use godwit_control_plane::lease::ClockBound;
 use godwit_daemon::config::{DataDir, NodeConfig};
+use godwit_daemon::{Backoff, LeaderClient};
 use godwit_peers::identity::{Authority, Credentials, KeyPair};
 use godwit_peers::peers::{BoxFuture, Handler, PeerServer, Peers, Reply};
 use godwit_proto::cluster::{
-    Capacity, Command, Entry, EntryHeader, HeartbeatAnswer, Labels, LeaseAnswer, Ledger,
-    NodeCommand, NodeCpu, NodeReport,
+    Capacity, Command, Entry, EntryHeader, HeartbeatAnswer, Labels, LeaseAnswer, LeaseProfile,
+    Ledger, NodeCommand, NodeCpu, NodeReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ClusterId, NodeId, Timestamp};
-use godwit_proto::peer::{Joined, Peer, PeerRequest, PeerResponse};
+use godwit_proto::peer::{Joined, LeaderRequest, Peer, PeerRequest, PeerResponse};
 use godwit_proto::raft::{
     AppendReply, FetchReply, FetchRequest, RaftCall, RaftReply, RaftRequest, SnapshotReply,
     VoteReply,
 };
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
+use godwit_raft::{Member, Role};
 use godwit_vmm::cpu::node_cpu;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 use tokio::runtime::Runtime;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::nodes::Nodes;
@@ -40,6 +43,8 @@ const ANSWER_TIME: Duration = Duration::from_secs(5);
 /// When an agent asks again that learned something.
 const SOON: Duration = Duration::from_millis(5);
 /// When an agent that was not heard tries again.
+const UNHEARD: Duration = Duration::from_millis(200);
+/// When an agent that is not admitted, or has no lease, tries again at the latest.
 const AGAIN: Duration = Duration::from_millis(500);
 /// How often an agent's node fetches the log.
 const FETCH_EVERY: Duration = Duration::from_secs(2);
@@ -60,11 +65,31 @@ struct Shared {
     /// Those that hold a lease.
     ready: AtomicUsize,
     heartbeats: AtomicU64,
+    /// The latest renewal of each agent's lease.
+    leases: Mutex<HashMap<NodeId, Lease>>,
     /// When the node of each guest learned of it, by the guest's name.
     learned: Mutex<HashMap<String, Instant>>,
 }
 
+struct Lease {
+    until: Instant,
+    /// The least time that was left at a renewal.
+    least_left: Duration,
+}
+
 impl Shared {
+    fn leases(&self) -> MutexGuard<'_, HashMap<NodeId, Lease>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renewed(&self, node: NodeId, until: Instant) {
+        let mut leases = self.leases();
+        let least_left = leases.get(&node).map_or(Duration::MAX, |lease| {
+            lease.least_left.min(lease.until - Instant::now())
+        });
+        leases.insert(node, Lease { until, least_left });
+    }
+
     fn learned(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
         self.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -85,6 +110,10 @@ impl Swarm {
             authority,
             voters,
             cpu,
+            backoff: match std::env::var_os("GODWIT_BENCH_NO_BACKOFF") {
+                Some(_) => Backoff::default(),
+                None => Backoff::new(count, LeaseProfile::DEFAULT),
+            },
             next: AtomicUsize::new(0),
             shared: shared.clone(),
         });
@@ -118,6 +147,15 @@ impl Swarm {
         self.shared.heartbeats.load(Ordering::Relaxed)
     }
 
+    /// For each agent, the least time that was left of its lease since the last call; zero if the lease expired.
+    pub(crate) fn take_lease_margins(&self) -> Vec<Duration> {
+        let (mut leases, now) = (self.shared.leases(), Instant::now());
+        let margin = |lease: &mut Lease| {
+            std::mem::replace(&mut lease.least_left, Duration::MAX).min(lease.until - now)
+        };
+        leases.values_mut().map(margin).collect()
+    }
+
     /// When its node learned of a guest.
     pub(crate) fn learned(&self, guest: &str) -> Option<Instant> {
         self.shared.learned().get(guest).copied()
@@ -128,6 +166,8 @@ impl Swarm {
 struct Simulated {
     id: NodeId,
     peers: Peers,
+    role: watch::Sender<Role>,
+    leader_client: LeaderClient,
     agent: Mutex<Agent>,
     /// The leader has something new.
     woken: Notify,
@@ -139,6 +179,7 @@ struct Beginning {
     authority: Authority,
     voters: Vec<Peer>,
     cpu: NodeCpu,
+    backoff: Backoff,
     next: AtomicUsize,
     shared: Arc<Shared>,
 }
@@ -147,6 +188,12 @@ impl Beginning {
     /// Makes one, and has it admitted.
     async fn begin(&self, number: usize) -> Result<(), CodedError> {
         let mut id = [0x5a; 16];
+        // Real IDs are random, and their first bytes select a NAT address and a voter.
+        id[..8].copy_from_slice(
+            &BuildHasherDefault::<DefaultHasher>::default()
+                .hash_one(number)
+                .to_be_bytes(),
+        );
         id[8..].copy_from_slice(&number.to_be_bytes());
         let id = NodeId::from_bytes(id);
         let key = KeyPair::generate().map_err(|error| error.coded())?;
@@ -163,8 +210,26 @@ impl Beginning {
         let peers = Peers::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), &credentials)?;
         let address = peers.address();
         let address = address.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        let member = |voter: &Peer| Member {
+            id: voter.id,
+            address: voter.address.clone(),
+        };
+        let role = watch::Sender::new(Role {
+            voters: self.voters.iter().map(|voter| voter.id).collect(),
+            members: self.voters.iter().map(member).collect(),
+            ..Role::default()
+        });
+        let backoff = self.backoff;
         let agent = Arc::new(Simulated {
             id,
+            leader_client: LeaderClient::new(
+                id,
+                peers.clone(),
+                role.subscribe(),
+                Box::new(move || backoff),
+                self.voters.clone(),
+            ),
+            role,
             peers,
             agent: Mutex::new(Agent::new(id, ClockBound::DEFAULT, &Ledger::default())),
             woken: Notify::new(),
@@ -191,8 +256,9 @@ impl Beginning {
             lower_baseline: false,
         };
         let leader = agent.join(self.voters[0].clone(), join).await?;
-        tokio::spawn(agent.clone().follow(leader.clone(), credentials.cluster()));
-        tokio::spawn(agent.live(server, leader));
+        agent.set_leader(leader.id);
+        tokio::spawn(agent.clone().follow(credentials.cluster()));
+        tokio::spawn(agent.live(server));
         Ok(())
     }
 }
@@ -226,11 +292,28 @@ impl Simulated {
         Err(last)
     }
 
+    fn set_leader(&self, leader: NodeId) {
+        self.role.send_modify(|role| {
+            role.leader = role
+                .members
+                .iter()
+                .find(|member| member.id == leader)
+                .cloned();
+        });
+    }
+
     /// Fetches what was committed, as a node does that is no member of the Raft group.
-    async fn follow(self: Arc<Self>, voter: Peer, cluster: ClusterId) {
-        let mut after = None;
+    async fn follow(self: Arc<Self>, cluster: ClusterId) {
+        let (mut after, mut turn, mut has_failed) = (None, 0, false);
         loop {
             sleep(FETCH_EVERY).await;
+            let Some(Member { id, address }) = self.leader_client.replica_to_ask(!has_failed, turn)
+            else {
+                continue;
+            };
+            let voter = Peer { id, address };
+            turn += usize::from(has_failed);
+            has_failed = true;
             let request = RaftRequest {
                 cluster,
                 from: self.id,
@@ -242,18 +325,20 @@ impl Simulated {
                 self.peers.call(&voter, &request, ANSWER_TIME).await
                 && let Some(RaftReply::Fetch(reply)) = decoded(&bytes)
             {
-                after = match *reply {
-                    FetchReply::Entries(found) => found.entries.last().map(|e| e.id).or(after),
+                let (vote, last) = match *reply {
+                    FetchReply::Entries(found) => (found.vote, found.entries.last().map(|e| e.id)),
                     // The rest of the snapshot is spared both.
-                    FetchReply::Snapshot(piece) => piece.last,
-                    FetchReply::Leaderless => after,
+                    FetchReply::Snapshot(piece) => (piece.vote, piece.last),
+                    FetchReply::Leaderless => continue,
                 };
+                self.set_leader(vote.node);
+                (after, has_failed) = (last.or(after), false);
             }
         }
     }
 
     /// Tells the leader that it lives, as an agent does.
-    async fn live(self: Arc<Self>, _server: PeerServer, mut leader: Peer) {
+    async fn live(self: Arc<Self>, _server: PeerServer) {
         let began = Instant::now();
         let mut sequence = 0;
         let mut is_ready = false;
@@ -261,19 +346,16 @@ impl Simulated {
         loop {
             sequence += 1;
             let heartbeat = self.agent().heartbeat(sequence);
-            let request = PeerRequest::Heartbeat(encoded(&heartbeat));
+            let request = LeaderRequest::Heartbeat(encoded(&heartbeat));
             let asked = began.elapsed();
-            let answered = self.peers.call(&leader, &request, ANSWER_TIME).await;
+            let never_leads = || async { PeerResponse::NotLeader(None) };
+            let answered = self.leader_client.heartbeat(&request, never_leads).await;
             let answer = match answered {
                 Ok(PeerResponse::Heartbeat(bytes)) => decoded::<HeartbeatAnswer>(&bytes),
-                Ok(PeerResponse::NotLeader(Some(other))) => {
-                    leader = other;
-                    None
-                }
                 _ => None,
             };
             let Some(answer) = answer else {
-                sleep(AGAIN).await;
+                sleep(UNHEARD).await;
                 continue;
             };
             self.shared.heartbeats.fetch_add(1, Ordering::Relaxed);
@@ -285,6 +367,12 @@ impl Simulated {
                         .entry(guest.name.clone())
                         .or_insert_with(Instant::now);
                 }
+            }
+            if let LeaseAnswer::Renewed { valid_for_ms, .. } = answer.lease {
+                self.shared.renewed(
+                    self.id,
+                    began + asked + Duration::from_millis(valid_for_ms.into()),
+                );
             }
             let holds = matches!(answer.lease, LeaseAnswer::Renewed { .. });
             if holds != is_ready {

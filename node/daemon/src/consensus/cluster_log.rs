@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::consensus::ha_reserve::RoomCheck;
 use crate::consensus::leader::Leadership;
-use crate::consensus::leader_client::LeaderClient;
+use crate::consensus::leader_client::{HEARTBEAT_TIME, LeaderClient};
 use crate::consensus::log_fetch::Following;
 use crate::host::clock::now_millis;
 use crate::membership::status::Membership;
@@ -28,8 +28,6 @@ use godwit_system::random;
 
 /// How long a write or a read may take to find a leader.
 const ANSWER_TIME: Duration = Duration::from_secs(3);
-/// How long to wait for the answer to a heartbeat.
-const HEARTBEAT_TIME: Duration = Duration::from_millis(900);
 
 /// Commits to the log and reads from it, on whichever node the leader is.
 pub(crate) struct ClusterLog {
@@ -296,7 +294,7 @@ impl ClusterLog {
     ) -> Result<HeartbeatAnswer, CodedError> {
         let request = LeaderRequest::Heartbeat(sequence(heartbeat)?);
         let here = || async { self.answer_heartbeat(heartbeat) };
-        let answer = self.leader_client.heartbeat(&request, HEARTBEAT_TIME, here);
+        let answer = self.leader_client.heartbeat(&request, here);
         let answer = match answer.await? {
             PeerResponse::Heartbeat(bytes) => RecordReader::new(&bytes)
                 .and_then(|mut reader| reader.one::<HeartbeatAnswer>())

@@ -8,29 +8,35 @@ use futures_util::future::{FusedFuture, FutureExt};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{LeaderRequest, Peer, PeerRequest, PeerResponse, Relayed};
-use godwit_raft::{Member, Replica};
+use godwit_raft::{Member, Replica, Role};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::consensus::backoff::Backoff;
 use crate::rpc::peer::{member, peer};
 use godwit_peers::peers::{PeerError, Peers};
 
-/// The pause between two attempts to find a leader: an election takes a moment.
+/// How long to wait for the answer to a heartbeat.
+pub(super) const HEARTBEAT_TIME: Duration = Duration::from_millis(900);
+/// The shortest pause between two attempts to find a leader: an election takes a moment.
 const PAUSE: Duration = Duration::from_millis(30);
 /// How long the leader may take to answer a heartbeat before it is also sent through a voter.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
 /// The same if the last heartbeat was relayed. The direct link gets a head start, so that it is used again once it works.
 const RELAY_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// Finds the leader.
-pub(crate) struct LeaderClient {
+/// Finds the leader. Public for the simulated agents of the scale benchmark.
+pub struct LeaderClient {
     me: NodeId,
     peers: Peers,
-    replica: Replica,
+    role: watch::Receiver<Role>,
+    backoff: Box<dyn Fn() -> Backoff + Send + Sync>,
     /// The node that another node last named as the leader.
     hint: Mutex<Option<Peer>>,
     /// The voter that relayed the last heartbeat, if the leader did not answer directly.
     relay: Mutex<Option<Peer>>,
-    /// Counts the attempts to find such a voter.
+    /// Counts failed heartbeats. One that is only late must not select another voter: each connection is kept alive for good,
+    /// so a brief overload would leave every node connected to every voter.
     relay_turn: AtomicUsize,
     /// The nodes that were named when this node joined. It knows no others until it has a state.
     first: Vec<Peer>,
@@ -43,11 +49,33 @@ pub(crate) enum Leader {
 }
 
 impl LeaderClient {
-    pub(crate) fn new(me: NodeId, peers: Peers, replica: Replica, first: Vec<Peer>) -> Self {
+    pub(crate) fn of_replica(me: NodeId, peers: Peers, replica: Replica, first: Vec<Peer>) -> Self {
+        let role = replica.role();
+        let backoff = move || {
+            replica.with_state(|state| {
+                let lease = state
+                    .lease(me)
+                    .map_or(state.settings().lease, |lease| lease.profile);
+                Backoff::new(state.nodes().len(), lease)
+            })
+        };
+        Self::new(me, peers, role, Box::new(backoff), first)
+    }
+
+    /// `role` is what this node knows of the Raft group, and `first` are the nodes that were named when it joined.
+    #[must_use]
+    pub fn new(
+        me: NodeId,
+        peers: Peers,
+        role: watch::Receiver<Role>,
+        backoff: Box<dyn Fn() -> Backoff + Send + Sync>,
+        first: Vec<Peer>,
+    ) -> Self {
         Self {
             me,
             peers,
-            replica,
+            role,
+            backoff,
             hint: Mutex::default(),
             relay: Mutex::default(),
             relay_turn: AtomicUsize::new(0),
@@ -73,7 +101,7 @@ impl LeaderClient {
         F: Future<Output = PeerResponse> + 'a,
     {
         let mut reason = no_leader("no known leader");
-        let mut next = 0;
+        let (mut next, mut pauses, mut was_redirected) = (0, 0, false);
         let direct = request.clone().into();
         // A heartbeat tries both routes by itself.
         let mut relay = self
@@ -97,20 +125,22 @@ impl LeaderClient {
             match response {
                 Ok(PeerResponse::NotLeader(leader)) => {
                     *self.hint() = leader.filter(|leader| leader.id != self.me);
-                    if self.hint().is_none() {
-                        tokio::time::sleep(PAUSE).await;
+                    // During an election, two nodes may name each other.
+                    let is_named = self.hint().is_some();
+                    if std::mem::replace(&mut was_redirected, is_named) || !is_named {
+                        self.pause(&mut pauses, deadline).await;
                     }
                 }
                 // The leader that was asked has no majority. Another node may lead in a moment.
                 Ok(PeerResponse::Error(error)) if error.code() == ErrorCode::NoQuorum && !once => {
                     *self.hint() = None;
                     reason = error;
-                    tokio::time::sleep(PAUSE).await;
+                    self.pause(&mut pauses, deadline).await;
                 }
                 Ok(response) => return Ok(response),
                 Err(error) if error.unsent || !once => {
                     reason = no_leader(&error.to_string());
-                    tokio::time::sleep(PAUSE).await;
+                    self.pause(&mut pauses, deadline).await;
                 }
                 Err(error) => return Err(outcome_unknown(&error)),
             }
@@ -121,17 +151,22 @@ impl LeaderClient {
     /// first, other requests take that route too, until the next heartbeat.
     ///
     /// # Errors
-    /// No leader answers within `within`.
-    pub(crate) async fn heartbeat<F: Future<Output = PeerResponse>>(
+    /// No leader answers in time.
+    pub async fn heartbeat<F: Future<Output = PeerResponse>>(
         &self,
         request: &LeaderRequest,
-        within: Duration,
         answer_here: impl Fn() -> F,
     ) -> Result<PeerResponse, CodedError> {
+        let backoff = self.backoff();
+        let within = HEARTBEAT_TIME + backoff.window();
         let (deadline, before) = (Instant::now() + within, self.relay());
         let direct = self.ask(request, false, deadline, Duration::ZERO, answer_here);
         let relayed = async {
-            let delay = before.as_ref().map_or(RELAY_AFTER, |_| RELAY_AGAIN_AFTER);
+            let delay = match before {
+                // A relayed response would cancel the handshake with a new leader, which is busy with those of all other nodes.
+                Some(_) => RELAY_AGAIN_AFTER + backoff.window(),
+                None => RELAY_AFTER + backoff.jitter(random()),
+            };
             tokio::time::sleep(delay).await;
             let voter = before.clone().or_else(|| self.next_relay())?;
             let response = self.ask_through(&voter, request, within).await.ok()?;
@@ -149,8 +184,11 @@ impl LeaderClient {
             },
             Some((voter, response)) = &mut relayed => (Some(voter), Ok(response)),
         };
+        if response.is_err() {
+            self.relay_turn.fetch_add(1, Ordering::Relaxed);
+        }
         // This node may have been elected while it waited for its predecessor.
-        let relay = relay.filter(|_| !self.replica.role().borrow().am_leader);
+        let relay = relay.filter(|_| !self.role.borrow().am_leader);
         if let Some(voter) = &relay {
             // The node that did not answer may not be the leader any more.
             *self.hint() = None;
@@ -162,6 +200,22 @@ impl LeaderClient {
         response
     }
 
+    /// Voters are few and already connected to each other, so they do not back off.
+    fn backoff(&self) -> Backoff {
+        let votes = self.role.borrow().voters.contains(&self.me);
+        if votes {
+            Backoff::default()
+        } else {
+            (self.backoff)()
+        }
+    }
+
+    async fn pause(&self, pauses: &mut u32, deadline: Instant) {
+        let pause = PAUSE + self.backoff().retry(*pauses, random());
+        *pauses += 1;
+        tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
+    }
+
     /// The voter through which this node reaches the leader, if it cannot reach it directly.
     pub(crate) fn relay(&self) -> Option<Peer> {
         let relay = self.relay.lock();
@@ -170,12 +224,11 @@ impl LeaderClient {
 
     /// The voters in turn, except for this node and the supposed leader.
     fn next_relay(&self) -> Option<Peer> {
-        let role = self.replica.role().borrow().clone();
+        let role = self.role.borrow().clone();
         let leader = role.leader.as_ref().map(|leader| leader.id);
-        let may_relay = |id| role.voters.contains(&id) && id != self.me && Some(id) != leader;
-        let members = role.members.iter();
-        let voters: Vec<&Member> = members.filter(|member| may_relay(member.id)).collect();
-        let turn = self.relay_turn.fetch_add(1, Ordering::Relaxed);
+        let mut voters = voters_for(self.me, &role);
+        voters.retain(|voter| Some(voter.id) != leader);
+        let turn = self.relay_turn.load(Ordering::Relaxed);
         Some(peer(voters[turn.checked_rem(voters.len())?]))
     }
 
@@ -195,7 +248,7 @@ impl LeaderClient {
     /// Chooses the node to ask: this node if it leads, else the node that was last named as the leader, then the leader
     /// that the replica knows, then all nodes in turn, voters first.
     fn candidate(&self, next: &mut usize) -> Option<Leader> {
-        let role = self.replica.role().borrow().clone();
+        let role = self.role.borrow().clone();
         if role.am_leader {
             return Some(Leader::Me);
         }
@@ -210,8 +263,19 @@ impl LeaderClient {
             *next = 1;
             return Some(Leader::Other(peer(leader)));
         }
-        let (voters, learners): (Vec<&Member>, Vec<&Member>) =
-            (role.members.iter()).partition(|member| role.voters.contains(&member.id));
+        let learners = role
+            .members
+            .iter()
+            .filter(|member| !role.voters.contains(&member.id));
+        let mut voters = voters_for(self.me, &role);
+        if role
+            .leader
+            .as_ref()
+            .is_some_and(|leader| voters.last().is_some_and(|last| last.id == leader.id))
+        {
+            // The leader has had the first turn.
+            voters.rotate_right(1);
+        }
         let members = voters.into_iter().chain(learners).map(peer);
         let mut others: Vec<Peer> = members.chain(self.first.iter().cloned()).collect();
         others.retain(|other| other.id != self.me);
@@ -224,17 +288,16 @@ impl LeaderClient {
     /// Chooses the node to fetch the log from. With `leader` that is the leader, which this node talks to anyway; if
     /// that has failed, the voters in turn. A voter could lead, so its log is trusted as much. A node that knows no
     /// voter yet asks the nodes that were named when it joined.
-    pub(crate) fn replica_to_ask(&self, leader: bool, turn: usize) -> Option<Member> {
+    pub fn replica_to_ask(&self, leader: bool, turn: usize) -> Option<Member> {
         if let Some(voter) = self.relay() {
             return Some(member(&voter));
         }
-        let role = self.replica.role().borrow().clone();
+        let role = self.role.borrow().clone();
         let hint = self.hint().as_ref().map(member);
-        if leader && let Some(leader) = hint.or(role.leader) {
+        if leader && let Some(leader) = hint.or_else(|| role.leader.clone()) {
             return Some(leader);
         }
-        let votes = |member: &Member| role.voters.contains(&member.id);
-        let mut known: Vec<Member> = role.members.into_iter().filter(votes).collect();
+        let mut known: Vec<Member> = voters_for(self.me, &role).into_iter().cloned().collect();
         if known.is_empty() {
             known = self.first.iter().map(member).collect();
         }
@@ -254,6 +317,26 @@ impl LeaderClient {
     }
 }
 
+/// The other voters in the order in which `me` asks them, with the supposed leader last. The order differs between nodes,
+/// to spread them evenly, but is the same for all requests of a node, so that these share a connection.
+fn voters_for(me: NodeId, role: &Role) -> Vec<&Member> {
+    let leader = role.leader.as_ref().map(|leader| leader.id);
+    let voters = role
+        .members
+        .iter()
+        .filter(|member| role.voters.contains(&member.id) && member.id != me);
+    let (leader, mut voters): (Vec<_>, Vec<_>) = voters.partition(|voter| Some(voter.id) == leader);
+    let first = usize::from(me.as_bytes()[0]) % voters.len().max(1);
+    voters.rotate_left(first);
+    voters.extend(leader);
+    voters
+}
+
+/// Without random bytes, only the jitter is lost.
+fn random() -> u16 {
+    godwit_system::random::bytes().map_or(0, u16::from_ne_bytes)
+}
+
 pub(crate) fn outcome_unknown(error: &PeerError) -> CodedError {
     let text = format!(
         "the leader did not respond, so the change may or may not have been applied: {error}"
@@ -267,4 +350,32 @@ fn no_leader(reason: &str) -> CodedError {
     let text = format!("this node cannot reach a cluster leader ({reason})");
     CodedError::new(ErrorCode::NoQuorum, text)
         .with_fix("start the voters, or check the network between them")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_that_lose_their_leader_spread_evenly_over_the_voters() {
+        let id = |number| NodeId::from_bytes([number; 16]);
+        let member = |number| Member {
+            id: id(number),
+            address: String::new(),
+        };
+        let role = Role {
+            leader: Some(member(2)),
+            voters: (0..5).map(id).collect(),
+            members: (0..7).map(member).collect(),
+            ..Role::default()
+        };
+        let mut asked_first = [0; 5];
+        for node in 100..200 {
+            let order = voters_for(id(node), &role);
+            assert_eq!(order[4..], [&member(2)]);
+            asked_first[usize::from(order[0].id.as_bytes()[0])] += 1;
+        }
+        assert_eq!(asked_first, [25, 25, 0, 25, 25]);
+        assert!(voters_for(id(0), &Role::default()).is_empty());
+    }
 }

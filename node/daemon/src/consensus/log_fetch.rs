@@ -60,8 +60,8 @@ impl Following {
             if gets_log || self.membership.was_removed() {
                 continue;
             }
-            turn = turn.wrapping_add(1);
             let from = self.leader_client.replica_to_ask(!has_failed, turn);
+            turn = turn.wrapping_add(has_failed.into());
             let Some(from) = from else { continue };
             let caught_up = timeout(LONGEST, self.replica.catch_up(&from)).await;
             has_failed = !matches!(caught_up, Ok(Ok(())));

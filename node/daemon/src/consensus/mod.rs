@@ -1,5 +1,6 @@
 //! The replicated log as this node uses it, and the leader's tasks.
 
+pub(crate) mod backoff;
 pub(crate) mod broken_store;
 pub(crate) mod cluster_log;
 pub(crate) mod defaults;
