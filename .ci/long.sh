@@ -11,7 +11,7 @@ long_steps=(
     rolling_upgrade in_place_upgrade
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_database
     backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model
-    emulated_host chaos_all_operations chaos_backups
+    emulated_host numa_host chaos_all_operations chaos_backups
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
 
@@ -155,6 +155,7 @@ migration_faults() { run_ignored 45m --test=godwit long_form_of_every_fault_at_e
 ownership_model() { run_ignored 30m "--release -p godwit-control-plane" one_copy_runs_whatever_writes_to_the_disk_do_with_any_clocks; }
 handover_model() { run_ignored 60m "--release -p godwit-control-plane" one_copy_runs_whatever_two_faults_come_at_a_handover; }
 emulated_host() { run_ignored 30m --test=nested own_tests; }
+numa_host() { run_ignored 30m --test=nested numa; }
 
 # run_chaos STEP ARGUMENT...: leaves the summary and the timeline in target/chaos.
 run_chaos() {

@@ -163,6 +163,8 @@ pub struct HostSpec {
     pub cpus: u32,
     /// Memory in MiB; it is used only as touched.
     pub memory_mib: u64,
+    /// NUMA nodes, which get equal shares of the processors and the memory.
+    pub numa_nodes: u32,
     /// Size of the disk mounted at `/scratch` in MiB (a sparse file here).
     pub scratch_mib: u64,
     /// After so long the machine powers itself off, should nobody else end it.
@@ -184,6 +186,7 @@ impl HostSpec {
             place: Place::Emulated,
             cpus: 2,
             memory_mib: 3072,
+            numa_nodes: 1,
             scratch_mib: 1024,
             lifetime: LIFETIME,
             own_time: false,
@@ -576,7 +579,7 @@ fn arguments(spec: &HostSpec, kernel: &Path, files: &Files) -> Vec<String> {
     .flat_map(|words| words.split(' ').map(str::to_owned))
     .collect();
     for (option, value) in [
-        ("-smp", spec.cpus.to_string()),
+        ("-smp", format!("{},sockets={}", spec.cpus, spec.numa_nodes)),
         ("-m", spec.memory_mib.to_string()),
         ("-kernel", show(kernel)),
         ("-initrd", show(&files.path("host-initrd"))),
@@ -585,6 +588,16 @@ fn arguments(spec: &HostSpec, kernel: &Path, files: &Files) -> Vec<String> {
         ("-serial", console),
     ] {
         arguments.extend([option.to_owned(), value]);
+    }
+    if spec.numa_nodes > 1 {
+        let mib = spec.memory_mib / u64::from(spec.numa_nodes);
+        for node in 0..spec.numa_nodes {
+            let words = format!(
+                "-object memory-backend-ram,id=ram{node},size={mib}M -numa node,nodeid={node},memdev=ram{node} \
+                 -numa cpu,node-id={node},socket-id={node}"
+            );
+            arguments.extend(words.split(' ').map(str::to_owned));
+        }
     }
     arguments
 }

@@ -9,7 +9,7 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 18] = [
+const UNSAFE: [&str; 19] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/lab/src/kernel.rs",
     "node/rbd/src/helper/ffi.rs",
@@ -18,6 +18,7 @@ const UNSAFE: [&str; 18] = [
     "node/system/src/extents.rs",
     "node/system/src/kernel_clock.rs",
     "node/system/src/loop_device.rs",
+    "node/system/src/memory_policy.rs",
     "node/system/src/process_ids.rs",
     "node/system/src/write_out.rs",
     "vmm/src/jail/processes.rs",

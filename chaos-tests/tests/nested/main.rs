@@ -27,6 +27,7 @@
 
 mod examples;
 mod load;
+mod numa;
 mod own_tests;
 mod vhost;
 

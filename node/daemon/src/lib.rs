@@ -216,6 +216,7 @@ async fn serve(
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
     tasks.spawn(guests.clone().enforce_limits());
+    tasks.spawn(guests.clone().steer_threads());
     if let Some(tls) = tls {
         let tls = tls.following(node.rotation.certificates.subscribe());
         let address = tls.address().ok();

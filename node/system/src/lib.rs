@@ -11,6 +11,7 @@ pub mod interrupt;
 pub mod kernel_clock;
 pub mod log;
 pub mod loop_device;
+pub mod memory_policy;
 pub mod open_files;
 pub mod own_user;
 pub mod process_ids;

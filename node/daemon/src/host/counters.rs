@@ -32,7 +32,16 @@ pub(crate) fn busy_time() -> Option<Duration> {
 }
 
 fn parse_busy(stat: &str, cpus: &CpuSet) -> Duration {
-    let busy = stat.lines().filter_map(|line| {
+    parse_time(stat, cpus, false)
+}
+
+/// The time that `cpus` have been idle, from the content of `/proc/stat`.
+pub(crate) fn parse_idle(stat: &str, cpus: &CpuSet) -> Duration {
+    parse_time(stat, cpus, true)
+}
+
+fn parse_time(stat: &str, cpus: &CpuSet, idle: bool) -> Duration {
+    let ticks = stat.lines().filter_map(|line| {
         let (cpu, times) = line.strip_prefix("cpu")?.split_once(' ')?;
         cpu.parse()
             .ok()
@@ -42,14 +51,14 @@ fn parse_busy(stat: &str, cpus: &CpuSet) -> Duration {
             .split(' ')
             .take(8)
             .enumerate()
-            .filter(|(index, _)| !matches!(index, 3 | 4));
+            .filter(|(index, _)| matches!(index, 3 | 4) == idle);
         Some(
             times
                 .filter_map(|(_, ticks)| ticks.parse::<u64>().ok())
                 .sum::<u64>(),
         )
     });
-    Duration::from_millis(busy.sum::<u64>() * TICK.as_millis() as u64)
+    Duration::from_millis(ticks.sum::<u64>() * TICK.as_millis() as u64)
 }
 
 /// The time in which some task has waited for memory. `None` without pressure stall information (PSI).
@@ -75,6 +84,7 @@ mod tests {
         let mut cpus = CpuSet::new();
         cpus.set(1);
         assert_eq!(parse_busy(stat, &cpus), Duration::from_millis(1150));
+        assert_eq!(parse_idle(stat, &cpus), Duration::from_secs(56));
     }
 
     #[test]

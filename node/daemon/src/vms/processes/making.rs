@@ -17,7 +17,7 @@ use godwit_storage::LocalCopy;
 
 use super::control_group::Limits;
 use super::supervisor::{GuestSupervisor, Incoming};
-use super::{end, in_place, net, spec};
+use super::{end, in_place, net, numa, spec};
 use crate::host::binary;
 use crate::storage::volumes::{Preparation, PreparedDisks};
 use godwit_guest::guest_process::assignment::Assignment;
@@ -88,10 +88,12 @@ impl GuestSupervisor {
         };
         let end_file: OsString = self.dir.join(end::FILE).into();
         binary::record(&self.dir, &self.program.path).map_err(failed)?;
+        let preference = numa::prefer(&self.dir, &launch.machine, source_dir);
         let spawned = self
             .program
             .spawn(&self.dir, &assignment, &["--end-file".into(), end_file])
             .map_err(|error| error.coded())?;
+        drop(preference);
         self.hold(spawned.pid())?;
         self.bound(spawned.pid(), launch, &spec);
         // Stored for the caller, which needs it to find out how the process ends.

@@ -14,6 +14,7 @@ mod jail_check;
 mod limits;
 mod making;
 pub(crate) mod net;
+mod numa;
 mod orders;
 mod pace;
 pub(crate) mod power_off;

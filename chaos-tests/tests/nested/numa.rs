@@ -1,0 +1,33 @@
+//! A cluster in an emulated host with two NUMA nodes.
+
+use std::time::Duration;
+
+use godwit_chaos_tests::nested::process::quoted;
+use godwit_chaos_tests::nested::vmm::GODWIT;
+use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
+
+use super::{chain, godwit_binary, say, skipped};
+
+const SCRIPT: &str = include_str!("../../nested/numa.sh");
+const LIMIT: Duration = Duration::from_secs(600);
+
+#[test]
+#[ignore = "boots an emulated host, which is slow"]
+fn vms_prefer_one_numa_node_without_being_pinned() {
+    let assets = match Assets::fetch() {
+        Ok(assets) => assets,
+        Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
+        Err(error) => panic!("{}", chain(&error)),
+    };
+    let mut spec = HostSpec::new("numa");
+    (spec.cpus, spec.numa_nodes) = (4, 2);
+    spec.content.programs.push(Carried {
+        from: godwit_binary(),
+        to: GODWIT.to_owned(),
+    });
+    // A command is a single line.
+    let script = quoted(&SCRIPT.replace('\\', r"\\").replace('\n', r"\n"));
+    let command = format!("printf %b {script} >/run/numa && sh /run/numa {GODWIT}");
+    let output = Host::boot(&assets, &spec).and_then(|host| host.check(&command, LIMIT));
+    say(&output.unwrap_or_else(|error| panic!("{}", chain(&error))));
+}
