@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
-use godwit_proto::migrate::Terms;
+use godwit_proto::migrate::{Terms, Transport};
 
 use super::guest_control::want_running;
 use super::ownership::{pass_on, revive, take_back};
@@ -146,6 +146,10 @@ impl State {
         let object = ObjectRef::Migration(id);
         let successor = guest.ownership.highest.next();
         let target_node = self.nodes.want(target)?;
+        let mut terms = terms.clone();
+        if self.settings.migration_transport == Transport::Tcp && !offline && source != target {
+            terms.transport.get_or_insert(Transport::Tcp);
+        }
         let migration = Migration {
             id,
             meta: Meta {

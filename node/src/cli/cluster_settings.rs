@@ -5,12 +5,13 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
-use godwit_proto::cluster::{LeaseProfile, RebalanceMode};
+use godwit_proto::cluster::{LeaseProfile, NatTunnel, RebalanceMode};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::{Size, bytes};
 
 use super::session::{Reach, Session};
 use super::table::Facts;
+use super::terms::TransportArg;
 use super::text::sign;
 
 /// Show cluster-wide settings, or change the ones given as options
@@ -36,6 +37,12 @@ pub(super) struct SettingsArgs {
     /// Maximum concurrent migrations in the cluster
     #[arg(long, value_name = "NUMBER")]
     migrations_per_cluster: Option<u32>,
+    /// Protocol for the memory pages of migrations without --transport; tcp needs `godwit node --allow-tcp-migration`
+    #[arg(long, value_enum, value_name = "PROTOCOL")]
+    migration_transport: Option<TransportArg>,
+    /// Kernel tunnel between VMs of the NAT network; nodes that cannot use it fall back to their encrypting forwarder
+    #[arg(long, value_enum, value_name = "TUNNEL")]
+    nat_tunnel: Option<TunnelArg>,
     /// Duration of newly granted leases
     #[arg(long, value_enum, value_name = "PROFILE")]
     leases: Option<LeasesArg>,
@@ -74,6 +81,16 @@ pub(super) struct SettingsArgs {
     /// after removing the last node with fewer features
     #[arg(long)]
     raise_cpu_baseline: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum TunnelArg {
+    /// VXLAN over WireGuard
+    Wireguard,
+    /// VXLAN without encryption; only for trusted networks
+    Vxlan,
+    /// Always use the forwarder
+    Off,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -256,6 +273,12 @@ impl SettingsArgs {
             rebalance_migrations_per_hour: self.rebalance_per_hour,
             boots_per_node: self.boots_per_node,
             boot_seconds: self.boot_time,
+            migration_transport: self.migration_transport.map(Into::into),
+            nat_tunnel: self.nat_tunnel.map(|tunnel| match tunnel {
+                TunnelArg::Wireguard => NatTunnel::Wireguard,
+                TunnelArg::Vxlan => NatTunnel::Vxlan,
+                TunnelArg::Off => NatTunnel::Off,
+            }),
             revision: None,
         })
     }
@@ -310,6 +333,22 @@ fn facts(settings: &Settings) -> String {
         .add("replicas", replication(settings).unwrap_or_default())
         .add("rebalancing", rebalancing(settings).unwrap_or_default())
         .add("restarts", restarts(settings).unwrap_or_default())
+        .add(
+            "transport",
+            settings
+                .migration_transport
+                .map_or_else(String::new, |transport| {
+                    format!("migrations use {} by default", sign(&transport))
+                }),
+        )
+        .add(
+            "nat tunnel",
+            settings.nat_tunnel.map_or("", |tunnel| match tunnel {
+                NatTunnel::Wireguard => "wireguard, where both nodes can use it",
+                NatTunnel::Vxlan => "vxlan (unencrypted), where both nodes can use it",
+                NatTunnel::Off => "off",
+            }),
+        )
         .add(
             "cpu baseline",
             baseline.map_or_else(String::new, |baseline| {

@@ -82,7 +82,7 @@ pub(super) struct Drain {
     /// Do not yield CPU time to VMs; the drain completes sooner on busy nodes, but slows their VMs
     #[arg(long, conflicts_with = "what")]
     urgent: bool,
-    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic]
+    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic, or the cluster's setting]
     #[arg(long, value_name = "PROTOCOL", conflicts_with = "what")]
     transport: Option<TransportArg>,
     /// How long the node retains the memory of migrated VMs, so that `godwit node restore` transfers only changed pages.
@@ -145,7 +145,7 @@ impl Drain {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
                 urgent: session.urgency(self.urgent)?,
-                transport: session.transport(self.transport.and_then(TransportArg::requested))?,
+                transport: session.transport(self.transport.map(Into::into))?,
                 ..Terms::default()
             },
             stop_blocked_seconds: self.stop_blocked,

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use godwit_proto::api::{Cordon, Node, NodeUsage, Operation, Processor, ReplaceLabels, Scheduling};
+use godwit_proto::cluster::NatTunnel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::confirm::Confirm;
@@ -376,7 +377,29 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("domain", &node.failure_domain)
         .add("pools", names(&node.pools, ", "))
         .add("networks", names(&node.networks, ", "))
+        .add(
+            "nat path",
+            node.usage.as_ref().map_or_else(String::new, nat_paths),
+        )
         .add("labels", labels(&node.labels))
         .add("joined", node.created.to_string());
     facts.to_string()
+}
+
+fn nat_paths(usage: &NodeUsage) -> String {
+    let lines = usage.nat_paths.iter().map(|path| {
+        let mut line = String::from(match path.tunnel {
+            NatTunnel::Wireguard => "wireguard",
+            NatTunnel::Vxlan => "vxlan (unencrypted)",
+            NatTunnel::Off => "forwarder",
+        });
+        if !path.nodes.is_empty() {
+            line = format!("{line} to {}", path.nodes.join(", "));
+        }
+        match &path.reason {
+            Some(reason) => format!("{line}: {reason}"),
+            None => line,
+        }
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }

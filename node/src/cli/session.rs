@@ -249,6 +249,10 @@ impl Session {
         &self,
         requested: Option<Transport>,
     ) -> Result<Option<Transport>, CodedError> {
+        if requested == Some(Transport::Quic) && self.feature_level()? < FeatureLevel::OPERATIONS {
+            // No setting can have changed the default.
+            return Ok(None);
+        }
         if requested.is_some() && self.feature_level()? < FeatureLevel::COMMITTED {
             self.output.say(
                 "ignoring --transport: it requires feature level 3; upgrade all nodes to use it",

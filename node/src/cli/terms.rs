@@ -60,9 +60,9 @@ pub(super) struct Terms {
     /// Do not yield CPU time to VMs on either host; the migration completes sooner on busy hosts, but slows their VMs
     #[arg(long)]
     urgent: bool,
-    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic]
+    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic, or the cluster's setting]
     #[arg(long, value_name = "PROTOCOL")]
-    transport: Option<TransportArg>,
+    pub(super) transport: Option<TransportArg>,
 }
 
 /// The protocol for memory pages.
@@ -72,12 +72,11 @@ pub(super) enum TransportArg {
     Tcp,
 }
 
-impl TransportArg {
-    /// Omits the default, so that older daemons accept it.
-    pub(super) const fn requested(self) -> Option<Transport> {
-        match self {
-            Self::Quic => None,
-            Self::Tcp => Some(Transport::Tcp),
+impl From<TransportArg> for Transport {
+    fn from(argument: TransportArg) -> Self {
+        match argument {
+            TransportArg::Quic => Self::Quic,
+            TransportArg::Tcp => Self::Tcp,
         }
     }
 }
@@ -172,7 +171,11 @@ impl Terms {
             recovery_window_ms: ms(self.recovery_window),
             retain_ms: ms(self.retain),
             urgent: self.urgent,
-            transport: self.transport.and_then(TransportArg::requested),
+            // Older VM processes reject the field, and QUIC is their default.
+            transport: self
+                .transport
+                .map(Transport::from)
+                .filter(|transport| *transport != Transport::Quic),
         }
     }
 

@@ -212,6 +212,12 @@ pub struct Settings {
     /// How long a restarted VM counts as booting: up to 1 hour, or 0 for no waiting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_seconds: Option<u32>,
+    /// The kernel tunnel between VMs of the NAT network on different nodes. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nat_tunnel: Option<cluster::NatTunnel>,
+    /// The transport of migrations that request none. A change requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_transport: Option<crate::migrate::Transport>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default)]
@@ -281,6 +287,12 @@ pub struct Configure {
     /// How long a restarted VM counts as booting: up to 1 hour, or 0 for no waiting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_seconds: Option<u32>,
+    /// The kernel tunnel between VMs of the NAT network on different nodes. Requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nat_tunnel: Option<cluster::NatTunnel>,
+    /// The transport of migrations that request none. A change requires feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_transport: Option<crate::migrate::Transport>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -376,6 +388,8 @@ impl Settings {
             rebalance_migrations_per_hour: Some(settings.rebalance.per_hour),
             boots_per_node: Some(settings.boot.per_node),
             boot_seconds: Some(settings.boot.time_s),
+            nat_tunnel: Some(settings.nat_tunnel),
+            migration_transport: Some(settings.migration_transport),
             cpu_baseline: baseline.map(|baseline| CpuBaseline {
                 vendor: baseline.features.vendor.clone(),
                 features: baseline.features.features.clone(),
@@ -436,10 +450,14 @@ impl Configure {
                     renew_ms: lease.renew_ms,
                 }),
             reserve_failover_capacity: self.keep_room_for_node_loss,
-            // These fields need feature level 3, which changes to other settings must not.
+            // These fields need feature level 3 or 4, which changes to other settings must not.
             replication: (replication != current).then_some(replication),
             rebalance: (rebalance != settings.rebalance).then_some(rebalance),
             boot: (boot != settings.boot).then_some(boot),
+            nat_tunnel: self.nat_tunnel.filter(|new| *new != settings.nat_tunnel),
+            migration_transport: self
+                .migration_transport
+                .filter(|new| *new != settings.migration_transport),
         }
     }
 }

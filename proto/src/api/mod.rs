@@ -97,7 +97,8 @@ pub use job::*;
 pub use migration::{Migration, MigrationPhase, Reason};
 pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
-    Cordon, LeaseState, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels, Scheduling,
+    Cordon, LeaseState, NatPath, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels,
+    Scheduling,
 };
 pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker};
 pub use operation_record::{OperationObject, OperationRecord, OperationStatus};

@@ -110,6 +110,22 @@ pub struct NodeUsage {
     /// The kernel's boot ID, which changes at each reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<String>,
+    /// How the node's VMs on the NAT network reach those on other nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nat_paths: Vec<NatPath>,
+}
+
+/// The path of VM traffic to some other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct NatPath {
+    /// The names of the nodes. Empty for all nodes that no other path lists.
+    pub nodes: Vec<String>,
+    /// The kernel tunnel in use; `off` if the forwarder carries the traffic.
+    pub tunnel: crate::cluster::NatTunnel,
+    /// Why no kernel tunnel is in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 impl NodeUsage {

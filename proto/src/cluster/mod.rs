@@ -170,8 +170,8 @@ pub use security_group::{
     InboundRule, SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource,
 };
 pub use settings::{
-    BootSettings, Desired, Overcommit, RebalanceMode, RebalanceSettings, ReplicationSettings,
-    Settings, Strategy,
+    BootSettings, Desired, NatTunnel, Overcommit, RebalanceMode, RebalanceSettings,
+    ReplicationSettings, Settings, Strategy,
 };
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};
 pub use target_damage::{TargetDamage, TargetFindings};

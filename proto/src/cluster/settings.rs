@@ -5,6 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{LeaseProfile, Meta};
 use crate::field::{self, Required};
 use crate::id::BaselineId;
+use crate::migrate::Transport;
 use crate::record;
 use crate::record::Kind;
 
@@ -41,6 +42,12 @@ pub struct Settings {
     /// The CAs. Only [`CertificateCommand`](super::CertificateCommand) changes them.
     #[rkyv(with = Required<{ field::name("settings.ca") }, 3>)]
     pub ca: super::ClusterCa,
+    /// The kernel tunnel of the NAT network.
+    #[rkyv(with = Required<{ field::name("settings.tunnel") }, 4>)]
+    pub nat_tunnel: NatTunnel,
+    /// The transport of migrations that request none.
+    #[rkyv(with = Required<{ field::name("settings.migrate") }, 4>)]
+    pub migration_transport: Transport,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -71,6 +78,39 @@ pub struct Desired {
     /// See [`Settings::boot`].
     #[rkyv(with = Required<{ field::name("desired.boot") }, 3>)]
     pub boot: Option<BootSettings>,
+    /// See [`Settings::nat_tunnel`].
+    #[rkyv(with = Required<{ field::name("desired.tunnel") }, 4>)]
+    pub nat_tunnel: Option<NatTunnel>,
+    /// See [`Settings::migration_transport`].
+    #[rkyv(with = Required<{ field::name("desired.migrate") }, 4>)]
+    pub migration_transport: Option<Transport>,
+}
+
+/// The kernel tunnel between VMs of the NAT network on different nodes. Nodes that cannot use it fall back to their
+/// forwarder processes, which encrypt.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum NatTunnel {
+    /// VXLAN over WireGuard.
+    #[default]
+    Wireguard,
+    /// VXLAN without encryption, for trusted networks.
+    Vxlan,
+    /// No kernel tunnel.
+    Off,
 }
 
 /// When the leader rebalances VMs.
@@ -175,6 +215,8 @@ impl Settings {
             replication: None,
             rebalance: None,
             boot: None,
+            nat_tunnel: None,
+            migration_transport: None,
         }
     }
 
@@ -196,6 +238,10 @@ impl Settings {
             replication: desired.replication.unwrap_or(self.replication),
             rebalance: desired.rebalance.unwrap_or(self.rebalance),
             boot: desired.boot.unwrap_or(self.boot),
+            nat_tunnel: desired.nat_tunnel.unwrap_or(self.nat_tunnel),
+            migration_transport: desired
+                .migration_transport
+                .unwrap_or(self.migration_transport),
             reserve_failover_capacity: desired
                 .reserve_failover_capacity
                 .unwrap_or(self.reserve_failover_capacity),
@@ -243,6 +289,8 @@ impl Default for Settings {
             rebalance: RebalanceSettings::default(),
             boot: BootSettings::default(),
             ca: super::ClusterCa::default(),
+            nat_tunnel: NatTunnel::default(),
+            migration_transport: Transport::default(),
         }
     }
 }

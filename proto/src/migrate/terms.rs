@@ -89,7 +89,8 @@ pub struct Terms {
     #[serde(skip_serializing_if = "is_false")]
     #[rkyv(with = Required<{ field::name("terms.urgent") }, 3>)]
     pub urgent: bool,
-    /// The protocol that carries memory pages; QUIC by default. A cluster below feature level 3 ignores it.
+    /// The protocol that carries memory pages; by default the cluster's `migration_transport`, or else QUIC. A cluster
+    /// below feature level 3 ignores it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[rkyv(with = Required<{ field::name("terms.transport") }, 3>)]
     pub transport: Option<Transport>,
@@ -105,6 +106,7 @@ pub struct Terms {
     Clone,
     Copy,
     Debug,
+    Default,
     PartialEq,
     Eq,
 )]
@@ -116,6 +118,7 @@ pub struct Terms {
 #[serde(rename_all = "kebab-case")]
 pub enum Transport {
     /// QUIC.
+    #[default]
     Quic,
     /// TLS 1.3 over TCP. If it is unavailable, the migration uses QUIC and reports a warning.
     Tcp,

@@ -162,6 +162,9 @@ pub enum PeerRequest {
     /// Issue the sender's next certificate for this public key, if the receiver has the CA key: [`PeerResponse::Text`] with
     /// the certificate in Base64.
     RenewCertificate(Vec<u8>),
+    /// Read what the sender needs to use the receiver's kernel tunnel: [`PeerResponse::Text`] with an offer (TUN-05), if the
+    /// receiver has a tunnel. Requires feature level 4.
+    KernelTunnel,
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

@@ -52,7 +52,9 @@ pub(super) fn supported_terms(state: &Scoped<'_>, terms: &Terms) -> Terms {
     Terms {
         urgent: terms.urgent && state.feature_level() >= FeatureLevel::COMMITTED,
         transport: terms.transport.filter(|&transport| {
-            transport != Transport::Quic && state.feature_level() >= FeatureLevel::COMMITTED
+            let is_implied =
+                [transport, state.settings().migration_transport] == [Transport::Quic; 2];
+            !is_implied && state.feature_level() >= FeatureLevel::COMMITTED
         }),
         ..terms.clone()
     }

@@ -48,6 +48,7 @@ pub(in super::super) async fn show(
         node.usage = api.cluster.node_usage(id).await;
         if let Some(usage) = node.usage.as_mut().filter(|_| api.access.is_member()) {
             (usage.unexplained_files, usage.jail_lacks) = (Vec::new(), None);
+            usage.nat_paths.clear();
         }
     }
     Ok(shown(query, revision, node))

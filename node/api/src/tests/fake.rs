@@ -476,6 +476,7 @@ impl Cluster for Fake {
                 feature_level: Some(3),
                 outdated: Some(false),
                 boot_id: None,
+                nat_paths: Vec::new(),
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
             space: self.space.lock().unwrap().clone(),

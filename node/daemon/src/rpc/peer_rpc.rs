@@ -156,6 +156,10 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 }
                 Err(error) => PeerResponse::Error(error),
             },
+            PeerRequest::KernelTunnel => match self.trust.check_member(from).await {
+                Ok(()) => PeerResponse::Text(None),
+                Err(error) => PeerResponse::Error(error),
+            },
             PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
                 Ok(()) => self.rbd.send_key(from, pool),
                 Err(error) => PeerResponse::Error(error),

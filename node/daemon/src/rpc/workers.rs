@@ -111,6 +111,8 @@ impl Worker<'_> {
             PeerRequest::TakeFrames => true,
             // The certificate is issued for the ID of the connection.
             PeerRequest::RenewCertificate(_) => true,
+            // The offer admits only the frames of the sender's own VMs.
+            PeerRequest::KernelTunnel => true,
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
             PeerRequest::EndGuest { guest } => self.may_stop(*guest),

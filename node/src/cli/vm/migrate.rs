@@ -54,7 +54,7 @@ impl Migrate {
         let target = session.find_given::<Node>(self.target.as_deref())?;
         let mut terms = self.terms.told();
         terms.urgent = session.urgency(terms.urgent)?;
-        terms.transport = session.transport(terms.transport)?;
+        terms.transport = session.transport(self.terms.transport.map(Into::into))?;
         let request = MigrateGuest { target, terms };
         if self.dry_run {
             session.rehearse(|session| {

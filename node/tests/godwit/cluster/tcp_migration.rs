@@ -4,22 +4,13 @@ use serde_json::Value;
 
 use super::{CHECKS_MEMORY, Cluster};
 
-/// Migrates the VM with `--transport tcp`, and returns the warnings of its report.
-fn migrate(cluster: &Cluster, to: &str) -> String {
+/// Migrates the VM with these options, checks the transport that it requests, and returns the warnings of its report.
+fn migrate(cluster: &Cluster, to: &str, options: &[&str], transport: &str) -> String {
     let command = [
-        "vm",
-        "migrate",
-        "web",
-        "--to",
-        to,
-        "--transport",
-        "tcp",
-        "--mode",
-        "pre-copy",
-        "--verify",
+        "vm", "migrate", "web", "--to", to, "--mode", "pre-copy", "--verify",
     ];
-    let ended = cluster.done(0, &command);
-    assert_eq!(ended["migration"]["transport"], "tcp", "{ended}");
+    let ended = cluster.done(0, &[&command, options].concat());
+    assert_eq!(ended["migration"]["transport"], transport, "{ended}");
     let id = ended["migration"]["id"].as_str().unwrap();
     cluster.until("the report is stored", |cluster| {
         let report = cluster.ask(0, &["migration", "report", id]).document;
@@ -36,10 +27,13 @@ fn jailed_vms_migrate_over_tcp_only_where_the_daemon_allows_it() {
     }
     cluster.create_with(0, "web", "never", CHECKS_MEMORY, &["--node", "a"]);
 
-    let warnings = migrate(&cluster, "b");
+    let warnings = migrate(&cluster, "b", &["--transport", "tcp"], "tcp");
     assert!(warnings.contains("TCP: cannot connect"), "{warnings}");
-    let warnings = migrate(&cluster, "c");
+    cluster.run(0, "cluster settings --migration-transport tcp");
+    let warnings = migrate(&cluster, "c", &[], "tcp");
     assert!(!warnings.contains("TCP"), "{warnings}");
-    let warnings = migrate(&cluster, "a");
+    let warnings = migrate(&cluster, "a", &[], "tcp");
     assert!(warnings.contains("cannot listen on TCP"), "{warnings}");
+    let warnings = migrate(&cluster, "b", &["--transport", "quic"], "quic");
+    assert!(!warnings.contains("TCP"), "{warnings}");
 }

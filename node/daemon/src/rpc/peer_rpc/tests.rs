@@ -256,6 +256,7 @@ const TABLE: [(&str, &str); 50] = [
     ("read-volume", "+++mm-nd"),
     ("read-disk-lease", "+++mm-nd"),
     ("make-volume", "+++mm-nd"),
+    ("kernel-tunnel", "+++mm-n+"),
     ("read-ceph-key", "+++mm-nd"),
     ("settle-volume", "+++mm-nd"),
     ("take-frames", "+++mm-n+"),
@@ -408,6 +409,7 @@ fn request(
         "read-volume" => PeerRequest::ReadVolume { migration, volume },
         "read-disk-lease" => PeerRequest::ReadDiskLease { guest },
         "read-image" => PeerRequest::ReadImage { image },
+        "kernel-tunnel" => PeerRequest::KernelTunnel,
         "read-ceph-key" => PeerRequest::ReadCephKey {
             pool: PoolId::from_bytes([8; 16]),
         },
@@ -483,6 +485,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadVolume { .. } => &["read-volume"],
         PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],
         PeerRequest::MakeVolume(_) => &["make-volume"],
+        PeerRequest::KernelTunnel => &["kernel-tunnel"],
         PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],

@@ -11,6 +11,14 @@ use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordReader};
 
 use super::*;
 
+fn transports() -> Desired {
+    Desired {
+        nat_tunnel: Some(godwit_proto::cluster::NatTunnel::Vxlan),
+        migration_transport: Some(godwit_proto::migrate::Transport::Tcp),
+        ..Settings::default().unchanged()
+    }
+}
+
 pub(super) fn records() -> Vec<Sample> {
     let settings = Settings {
         reserve_failover_capacity: true,
@@ -37,6 +45,17 @@ pub(super) fn records() -> Vec<Sample> {
             migration.terms.transport = Some(godwit_proto::migrate::Transport::Tcp);
             migration
         }),
+        record(
+            "settings-with-transports",
+            Settings::default().with(&transports()),
+        ),
+        record::<ClusterCommand>(
+            "cluster-command-configure-transports",
+            ClusterCommand::Configure {
+                settings: transports(),
+                expected: None,
+            },
+        ),
         record("migration-urgent", {
             let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
             migration.terms.urgent = true;
