@@ -112,7 +112,7 @@ pub use identity::{Fingerprint, Identity, IdentityError};
 pub use link::{Link, LinkStats, Peer, SourceLink, TargetLink};
 pub use meter::Meter;
 pub use receiver::{Invitation, Receiver};
-pub use socket::enlarge_buffers;
+pub use socket::{SOCKET_BUFFER_BYTES, delegate_buffers, enlarge_buffers};
 pub use stall::{PATIENCE, Stall, StallDetector};
 pub use token::{Token, TokenError};
 

@@ -24,7 +24,7 @@ use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::guest_slot::{GuestSlot, GuestSlotOptions};
 use godwit_guest::guest_process::mirrors::Mirrors;
 use godwit_guest::guest_process::server::Server;
-use godwit_guest::guest_process::{changes, files};
+use godwit_guest::guest_process::{changes, files, socket_buffers};
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
 use godwit_system::socket::Socket;
@@ -143,6 +143,7 @@ impl Vmm {
                 let found = Hypervisor::open(options.processor);
                 let processor = found.map_or(Processor::Kvm, |found| found.processor());
                 options.in_jail = true;
+                socket_buffers::delegate_to_daemon(dir).map_err(|error| error.coded())?;
                 // From here on the process can use only files that are open, and may start threads.
                 for missing in jail::enter(&jail.room(dir, processor)) {
                     tracing::warn!("the jail is incomplete: {missing}");

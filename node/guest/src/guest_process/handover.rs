@@ -71,7 +71,7 @@ pub(super) fn take(stream: &UnixStream, count: usize) -> io::Result<Vec<File>> {
     (0..count).map(|_| receive_one(stream)).collect()
 }
 
-fn receive_one(stream: &UnixStream) -> io::Result<File> {
+pub(super) fn receive_one(stream: &UnixStream) -> io::Result<File> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);

@@ -29,5 +29,6 @@ pub mod retained_memory;
 mod screen;
 pub mod server;
 mod session;
+pub mod socket_buffers;
 pub mod spawn;
 mod thaw;

@@ -35,8 +35,8 @@ use super::{end, revived};
 use crate::network::nat_activation::NatActivation;
 use crate::storage::volumes::Preparation;
 use godwit_guest::guest_process::client::{Client, ClientError};
-use godwit_guest::guest_process::retained_memory;
 use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
+use godwit_guest::guest_process::{retained_memory, socket_buffers};
 use godwit_system::wait::{self, Watched};
 
 /// How long a process may take to end after it closed its connection, or reported the end of its guest.
@@ -315,6 +315,7 @@ impl GuestSupervisor {
 
     /// Passes orders to the process and reads its state, until it ends or must end.
     fn supervise(&self, mut client: Client) -> Termination {
+        socket_buffers::serve(&self.dir);
         let mut stopping: Option<(Instant, Duration)> = None;
         let rbd = godwit_rbd::HelperWatch::new(&self.dir);
         let (mut pace, has_rbd) = (Pace::new(), godwit_rbd::has_attachments(&self.dir));
