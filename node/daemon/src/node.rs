@@ -147,7 +147,7 @@ impl Node {
             log.clone(),
             membership.clone(),
             pools.clone(),
-            opened.nat_activation,
+            opened.nat_activation.clone(),
         );
         let joining = Joining::new(membership.clone(), replica.clone(), reporter.clone());
         let key = CaKey::new(
@@ -201,6 +201,7 @@ impl Node {
         let mesh = Mesh::new(links.clone());
         let history = Arc::new(LoadHistory::default());
         let vm_handlers = Arc::new(VmHandlers {
+            nat: opened.nat_activation,
             guests: opened.guests.clone(),
             pools: pools.clone(),
             replica: replica.clone(),

@@ -86,7 +86,8 @@ async fn until_detached(input: &mut mpsc::Receiver<Typed>) {
     std::future::pending::<()>().await;
 }
 
-/// Copies bytes both ways, and follows a console to the target of a migration.
+/// Copies bytes both ways. The node keeps the stream open through a live migration. If a console closes all the same, because
+/// of an older version or an offline migration, or because that node has stopped, this connects again.
 async fn carry(client: &Client, guest: &str, channel: Channel) -> Result<(), CodedError> {
     // A TCP connection survives a migration by itself.
     let mut vm = match channel {
@@ -112,6 +113,8 @@ async fn carry(client: &Client, guest: &str, channel: Channel) -> Result<(), Cod
     let (mut from, mut to) = tokio::io::split(stream);
     let mut chunk = [0; 4096];
     let mut has_input = true;
+    // Output must be read while input waits, or a guest that echoes would never read more.
+    let mut unsent = Vec::new();
     loop {
         tokio::select! {
             read = from.read(&mut chunk) => match read {
@@ -131,6 +134,7 @@ async fn carry(client: &Client, guest: &str, channel: Channel) -> Result<(), Cod
                         };
                         if let Ok(Some((stream, new))) = followed {
                             *epoch = new;
+                            let _ = write!(io::stderr(), "\r\ngodwit: reconnected; output may be missing or repeated\r\n");
                             (from, to) = tokio::io::split(stream);
                             continue;
                         }
@@ -141,13 +145,14 @@ async fn carry(client: &Client, guest: &str, channel: Channel) -> Result<(), Cod
                     return Ok(());
                 }
             },
-            typed = input.recv(), if has_input => match typed {
-                // A signal also ends a console that reads no input.
-                Some(Typed::Bytes(bytes)) => tokio::select! {
-                    // A console that has just closed is noticed when it is read.
-                    written = to.write_all(&bytes) => if !escapes { written.map_err(failed)? },
-                    _ = &mut asked_to_end => return Ok(()),
-                },
+            written = to.write(&unsent), if !unsent.is_empty() => match written {
+                Ok(count) => drop(unsent.drain(..count)),
+                // A console that has just closed is noticed when it is read.
+                Err(_) if escapes => unsent.clear(),
+                Err(error) => return Err(failed(error)),
+            },
+            typed = input.recv(), if has_input && unsent.is_empty() => match typed {
+                Some(Typed::Bytes(bytes)) => unsent = bytes,
                 Some(Typed::Leave) => return Ok(()),
                 None => has_input = false,
             },

@@ -8,7 +8,7 @@ use crate::api::Seed;
 use crate::cluster::FeatureLevel;
 use crate::field::{self, Optional};
 use crate::id::{Epoch, GuestId, ImageId, JobId, MigrationId, NodeId, PoolId, TargetId, VolumeId};
-use crate::process::ConsoleKind;
+use crate::process::{ConsoleKind, ConsoleSession};
 
 /// A request of a node to another one.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -165,6 +165,9 @@ pub enum PeerRequest {
     /// Read what the sender needs to use the receiver's kernel tunnel: [`PeerResponse::Text`] with an offer (TUN-05), if the
     /// receiver has a tunnel. Requires feature level 4.
     KernelTunnel,
+    /// Connect this stream to a console of a VM, if a process of the receiver has the VM now: [`PeerResponse::Done`], then
+    /// the session.
+    ConsoleSession(Box<(GuestId, ConsoleSession)>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

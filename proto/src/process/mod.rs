@@ -20,11 +20,13 @@
 //! build speaks version V and V-1 ([`VERSIONS`]): so a daemon can control guest processes that an older build
 //! started, and an older daemon those of a newer build.
 
+mod console;
 mod control;
 mod mandate;
 mod request;
 mod response;
 
+pub use console::{ConsoleEvent, ConsoleSession, InvalidEvent};
 pub use control::{Control, HardwareStatus, NewDevice};
 pub use mandate::{
     Departure, DiskTerms, Leaving, Mandate, MandateState, MandateStatus, Origin, Parting, Proof,

@@ -150,6 +150,8 @@ pub enum Request {
     GuestAgent,
     /// Change the running VM.
     Control(Box<super::Control>),
+    /// Turn this stream into a console session: [`Response::Ok`](super::Response::Ok), if this process has the VM now.
+    ConsoleSession(Box<super::ConsoleSession>),
 }
 
 impl Request {

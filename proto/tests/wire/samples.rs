@@ -215,6 +215,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::CreateWithSlots(_) => "create-with-slots",
         Request::ShareMemory => "share-memory",
         Request::TakeMemory => "take-memory",
+        Request::ConsoleSession(_) => "console-session",
         Request::SetLimits(_) => "set-limits",
         Request::Capture { .. } => "capture",
         Request::CreateFromMemory(_) => "create-from-memory",
@@ -329,6 +330,11 @@ pub(crate) fn requests() -> Vec<Request> {
             ..minimal_guest_spec()
         })),
         Request::GuestAgent,
+        Request::ConsoleSession(Box::new(godwit_proto::process::ConsoleSession {
+            id: 7,
+            which: ConsoleKind::Screen,
+            state: vec![1, 2],
+        })),
         Request::SetLimits(Box::new(godwit_proto::cluster::ResourceLimits {
             disk_iops: 500,
             ..Default::default()

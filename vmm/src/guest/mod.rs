@@ -371,6 +371,9 @@ impl Guest {
             answer.wait()?;
         }
         self.machine.serial.pause();
+        if let Some(firmware) = &self.machine.firmware {
+            firmware.pause();
+        }
         self.machine.pci.quiesce_all();
         if let Some(flash) = &self.machine.flash {
             flash.pause();

@@ -62,6 +62,12 @@ impl Screen {
         Shown::Picture(picture.width, picture.height)
     }
 
+    /// Calls `send` unless the VM is paused, and returns whether it did. A migration would leave later input behind.
+    pub fn if_running(&self, send: impl FnOnce()) -> bool {
+        let running = self.ports.running();
+        running.then(send).is_some()
+    }
+
     /// Sends the code of a key that was pressed or released (scan code set 1). Codes are lost if the guest does not read
     /// them.
     pub fn send_key(&self, code: &[u8]) {

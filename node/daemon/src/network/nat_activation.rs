@@ -26,7 +26,7 @@ struct Known {
     can_isolate: bool,
     /// Counts how often the firewall table has lost its content.
     table_generation: u64,
-    /// How many taps are about to be made.
+    /// How many taps are about to be made, plus the open connections of this node to VMs.
     awaited: usize,
     /// Why the network cannot come.
     trouble: Option<CodedError>,
@@ -50,6 +50,19 @@ impl NatActivation {
     /// Why this node does not have the network.
     pub(crate) fn wait_for(self: &Arc<Self>, nets: &[MachineNet]) -> Result<NatGuard, CodedError> {
         self.wait(nets, PATIENCE)
+    }
+
+    /// Brings the network up for a connection of this node, and keeps it while the guard exists. Blocks like [`Self::wait_for`].
+    pub(crate) fn hold(self: &Arc<Self>) -> Option<NatGuard> {
+        let guard = NatGuard(Some(self.clone()));
+        let mut known = self.known();
+        known.awaited += 1;
+        self.called.notify_one();
+        let waited = self
+            .changed
+            .wait_timeout_while(known, PATIENCE, |known| !known.is_here && known.can_come);
+        let is_here = waited.unwrap_or_else(PoisonError::into_inner).0.is_here;
+        is_here.then_some(guard)
     }
 
     fn wait(

@@ -2,10 +2,12 @@
 
 pub(crate) mod api_backend;
 pub(crate) mod authorize;
+mod console_relay;
 pub(crate) mod peer;
 pub(crate) mod peer_clocks;
 pub(crate) mod peer_rpc;
 pub(crate) mod peer_trust;
+mod streams;
 pub(crate) mod vm_handlers;
 pub(crate) mod vm_requests;
 pub(crate) mod workers;

@@ -121,6 +121,7 @@ impl PeerRpc {
             | PeerRequest::History { .. }
             | PeerRequest::Restart
             | PeerRequest::Console { .. }
+            | PeerRequest::ConsoleSession(_)
             | PeerRequest::Connect { .. }) => match self.trust.check_member(from).await {
                 Ok(()) => return self.guests.answer(request).await,
                 Err(error) => PeerResponse::Error(error),

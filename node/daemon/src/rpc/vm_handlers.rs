@@ -1,6 +1,8 @@
 //! Answers requests about this node's guests and load. Peers and this node itself get the same answers.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +10,13 @@ use godwit_control_plane::agent::Launch;
 use godwit_control_plane::controller;
 use godwit_control_plane::ownership::Origin;
 use godwit_control_plane::state::State;
-use godwit_guest::guest_process::client::Client;
+use godwit_guest::guest_process::client::{Client, ClientError, ConsoleStream};
 use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::HugePages;
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
-use godwit_proto::process::{ConsoleKind, MigrateRequest};
+use godwit_proto::process::{ConsoleSession, MigrateRequest};
 use godwit_raft::Replica;
 use serde::Serialize;
 use tokio::net::{TcpStream, UnixStream};
@@ -24,7 +26,9 @@ use crate::host::clock::now_millis;
 use crate::host::resources;
 use crate::host::restart::Restarter;
 use crate::network::nat;
+use crate::network::nat_activation::NatActivation;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::rpc::streams::{Draining, guarded};
 use crate::storage::pools::Pools;
 use crate::vms::history::LoadHistory;
 use crate::vms::migrations;
@@ -43,6 +47,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// Knows the guests of this node.
 pub(crate) struct VmHandlers {
     pub(crate) guests: Arc<Guests>,
+    pub(crate) nat: Arc<NatActivation>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) replica: Replica,
     pub(crate) peers: Peers,
@@ -97,10 +102,23 @@ impl VmHandlers {
             PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
             PeerRequest::History { guest } => Ok(text(Some(self.history.of(guest)))),
             PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done),
-            PeerRequest::Console { guest, which } => match self.console(guest, which).await {
+            PeerRequest::Console { guest, which } => match self
+                .console(move |guests| guests.console(guest, which))
+                .await
+            {
                 Ok(stream) => return Reply::Stream(stream),
                 Err(error) => Err(error),
             },
+            PeerRequest::ConsoleSession(request) => {
+                let (guest, session) = *request;
+                match self
+                    .console(move |guests| attach_session(guests, guest, &session))
+                    .await
+                {
+                    Ok(stream) => return Reply::Stream(Box::new(Draining(stream))),
+                    Err(error) => Err(error),
+                }
+            }
             PeerRequest::Connect { guest, port } => match self.connect(guest, port).await {
                 Ok(stream) => return Reply::Stream(stream),
                 Err(error) => Err(error),
@@ -279,26 +297,27 @@ impl VmHandlers {
 
     async fn console(
         &self,
-        guest: GuestId,
-        which: ConsoleKind,
+        attach: impl FnOnce(&Guests) -> Result<ConsoleStream, CodedError> + Send + 'static,
     ) -> Result<Box<dyn Duplex>, CodedError> {
         let failed =
             |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Console, error);
-        let console = self
-            .with_guests(move |guests| guests.console(guest, which))
-            .await?;
+        let console = self.with_guests(attach).await?;
         let nonblocking = console.stream.set_nonblocking(true);
         nonblocking.map_err(|error| failed(&error))?;
         let stream = UnixStream::from_std(console.stream).map_err(|error| failed(&error))?;
         let (receive, send) = stream.into_split();
-        let receive =
-            tokio::io::AsyncReadExt::chain(std::io::Cursor::new(console.received), receive);
+        let receive = tokio::io::AsyncReadExt::chain(io::Cursor::new(console.received), receive);
         Ok(Box::new(tokio::io::join(receive, send)))
     }
 
-    /// Connects to a TCP port of a guest on the NAT network, which this node reaches as the guest's gateway.
     async fn connect(&self, guest: GuestId, port: u16) -> Result<Box<dyn Duplex>, CodedError> {
-        let found = self.replica.with_state(|state| {
+        let connected = self.dial(self.address_of(guest)?, port).await;
+        connected.map_err(|error| port_error(port, &error))
+    }
+
+    /// The address of a VM on the NAT network.
+    pub(super) fn address_of(&self, guest: GuestId) -> Result<Ipv4Addr, CodedError> {
+        self.replica.with_state(|state| {
             let guest = state.guest(guest).ok_or_else(no_guest)?;
             let address = nat::addresses(state, guest)
                 .first()
@@ -308,17 +327,17 @@ impl VmHandlers {
                 CodedError::new(ErrorCode::WrongState, text)
                     .with_fix("connect to the VM directly at its address on its own network")
             })
-        });
-        let address = found?;
-        let connected = timeout(CONNECT_TIME, TcpStream::connect((address, port))).await;
-        let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        let stream = connected.map_err(|error| {
-            let text = format!("cannot connect to port {port} of the VM: {error}");
-            CodedError::new(ErrorCode::NodeNotReady, text).with_fix(
-                "wait for the service to start in the guest; check the VM's console for progress",
-            )
-        })?;
-        Ok(Box::new(stream))
+        })
+    }
+
+    /// Connects over the NAT network, which stays on this node until the connection ends. Without the network, the address
+    /// could lead to another machine.
+    pub(super) async fn dial(&self, address: Ipv4Addr, port: u16) -> io::Result<Box<dyn Duplex>> {
+        let nat = self.nat.clone();
+        let network = tokio::task::spawn_blocking(move || nat.hold()).await?;
+        let network = network.ok_or(io::ErrorKind::NetworkDown)?;
+        let stream = timeout(CONNECT_TIME, TcpStream::connect((address, port))).await;
+        Ok(guarded(stream.map_err(io::Error::from)??, network))
     }
 
     /// Calls `act` in a thread that may block.
@@ -340,6 +359,35 @@ pub(crate) fn no_guest() -> CodedError {
 /// The refusal of a request about an unknown migration.
 pub(crate) fn no_migration() -> CodedError {
     CodedError::new(ErrorCode::NotFound, "migration not found")
+}
+
+pub(super) fn port_error(port: u16, error: &io::Error) -> CodedError {
+    let text = format!("cannot connect to port {port} of the VM: {error}");
+    CodedError::new(ErrorCode::NodeNotReady, text)
+        .with_fix("wait for the service to start in the guest; check the VM's console for progress")
+}
+
+/// Tries each process of the VM, which has two during an upgrade in place.
+fn attach_session(
+    guests: &Guests,
+    guest: GuestId,
+    session: &ConsoleSession,
+) -> Result<ConsoleStream, CodedError> {
+    let mut failure = CodedError::new(ErrorCode::WrongState, "the VM has no process on this node")
+        .with_fix("wait until the VM is running");
+    for (_, dir) in guests.directories(guest).iter().rev() {
+        let client = Client::connect(&dir.join("guest.sock"));
+        failure = match client.and_then(|client| client.attach_session(session.clone())) {
+            Ok(stream) => return Ok(stream),
+            Err(ClientError::Refused(error)) if error.code() != ErrorCode::WrongState => {
+                return Err(error);
+            }
+            Err(ClientError::Refused(error)) => error,
+            Err(error) => CodedError::from_error(ErrorCode::WrongState, &error)
+                .with_fix("check that the VM is running"),
+        };
+    }
+    Err(failure)
 }
 
 fn reset(guests: &Guests, guest: GuestId) -> Result<(), CodedError> {

@@ -10,6 +10,9 @@
 //!                                    '== the guest's process == samples ==> a process of the target
 //! ```
 
+mod console;
+mod forward;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +22,6 @@ use godwit_proto::cluster::{LeaseState, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
-use godwit_proto::process::ConsoleKind;
 use godwit_raft::Replica;
 use serde::de::DeserializeOwned;
 
@@ -139,26 +141,6 @@ impl VmRequests {
             PeerResponse::Text(Some(forecast)) => Ok(forecast),
             _ => Err(wrong_answer()),
         }
-    }
-
-    /// Connects to a console of a guest, on whichever node it runs.
-    pub(crate) async fn console(
-        &self,
-        guest: GuestId,
-        which: ConsoleKind,
-    ) -> Result<Box<dyn Duplex>, CodedError> {
-        self.stream_of(guest, PeerRequest::Console { guest, which })
-            .await
-    }
-
-    /// Connects to a TCP port of a guest, on whichever node it runs.
-    pub(crate) async fn connect(
-        &self,
-        guest: GuestId,
-        port: u16,
-    ) -> Result<Box<dyn Duplex>, CodedError> {
-        self.stream_of(guest, PeerRequest::Connect { guest, port })
-            .await
     }
 
     /// Sends a request that is answered by a stream to the node of a guest.

@@ -136,6 +136,7 @@ impl Worker<'_> {
             | PeerRequest::Wake
             | PeerRequest::Forecast { .. }
             | PeerRequest::Console { .. }
+            | PeerRequest::ConsoleSession(_)
             | PeerRequest::Connect { .. }
             | PeerRequest::SerialLog { .. }
             | PeerRequest::ResetGuest { .. }

@@ -1,4 +1,4 @@
-// A VM's screen on a canvas. It reconnects by itself, because a migration or a restart closes the stream.
+// A VM's screen on a canvas. It reconnects by itself, because a restart closes the stream.
 
 import { attachScreen } from '../api.js';
 import { h } from '../dom.js';
@@ -36,7 +36,7 @@ export function openScreen(place, guest) {
   /** @type {import('./rfb.js').Display} */
   const display = {
     resize(width, height) {
-      // Setting the size clears the canvas, which would flicker after a migration.
+      // Setting the size clears the canvas, which would flicker after a reconnect.
       if (canvas.width !== width || canvas.height !== height) Object.assign(canvas, { width, height });
       frame.style.setProperty('--ratio', width / height);
       frame.classList.remove('offline');

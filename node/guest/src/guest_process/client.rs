@@ -14,8 +14,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
 use godwit_proto::id::{Epoch, MigrationId};
 use godwit_proto::process::{
-    AwaitRequest, ConsoleKind, ExitReason, GuestStats, HandedTap, Mandate, MandateStatus,
-    MigrateRequest, Overrides, Proof, RESPONSE_LIMITS, Request, Response, VERSIONS,
+    AwaitRequest, ConsoleKind, ConsoleSession, ExitReason, GuestStats, HandedTap, Mandate,
+    MandateStatus, MigrateRequest, Overrides, Proof, RESPONSE_LIMITS, Request, Response, VERSIONS,
 };
 use godwit_vmm::guest::{GuestError, InheritedResources, TapQueues};
 
@@ -520,6 +520,22 @@ impl Client {
     /// As [`Client::request`].
     pub fn attach_console(mut self, which: ConsoleKind) -> Result<ConsoleStream, ClientError> {
         self.done("attach-console", &Request::AttachConsole { which })?;
+        self.into_console()
+    }
+
+    /// Starts or continues a console session.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn attach_session(mut self, session: ConsoleSession) -> Result<ConsoleStream, ClientError> {
+        self.done(
+            "console-session",
+            &Request::ConsoleSession(Box::new(session)),
+        )?;
+        self.into_console()
+    }
+
+    fn into_console(self) -> Result<ConsoleStream, ClientError> {
         let (stream, received) = self.connection.into_stream();
         stream
             .set_nonblocking(false)

@@ -12,10 +12,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{GuestSpec, SerialSpec};
-use godwit_proto::process::ConsoleKind;
+use godwit_proto::process::{ConsoleKind, ConsoleSession};
 use godwit_vmm::devices::terminal::{
     Hub, HubSink, InputPort, InputPump, NullSink, Sink, WriteSink,
 };
@@ -83,6 +84,8 @@ impl ConsoleError {
 
 const SERIAL: &str = "serial port";
 const CONSOLE: &str = "console";
+/// How long the end of a migration waits for sessions to receive their last output.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The host's ends of a guest's consoles, before the guest is built. Dropping them removes the
 /// files that they created.
@@ -262,9 +265,44 @@ impl Consoles {
     /// Attaches a client.
     pub(super) fn attach(&self, which: ConsoleKind, stream: UnixStream) -> Result<(), CodedError> {
         match which {
-            ConsoleKind::Screen => self.viewers()?.attach(stream),
+            ConsoleKind::Screen => self.viewers()?.attach(stream, None),
             _ => self.hub(which).map(|hub| hub.attach(stream)),
         }
+    }
+
+    pub(super) fn attach_session(
+        &self,
+        session: ConsoleSession,
+        stream: UnixStream,
+    ) -> Result<(), CodedError> {
+        match session.which {
+            ConsoleKind::Screen => self.viewers()?.attach(stream, Some(session.state)),
+            which => self
+                .hub(which)
+                .map(|hub| hub.attach_session(stream, session.id)),
+        }
+    }
+
+    /// Sends all sessions on to the VM's next process. This is part of the downtime, so it waits for nothing.
+    pub(super) fn hand_over(&self) {
+        self.hubs().for_each(Hub::hand_over);
+        self.screen.iter().for_each(Viewers::hand_over);
+    }
+
+    /// Waits for the result of [`Self::hand_over`], because the daemon kills a process whose migration has completed.
+    pub(super) fn await_handover(&self) {
+        let deadline = Instant::now() + HANDOVER_TIMEOUT;
+        while self.hubs().any(Hub::has_sessions) || self.screen.iter().any(Viewers::has_sessions) {
+            if Instant::now() >= deadline {
+                return tracing::warn!("a console client reads too slowly to follow the VM");
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    fn hubs(&self) -> impl Iterator<Item = &Hub> {
+        let all = std::iter::once(&self.serial).chain(&self.console);
+        all.filter_map(|connected| connected.hub.as_ref())
     }
 
     fn viewers(&self) -> Result<&Viewers, CodedError> {

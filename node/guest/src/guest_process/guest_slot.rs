@@ -14,6 +14,7 @@
 //! completed first, for a limited time.
 
 mod capture;
+mod console_sessions;
 mod control;
 mod in_place;
 mod limits;
@@ -381,6 +382,7 @@ impl GuestSlot {
             }
             Request::Stop => return Response::Exited(self.end(ExitReason::Stopped)),
             Request::AttachConsole { .. }
+            | Request::ConsoleSession(_)
             | Request::HandOver
             | Request::TakeTaps { .. }
             | Request::ShareMemory

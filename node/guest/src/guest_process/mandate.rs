@@ -45,6 +45,8 @@ pub(super) trait GuestControl: Send + Sync {
     /// Sets the time after which no vCPU and no disk of the guest does anything, whether or not it
     /// was paused by then; `None`: no such time.
     fn fence(&self, until: Option<Duration>);
+    /// Sends the console sessions on to the next process.
+    fn hand_over_consoles(&self);
     /// Ends the guest.
     fn destroy(&self, reason: ExitReason);
 }
@@ -376,6 +378,9 @@ impl Holder {
     pub(crate) fn relinquish(&self) {
         if let Some(held) = &mut self.inner().held {
             held.relinquish();
+            if let Some(ward) = self.ward.upgrade() {
+                ward.hand_over_consoles();
+            }
         }
         self.changed.notify_all();
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::process::{
-    ConsoleKind, ExitReason, HandedTap, REQUEST_LIMITS, Request, Response, VERSIONS,
+    ConsoleKind, ConsoleSession, ExitReason, HandedTap, REQUEST_LIMITS, Request, Response, VERSIONS,
 };
 use godwit_vmm::guest::{InheritedResources, PointInTime};
 
@@ -29,7 +29,12 @@ pub(super) fn serve(stream: UnixStream, machine: &Arc<GuestSlot>) -> Result<(), 
     match settled.and_then(|version| requests(&mut connection, version, machine)) {
         Ok(End::Left) => Ok(()),
         Ok(End::Guest(reason)) => respond(&mut connection, version, &Response::Exited(reason)),
-        Ok(End::Console(which)) => attach(connection, version, machine, which),
+        Ok(End::Console(which)) => {
+            attach(connection, version, |stream| machine.attach(which, stream))
+        }
+        Ok(End::Session(session)) => attach(connection, version, |stream| {
+            machine.attach_session(*session, stream)
+        }),
         Ok(End::Capture(disks)) => Ok(capture::serve(
             &connection.into_stream().0,
             &disks,
@@ -76,6 +81,8 @@ enum End {
     Guest(ExitReason),
     /// The client attaches to a console.
     Console(ConsoleKind),
+    /// The client attaches to a console, and follows the VM.
+    Session(Box<ConsoleSession>),
     /// The client reads the disks as they were.
     Capture(Vec<PointInTime>),
     /// The client takes over the guest's memory and taps, or the memory that the guest left by a
@@ -103,6 +110,10 @@ fn requests(
         let response = match request {
             Request::AttachConsole { which } => match machine.can_attach(which) {
                 Ok(()) => return Ok(End::Console(which)),
+                Err(error) => Response::Error(error),
+            },
+            Request::ConsoleSession(session) => match machine.can_attach_session(session.which) {
+                Ok(()) => return Ok(End::Session(session)),
                 Err(error) => Response::Error(error),
             },
             Request::HandOver => match machine.inherited() {
@@ -185,8 +196,7 @@ fn requests(
 fn attach(
     mut connection: Connection,
     version: u16,
-    machine: &GuestSlot,
-    which: ConsoleKind,
+    to_console: impl FnOnce(UnixStream) -> Result<(), CodedError>,
 ) -> Result<(), ConnectionError> {
     respond(&mut connection, version, &Response::Ok)?;
     let (stream, rest) = connection.into_stream();
@@ -197,7 +207,7 @@ fn attach(
         );
         return Ok(());
     }
-    if let Err(error) = machine.attach(which, stream) {
+    if let Err(error) = to_console(stream) {
         // The guest ended just now; the client sees that its stream is closed.
         tracing::info!(%error, "cannot attach the console");
     }

@@ -25,7 +25,7 @@ const VIEWERS: [(&str, &str); 3] = [
 /// Show the screen of a UEFI VM in a VNC viewer
 ///
 /// Listens on 127.0.0.1 until Ctrl-C, and accepts connections from the current user only. On a desktop, opens
-/// remote-viewer or vncviewer if one is installed. The viewer must reconnect after the VM migrates.
+/// remote-viewer or vncviewer if one is installed. The viewer stays connected when the VM migrates.
 #[derive(Args, Debug)]
 pub(super) struct Screen {
     #[command(flatten)]

@@ -218,7 +218,8 @@ fn a_console_follows_its_vm_and_ends_when_it_stops() {
     let mut console = Command::new(GODWIT)
         .args(["vm", "console", "web", "--socket"])
         .arg(cluster.socket(0))
-        .stdin(Stdio::null())
+        // With piped input, the command does not reconnect by itself.
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -232,7 +233,9 @@ fn a_console_follows_its_vm_and_ends_when_it_stops() {
     cluster.done(0, &["vm", "migrate", "web", "--target", "b"]);
     // The source cannot have printed this one.
     let later = first + started.elapsed().as_millis() as u64 / 100 + 20;
-    assert!(heartbeats.any(|number| number > later), "the console ended");
+    for expected in first + 1..=later {
+        assert_eq!(heartbeats.next(), Some(expected));
+    }
     cluster.done(0, &["vm", "stop", "web", "--force"]);
     heartbeats.for_each(drop);
     assert!(console.wait().unwrap().success());

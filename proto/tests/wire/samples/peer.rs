@@ -58,6 +58,14 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::ReadImage {
             image: ImageId::from_bytes([6; 16]),
         },
+        PeerRequest::ConsoleSession(Box::new((
+            GuestId::from_bytes([1; 16]),
+            godwit_proto::process::ConsoleSession {
+                id: 7,
+                which: ConsoleKind::Screen,
+                state: vec![1, 2],
+            },
+        ))),
         PeerRequest::Connect {
             guest: GuestId::from_bytes([1; 16]),
             port: 22,
@@ -175,6 +183,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ReadImage { .. } => "read-image",
         PeerRequest::MakeVolume(_) => "make-volume",
         PeerRequest::SettleVolume { .. } => "settle-volume",
+        PeerRequest::ConsoleSession(_) => "console-session",
         PeerRequest::Connect { .. } => "connect",
         PeerRequest::TakeFrames => "take-frames",
         PeerRequest::WatchProgress { .. } => "watch-progress",

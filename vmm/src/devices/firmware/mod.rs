@@ -16,7 +16,7 @@ mod picture;
 mod power;
 mod timer;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use godwit_proto::state::firmware::FirmwarePortsState;
 use godwit_proto::state::screen::ScreenState;
@@ -52,6 +52,7 @@ pub(crate) struct FirmwarePorts {
     clock: Arc<CmosClock>,
     timer: Arc<PmTimer>,
     q35: Option<Q35Ports>,
+    is_running: Mutex<bool>,
 }
 
 /// Those that only a Q35 has.
@@ -73,6 +74,7 @@ impl FirmwarePorts {
             clock: Arc::default(),
             timer: Arc::default(),
             q35: None,
+            is_running: Mutex::new(false),
         };
         pio.insert(CLOCK_PORT, 2, ports.clock.clone())?;
         pio.insert(MESSAGE_PORT, 1, Arc::<Messages>::default())?;
@@ -152,11 +154,23 @@ impl FirmwarePorts {
         }
     }
 
+    /// Whether the VM is running. A pause waits for the guard, so input that is sent under it is part of a saved state.
+    pub(crate) fn running(&self) -> MutexGuard<'_, bool> {
+        self.is_running
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn pause(&self) {
+        *self.running() = false;
+    }
+
     /// Repeats an interrupt that may have been lost when the guest was saved.
     ///
     /// # Errors
     /// [`InterruptError`] when the interrupt cannot be raised.
     pub(crate) fn resume(&self) -> Result<(), InterruptError> {
+        *self.running() = true;
         self.bios().map_or(Ok(()), BiosDevices::resume)?;
         match &self.q35 {
             Some(q35) => q35.keyboard.resume(),

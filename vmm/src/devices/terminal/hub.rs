@@ -8,6 +8,8 @@
 //! Writing output never blocks. Output first goes to the outbox; what does not fit there, or into
 //! the backlog of a slow client, is dropped and counted. A new client first gets the last 64 KiB of
 //! output. All clients can send input. While the port is full, the hub reads from no client.
+//!
+//! The client of a session gets [`ConsoleEvent`]s instead of raw output, so that it can continue in another process.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -17,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use godwit_proto::process::ConsoleEvent;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
@@ -24,9 +27,9 @@ use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
 use super::{InputPort, Sink};
 
 /// Size of the outbox, which holds output for the hub's thread, bytes.
-const OUTBOX: usize = 64 << 10;
+const OUTBOX: usize = ConsoleEvent::MAX_BYTES;
 /// Output that is kept for new clients, bytes.
-const HISTORY: usize = 64 << 10;
+const HISTORY: usize = ConsoleEvent::MAX_BYTES;
 /// Size of a client's backlog, bytes.
 const BACKLOG: usize = 256 << 10;
 /// Most clients at a time; others are disconnected.
@@ -57,7 +60,9 @@ struct Outbox {
 #[derive(Default)]
 struct Waiting {
     output: VecDeque<u8>,
-    clients: Vec<UnixStream>,
+    clients: Vec<(UnixStream, Option<Session>)>,
+    /// Whether the sessions are to end, because the VM has left.
+    hands_over: bool,
     /// Whether `output` has a newline or [`LINE_BYTES`].
     has_line: bool,
     /// Whether the hub had no client when it last emptied the outbox.
@@ -142,6 +147,8 @@ fn append(queue: &mut VecDeque<u8>, bytes: &[u8], limit: usize) -> u64 {
 /// The thread that serves the clients. Dropping it disconnects them.
 pub struct Hub {
     outbox: Arc<Outbox>,
+    /// Each connected session has a clone.
+    sessions: Arc<()>,
     _worker: Worker<Clients>,
 }
 
@@ -172,22 +179,62 @@ impl Hub {
             next: FIRST_CLIENT,
             history: VecDeque::new(),
             held: Vec::with_capacity(CHUNK),
+            held_by: 0,
+            output_bytes: 0,
+            disconnected: VecDeque::new(),
         };
         Ok(Self {
             outbox: sink.0.clone(),
+            sessions: Arc::default(),
             _worker: Worker::spawn("console-hub", clients)?,
         })
     }
 
     /// Adds a client that is connected already.
     pub fn attach(&self, client: UnixStream) {
+        self.add(client, None);
+    }
+
+    /// Adds the client of the session `id`, in place of an earlier one.
+    pub fn attach_session(&self, client: UnixStream, id: u64) {
+        let session = Session {
+            id,
+            accepted: 0,
+            reported: 0,
+            _connected: self.sessions.clone(),
+        };
+        self.add(client, Some(session));
+    }
+
+    /// Ends all sessions after the remaining output, without waiting for that. The port must be paused.
+    pub fn hand_over(&self) {
+        if self.has_sessions() {
+            self.outbox.waiting().hands_over = true;
+            self.outbox.wake();
+        }
+    }
+
+    /// Whether any session is connected.
+    pub fn has_sessions(&self) -> bool {
+        Arc::strong_count(&self.sessions) > 1
+    }
+
+    fn add(&self, client: UnixStream, session: Option<Session>) {
         let mut waiting = self.outbox.waiting();
         if waiting.clients.len() < MAX_CLIENTS {
-            waiting.clients.push(client);
+            waiting.clients.push((client, session));
         }
         drop(waiting);
         self.outbox.wake();
     }
+}
+
+struct Session {
+    id: u64,
+    /// The bytes of input that the port has accepted, and how many of them the client has been told of.
+    accepted: u64,
+    reported: u64,
+    _connected: Arc<()>,
 }
 
 struct Client {
@@ -199,6 +246,9 @@ struct Client {
     backlog: VecDeque<u8>,
     /// Whether the hub waits for the writer.
     stuck: bool,
+    session: Option<Session>,
+    /// Whether the client is disconnected once its backlog is written.
+    is_closing: bool,
 }
 
 impl Client {
@@ -210,12 +260,62 @@ impl Client {
             reader: stream,
             backlog: VecDeque::new(),
             stuck: false,
+            session: None,
+            is_closing: false,
         })
+    }
+
+    /// Queues output, and returns how many bytes did not fit.
+    fn queue(&mut self, offset: u64, bytes: &[u8]) -> u64 {
+        if self.session.is_none() {
+            return append(&mut self.backlog, bytes, BACKLOG);
+        }
+        if self.backlog.len() >= BACKLOG {
+            return bytes.len() as u64;
+        }
+        if !bytes.is_empty() && !self.is_closing {
+            self.backlog
+                .extend(ConsoleEvent::Output(offset, bytes).encode());
+        }
+        0
+    }
+
+    fn report_input(&mut self) {
+        if let Some(session) = self.session.as_mut().filter(|s| s.reported != s.accepted) {
+            session.reported = session.accepted;
+            self.backlog
+                .extend(ConsoleEvent::Accepted(session.accepted).encode());
+        }
+    }
+
+    fn hand_over(&mut self, poller: &mut Poller) -> io::Result<()> {
+        if self.session.is_some() && !self.is_closing {
+            self.report_input();
+            self.backlog.extend(ConsoleEvent::HandedOver(&[]).encode());
+            self.is_closing = true;
+            poller.pause(self.token)?;
+        }
+        self.flush(poller)
+    }
+
+    fn resume_input(&mut self, poller: &mut Poller) -> io::Result<()> {
+        match self.is_closing {
+            true => Ok(()),
+            false => poller.unpause(self.token),
+        }
     }
 
     /// Writes the backlog until it is empty or the socket is full.
     fn flush(&mut self, poller: &mut Poller) -> io::Result<()> {
-        while !self.backlog.is_empty() {
+        loop {
+            if self.backlog.len() < BACKLOG {
+                self.report_input();
+            }
+            match (self.backlog.is_empty(), self.is_closing) {
+                (true, true) => return Err(ErrorKind::ConnectionAborted.into()),
+                (true, false) => break,
+                (false, _) => {}
+            }
             let (front, _) = self.backlog.as_slices();
             match self.writer.write(front) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -246,6 +346,12 @@ struct Clients {
     history: VecDeque<u8>,
     /// Input that the port has not accepted; meanwhile no client is read.
     held: Vec<u8>,
+    /// The token of the client that sent it.
+    held_by: u64,
+    /// The length of all output so far.
+    output_bytes: u64,
+    /// The IDs and the accepted input of the last sessions that were disconnected.
+    disconnected: VecDeque<(u64, u64)>,
 }
 
 impl Clients {
@@ -257,6 +363,7 @@ impl Clients {
             output,
             clients,
             has_line,
+            hands_over,
             ..
         } = std::mem::take(&mut *waiting);
         waiting.is_unwatched = self.clients.is_empty() && clients.is_empty();
@@ -264,28 +371,66 @@ impl Clients {
         let (front, back) = output.as_slices();
         for bytes in [front, back] {
             for client in &mut self.clients {
-                let lost = append(&mut client.backlog, bytes, BACKLOG);
+                let lost = client.queue(self.output_bytes, bytes);
                 self.outbox.lost.fetch_add(lost, Ordering::Relaxed);
             }
             self.history.extend(bytes);
+            self.output_bytes += bytes.len() as u64;
         }
         let excess = self.history.len().saturating_sub(HISTORY);
         self.history.drain(..excess);
         self.each_client(Client::flush, poller);
-        for client in clients {
-            self.admit(client, poller);
+        for (client, session) in clients {
+            self.admit(client, session, poller);
+        }
+        if hands_over {
+            self.discard_session_input(poller);
+            self.each_client(Client::hand_over, poller);
         }
         !output.is_empty() && !has_line
     }
 
-    fn admit(&mut self, stream: UnixStream, poller: &mut Poller) {
+    /// Drops held input if it is a session's, whose client sends again what was not accepted.
+    fn discard_session_input(&mut self, poller: &mut Poller) {
+        if self
+            .clients
+            .iter()
+            .any(|c| c.token == self.held_by && c.session.is_some())
+        {
+            self.held.clear();
+            poller.again(SPACE);
+        }
+    }
+
+    /// Continues `session` where its earlier connection ended, if it had one. Returns its first event.
+    fn resume(&mut self, session: &mut Session, poller: &mut Poller) -> ConsoleEvent<'static> {
+        let id = session.id;
+        let evict = |client: &mut Client, _: &mut Poller| match &client.session {
+            Some(earlier) if earlier.id == id => Err(ErrorKind::ConnectionAborted.into()),
+            _ => Ok(()),
+        };
+        self.each_client(evict, poller);
+        let Some(&(_, accepted)) = self.disconnected.iter().find(|(of, _)| *of == id) else {
+            return ConsoleEvent::Started;
+        };
+        (session.accepted, session.reported) = (accepted, accepted);
+        ConsoleEvent::Accepted(accepted)
+    }
+
+    fn admit(&mut self, stream: UnixStream, mut session: Option<Session>, poller: &mut Poller) {
+        let first = session
+            .as_mut()
+            .map(|session| self.resume(session, poller).encode());
         if self.clients.len() >= MAX_CLIENTS {
             return;
         }
         let token = self.next;
         self.next += 2;
         let admitted = Client::new(token, stream).and_then(|mut client| {
-            client.backlog.extend(&self.history);
+            client.session = session;
+            client.backlog.extend(first.unwrap_or_default());
+            let offset = self.output_bytes - self.history.len() as u64;
+            client.queue(offset, self.history.make_contiguous());
             poller.add(Source::readable(&client.reader, token))?;
             self.clients.push(client);
             Ok(())
@@ -312,7 +457,13 @@ impl Clients {
             tracing::debug!(%error, "console client left");
             poller.remove(token);
             poller.remove(token + 1);
-            self.clients.swap_remove(at);
+            if token == self.held_by {
+                self.discard_session_input(poller);
+            }
+            if let Some(session) = self.clients.swap_remove(at).session {
+                self.disconnected.push_front((session.id, session.accepted));
+                self.disconnected.truncate(4 * MAX_CLIENTS);
+            }
         }
     }
 
@@ -331,7 +482,7 @@ impl Clients {
         // The loop is bounded. If connections remain, the edge of the next one reports them again.
         for _ in 0..MAX_CLIENTS {
             match self.listener.as_ref().map(UnixListener::accept) {
-                Some(Ok((stream, _))) => self.admit(stream, poller),
+                Some(Ok((stream, _))) => self.admit(stream, None, poller),
                 Some(Err(error)) if error.kind() != ErrorKind::WouldBlock => {
                     tracing::warn!(%error, "cannot accept a console client");
                     return;
@@ -344,6 +495,13 @@ impl Clients {
 
     /// Reads a chunk from a client and offers it to the port.
     fn read(&mut self, token: u64, poller: &mut Poller) {
+        if self
+            .clients
+            .iter()
+            .any(|c| c.token == token && c.is_closing)
+        {
+            return;
+        }
         let mut chunk = [0; CHUNK];
         let mut read = 0;
         self.on_client(
@@ -364,18 +522,26 @@ impl Clients {
             poller,
         );
         self.held.extend_from_slice(&chunk[..read]);
-        if !self.deliver() {
+        self.held_by = token;
+        if !self.deliver(poller) {
             self.each_client(|client, poller| poller.pause(client.token), poller);
         }
     }
 
     /// Offers the held input to the port; returns true when it accepted everything.
-    fn deliver(&mut self) -> bool {
+    fn deliver(&mut self, poller: &mut Poller) -> bool {
         let taken = match &self.port {
             Some(port) => port.offer(&self.held),
             None => self.held.len(),
         };
         self.held.drain(..taken);
+        let count = |client: &mut Client, poller: &mut Poller| {
+            if let Some(session) = &mut client.session {
+                session.accepted += taken as u64;
+            }
+            client.flush(poller)
+        };
+        self.on_client(self.held_by, count, poller);
         self.held.is_empty()
     }
 }
@@ -407,8 +573,8 @@ impl Handler for Clients {
                 self.take_outbox(poller);
             }
             SPACE => {
-                if !self.held.is_empty() && self.deliver() {
-                    self.each_client(|client, poller| poller.unpause(client.token), poller);
+                if self.held.is_empty() || self.deliver(poller) {
+                    self.each_client(Client::resume_input, poller);
                 }
             }
             // Another client's chunk is held already; this client stays readable and is read later.
@@ -421,156 +587,4 @@ impl Handler for Clients {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::devices::serial::test_port as port;
-    use std::time::Instant;
-
-    const PATIENCE: Duration = Duration::from_secs(20);
-
-    fn client(hub: &Hub) -> UnixStream {
-        let (near, far) = UnixStream::pair().unwrap();
-        far.set_read_timeout(Some(PATIENCE)).unwrap();
-        hub.attach(near);
-        far
-    }
-
-    /// Whether the hub closes the connection before it sends anything more.
-    fn is_over(mut client: UnixStream) -> bool {
-        match client.read_exact(&mut [0]) {
-            Ok(()) => false,
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => true,
-            Err(error) => panic!("{error}"),
-        }
-    }
-
-    fn expect(client: &mut UnixStream, bytes: &[u8]) {
-        let mut got = vec![0; bytes.len()];
-        client.read_exact(&mut got).unwrap();
-        assert_eq!(got, bytes);
-    }
-
-    #[test]
-    fn output_that_woke_nobody_reaches_the_first_client() {
-        for is_attached in [false, true] {
-            let mut sink = HubSink::new().unwrap();
-            sink.0.waiting().is_unwatched = true;
-            sink.write(b"early\n");
-            assert!(sink.0.wake.read().is_err());
-            let directory = tempfile::tempdir().unwrap();
-            let path = directory.path().join("console");
-            let hub = Hub::spawn(&sink, Some(UnixListener::bind(&path).unwrap()), None).unwrap();
-            let mut first = if is_attached {
-                client(&hub)
-            } else {
-                UnixStream::connect(&path).unwrap()
-            };
-            first.set_read_timeout(Some(PATIENCE)).unwrap();
-            expect(&mut first, b"early\n");
-            sink.write(b"$");
-            expect(&mut first, b"$");
-        }
-    }
-
-    #[test]
-    fn every_client_gets_the_output_and_a_new_one_what_was_before_it() {
-        let mut sink = HubSink::new().unwrap();
-        sink.write(b"early ");
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("console");
-        let listener = UnixListener::bind(&path).unwrap();
-        let hub = Hub::spawn(&sink, Some(listener), None).unwrap();
-        let mut first = UnixStream::connect(&path).unwrap();
-        first.set_read_timeout(Some(PATIENCE)).unwrap();
-        expect(&mut first, b"early ");
-        let mut second = client(&hub);
-        expect(&mut second, b"early ");
-        sink.write(b"both");
-        expect(&mut first, b"both");
-        expect(&mut second, b"both");
-        drop(first);
-        for n in 0..100u8 {
-            sink.write(&[n]);
-            expect(&mut second, &[n]);
-        }
-        assert_eq!(sink.lost(), 0);
-        drop(hub);
-        assert!(is_over(second), "the hub hangs up");
-    }
-
-    #[test]
-    fn a_client_that_does_not_read_loses_output_and_stalls_nobody() {
-        let mut sink = HubSink::new().unwrap();
-        let hub = Hub::spawn(&sink, None, None).unwrap();
-        let mut slow = client(&hub);
-        let mut good = client(&hub);
-        let line = [b'x'; 1024];
-        let start = Instant::now();
-        // Far more than a socket and a backlog can hold, at the speed of the client that reads.
-        for _ in 0..2048 {
-            sink.write(&line);
-            expect(&mut good, &line);
-            assert!(start.elapsed() < PATIENCE);
-        }
-        assert!(sink.lost() > 0);
-        let mut rest = vec![0; BACKLOG];
-        slow.read_exact(&mut rest).unwrap();
-        assert!(rest.iter().all(|b| *b == b'x'));
-    }
-
-    #[test]
-    fn input_of_clients_reaches_a_full_port_in_order() {
-        let (serial, pio, ..) = port();
-        let sink = HubSink::new().unwrap();
-        let hub = Hub::spawn(&sink, None, Some(serial.clone())).unwrap();
-        let mut typist = client(&hub);
-        let sent: Vec<u8> = (0..3000u32).map(|n| (n % 251) as u8).collect();
-        typist.write_all(&sent).unwrap();
-        let mut got = Vec::new();
-        let start = Instant::now();
-        while got.len() < sent.len() {
-            assert!(start.elapsed() < PATIENCE, "only {} bytes came", got.len());
-            let mut status = [0];
-            pio.read(0x3fd, &mut status);
-            if status[0] & 1 == 0 {
-                std::thread::yield_now();
-                continue;
-            }
-            let mut byte = [0];
-            pio.read(0x3f8, &mut byte);
-            got.push(byte[0]);
-        }
-        assert_eq!(got, sent);
-    }
-
-    #[test]
-    fn output_without_a_hub_is_bounded() {
-        let mut sink = HubSink::new().unwrap();
-        sink.write(&vec![0; OUTBOX + 5]);
-        assert_eq!(sink.lost(), 5);
-    }
-
-    #[test]
-    fn too_many_clients_are_turned_away() {
-        let mut sink = HubSink::new().unwrap();
-        sink.write(b"!");
-        let hub = Hub::spawn(&sink, None, None).unwrap();
-        let mut admitted: Vec<UnixStream> = (0..MAX_CLIENTS)
-            .map(|_| {
-                let mut one = client(&hub);
-                expect(&mut one, b"!");
-                one
-            })
-            .collect();
-        assert!(is_over(client(&hub)));
-        admitted.pop();
-        let start = Instant::now();
-        // The hub notices only after a moment that a client has left.
-        loop {
-            if !is_over(client(&hub)) {
-                break;
-            }
-            assert!(start.elapsed() < PATIENCE);
-        }
-    }
-}
+mod tests;

@@ -248,6 +248,7 @@ const TABLE: [(&str, &str); 50] = [
     ("history", "+++mm-n+"),
     ("restart", "+++mm-nd"),
     ("console", "+++mm-nd"),
+    ("console-session", "+++mm-nd"),
     ("connect", "+++mm-nd"),
     ("end-guest", "+++mm-nd"),
     ("reset-guest", "+++mm-nd"),
@@ -399,6 +400,14 @@ fn request(
         "history" => PeerRequest::History { guest: None },
         "restart" => PeerRequest::Restart,
         "connect" => PeerRequest::Connect { guest, port: 22 },
+        "console-session" => PeerRequest::ConsoleSession(Box::new((
+            guest,
+            godwit_proto::process::ConsoleSession {
+                id: 7,
+                which: ConsoleKind::Screen,
+                state: vec![1, 2],
+            },
+        ))),
         "console" => PeerRequest::Console {
             guest,
             which: ConsoleKind::Serial,
@@ -477,6 +486,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::History { .. } => &["history"],
         PeerRequest::Restart => &["restart"],
         PeerRequest::Console { .. } => &["console"],
+        PeerRequest::ConsoleSession(_) => &["console-session"],
         PeerRequest::Connect { .. } => &["connect"],
         PeerRequest::EndGuest { .. } => &["end-guest"],
         PeerRequest::ResetGuest { .. } => &["reset-guest"],

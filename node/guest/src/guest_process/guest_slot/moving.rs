@@ -137,6 +137,7 @@ impl GuestSlot {
         if owned && let Some(Outcome::Completed) = outcome {
             // The daemon kills this process, so it cannot do this later.
             self.record_changes(&guest);
+            lease.present().consoles.await_handover();
             // The node's daemon takes the memory, if it is to be kept.
             *self.migration() = Migration::GivenAway { left_by: id };
         } else if let (Some(Outcome::Completed), Ok(receipt)) = (&outcome, &mut moved)

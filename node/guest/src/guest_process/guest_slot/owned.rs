@@ -113,6 +113,12 @@ impl GuestControl for GuestSlot {
         }
     }
 
+    fn hand_over_consoles(&self) {
+        if let Ok(lease) = self.lease() {
+            lease.present().consoles.hand_over();
+        }
+    }
+
     fn destroy(&self, reason: ExitReason) {
         self.end(reason);
     }

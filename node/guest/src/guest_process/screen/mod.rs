@@ -3,19 +3,22 @@
 //! Each viewer has a thread, which compares the picture with the one that the viewer has. A process that can open the stream
 //! may see, type and click: no password of this protocol would add to that.
 
+mod input;
 mod keys;
 mod mouse;
 mod pixels;
 mod rfb;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::wait::Flag;
 use godwit_vmm::guest::Screen;
 
 /// The most viewers of a guest at once. Each needs memory for two pictures.
@@ -25,6 +28,8 @@ const MOST_VIEWERS: usize = 4;
 pub(super) struct Viewers {
     screen: Screen,
     count: Arc<AtomicUsize>,
+    /// For each session, the flag that hands it over.
+    sessions: Mutex<Vec<Weak<Flag>>>,
 }
 
 impl Viewers {
@@ -32,6 +37,7 @@ impl Viewers {
         Self {
             screen,
             count: Arc::default(),
+            sessions: Mutex::default(),
         }
     }
 
@@ -43,21 +49,47 @@ impl Viewers {
         }
     }
 
-    /// Serves a viewer until it leaves or the guest ends.
-    pub(super) fn attach(&self, stream: UnixStream) -> Result<(), CodedError> {
+    /// Serves a viewer until it leaves or the guest ends. A session has a `state`.
+    pub(super) fn attach(
+        &self,
+        stream: UnixStream,
+        state: Option<Vec<u8>>,
+    ) -> Result<(), CodedError> {
         let place = Place::take(&self.count).ok_or_else(full)?;
         let screen = self.screen.clone();
+        let failed = |error: std::io::Error| {
+            CodedError::new(ErrorCode::Console, "cannot serve the VNC client")
+                .with_fix(error.to_string())
+        };
+        let handover = Arc::new(Flag::new().map_err(failed)?);
+        if state.is_some() {
+            self.sessions().push(Arc::downgrade(&handover));
+        }
         let serve = move || {
             let _place = place;
-            if let Err(error) = rfb::serve(&stream, &screen) {
+            if let Err(error) = rfb::serve(&stream, &screen, state.as_deref(), &handover) {
                 tracing::info!(%error, "VNC client disconnected");
             }
         };
         let spawned = thread::Builder::new().name("screen".into()).spawn(serve);
-        spawned.map(drop).map_err(|error| {
-            CodedError::new(ErrorCode::Console, "cannot serve the VNC client")
-                .with_fix(error.to_string())
-        })
+        spawned.map(drop).map_err(failed)
+    }
+
+    /// Ends each session after its current message, without waiting for that.
+    pub(super) fn hand_over(&self) {
+        for flag in self.sessions().iter().filter_map(Weak::upgrade) {
+            flag.raise();
+        }
+    }
+
+    pub(super) fn has_sessions(&self) -> bool {
+        !self.sessions().is_empty()
+    }
+
+    fn sessions(&self) -> MutexGuard<'_, Vec<Weak<Flag>>> {
+        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        sessions.retain(|flag| flag.strong_count() > 0);
+        sessions
     }
 }
 

@@ -1,6 +1,7 @@
 //! The mouse of a viewer (RFC 6143, 7.5.5), whose places are pixels and whose wheel is a pair of buttons.
 
 use godwit_vmm::guest::Pointer;
+use serde::{Deserialize, Serialize};
 
 /// The greatest position of a pointer.
 const FAR: u32 = 32767;
@@ -10,10 +11,11 @@ const WHEEL_AWAY: u8 = 1 << 3;
 const WHEEL_BACK: u8 = 1 << 4;
 
 /// What a viewer's mouse did last.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Mouse {
     mask: u8,
-    pointer: Pointer,
+    x: u16,
+    y: u16,
 }
 
 impl Mouse {
@@ -22,21 +24,22 @@ impl Mouse {
         let pressed = mask & !self.mask;
         let notch = |direction| i16::from(pressed & direction != 0);
         self.mask = mask;
-        self.pointer = Pointer {
-            x: position(x, size.0),
-            y: position(y, size.1),
+        (self.x, self.y) = (position(x, size.0), position(y, size.1));
+        Pointer {
+            x: self.x,
+            y: self.y,
             buttons: mask & BUTTONS,
             wheel: notch(WHEEL_AWAY) - notch(WHEEL_BACK),
-        };
-        self.pointer
+        }
     }
 
     /// The pointer without buttons, if any are pressed.
     pub(super) fn release(&self) -> Option<Pointer> {
-        (self.pointer.buttons != 0).then_some(Pointer {
+        (self.mask & BUTTONS != 0).then_some(Pointer {
             buttons: 0,
             wheel: 0,
-            ..self.pointer
+            x: self.x,
+            y: self.y,
         })
     }
 }

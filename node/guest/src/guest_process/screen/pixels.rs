@@ -129,6 +129,11 @@ impl Default for Zrle {
 }
 
 impl Zrle {
+    /// Continues the stream of another encoder, which ended with a flush. Only the zlib header must not be repeated.
+    pub(super) fn continuing() -> Self {
+        Self(Compress::new(Compression::fast(), false))
+    }
+
     /// Appends an area of a picture with rows of `row` pixels, with its length before it.
     pub(super) fn put(
         &mut self,

@@ -1,16 +1,17 @@
 //! The conversation with a viewer (RFC 6143).
 
-use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use godwit_system::wait::{self, Watched};
+use godwit_system::wait::{self, Flag, Watched};
 use godwit_vmm::guest::{Pointer, Screen, Shown};
+use serde::{Deserialize, Serialize};
 
+use super::input::{Event, Input};
 use super::keys;
-use super::mouse::Mouse;
 use super::pixels::{Area, Format, PIXEL, TILE, Zrle};
+use super::wire::Wire;
 
 /// Limit for a viewer that has begun to send a message, or takes nothing.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -18,6 +19,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const FRAME: Duration = Duration::from_millis(40);
 /// How often a viewer that asks for nothing is told that the guest has ended.
 const IDLE: Duration = Duration::from_secs(1);
+/// The time between input events that have waited. A burst would overflow the keyboard's buffer.
+const INPUT_INTERVAL: Duration = Duration::from_millis(5);
+/// The largest picture that another process may claim a viewer has.
+const MAX_PICTURE_BYTES: usize = 256 << 20;
 /// The most encodings, and the most text for the clipboard, that a viewer may send.
 const MOST_ENCODINGS: u16 = 1024;
 const MOST_TEXT: u32 = 16 << 20;
@@ -39,6 +44,8 @@ const KEY_CODES: i32 = -258;
 pub(super) trait Display {
     /// As [`Screen::copy`].
     fn copy(&self, pixels: &mut Vec<u8>) -> Shown;
+    /// As [`Screen::if_running`].
+    fn if_running(&self, send: impl FnOnce()) -> bool;
     /// As [`Screen::send_key`].
     fn send_key(&self, code: &[u8]);
     /// As [`Screen::set_pointer`].
@@ -46,6 +53,10 @@ pub(super) trait Display {
 }
 
 impl Display for Screen {
+    fn if_running(&self, send: impl FnOnce()) -> bool {
+        Self::if_running(self, send)
+    }
+
     fn copy(&self, pixels: &mut Vec<u8>) -> Shown {
         Self::copy(self, pixels)
     }
@@ -59,65 +70,75 @@ impl Display for Screen {
     }
 }
 
-/// Serves a viewer until it leaves or the guest ends.
-pub(super) fn serve(stream: &UnixStream, display: &impl Display) -> io::Result<()> {
+/// Serves a viewer until it leaves, the guest ends, or `handover` is raised. A session has a `state`, which is empty unless
+/// it comes from another process.
+pub(super) fn serve(
+    stream: &UnixStream,
+    display: &impl Display,
+    state: Option<&[u8]>,
+    handover: &Flag,
+) -> io::Result<()> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
     let mut viewer = Viewer {
-        from: BufReader::new(stream),
-        to: stream,
+        wire: Wire::new(stream, state.is_some())?,
         display,
         format: Format::OWN,
         encodings: Vec::new(),
-        zrle: Zrle::default(),
+        zrle: None,
         size: DARK,
         seen: Vec::new(),
         now: Vec::new(),
         wants: None,
-        mouse: Mouse::default(),
-        pressed: BTreeSet::new(),
+        input: Input::default(),
     };
-    viewer.greet()?;
-    let end = viewer.run();
-    // A guest repeats a key until it is released.
-    for code in std::mem::take(&mut viewer.pressed) {
-        display.send_key(&keys::bytes(code, false));
+    match state {
+        None | Some([]) => viewer.greet()?,
+        Some(state) => viewer.restore(state)?,
     }
-    if let Some(pointer) = viewer.mouse.release() {
-        display.set_pointer(pointer);
-    }
+    let end = viewer.run(handover);
+    viewer.input.release(display);
     end
 }
 
+/// What the next process needs to continue with a viewer, as JSON. Other versions read it, so a new field needs a default.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    format: [u8; 16],
+    encodings: Vec<i32>,
+    has_zlib_header: bool,
+    size: (u16, u16),
+    wants: Option<Wanted>,
+    input: Input,
+}
+
 /// What a viewer waits for.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Wanted {
     Changes,
     Everything,
 }
 
 struct Viewer<'a, D> {
-    from: BufReader<&'a UnixStream>,
-    to: &'a UnixStream,
+    wire: Wire<'a>,
     display: &'a D,
     format: Format,
     encodings: Vec<i32>,
-    zrle: Zrle,
+    /// `None` until the viewer has the header of the zlib stream.
+    zrle: Option<Zrle>,
     /// The size of the viewer's picture, and its content; empty before the first one.
     size: (u16, u16),
     seen: Vec<u8>,
     now: Vec<u8>,
     wants: Option<Wanted>,
-    mouse: Mouse,
-    /// The codes of the keys that the viewer has not released.
-    pressed: BTreeSet<u16>,
+    input: Input,
 }
 
 impl<D: Display> Viewer<'_, D> {
     /// Agrees on the version and on no password, and tells the size of the picture (7.1 to 7.3).
     fn greet(&mut self) -> io::Result<()> {
-        self.to.write_all(VERSION)?;
+        self.wire.write_all(VERSION)?;
         let version: [u8; 12] = self.read()?;
         if !version.starts_with(b"RFB 003.") {
             return Err(broken("the VNC client uses an unsupported protocol"));
@@ -125,9 +146,9 @@ impl<D: Display> Viewer<'_, D> {
         // Version 3.3 leaves the choice to this side.
         let is_old = version < *b"RFB 003.007\n";
         if is_old {
-            self.to.write_all(&1u32.to_be_bytes())?;
+            self.wire.write_all(&1u32.to_be_bytes())?;
         } else {
-            self.to.write_all(&[1, 1])?;
+            self.wire.write_all(&[1, 1])?;
             let [choice] = self.read()?;
             if choice != 1 {
                 return Err(broken(
@@ -135,7 +156,7 @@ impl<D: Display> Viewer<'_, D> {
                 ));
             }
             if version >= *VERSION {
-                self.to.write_all(&0u32.to_be_bytes())?;
+                self.wire.write_all(&0u32.to_be_bytes())?;
             }
         }
         let [_shares] = self.read()?;
@@ -147,37 +168,73 @@ impl<D: Display> Viewer<'_, D> {
         hello.extend(Format::OWN.to_bytes());
         hello.extend((NAME.len() as u32).to_be_bytes());
         hello.extend(NAME);
-        self.to.write_all(&hello)
+        self.wire.write_all(&hello)
     }
 
-    fn run(&mut self) -> io::Result<()> {
-        let mut next_look = Instant::now();
+    fn hand_over(&mut self) -> io::Result<()> {
+        let saved = Saved {
+            format: self.format.to_bytes(),
+            encodings: std::mem::take(&mut self.encodings),
+            has_zlib_header: self.zrle.is_some(),
+            size: self.size,
+            wants: self.wants,
+            input: std::mem::take(&mut self.input),
+        };
+        self.wire.hand_over(&serde_json::to_vec(&saved)?)
+    }
+
+    /// The next update has the whole picture, because `seen` stays empty.
+    fn restore(&mut self, state: &[u8]) -> io::Result<()> {
+        let saved: Saved = serde_json::from_slice(state)?;
+        self.format = Format::read(&saved.format)
+            .filter(|_| bytes(saved.size) <= MAX_PICTURE_BYTES)
+            .ok_or_else(|| broken("the migrated state of the VNC client is invalid"))?;
+        self.zrle = saved.has_zlib_header.then(Zrle::continuing);
+        (self.encodings, self.size) = (saved.encodings, saved.size);
+        (self.wants, self.input) = (saved.wants, saved.input);
+        Ok(())
+    }
+
+    fn run(&mut self, handover: &Flag) -> io::Result<()> {
+        let (mut next_look, mut next_input) = (Instant::now(), Instant::now());
+        let mut next_check = Instant::now() + IDLE;
         loop {
-            if self.wants.is_some() && Instant::now() >= next_look {
-                next_look = Instant::now() + FRAME;
+            let now = Instant::now();
+            if self.input.is_waiting() && now >= next_input {
+                let is_running = self.input.deliver_one(self.display);
+                next_input = now + if is_running { INPUT_INTERVAL } else { FRAME };
+            }
+            if self.wants.is_some() && now >= next_look {
+                (next_look, next_check) = (now + FRAME, now + IDLE);
                 if !self.show()? {
                     return Ok(());
                 }
-            }
-            if self.from.buffer().is_empty() {
-                let until = match self.wants {
-                    Some(_) => next_look,
-                    None => Instant::now() + IDLE,
-                };
-                let [is_readable] = wait::ready([Watched::readable(self.to)], Some(until))?;
-                if !is_readable {
-                    let is_gone =
-                        self.wants.is_none() && self.display.copy(&mut self.now) == Shown::Gone;
-                    if is_gone {
-                        return Ok(());
-                    }
-                    continue;
-                }
-                if self.from.fill_buf()?.is_empty() {
+            } else if now >= next_check {
+                next_check = now + IDLE;
+                if self.display.copy(&mut self.now) == Shown::Gone {
                     return Ok(());
                 }
             }
-            self.message()?;
+            let mut until = self.wants.map_or(next_check, |_| next_look);
+            if self.wire.has_input() {
+                until = now;
+            } else if self.input.is_waiting() {
+                until = until.min(next_input);
+            }
+            let watched = [
+                Watched::readable(self.wire.stream()),
+                Watched::readable(handover),
+            ];
+            let [is_readable, has_left] = wait::ready(watched, Some(until))?;
+            if has_left {
+                return self.hand_over();
+            }
+            if is_readable || self.wire.has_input() {
+                if self.wire.is_closed()? {
+                    return Ok(());
+                }
+                self.message()?;
+            }
         }
     }
 
@@ -209,7 +266,7 @@ impl<D: Display> Viewer<'_, D> {
                 if self.can(KEY_CODES) && !had_codes {
                     let mut update = vec![0, 0, 0, 1];
                     put_rectangle(&mut update, [0; 4], KEY_CODES);
-                    self.to.write_all(&update)?;
+                    self.wire.write_all(&update)?;
                 }
             }
             3 => {
@@ -227,8 +284,8 @@ impl<D: Display> Viewer<'_, D> {
             5 => {
                 let [mask, place @ ..]: [u8; 5] = self.read()?;
                 let place = [0, 2].map(|at| u16::from_be_bytes([place[at], place[at + 1]]));
-                let pointer = self.mouse.point(mask, place, self.size);
-                self.display.set_pointer(pointer);
+                self.input
+                    .push(Event::Mouse(mask, place, self.size), self.display);
             }
             6 => {
                 let [_, _, _, length @ ..]: [u8; 7] = self.read()?;
@@ -236,7 +293,7 @@ impl<D: Display> Viewer<'_, D> {
                 if length > MOST_TEXT {
                     return Err(broken("the VNC client sent too much clipboard text"));
                 }
-                io::copy(&mut (&mut self.from).take(length.into()), &mut io::sink())?;
+                io::copy(&mut (&mut self.wire).take(length.into()), &mut io::sink())?;
             }
             255 => {
                 let [kind, _, is_pressed, rest @ ..]: [u8; 11] = self.read()?;
@@ -265,11 +322,7 @@ impl<D: Display> Viewer<'_, D> {
             }
         });
         if let Some(code) = code.or_else(|| keys::of_symbol(symbol)) {
-            match is_pressed {
-                true => self.pressed.insert(code),
-                false => self.pressed.remove(&code),
-            };
-            self.display.send_key(&keys::bytes(code, is_pressed));
+            self.input.push(Event::Key(code, is_pressed), self.display);
         }
     }
 
@@ -290,7 +343,7 @@ impl<D: Display> Viewer<'_, D> {
             }
             let mut update = vec![0, 0, 0, 1];
             put_rectangle(&mut update, [0, 0, size.0, size.1], SIZE);
-            self.to.write_all(&update)?;
+            self.wire.write_all(&update)?;
             self.size = size;
             self.seen.clear();
             // The viewer asks again.
@@ -311,15 +364,19 @@ impl<D: Display> Viewer<'_, D> {
             let place = [area.left, area.top, area.width, area.height].map(|number| number as u16);
             if self.can(ZRLE) {
                 put_rectangle(&mut update, place, ZRLE);
-                self.zrle
-                    .put(area, (&self.now, row), &self.format, &mut update)?;
+                self.zrle.get_or_insert_default().put(
+                    area,
+                    (&self.now, row),
+                    &self.format,
+                    &mut update,
+                )?;
             } else {
                 put_rectangle(&mut update, place, RAW);
                 let pixels = area.of(&self.now, row);
                 pixels.for_each(|pixel| self.format.put(pixel, false, &mut update));
             }
         }
-        self.to.write_all(&update)?;
+        self.wire.write_all(&update)?;
         std::mem::swap(&mut self.seen, &mut self.now);
         self.wants = None;
         Ok(true)
@@ -331,7 +388,7 @@ impl<D: Display> Viewer<'_, D> {
 
     fn read<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
-        self.from.read_exact(&mut bytes)?;
+        self.wire.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 }

@@ -5,6 +5,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use flate2::{Decompress, FlushDecompress};
+use godwit_proto::process::ConsoleEvent;
+use godwit_system::wait::Flag;
 use godwit_vmm::guest::{Pointer, Shown};
 
 use super::pixels::PIXEL;
@@ -19,6 +21,7 @@ struct Guest(Arc<Mutex<State>>);
 
 struct State {
     shown: Shown,
+    is_paused: bool,
     pixels: Vec<u8>,
     typed: Vec<u8>,
     pointed: Vec<Pointer>,
@@ -28,6 +31,7 @@ impl Guest {
     fn with(width: u16, height: u16) -> Self {
         let guest = Self(Arc::new(Mutex::new(State {
             shown: Shown::Nothing,
+            is_paused: false,
             pixels: Vec::new(),
             typed: Vec::new(),
             pointed: Vec::new(),
@@ -52,6 +56,11 @@ impl Guest {
 }
 
 impl Display for Guest {
+    fn if_running(&self, send: impl FnOnce()) -> bool {
+        let is_running = !self.0.lock().unwrap().is_paused;
+        is_running.then(send).is_some()
+    }
+
     fn copy(&self, pixels: &mut Vec<u8>) -> Shown {
         let guest = self.0.lock().unwrap();
         pixels.clone_from(&guest.pixels);
@@ -79,7 +88,7 @@ impl Viewer {
             .set_read_timeout(Some(Duration::from_secs(20)))
             .unwrap();
         let guest = guest.clone();
-        let server = thread::spawn(move || rfb::serve(&theirs, &guest));
+        let server = thread::spawn(move || rfb::serve(&theirs, &guest, None, &Flag::new()?));
         let mut viewer = Self { stream, server };
         assert_eq!(viewer.take(12), b"RFB 003.008\n");
         viewer.send(b"RFB 003.008\n");
@@ -278,4 +287,56 @@ fn a_viewer_that_breaks_the_protocol_is_disconnected_with_the_reason() {
         let error = viewer.server.join().unwrap().unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
+}
+
+/// Runs a session, whose `input` requests a picture, and hands it over. Returns the picture's zlib data and the state.
+fn session(guest: &Guest, state: &[u8], input: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let (mut stream, theirs) = UnixStream::pair().unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    stream.write_all(input).unwrap();
+    let handover = Arc::new(Flag::new().unwrap());
+    let (guest, state, flag) = (guest.clone(), state.to_vec(), handover.clone());
+    let server = thread::spawn(move || rfb::serve(&theirs, &guest, Some(&state), &flag));
+    let (mut bytes, mut picture, mut accepted) = (Vec::new(), Vec::new(), 0);
+    loop {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        bytes.extend(byte);
+        match ConsoleEvent::decode(&mut &bytes[..]).unwrap() {
+            None => continue,
+            Some(ConsoleEvent::Output(_, [0, 0, 0, 1, update @ ..])) => {
+                picture = update[16..].to_vec();
+                handover.raise();
+            }
+            Some(ConsoleEvent::Accepted(total)) => accepted = total,
+            Some(ConsoleEvent::HandedOver(state)) => {
+                assert_eq!(accepted, input.len() as u64);
+                server.join().unwrap().unwrap();
+                return (picture, state.to_vec());
+            }
+            Some(_) => {}
+        }
+        bytes.clear();
+    }
+}
+
+#[test]
+fn a_viewer_migrates_with_its_zlib_stream_and_the_keys_of_the_downtime() {
+    let (source, target) = (Guest::with(1, 1), Guest::with(1, 1));
+    source.0.lock().unwrap().is_paused = true;
+    target.paint(0, [7, 8, 9, 0]);
+    let ask = [3, 1, 0, 0, 0, 0, 0, 0, 0, 0];
+    let (zrle, key) = ([2, 0, 0, 1, 0, 0, 0, 16], [4, 1, 0, 0, 0, 0, 0, b'a']);
+    let input = [&b"RFB 003.008\n\x01\x01"[..], &zrle, &key, &ask].concat();
+    let (first, state) = session(&source, &[], &input);
+    let (second, _) = session(&target, &state, &ask);
+    let mut tiles = Vec::with_capacity(64);
+    Decompress::new(true)
+        .decompress_vec(&[first, second].concat(), &mut tiles, FlushDecompress::Sync)
+        .unwrap();
+    assert_eq!(tiles, [1, 0, 0, 0, 1, 7, 8, 9]);
+    assert!(source.0.lock().unwrap().typed.is_empty());
+    assert_eq!(target.0.lock().unwrap().typed, [0x1e]);
 }
