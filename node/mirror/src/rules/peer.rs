@@ -47,6 +47,8 @@ pub(super) struct Peer {
     pub(super) link: LinkId,
     pub(super) stage: Stage,
     pub(super) copy_marks: CopyMarks,
+    /// Whether it is known to be fully marked and without a generation, because its first copy has not ended.
+    pub(super) is_unfinished: bool,
     /// When the last connection was opened or lost.
     pub(super) since: Duration,
     /// When to connect again, or to compare the next chunk.
@@ -108,6 +110,7 @@ impl Peer {
                 replica: logged.id,
                 attempt: 0,
             },
+            is_unfinished: !logged.is_created,
             logged,
             stage: Stage::Down,
             copy_marks: CopyMarks::Cleared(0),

@@ -639,3 +639,28 @@ fn a_power_cut_right_after_a_first_copy_does_not_spread_bit_rot() {
         assert_eq!(other.borrow().cached, intact, "seed {seed}");
     }
 }
+
+#[test]
+fn the_first_of_two_copies_is_admitted_without_marks() {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed, false);
+        world.write_interval = u64::MAX;
+        world.change(ReplicaChange::SetWanted(3));
+        assert!((0..100_000).any(|_| {
+            world.step();
+            // The other copy stalls once the VM's writer has connected to it.
+            let mut all = world.connections.iter().filter(|one| one.link.term > 1);
+            if seed % 2 == 0 && all.any(|one| one.link.replica == 3 && !one.requests.is_empty()) {
+                let is_unfinished = world.disk(3).metadata.generation.lineage == 0;
+                world.nodes[usize::from(world.disks[&3].0)].is_isolated = is_unfinished;
+            }
+            committed(&world.log).in_sync().count() > 1
+        }));
+        for replica in committed(&world.log).in_sync() {
+            let mut disk = world.disk(replica.id).clone();
+            disk.cut_power();
+            assert!(!disk.metadata.marks.contains(0), "seed {seed}");
+        }
+        world.recover();
+    }
+}

@@ -145,7 +145,9 @@ impl<M: Medium> Writer<M> {
         }
         self.begin_scrubs();
         self.background.began = now;
-        let is_copying = self.peers.iter().any(|peer| peer.stage == Stage::Resyncing);
+        let is_copying = self
+            .clearing_peers()
+            .any(|peer| peer.stage == Stage::Resyncing);
         // Syncs would delay the copy, or the confirmation of the handover.
         if is_copying && now < self.background.turn_end || self.is_before_handover() {
             if self.peers.iter().any(|peer| peer.stage != Stage::Synced) {
@@ -377,6 +379,7 @@ impl<M: Medium> Writer<M> {
                 peer.send(Request::Generation(self.generations.current));
                 peer.send(Request::Flushes(self.primary.record().clone()));
             }
+            peer.is_unfinished = false;
             let was_scrub = peer.stage == Stage::Synced;
             peer.is_scrubbed = was_scrub && !pass.is_canceled;
             peer.enter(
@@ -396,7 +399,9 @@ impl<M: Medium> Writer<M> {
     /// Clears marks in two steps: all replicas sync, and then clear what was not written since (REP-06). In between,
     /// the generation rises, so that a replica which later returns to a state without those writes is compared completely.
     fn next_sync(&mut self, now: Duration) -> Option<Task> {
-        let are_equal = self.peers.iter().all(|peer| peer.stage == Stage::Synced);
+        let are_equal = self
+            .clearing_peers()
+            .all(|peer| peer.stage == Stage::Synced);
         let (flushed, has_generations) = (self.flushed(), self.has_generations());
         let background = &mut self.background;
         if !are_equal {

@@ -37,19 +37,35 @@ impl<M: Medium> Writer<M> {
 
     /// The primary has synced its metadata, and the others do so before they confirm the last ticket.
     pub(super) fn note_round(&mut self) {
+        let are_equal = self
+            .clearing_peers()
+            .all(|peer| peer.stage == Stage::Synced);
         for peer in &mut self.peers {
             match peer.copy_marks {
-                CopyMarks::Set(_) => self.generations.hurry(),
+                CopyMarks::Set(_) if are_equal => self.generations.hurry(),
                 CopyMarks::Unsynced(_) => peer.copy_marks = CopyMarks::Cleared(self.tickets),
-                CopyMarks::Cleared(_) => {}
+                CopyMarks::Set(_) | CopyMarks::Cleared(_) => {}
             }
         }
     }
 
-    /// Whether the next step of a clearing that delays an admission can start.
-    pub(super) fn is_clearing_urgent(&self) -> bool {
+    fn is_clearing_awaited(&self) -> bool {
         let waits = |peer: &Peer| !matches!(peer.copy_marks, CopyMarks::Cleared(_));
         self.peers.iter().any(waits)
+    }
+
+    /// The replicas that a clearing and its rounds need. An admission does not wait for another first copy, whose own marks cover
+    /// all of its differences.
+    pub(super) fn clearing_peers(&self) -> impl Iterator<Item = &Peer> {
+        let is_awaited = self.is_clearing_awaited();
+        self.peers.iter().filter(move |peer| {
+            !(is_awaited && peer.is_unfinished && peer.logged.sync == SyncState::New)
+        })
+    }
+
+    /// Whether the next step of a clearing that delays an admission can start.
+    pub(super) fn is_clearing_urgent(&self) -> bool {
+        self.is_clearing_awaited()
             && !self.is_before_handover()
             && !self.view.is_handover_open
             && self.is_hurried_round_due()
@@ -58,8 +74,10 @@ impl<M: Medium> Writer<M> {
     /// If the replicas cannot clear their marks together, a new one keeps those of the primary. It equals the primary, so they
     /// cover its differences from the other replicas too.
     pub(super) fn check_copy_marks(&mut self, now: Duration) {
-        let can_clear =
-            self.has_generations() && self.peers.iter().all(|peer| peer.stage >= Stage::Draining);
+        // Another new replica may be about to connect, and to show that it is unfinished.
+        let is_expected =
+            |peer: &Peer| peer.stage >= Stage::Draining || peer.logged.sync == SyncState::New;
+        let can_clear = self.has_generations() && self.clearing_peers().all(is_expected);
         for index in 0..self.peers.len() {
             let (CopyMarks::Set(limit) | CopyMarks::Unsynced(limit)) = self.peers[index].copy_marks
             else {

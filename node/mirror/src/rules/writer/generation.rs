@@ -116,7 +116,7 @@ impl<M: Medium> Writer<M> {
     pub(super) fn is_hurried_round_due(&self) -> bool {
         let rounds = &self.generations;
         let is_ready = |peer: &Peer| peer.stage == Stage::Synced && peer.applied >= rounds.ticket;
-        rounds.next_at.is_zero() && self.has_generations() && self.peers.iter().all(is_ready)
+        rounds.next_at.is_zero() && self.has_generations() && self.clearing_peers().all(is_ready)
     }
 
     /// Begins a round if one is due. The caller syncs the primary's metadata, and then calls [`Self::send_generation`].
@@ -127,7 +127,7 @@ impl<M: Medium> Writer<M> {
         let has_current = |peer: &Peer| peer.stage == Stage::Synced && peer.applied >= ticket;
         // A server restarts within its term, and does not know which admissions it had proposed.
         let is_required = |peer: &&Peer| peer.is_required() || self.me.epoch.is_none();
-        if !self.has_generations() || !self.peers.iter().filter(is_required).all(has_current) {
+        if !self.has_generations() || !self.clearing_peers().filter(is_required).all(has_current) {
             return None;
         }
         self.generations.confirmed = Some(current);
@@ -148,7 +148,7 @@ impl<M: Medium> Writer<M> {
             in_sync: current.in_sync.saturating_add(1),
             all: current
                 .all
-                .saturating_add(self.peers.iter().all(has_current).into()),
+                .saturating_add(self.clearing_peers().all(has_current).into()),
         };
         let stored = self.primary.set_generation(next);
         stored

@@ -344,6 +344,8 @@ impl<M: Medium> Writer<M> {
                 generation,
                 flushes,
             } if peer.stage == Stage::Opening => {
+                peer.is_unfinished = generation.is_some_and(|found| found.lineage == 0)
+                    && marks.covers(&Replica::<M>::regions_of(&(0..size)));
                 marks.union(self.primary.marks());
                 let is_clone = seal == JOB_SEAL && self.seal == JOB_SEAL;
                 // A copy that another primary has made may have that one's damage, but would get this one's vote (REP-16).
