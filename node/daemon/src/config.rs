@@ -257,6 +257,7 @@ impl DataDir {
             self.shutdown(),
             self.replica(),
             self.replica_servers(),
+            self.forwarder(),
             self.tokens(),
             self.0.join(godwit_storage::Storage::CEPH_KEYS),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
@@ -287,6 +288,7 @@ impl DataDir {
             self.guests(),
             self.forecasts(),
             self.replica_servers(),
+            self.forwarder(),
             self.shutdown(),
             self.ledger(),
             self.membership(),
@@ -357,6 +359,12 @@ impl DataDir {
     #[must_use]
     pub fn replica_servers(&self) -> PathBuf {
         self.0.join("replica-servers")
+    }
+
+    /// The directory of the process that forwards the NAT network's traffic.
+    #[must_use]
+    pub fn forwarder(&self) -> PathBuf {
+        self.0.join("forwarder")
     }
 
     /// The directory with the records of a [host shutdown](host_shutdown).

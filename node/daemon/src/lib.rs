@@ -299,6 +299,7 @@ async fn serve(
         node.mesh.clone(),
         nat_activation.clone(),
     ));
+    tasks.spawn(node.mesh.clone().run());
     tasks.spawn(mesh::run(
         me,
         cluster,
@@ -365,6 +366,9 @@ async fn serve(
     })
     .await;
     tasks.0.shutdown().await;
+    let is_member = node.membership.recorded() != MembershipRecord::Left
+        && membership::lockout::check(data).is_ok();
+    node.mesh.detach(is_member).await;
     drop(server);
     peers.close().await;
     drop(node);

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use godwit_network::mesh::Mesh;
 use godwit_proto::id::NodeId;
 use godwit_raft::Replica;
 use godwit_storage::Storage;
@@ -26,7 +25,7 @@ use crate::membership::leaving::Leaving;
 use crate::membership::report::Reporter;
 use crate::membership::rotation::Rotation;
 use crate::membership::status::Membership;
-use crate::network::mesh::Links;
+use crate::network::mesh::Forwarding;
 use crate::network::nat_activation::NatActivation;
 use crate::notify::Notifier;
 use crate::rpc::peer_clocks::PeerClocks;
@@ -95,7 +94,7 @@ pub(crate) struct Node {
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) peer_rpc: Arc<PeerRpc>,
     /// The way to guests on other nodes.
-    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) mesh: Arc<Forwarding>,
 }
 
 impl Node {
@@ -167,6 +166,14 @@ impl Node {
             replica: replica.clone(),
             peers: peers.clone(),
         });
+        let mesh = Forwarding::new(
+            id,
+            config.listen.ip(),
+            replica.clone(),
+            peers.clone(),
+            crate::config::DataDir::untouched(storage.data_dir()).forwarder(),
+            opened.guests.program.clone(),
+        );
         let admission = Admission::new(
             credentials,
             config,
@@ -197,8 +204,6 @@ impl Node {
             opened.guests.change_records(),
         );
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
-        let links = Links::new(peers.clone(), replica.clone());
-        let mesh = Mesh::new(links.clone());
         let history = Arc::new(LoadHistory::default());
         let vm_handlers = Arc::new(VmHandlers {
             nat: opened.nat_activation,
@@ -257,7 +262,6 @@ impl Node {
             jobs: jobs.clone(),
             disk_leases: disk_leases.clone(),
             mesh: mesh.clone(),
-            links,
         });
         Arc::new(Self {
             id,

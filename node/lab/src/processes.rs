@@ -29,6 +29,8 @@ pub enum Role {
     ReplicaServer,
     /// Runs Ceph's client.
     CephClient,
+    /// Forwards the NAT network's traffic between nodes.
+    Forwarder,
 }
 
 /// A process of a lab. Signals use a pidfd, so they never reach a later process with the same id.
@@ -96,6 +98,7 @@ fn identify(process: &Path, dir: &Path) -> Option<(Role, PathBuf)> {
         b"node" => (Role::Daemon, option(b"--data-dir")?),
         b"vmm" => (Role::Vm, option(b"--socket")?),
         b"replica" => (Role::ReplicaServer, option(b"--dir")?),
+        b"forwarder" => (Role::Forwarder, option(b"--dir")?),
         b"rbd-helper" => (Role::CephClient, option(b"--data-dir")?),
         b"keep-memory" => {
             let variables = fs::read(process.join("environ")).ok()?;

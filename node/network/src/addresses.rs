@@ -27,7 +27,7 @@ const ULA: [u16; 2] = [0xfd67, 0x6f64];
 const PREFIXES: RangeInclusive<u8> = 8..=29;
 
 /// The IPv4 addresses of a network, such as `10.86.0.0/16`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Range {
     network: Ipv4Addr,
     prefix: u8,

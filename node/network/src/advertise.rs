@@ -18,8 +18,8 @@ const ROUTER_SECONDS: u16 = 1800;
 const PREFIX_SECONDS: u32 = 7 * 24 * 3600;
 
 /// What guests are told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Router {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Router {
     pub(crate) range: Range,
     pub(crate) mtu: u16,
     /// Whether the host passes on what guests send.

@@ -14,6 +14,7 @@ mod dhcp;
 mod dns;
 mod error;
 mod firewall_watch;
+pub mod forwarder;
 mod guard_record;
 mod host;
 mod host_firewall;

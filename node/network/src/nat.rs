@@ -135,7 +135,8 @@ impl NatNetwork {
     }
 
     /// This host as an IPv6 router; `None` if it has no IPv6.
-    pub(crate) fn router(&self) -> Option<Router> {
+    #[must_use]
+    pub fn router(&self) -> Option<Router> {
         self.facts.has_ipv6.then_some(Router {
             range: self.config.range,
             mtu: self.facts.mtu,

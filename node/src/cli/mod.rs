@@ -37,6 +37,7 @@ mod event;
 mod export;
 mod find;
 pub mod format;
+mod forwarder;
 mod group;
 mod guest_args;
 mod identity;
@@ -180,6 +181,8 @@ enum Command {
     #[command(hide = true)]
     Replica(replica_server::ReplicaServer),
     #[command(hide = true)]
+    Forwarder(forwarder::Forwarder),
+    #[command(hide = true)]
     LookAtDisk(look_at_disk::LookAtDisk),
     #[command(hide = true)]
     RbdHelper(rbd::RbdHelper),
@@ -258,6 +261,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::KeepMemory(command) => command.execute(),
         Command::CheckJail(command) => command.execute(),
         Command::Replica(command) => command.execute(),
+        Command::Forwarder(command) => command.execute(),
         Command::LookAtDisk(command) => command.execute(),
         Command::RbdHelper(_) => godwit_rbd::helper::main(),
         Command::Vmm(command) => command.execute(beside),

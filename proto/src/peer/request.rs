@@ -168,6 +168,9 @@ pub enum PeerRequest {
     /// Connect this stream to a console of a VM, if a process of the receiver has the VM now: [`PeerResponse::Done`], then
     /// the session.
     ConsoleSession(Box<(GuestId, ConsoleSession)>),
+    /// Open a tunnel between the nodes' forwarders, with this secret and these UDP ports of the sender: [`PeerResponse::Text`]
+    /// with the receiver's ports, if its forwarder runs. Requires feature level 4.
+    OpenTunnel(Box<([u8; 32], [u16; 4])>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_network::mesh::{Mesh, Port};
 use godwit_network::{
     BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Publish, Range,
     Servers, address,
@@ -21,6 +20,7 @@ use godwit_raft::Replica;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
+use crate::network::mesh::Forwarding;
 use crate::network::nat_activation::NatActivation;
 use crate::network::policies::{has_projects, project_of};
 use crate::vms::processes::net;
@@ -33,17 +33,16 @@ const CHECK_EVERY: Duration = Duration::from_secs(30);
 const AGAIN: Duration = Duration::from_secs(2);
 /// How long the network stays when nobody needs it any more.
 const LINGER: Duration = Duration::from_secs(60);
-/// The port of the bridge that leads to other nodes.
-const PORT: &str = "godwit0-nodes";
 
 /// Keeps the network on this node as long as it has a use and the daemon runs. Guests keep using the network while no
 /// daemon runs.
 pub(crate) async fn run(
     cluster: ClusterId,
     replica: Replica,
-    mesh: Arc<Mesh>,
+    mesh: Arc<Forwarding>,
     presence: Arc<NatActivation>,
 ) {
+    mesh.adopt().await;
     let mut nat = Nat {
         config: Config::new(cluster.to_string()),
         leases: Arc::new(GuestLeases(replica.clone())),
@@ -51,7 +50,6 @@ pub(crate) async fn run(
         presence,
         network: None,
         servers: None,
-        port: None,
         ports: None,
         had_port_conflict: false,
         firewall: None,
@@ -60,6 +58,9 @@ pub(crate) async fn run(
     let mut next_check = None;
     // An earlier daemon may have left the network.
     let mut may_exist = net::has_bridge(BRIDGE);
+    if !may_exist {
+        nat.leave().await;
+    }
     let mut last_use = Instant::now();
     loop {
         let _ = timeout(LOOK_EVERY, nat.presence.called()).await;
@@ -127,13 +128,11 @@ pub(crate) async fn run(
 struct Nat {
     config: Config,
     leases: Arc<GuestLeases>,
-    mesh: Arc<Mesh>,
+    mesh: Arc<Forwarding>,
     presence: Arc<NatActivation>,
     /// The network as it was found last, if it is up.
     network: Option<Arc<NatNetwork>>,
     servers: Option<Servers>,
-    /// The way to guests on other nodes.
-    port: Option<Port>,
     /// The ports of this node that lead to guests, if that is known.
     ports: Option<Vec<Publish>>,
     /// Whether a port was ever left out. Each check then probes again, since the host's service may stop and return.
@@ -173,8 +172,7 @@ impl Nat {
             self.servers = None;
             self.servers = Some(network.serve(self.leases.clone()));
         }
-        self.plug();
-        self.mesh.advertise(&network);
+        self.mesh.plug(network.router()).await;
         let failures = self.servers.iter().flat_map(Servers::failures);
         let failures: Vec<String> = failures.map(ToString::to_string).collect();
         for text in network.warnings().iter().cloned().chain(failures) {
@@ -188,28 +186,6 @@ impl Nat {
     fn forget_table(&mut self) {
         self.ports = None;
         self.presence.table_replaced();
-    }
-
-    /// Connects the bridge with those of other nodes.
-    fn plug(&mut self) {
-        if self.port.as_ref().is_some_and(Port::is_open) {
-            // The bridge may have been made again.
-            let _ = net::replug_tap(PORT, BRIDGE);
-            return;
-        }
-        self.port = None;
-        let plugged = net::make_port(PORT, BRIDGE).and_then(|tap| {
-            let plugged = self.mesh.plug(tap);
-            plugged.map_err(|error| net::port_failed(&error))
-        });
-        match plugged {
-            Ok(port) => self.port = Some(port),
-            // Another daemon of this host has it.
-            Err(_) if self.mesh.places().here().len() > 1 => {}
-            Err(error) => self.tell(format!(
-                "VMs on this node cannot reach VMs on other nodes: {error}"
-            )),
-        }
     }
 
     /// Finds out whether this node can have the network when a guest needs it.
@@ -258,7 +234,7 @@ impl Nat {
     /// Removes the network because the cluster has none any more.
     async fn close(&mut self) {
         self.presence.goes();
-        self.leave();
+        self.leave().await;
         self.told.clear();
         let config = self.config.clone();
         let closed = spawn_blocking(move || NatNetwork::close(&config)).await;
@@ -276,7 +252,7 @@ impl Nat {
         if !self.presence.goes() {
             return false;
         }
-        self.leave();
+        self.leave().await;
         let config = self.config.clone();
         match spawn_blocking(move || NatNetwork::close_unused(&config)).await {
             Ok(Ok(is_gone)) => is_gone,
@@ -288,10 +264,10 @@ impl Nat {
         }
     }
 
-    fn leave(&mut self) {
+    async fn leave(&mut self) {
         self.network = None;
         self.servers = None;
-        self.port = None;
+        self.mesh.unplug().await;
         self.ports = None;
         self.firewall = None;
     }

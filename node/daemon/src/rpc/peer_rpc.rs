@@ -9,7 +9,6 @@ mod tests;
 use std::sync::Arc;
 
 use godwit_control_plane::state::State;
-use godwit_network::mesh::Mesh;
 use godwit_proto::cluster::{Command, Entry, Heartbeat, NodeCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -22,7 +21,7 @@ use crate::consensus::disk_leases::DiskLeases;
 use crate::consensus::relay;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
-use crate::network::mesh::Links;
+use crate::network::mesh::Forwarding;
 use crate::rpc::authorize;
 use crate::rpc::peer::peer;
 use crate::rpc::peer_clocks::PeerClocks;
@@ -51,8 +50,7 @@ pub(crate) struct PeerRpc {
     pub(crate) images: Arc<Images>,
     pub(crate) jobs: Arc<crate::jobs::Jobs>,
     pub(crate) disk_leases: Arc<DiskLeases>,
-    pub(crate) mesh: Arc<Mesh>,
-    pub(crate) links: Arc<Links>,
+    pub(crate) mesh: Arc<Forwarding>,
 }
 
 impl PeerRpc {
@@ -146,7 +144,11 @@ Err(error) => PeerResponse::Error(error),
 },
 PeerRequest::WasRecovered => self.replica.with_state(|state| crate::membership::lockout::respond(state, self.me, from)),
 PeerRequest::TakeFrames => match self.trust.check_member(from).await {
-                Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
+                Ok(()) => return Reply::Stream(self.mesh.links.receive(from)),
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::OpenTunnel(offer) => match self.trust.check_member(from).await {
+                Ok(()) => self.mesh.accept(from, *offer).await,
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::MigrationToken(sent) => match self.trust.check_member(from).await {

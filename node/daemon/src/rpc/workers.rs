@@ -108,7 +108,7 @@ impl Worker<'_> {
             | PeerRequest::WasRecovered => true,
             // The file of a volume is made from its image before the state has the volume.
             PeerRequest::ReadImage { .. } => true,
-            PeerRequest::TakeFrames => true,
+            PeerRequest::TakeFrames | PeerRequest::OpenTunnel(_) => true,
             // The certificate is issued for the ID of the connection.
             PeerRequest::RenewCertificate(_) => true,
             // The offer admits only the frames of the sender's own VMs.

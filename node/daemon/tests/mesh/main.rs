@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)] // clippy does not recognise helpers of tests as tests
 
+mod forwarder;
 mod spoofing;
 mod world;
 
@@ -98,7 +99,7 @@ fn a_node_gets_in_what_its_own_guests_send_and_nothing_else() {
     };
     let socket = db.place.run(|| UdpSocket::bind((db.address, 7)).unwrap());
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let (from, to) = (world.hosts[2].id, &world.hosts[1].mesh);
+    let (from, to) = (world.hosts[2].id, world.hosts[1].forwarder.mesh());
     let gateway = Range::DEFAULT.gateway();
     for (source, address, is_good) in [
         (sly.mac, web.address, false),

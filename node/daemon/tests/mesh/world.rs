@@ -1,21 +1,21 @@
 //! Hosts on a common network, and guests that move between them, all in network namespaces. They are gone when a test
 //! ends, also when it fails.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
-use godwit_network::mesh::{Carrier, Mesh, Placed, Places, Port};
+use godwit_network::forwarder::{Files, Forwarder, Handover, LANES, Relay};
+use godwit_network::mesh::{Placed, Places};
 use godwit_network::tap_filter::{isolate_from_host, prevent_spoofing};
 use godwit_network::{Config, NatNetwork, Protocol, Publish, Range, address, mac, nodes, prefix6};
 use godwit_proto::id::NodeId;
-use godwit_vmm::devices::virtio::net::make_port;
+use godwit_vmm::devices::virtio::net::make_port_queues;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
@@ -72,9 +72,8 @@ impl Drop for Namespace {
 pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) place: Namespace,
-    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) forwarder: Forwarder,
     config: Config,
-    _port: Port,
 }
 
 impl Host {
@@ -101,7 +100,7 @@ impl Host {
     pub(crate) fn open(&self) -> NatNetwork {
         let open = || NatNetwork::open(self.config.clone()).unwrap();
         let network = self.place.run(open);
-        self.mesh.advertise(&network);
+        self.forwarder.mesh().advertise(network.router());
         network
     }
 }
@@ -116,21 +115,6 @@ pub(crate) struct Guest {
     tap: String,
     /// The hosts where it was and is, from the first on.
     hosts: Vec<usize>,
-}
-
-/// Brings frames from host to host.
-struct Wires {
-    from: NodeId,
-    meshes: Arc<Mutex<BTreeMap<NodeId, Weak<Mesh>>>>,
-}
-
-impl Carrier for Wires {
-    fn carry(&self, to: NodeId, frame: Arc<[u8]>) {
-        let mesh = self.meshes.lock().unwrap().get(&to).and_then(Weak::upgrade);
-        if let Some(mesh) = mesh {
-            mesh.receive(self.from, &mut frame.to_vec());
-        }
-    }
 }
 
 pub(crate) struct World {
@@ -161,7 +145,6 @@ impl World {
             .map(|n| NodeId::from_bytes([n; 16]))
             .collect();
         let addresses = nodes(Range::DEFAULT, ids.iter().copied(), &BTreeSet::new());
-        let meshes = Arc::new(Mutex::new(BTreeMap::new()));
         let host = |(number, id): (usize, &NodeId)| {
             let place = Namespace::new("host");
             outside.sh(&format!(
@@ -189,25 +172,28 @@ impl World {
                 own_address: Some(addresses[id]),
                 ..Config::new("this-cluster")
             };
-            let wires = Wires {
-                from: *id,
-                meshes: Arc::clone(&meshes),
-            };
-            let mesh = Mesh::new(Arc::new(wires));
-            let (network, tap) = place.run(|| {
+            let forwarder = place.run(|| {
                 let network = NatNetwork::open(config.clone()).unwrap();
                 assert!(network.warnings().is_empty(), "{:?}", network.warnings());
-                (network, make_port("godwit0-nodes", BRIDGE).unwrap())
+                let bind = |_| UdpSocket::bind((host_address(number), 0)).unwrap();
+                let files = Files {
+                    queues: make_port_queues("godwit0-nodes", BRIDGE, LANES as u16).unwrap(),
+                    sockets: (0..LANES).map(bind).collect(),
+                };
+                // Without a daemon to relay them, all frames must take the tunnels.
+                let (relay, _) = Relay::pair().unwrap();
+                Forwarder::start(
+                    files,
+                    relay,
+                    Handover::first(&Places::default(), network.router()),
+                )
+                .unwrap()
             });
-            let port = mesh.plug(tap).unwrap();
-            mesh.advertise(&network);
-            meshes.lock().unwrap().insert(*id, Arc::downgrade(&mesh));
             Host {
                 id: *id,
                 place,
-                mesh,
+                forwarder,
                 config,
-                _port: port,
             }
         };
         let hosts = ids.iter().enumerate().map(host).collect();
@@ -216,6 +202,7 @@ impl World {
             hosts,
             guests: Vec::new(),
         };
+        crate::forwarder::connect(&mut world.hosts);
         world.tell(None);
         Some(world)
     }
@@ -327,7 +314,7 @@ impl World {
             let arrived = places.arrived();
             host.place
                 .run(|| NatNetwork::set_arrived(&host.config, &arrived).unwrap());
-            host.mesh.learn(places);
+            host.forwarder.mesh().learn(places);
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::nat::host_mac;
 pub(crate) const HOME: Ipv4Addr = Ipv4Addr::new(169, 254, 103, 103);
 
 /// A guest on the network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Placed {
     /// The address of its card.
     pub mac: [u8; 6],
@@ -37,13 +37,13 @@ pub struct Placed {
 }
 
 /// All guests and nodes of the network.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Places {
     range: Range,
     /// This node, and those whose daemons run on the same host and share its bridge.
     here: BTreeSet<NodeId>,
-    nodes: BTreeMap<NodeId, Ipv4Addr>,
-    guests: HashMap<Mac, Placed>,
+    pub(super) nodes: BTreeMap<NodeId, Ipv4Addr>,
+    pub(super) guests: HashMap<Mac, Placed>,
     by_address: HashMap<Ipv4Addr, Mac>,
 }
 

@@ -1,10 +1,10 @@
 //! Frames between guests on different nodes, and of connections that a guest has taken with it to another node.
 //!
 //! The bridge of each node has a port that is read and written here. What a guest or this host sends to a guest elsewhere
-//! comes out of it, and goes to that guest's node alone. How it gets there is the caller's business ([`Carrier`]).
+//! comes out of it, and goes to that guest's node alone. The [forwarder](crate::forwarder) takes it there.
 //!
 //! ```text
-//!  guest ── bridge ── port ── Mesh ── Carrier ~~ other node ~~ Mesh ── port ── bridge ── guest
+//!  guest ── bridge ── port ── Mesh ─── tunnel ~~ other node ~~ Mesh ── port ── bridge ── guest
 //!                │                                                               │
 //!                └ gateway: a connection that began elsewhere goes home ──> its NAT, its way out
 //! ```
@@ -16,28 +16,25 @@ mod forwarding;
 mod frame;
 #[cfg(test)]
 mod tests;
+mod update;
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
+use std::io::Write;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use godwit_proto::id::NodeId;
-use rustix::event::{PollFd, PollFlags, poll};
 
-use crate::NatNetwork;
-use crate::advertise::Router;
+pub use crate::advertise::Router;
 use crate::nat::host_mac;
 use flow::Flow;
 pub(crate) use forwarding::HOME;
 use forwarding::{Outgoing, is_multicast6};
 pub use forwarding::{Placed, Places};
-pub(crate) use frame::ndp;
 use frame::{Frame, Mac, lesson};
+pub(crate) use frame::{HEADER, ndp};
+pub use update::PlacesUpdate;
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.
 pub const MAX_FRAME_BYTES: usize = frame::HEADER + 14 + 0xffff;
@@ -48,17 +45,10 @@ const ADVERTISE_EVERY: Duration = Duration::from_secs(300);
 /// The most connections whose beginnings are remembered. When there are more, all are found out again.
 const MAX_FLOWS: usize = 1 << 14;
 
-/// Takes frames to other nodes.
-pub trait Carrier: Send + Sync + 'static {
-    /// Takes a frame to a node, or drops it. This must not wait.
-    fn carry(&self, to: NodeId, frame: Arc<[u8]>);
-}
-
 /// The part of the network that is on other nodes, as this node's bridge sees it.
 pub struct Mesh {
-    carrier: Arc<dyn Carrier>,
+    queues: Vec<File>,
     places: RwLock<Arc<Places>>,
-    port: Mutex<Option<Arc<File>>>,
     /// When the bridge was told that an address is behind the port.
     taught: Mutex<HashMap<Mac, Instant>>,
     /// The nodes where connections began, of those that began elsewhere.
@@ -67,69 +57,31 @@ pub struct Mesh {
     router: Mutex<Option<(Router, Instant)>>,
 }
 
-/// The port of a bridge. It is unplugged when this is dropped.
-pub struct Port {
-    mesh: Arc<Mesh>,
-    /// The reader stops when this is closed.
-    stop: Option<UnixStream>,
-    reader: Option<JoinHandle<()>>,
-}
-
-impl Drop for Port {
-    fn drop(&mut self) {
-        self.stop = None;
-        // It ends at once: nothing that it does waits.
-        let _ = self.reader.take().map(JoinHandle::join);
-        *lock(&self.mesh.port) = None;
-        lock(&self.mesh.taught).clear();
-    }
-}
-
-impl Port {
-    /// Whether the port still works. If not, its bridge is gone.
-    #[must_use]
-    pub fn is_open(&self) -> bool {
-        self.reader
-            .as_ref()
-            .is_some_and(|reader| !reader.is_finished())
-    }
-}
-
 impl Mesh {
-    /// A mesh without a port, which drops everything.
-    #[must_use]
-    pub fn new(carrier: Arc<dyn Carrier>) -> Arc<Self> {
-        Arc::new(Self {
-            carrier,
+    /// `queues` are those of a tap on the bridge. They do not block, and have virtio-net headers of 10 bytes.
+    pub(crate) fn new(queues: Vec<File>) -> Self {
+        Self {
+            queues,
             places: RwLock::default(),
-            port: Mutex::default(),
             taught: Mutex::default(),
             flows: Mutex::default(),
             router: Mutex::default(),
-        })
+        }
     }
 
-    /// Connects the bridge by a tap on it, which does not block and has virtio-net headers of 10 bytes. Only one port can
-    /// be open.
-    ///
-    /// # Errors
-    /// A thread cannot be started.
-    pub fn plug(self: &Arc<Self>, tap: File) -> io::Result<Port> {
-        let tap = Arc::new(tap);
-        let (stop, stopped) = UnixStream::pair()?;
-        *lock(&self.port) = Some(tap.clone());
-        let mesh = self.clone();
-        let read = move || {
-            if let Err(error) = mesh.read(&tap, &stopped) {
-                tracing::debug!(%error, "the port to other nodes has ended");
-            }
-        };
-        let reader = thread::Builder::new().name("mesh".into()).spawn(read)?;
-        Ok(Port {
-            mesh: self.clone(),
-            stop: Some(stop),
-            reader: Some(reader),
-        })
+    pub(crate) fn queue(&self, number: usize) -> &File {
+        &self.queues[number]
+    }
+
+    pub(crate) fn router(&self) -> Option<Router> {
+        lock(&self.router).map(|(router, _)| router)
+    }
+
+    /// Repeats what VMs and the bridge would otherwise forget. Traffic that the kernel tunnels never passes here.
+    pub(crate) fn refresh(&self) {
+        self.advertise(self.router());
+        let places = self.places();
+        places.away().for_each(|mac| self.teach(&places, mac));
     }
 
     /// Takes over where everybody is now.
@@ -148,8 +100,7 @@ impl Mesh {
 
     /// Gives guests on this host IPv6 addresses and a way out, if the host has IPv6. A guest is told when it asks; call
     /// this again from time to time for those that do not, such as guests that come from elsewhere.
-    pub fn advertise(&self, network: &NatNetwork) {
-        let router = network.router();
+    pub fn advertise(&self, router: Option<Router>) {
         let is_told = |(known, at): &(Router, Instant)| {
             Some(*known) == router && at.elapsed() < ADVERTISE_EVERY
         };
@@ -191,36 +142,21 @@ impl Mesh {
         self.write(frame);
     }
 
-    /// Reads frames from the bridge until the tap fails, or the other end of `stopped` is closed.
-    fn read(&self, mut tap: &File, stopped: &UnixStream) -> io::Result<()> {
-        let mut buffer = vec![0; MAX_FRAME_BYTES];
-        loop {
-            match tap.read(&mut buffer) {
-                Ok(length) => self.send(&mut buffer[..length]),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let mut awaited = [tap.as_fd(), stopped.as_fd()]
-                        .map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN));
-                    rustix::io::retry_on_intr(|| poll(&mut awaited, None))?;
-                    if !awaited[1].revents().is_empty() {
-                        return Ok(());
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    fn send(&self, frame: &mut [u8]) {
+    /// Returns the nodes that get a frame from the bridge, or answers it.
+    pub(crate) fn route(&self, frame: &mut [u8]) -> Vec<NodeId> {
         let places = self.places();
         let nodes = match places.outgoing(frame) {
-            Outgoing::Nothing => return,
-            Outgoing::Answer(answer) => return self.write(&answer),
+            Outgoing::Nothing => return Vec::new(),
+            Outgoing::Answer(answer) => {
+                self.write(&answer);
+                return Vec::new();
+            }
             Outgoing::Advertise(guest) => {
                 let router = *lock(&self.router);
                 if let (Some((router, _)), Some(guest)) = (router, places.guest(guest)) {
                     self.write(&router.advertisement(guest));
                 }
-                return;
+                return Vec::new();
             }
             Outgoing::Send(nodes) => nodes,
             Outgoing::SendHome(flow, homes) => match lock(&self.flows).get(&flow) {
@@ -236,10 +172,7 @@ impl Mesh {
         {
             self.teach(&places, destination);
         }
-        let frame: Arc<[u8]> = (&*frame).into();
-        for node in nodes {
-            self.carrier.carry(node, frame.clone());
-        }
+        nodes
     }
 
     /// Tells the bridge that an address is behind the port, if it may have forgotten.
@@ -254,10 +187,12 @@ impl Mesh {
     }
 
     fn write(&self, frame: &[u8]) {
-        let port = lock(&self.port).clone();
+        // The kernel sends a connection's replies to the queue that received it. If that depended on the lane that a frame
+        // arrived on, two nodes could keep moving a connection between lanes, which reorders it.
+        let queue = flow::hash(frame).checked_rem(self.queues.len());
         // A frame that the bridge does not take is lost, as on any network.
-        if let Some(port) = port
-            && let Err(error) = (&*port).write(frame)
+        if let Some(queue) = queue
+            && let Err(error) = self.queue(queue).write(frame)
         {
             tracing::trace!(%error, "the bridge did not take a frame");
         }

@@ -1,15 +1,12 @@
 //! Hostile frames from VMs and from other nodes. In these tests VM 6 is the only VM on node 1, and VM 5 runs on node 2.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
-
-use godwit_proto::id::NodeId;
 
 use super::forwarding::Outgoing;
 use super::forwarding::tests::{OUTSIDE, both, card, host, id, ipv6, places};
 use super::frame::tests::{about, ask, behind, icmpv6};
 use super::frame::{Content, Frame, HEADER, Mac};
-use super::{Carrier, Mesh, lock};
+use super::{Mesh, lock};
 use crate::addresses::{Range, prefix6};
 use crate::mutation;
 use crate::nat::host_mac;
@@ -116,11 +113,7 @@ fn mutated_frames_from_a_node_never_impersonate_other_nodes_vms() {
 
 #[test]
 fn solicitations_to_multicast_groups_allocate_no_state() {
-    struct Discard;
-    impl Carrier for Discard {
-        fn carry(&self, _: NodeId, _: Arc<[u8]>) {}
-    }
-    let mesh = Mesh::new(Arc::new(Discard));
+    let mesh = Mesh::new(Vec::new());
     mesh.learn(places(1));
     let ((five, _), (six, at6)) = (card(5), card(6));
     for destination in [GROUP, [0x33, 0x33, 1, 2, 3, 4], five] {
@@ -130,7 +123,7 @@ fn solicitations_to_multicast_groups_allocate_no_state() {
             true,
             LINK_LOCAL,
         );
-        mesh.send(&mut frame);
+        mesh.route(&mut frame);
     }
     let taught: Vec<Mac> = lock(&mesh.taught).keys().copied().collect();
     assert_eq!(taught, [five]);

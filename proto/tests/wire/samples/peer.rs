@@ -86,6 +86,7 @@ fn requests() -> Vec<PeerRequest> {
             created: true,
         },
         PeerRequest::TakeFrames,
+        PeerRequest::OpenTunnel(Box::new(([7; 32], [40_001, 40_002, 40_003, 40_004]))),
         PeerRequest::ReadVolume {
             migration,
             volume: VolumeId::from_bytes([7; 16]),
@@ -186,6 +187,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ConsoleSession(_) => "console-session",
         PeerRequest::Connect { .. } => "connect",
         PeerRequest::TakeFrames => "take-frames",
+        PeerRequest::OpenTunnel(_) => "open-tunnel",
         PeerRequest::WatchProgress { .. } => "watch-progress",
         PeerRequest::Relay(_) => "relay",
         PeerRequest::ReadVolume { .. } => "read-volume",

@@ -1,20 +1,21 @@
-//! Frames on their way between nodes: for each direction a stream of the connection that both nodes have anyway, with
-//! mutual TLS. [`TakeFrames`](PeerRequest::TakeFrames) describes the format.
+//! Carries the frames that the forwarder has no tunnel for. Each direction is a stream of the connection between the
+//! daemons. [`TakeFrames`](PeerRequest::TakeFrames) describes the format.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_network::mesh::{Carrier, MAX_FRAME_BYTES, Mesh};
+use godwit_network::forwarder::Relay;
+use godwit_network::mesh::MAX_FRAME_BYTES;
 use godwit_peers::peers::{Duplex, Peers};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
 use godwit_raft::Replica;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -36,6 +37,9 @@ const IDLE: Duration = Duration::from_secs(60);
 
 /// The ways to and from the other nodes.
 pub(crate) struct Links {
+    /// Signals that a forwarder has started or exited.
+    pub(super) changed: Notify,
+    relay: Arc<Mutex<Option<Arc<Relay>>>>,
     runtime: Handle,
     peers: Peers,
     replica: Replica,
@@ -100,6 +104,8 @@ impl Links {
     /// Call this in a Tokio runtime.
     pub(crate) fn new(peers: Peers, replica: Replica) -> Arc<Self> {
         Arc::new(Self {
+            changed: Notify::new(),
+            relay: Arc::default(),
             runtime: Handle::current(),
             peers,
             replica,
@@ -108,11 +114,44 @@ impl Links {
         })
     }
 
-    /// A stream that takes the frames of a node to `mesh`. It replaces the node's earlier one.
-    pub(crate) fn receive(&self, mesh: Arc<Mesh>, from: NodeId) -> Box<dyn Duplex> {
+    /// Exchanges frames with the forwarder at the other end of `relay`, until that exits.
+    pub(super) fn attach(self: &Arc<Self>, relay: Relay) -> io::Result<()> {
+        let relay = Arc::new(relay);
+        let (reader, links) = (relay.clone(), Arc::downgrade(self));
+        std::thread::Builder::new()
+            .name("relay".into())
+            .spawn(move || {
+                reader.read(&mut |to, frame| {
+                    if let Some(links) = links.upgrade() {
+                        links.carry(to, (&*frame).into());
+                    }
+                });
+                if let Some(links) = links.upgrade() {
+                    links.changed.notify_one();
+                }
+            })?;
+        *lock(&self.relay) = Some(relay);
+        Ok(())
+    }
+
+    /// The nodes that frames were carried to lately.
+    pub(super) fn destinations(&self) -> BTreeSet<NodeId> {
+        let mut sending = lock(&self.sending);
+        sending.retain(|_, queue| !queue.frames.is_closed());
+        sending.keys().copied().collect()
+    }
+
+    /// A stream that takes the frames of a node to the forwarder. It replaces the node's earlier one.
+    pub(crate) fn receive(&self, from: NodeId) -> Box<dyn Duplex> {
         let (here, there) = duplex(TOGETHER);
+        let relay = self.relay.clone();
         let taking = self.runtime.spawn(async move {
-            let error = take(here, |frame| mesh.receive(from, frame)).await;
+            let pass_on = |frame: &mut [u8]| {
+                if let Some(relay) = &*lock(&relay) {
+                    relay.send(from, frame);
+                }
+            };
+            let error = take(here, pass_on).await;
             tracing::debug!(%from, %error, "a stream of frames has ended");
         });
         let mut receiving = lock(&self.receiving);
@@ -122,9 +161,7 @@ impl Links {
         }
         Box::new(there)
     }
-}
 
-impl Carrier for Links {
     fn carry(&self, to: NodeId, frame: Arc<[u8]>) {
         let mut sending = lock(&self.sending);
         let known = sending.get(&to).filter(|queue| !queue.frames.is_closed());

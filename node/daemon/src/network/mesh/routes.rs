@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use godwit_control_plane::state::{State, Watch};
-use godwit_network::mesh::Mesh;
+use godwit_network::forwarder::control::Settings;
 use godwit_network::{Config, NatNetwork};
 use godwit_proto::cluster::ObjectRef;
 use godwit_proto::id::{ClusterId, NodeId, Revision, Timestamp};
@@ -14,6 +14,7 @@ use godwit_raft::Replica;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::Forwarding;
 use super::places::{Neighbours, places};
 use crate::network::nat_activation::NatActivation;
 
@@ -29,9 +30,11 @@ pub(crate) async fn run(
     me: NodeId,
     cluster: ClusterId,
     replica: Replica,
-    mesh: Arc<Mesh>,
+    mesh: Arc<Forwarding>,
     nat_activation: Arc<NatActivation>,
 ) {
+    mesh.adopt().await;
+    let mut outlives_daemon = None;
     let config = Config::new(cluster.to_string());
     let mut changes = replica.changes();
     let mut neighbours = Neighbours::default();
@@ -44,12 +47,22 @@ pub(crate) async fn run(
         let found = replica.with_state(|state| {
             seen.look(state, Instant::now()).then(|| {
                 let here = neighbours.here(me, state);
-                places(state, here, now())
+                let settings = Settings {
+                    revision: state.revision(),
+                    // Otherwise no tunnel is possible, and a released daemon or another one of this host may need the tap.
+                    outlives_daemon: state.has_level_4()
+                        && here.len() == 1
+                        && state.nodes().nth(1).is_some(),
+                };
+                (places(state, here, now()), settings)
             })
         });
-        if let Some(places) = found {
+        if let Some((places, settings)) = found
+            && (outlives_daemon != Some(settings.outlives_daemon) || places != *mesh.places())
+        {
+            outlives_daemon = Some(settings.outlives_daemon);
             arrived = places.arrived();
-            mesh.learn(places);
+            mesh.learn(places, settings).await;
         }
         let generation = nat_activation.table_generation();
         if generation != table {

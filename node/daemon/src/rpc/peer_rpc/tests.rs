@@ -222,7 +222,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 50] = [
+const TABLE: [(&str, &str); 51] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -261,6 +261,7 @@ const TABLE: [(&str, &str); 50] = [
     ("read-ceph-key", "+++mm-nd"),
     ("settle-volume", "+++mm-nd"),
     ("take-frames", "+++mm-n+"),
+    ("open-tunnel", "+++mm-n+"),
     ("data revision", "+++mm-n+"),
     ("data secret", "+++mm-nd"),
     ("data changes", "+++mm-nd"),
@@ -433,6 +434,7 @@ fn request(
             created: false,
         },
         "take-frames" => PeerRequest::TakeFrames,
+        "open-tunnel" => PeerRequest::OpenTunnel(Box::default()),
         "data revision" => data(DataRequest::Revision),
         "data secret" => data(DataRequest::Secret(TargetId::from_bytes([1; 16]))),
         "data changes" => data(DataRequest::Changes {
@@ -499,6 +501,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
+        PeerRequest::OpenTunnel(_) => &["open-tunnel"],
         PeerRequest::Data(request) => match **request {
             DataRequest::Revision => &["data revision"],
             DataRequest::Secret(_) => &["data secret"],

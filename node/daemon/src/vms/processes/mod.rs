@@ -67,7 +67,7 @@ const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
 
 /// The guest processes of this node.
 pub(crate) struct Guests {
-    program: GuestProgram,
+    pub(crate) program: GuestProgram,
     node: NodeId,
     data: DataDir,
     dir: PathBuf,

@@ -119,19 +119,6 @@ pub(super) fn replug(guest: GuestId, epoch: Epoch, machine: &GuestMachine) {
     }
 }
 
-/// Creates the port of `bridge` that leads to other nodes.
-///
-/// # Errors
-/// There is no such bridge, or this daemon lacks the privilege.
-pub(crate) fn make_port(tap: &str, bridge: &str) -> Result<File, CodedError> {
-    let made = godwit_vmm::devices::virtio::net::make_port(tap, bridge);
-    made.map_err(|error| port_failed(&error))
-}
-
-pub(crate) fn port_failed(error: &dyn std::error::Error) -> CodedError {
-    CodedError::from_error(ErrorCode::Tap, error)
-}
-
 /// Creates the taps, and returns their queues by card.
 fn make_taps(
     specs: &[NetSpec],

@@ -85,18 +85,30 @@ pub fn make_tap(config: &NetConfig, bridge: &str) -> Result<Vec<File>, NetError>
 /// # Errors
 /// As [`make_tap`].
 pub fn make_port(tap: &str, bridge: &str) -> Result<File, NetError> {
+    Ok(make_port_queues(tap, bridge, 1)?.remove(0))
+}
+
+/// As [`make_port`], with `count` queues among which the kernel distributes the flows.
+///
+/// # Errors
+/// As [`make_tap`].
+pub fn make_port_queues(tap: &str, bridge: &str, count: u16) -> Result<Vec<File>, NetError> {
     let config = NetConfig {
         id: tap.into(),
         tap: tap.into(),
         mac: None,
-        queue_pairs: 1,
+        queue_pairs: count,
         offload: true,
         mtu: None,
     };
-    let port = make_tap(&config, bridge)?.remove(0);
+    let queues = make_tap(&config, bridge)?;
+    for queue in &queues[1..] {
+        tap_ioctl::enable_queue(queue.as_fd(), true).map_err(failed(tap, "attach a queue of"))?;
+    }
     let offloads = OFFLOAD_CSUM | OFFLOAD_TSO4 | OFFLOAD_TSO6 | OFFLOAD_TSO_ECN;
-    tap_ioctl::set_offload(port.as_fd(), offloads).map_err(failed(tap, "enable offloads on"))?;
-    Ok(port)
+    tap_ioctl::set_offload(queues[0].as_fd(), offloads)
+        .map_err(failed(tap, "enable offloads on"))?;
+    Ok(queues)
 }
 
 /// Adds a tap of [`make_tap`] to `bridge` again if it is on no bridge: a bridge that was deleted and created

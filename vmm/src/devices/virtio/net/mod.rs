@@ -36,7 +36,9 @@ mod vhost;
 mod tests;
 
 pub(crate) use announce::Announcer;
-pub use bridged::{has_bridge, make_port, make_tap, may_make_taps, mtu_of, replug_tap};
+pub use bridged::{
+    has_bridge, make_port, make_port_queues, make_tap, may_make_taps, mtu_of, replug_tap,
+};
 pub use config::{ETHERNET_MTU, MAX_QUEUE_PAIRS, NetConfig};
 pub(crate) use device::Net;
 pub(crate) use shared::NetHandle;
