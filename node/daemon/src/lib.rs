@@ -293,6 +293,8 @@ async fn serve(
     tasks.spawn(node.images.clone().run_replication());
     let cluster = credentials.cluster();
     tasks.spawn(network::bridge_firewall::watch(replica.clone()));
+    let tunnel = node.vm_handlers.tunnel.clone();
+    tasks.spawn(tunnel.run(cluster, node.mesh.watch_places()));
     tasks.spawn(nat::run(
         cluster,
         replica.clone(),

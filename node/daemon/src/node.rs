@@ -25,6 +25,7 @@ use crate::membership::leaving::Leaving;
 use crate::membership::report::Reporter;
 use crate::membership::rotation::Rotation;
 use crate::membership::status::Membership;
+use crate::network::kernel_tunnel::KernelTunnel;
 use crate::network::mesh::Forwarding;
 use crate::network::nat_activation::NatActivation;
 use crate::notify::Notifier;
@@ -158,7 +159,7 @@ impl Node {
         );
         let rotation = Arc::new(Rotation {
             me: id,
-            dir: opened.identity,
+            dir: opened.identity.clone(),
             first_ca: credentials.authority.clone(),
             certificates: tokio::sync::watch::Sender::new(credentials.certificates.clone()),
             key: key.clone(),
@@ -213,6 +214,7 @@ impl Node {
             peers: peers.clone(),
             history: history.clone(),
             restarter: opened.restarter,
+            tunnel: KernelTunnel::new(id, opened.identity, replica.clone(), peers.clone()),
         });
         let vm_requests = Arc::new(VmRequests::new(
             id,

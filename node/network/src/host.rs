@@ -168,6 +168,7 @@ impl Host {
         let mut names = self.uplinks(family);
         names.extend(links.map(|link| link.name.clone()));
         names.remove(own);
+        names.remove(crate::tunnel::WIREGUARD);
         names
     }
 

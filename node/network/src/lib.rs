@@ -28,6 +28,7 @@ mod serve;
 mod sysctl;
 mod table;
 pub mod tap_filter;
+pub mod tunnel;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;

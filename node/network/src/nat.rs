@@ -17,6 +17,7 @@ use crate::return_route;
 use crate::ruleset::Ruleset;
 use crate::sysctl::Settings;
 use crate::table::{self, mark, owner_in};
+use crate::tunnel::{VXLAN_PORT, WIREGUARD_PORT};
 use crate::{Config, Protocol, Publish};
 
 /// The longest name of an interface, without the byte at its end (`IFNAMSIZ`).
@@ -385,6 +386,11 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
         // Without the table, guests could reach what listens on the host's loopback addresses.
         return Settings::of(Family::V4, bridge).set("route_localnet", false);
     }
+    if bridge == crate::BRIDGE
+        && let Err(error) = crate::tunnel::remove_devices()
+    {
+        tracing::warn!(%error, "cannot remove the kernel tunnel");
+    }
     if host.link(bridge).is_some() {
         let delete = ["link", "delete", bridge];
         IP.run("remove the network's bridge", &delete, "")?;
@@ -517,6 +523,10 @@ fn check_range(config: &Config, host: &Host) -> Result<(), NetworkError> {
 /// Whether a program of the host listens on the port. Guests must not take away the host's own services, such as SSH.
 #[must_use]
 pub fn is_taken(port: &Publish) -> bool {
+    // The tunnel may open later, and its probes carry a secret.
+    if port.protocol == Protocol::Udp && [WIREGUARD_PORT, VXLAN_PORT].contains(&port.host_port) {
+        return true;
+    }
     // Two concurrent probes would find each other.
     static PROBING: std::sync::Mutex<()> = std::sync::Mutex::new(());
     let _probing = PROBING.lock();

@@ -70,6 +70,7 @@ pub(crate) fn text(config: &Config, guarded: &[BTreeSet<String>; 2]) -> String {
         format!("iifname \"{name}\" oifname \"{name}\" meta iifkind \"bridge\" accept")
     });
     let bridged = bridged.collect::<Vec<_>>().join("\n        ");
+    let tunnel = crate::tunnel::firewall_rules(bridge);
     let mut text = format!(
         r#"add table inet {table}
 flush table inet {table}
@@ -83,6 +84,7 @@ table inet {table} {{
     # The host answers its own loopback addresses on the bridge, so that published ports work there. Guests may not.
     chain checked {{
         type filter hook prerouting priority raw; policy accept;
+        {tunnel}
         iifname != "{bridge}" accept
         ip daddr 127.0.0.0/8 drop comment "{mark}"
         # Where bridges ask the firewall: the connection is known to the node that sent this, and not here.

@@ -1,6 +1,7 @@
 //! This node's part of the NAT network, and the address at which it receives migrations.
 
 pub(crate) mod bridge_firewall;
+pub(crate) mod kernel_tunnel;
 pub(crate) mod mesh;
 pub(crate) mod migration_address;
 pub(crate) mod nat;

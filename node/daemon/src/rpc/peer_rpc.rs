@@ -160,7 +160,7 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::KernelTunnel => match self.trust.check_member(from).await {
-                Ok(()) => PeerResponse::Text(None),
+                Ok(()) => self.guests.tunnel.respond(from),
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use crate::host::clock::now_millis;
 use crate::host::resources;
 use crate::host::restart::Restarter;
+use crate::network::kernel_tunnel::KernelTunnel;
 use crate::network::nat;
 use crate::network::nat_activation::NatActivation;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
@@ -53,6 +54,7 @@ pub(crate) struct VmHandlers {
     pub(crate) peers: Peers,
     pub(crate) history: Arc<LoadHistory>,
     pub(crate) restarter: Arc<Restarter>,
+    pub(crate) tunnel: Arc<KernelTunnel>,
 }
 
 impl VmHandlers {
@@ -243,6 +245,7 @@ impl VmHandlers {
                 feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
                 clock: Some(now_millis().into()),
                 outdated: Some(self.restarter.is_outdated()),
+                nat_paths: self.tunnel.paths(),
                 ..resources::usage()?
             },
             guests: used

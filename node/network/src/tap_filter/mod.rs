@@ -6,7 +6,7 @@
 
 mod bpf;
 mod groups;
-mod netlink;
+pub(crate) mod netlink;
 mod numbers;
 mod policy;
 mod projects;

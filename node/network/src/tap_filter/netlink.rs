@@ -40,7 +40,7 @@ const ETH_P_ALL: u16 = 3;
 ///
 /// No priority is used in both hooks, because an `ingress` qdisc takes every request as one for its only hook.
 #[derive(Clone, Copy)]
-pub(super) struct Stage(u32, u16);
+pub(crate) struct Stage(u32, u16);
 
 impl Stage {
     const FROM_VM: u32 = 0xffff_fff2;
@@ -54,16 +54,18 @@ impl Stage {
     pub(super) const REPLIES: Self = Self(Self::TO_VM, 13);
     pub(super) const RULES: Self = Self(Self::TO_VM, 14);
     pub(super) const DENY: Self = Self(Self::TO_VM, 15);
+    pub(crate) const FROM_TUNNEL: Self = Self(Self::FROM_VM, 4);
+    pub(crate) const TO_TUNNEL: Self = Self(Self::TO_VM, 16);
 }
 
 /// A network interface in this thread's namespace.
-pub(super) struct Link {
+pub(crate) struct Link {
     socket: OwnedFd,
     index: u32,
 }
 
 impl Link {
-    pub(super) fn open(name: &str) -> io::Result<Self> {
+    pub(crate) fn open(name: &str) -> io::Result<Self> {
         let socket = socket_with(
             AddressFamily::NETLINK,
             SocketType::RAW,
@@ -84,7 +86,7 @@ impl Link {
     }
 
     /// Adds the qdisc that holds filters, unless the link has one.
-    pub(super) fn add_qdisc(&self) -> io::Result<()> {
+    pub(crate) fn add_qdisc(&self) -> io::Result<()> {
         match self.qdisc(RTM_NEWQDISC, CREATE | EXCLUSIVE, b"clsact\0") {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created,
@@ -102,7 +104,7 @@ impl Link {
     }
 
     /// Makes `programs` those of `stage`. Each replaces its predecessor atomically, beginning with the last.
-    pub(super) fn set(&self, stage: Stage, programs: &[Vec<Instruction>]) -> io::Result<()> {
+    pub(crate) fn set(&self, stage: Stage, programs: &[Vec<Instruction>]) -> io::Result<()> {
         if programs.is_empty() {
             return found(self.filter(RTM_DELTFILTER, 0, stage, 0, &[])).map(drop);
         }
@@ -122,7 +124,7 @@ impl Link {
     }
 
     /// Makes a loaded eBPF program the only one of `stage`.
-    pub(super) fn set_loaded(&self, stage: Stage, program: &OwnedFd) -> io::Result<()> {
+    pub(crate) fn set_loaded(&self, stage: Stage, program: &OwnedFd) -> io::Result<()> {
         let program = attribute(TCA_BPF_FD, &program.as_raw_fd().to_ne_bytes());
         self.put(stage, 1, CREATE | REPLACE, &program)
     }
@@ -199,7 +201,7 @@ fn classic(program: &[Instruction]) -> Vec<u8> {
     [length, attribute(TCA_BPF_OPS, program.as_flattened())].concat()
 }
 
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = 4 + value.len() as u16;
     let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);

@@ -8,4 +8,5 @@ mod firewall;
 mod guests;
 mod host_firewall;
 mod isolation;
+mod tunnel;
 mod world;

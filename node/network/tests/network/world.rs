@@ -28,11 +28,11 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A network namespace.
 pub(crate) struct Namespace {
-    name: String,
+    pub(crate) name: String,
 }
 
 impl Namespace {
-    fn new(role: &str) -> Self {
+    pub(crate) fn new(role: &str) -> Self {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("gwnet-{}-{number}-{role}", std::process::id());
         let status = Command::new("ip").args(["netns", "add", &name]).status();

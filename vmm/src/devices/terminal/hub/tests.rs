@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::devices::serial::test_port as port;
 use std::time::Instant;
