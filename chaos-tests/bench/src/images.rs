@@ -20,11 +20,12 @@ const CLONED: usize = 2048;
 const CONVERTED: usize = 512;
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-const PARTS: [Part; 5] = [
+const PARTS: [Part; 6] = [
     ("clone", clone),
     ("convert", convert),
     ("nat", nat::measure),
-    ("mesh", mesh::measure),
+    ("mesh throughput", mesh::throughput),
+    ("mesh gap", mesh::gaps),
     ("cloud", cloud::measure),
 ];
 
