@@ -55,13 +55,7 @@ pub(crate) fn enter_mount_namespace() -> io::Result<()> {
 pub(crate) fn enter_network_namespace(address: Ipv4Addr) -> io::Result<(File, File)> {
     // SAFETY: the call takes no pointer, and this flag leaves the descriptor table shared.
     check(unsafe { libc::unshare(libc::CLONE_NEWNET) })?;
-    let mut options = File::options();
-    let options = options.read(true).write(true);
-    let tun = options
-        .custom_flags(libc::O_NONBLOCK)
-        .open("/dev/net/tun")?;
-    let kind = ((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes();
-    interface(&tun, TUNSETIFF, "lab0", &kind)?;
+    let tun = open_tun("lab0")?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     let set = |request: u64, name, value: &[u8]| interface(&socket, request, name, value);
     let sockaddr = |ip: [u8; 4]| [&(libc::AF_INET as u16).to_ne_bytes()[..], &[0; 2], &ip].concat();
@@ -71,6 +65,21 @@ pub(crate) fn enter_network_namespace(address: Ipv4Addr) -> io::Result<(File, Fi
     set(libc::SIOCSIFFLAGS, "lab0", &up)?;
     set(libc::SIOCSIFFLAGS, "lo", &up)?;
     Ok((File::open("/proc/thread-self/ns/net")?, tun))
+}
+
+/// Creates a non-blocking TUN device in this thread's network namespace. `name` has at most 15 bytes.
+///
+/// # Errors
+/// The caller may not create devices, or the name is taken.
+pub fn open_tun(name: &str) -> io::Result<File> {
+    let mut options = File::options();
+    let options = options.read(true).write(true);
+    let tun = options
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
+    let kind = ((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes();
+    interface(&tun, TUNSETIFF, name, &kind)?;
+    Ok(tun)
 }
 
 fn interface(fd: &impl AsFd, request: u64, name: &str, value: &[u8]) -> io::Result<()> {

@@ -3,17 +3,24 @@
 //! Each namespace belongs to a sleeping process and goes with it, whatever becomes of
 //! the benchmark. A token bucket (tbf) at either end makes the link as fast as asked;
 //! its count of sent bytes is that of the wire: every packet with its headers, however
-//! large the pieces were that the sender handed over.
+//! large the pieces were that the sender handed over. A lossy link is a [`Relay`] instead.
 
+use std::fs::File;
+use std::io;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
 use godwit_chaos_tests::nested::external;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
+use super::super::hosts::failed;
 use super::super::{BenchError, Program};
+use super::relay::{Path, Relay};
 
 const SETUP: Duration = Duration::from_secs(10);
 /// Longer than any part of the benchmark takes.
@@ -23,6 +30,13 @@ const INTERFACE: &str = "bench0";
 const SHAPE: &str = "burst 64kb latency 10ms";
 /// 1 Gb/s, bytes a second.
 const GIGABIT: f64 = 125e6;
+/// A path between two sites, with the customary buffer of one round trip.
+const LOSSY: Path = Path {
+    bytes_per_second: GIGABIT,
+    round_trip: Duration::from_millis(20),
+    buffer: Duration::from_millis(20),
+    loss: 0.001,
+};
 
 /// How fast the link is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,17 +47,19 @@ pub(super) enum Speed {
     Unshaped,
     /// The same with packets of 1,500 bytes.
     UnshapedOrdinary,
+    /// [`LOSSY`], packets of 1,500 bytes.
+    Lossy,
 }
 
 impl Speed {
-    /// Bytes a second, when it is limited.
+    /// Bytes a second, when a token bucket limits it.
     pub(super) fn bytes_per_second(self) -> Option<f64> {
         (self == Self::Gigabit).then_some(GIGABIT)
     }
 
     pub(super) fn mtu(self) -> &'static str {
         match self {
-            Self::Gigabit | Self::UnshapedOrdinary => "1500",
+            Self::Gigabit | Self::UnshapedOrdinary | Self::Lossy => "1500",
             Self::Unshaped => "9000",
         }
     }
@@ -69,25 +85,42 @@ impl End {
 #[derive(Debug)]
 pub(super) struct Link {
     owners: [Program; 2],
+    relay: Option<Relay>,
     pub(super) speed: Speed,
 }
 
 impl Link {
     /// Makes both; needs the right to.
     pub(super) fn new(speed: Speed) -> Result<Self, BenchError> {
-        let link = Self {
+        let mut link = Self {
             owners: [namespace()?, namespace()?],
+            relay: None,
             speed,
         };
-        let [source, target] = [&link.owners[0], &link.owners[1]].map(Program::pid);
-        let pair = format!(
-            "link add {INTERFACE} netns {source} type veth peer name {INTERFACE} netns {target}"
-        );
-        external::run(Command::new("ip").args(pair.split(' ')), SETUP)?;
+        if speed == Speed::Lossy {
+            let tun = |end| link.tun(end).map_err(failed("create a TUN device"));
+            let devices = [tun(End::Source)?, tun(End::Target)?];
+            link.relay = Some(Relay::start(devices, LOSSY));
+        } else {
+            let [source, target] = [&link.owners[0], &link.owners[1]].map(Program::pid);
+            let pair = format!(
+                "link add {INTERFACE} netns {source} type veth peer name {INTERFACE} netns {target}"
+            );
+            external::run(Command::new("ip").args(pair.split(' ')), SETUP)?;
+        }
         for end in [End::Source, End::Target] {
             link.set_up(end)?;
         }
         Ok(link)
+    }
+
+    fn tun(&self, end: End) -> io::Result<File> {
+        let namespace = File::open(self.namespace_of(end))?;
+        let opened = thread::spawn(move || {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            godwit_lab::open_tun(INTERFACE)
+        });
+        opened.join().expect("the thread does not panic")
     }
 
     fn set_up(&self, end: End) -> Result<(), BenchError> {
@@ -97,6 +130,10 @@ impl Link {
             format!("ip address add {address}/30 dev {INTERFACE}"),
             format!("ip link set {INTERFACE} mtu {mtu} up"),
         ];
+        if self.relay.is_some() {
+            // Only the relay may drop packets.
+            commands.push(format!("ip link set {INTERFACE} txqueuelen 10000"));
+        }
         if let Some(rate) = self.speed.bytes_per_second() {
             let bits = rate * 8.0;
             commands.push(format!(

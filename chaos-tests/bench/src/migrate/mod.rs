@@ -18,8 +18,10 @@ mod heartbeat;
 mod large;
 mod link;
 mod loops;
+mod lossy;
 mod qemu;
 mod rate;
+mod relay;
 mod results;
 mod tls;
 mod trip;
@@ -32,7 +34,7 @@ pub(super) use qemu::credentials;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 19] = [
+const PARTS: [Part; 20] = [
     ("idle downtime", blackout::idle),
     ("devices", blackout::with_devices),
     ("busy downtime", blackout::half_the_link),
@@ -45,6 +47,7 @@ const PARTS: [Part; 19] = [
     ("encrypted 1500", rate::random_1500),
     ("encrypted 9000", rate::random_9000),
     ("encrypted files", rate::files),
+    ("lossy", lossy::throughput),
     ("random access", access::random_reads),
     ("large 10 GiB", large::ten_gib),
     ("large 1 TiB", large::one_tib),
