@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_proto::migrate::MAX_MESSAGE_BYTES;
-use quinn::congestion::{BbrConfig, CubicConfig};
+use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 use rustls::crypto::CryptoProvider;
@@ -16,6 +16,7 @@ use rustls::version::TLS13;
 use super::addresses::Addresses;
 use super::cable::Cable;
 use super::error::TransportError;
+use super::floor::LONG_PATH;
 use super::identity::Identity;
 use super::large::{self, LargePackets};
 use super::shallow::{QueueBound, ShallowConfig};
@@ -30,8 +31,14 @@ pub(super) const MIN_MTU: u16 = 1200;
 const MAX_MTU: u16 = 65_507;
 /// The same over IPv6.
 const MAX_UDP_PAYLOAD: u16 = 65_527;
-/// Large packets are acknowledged at once. Declaring a short delay makes QUIC notice sooner that they do not arrive.
-const LARGE_ACK_DELAY: Duration = Duration::from_millis(2);
+/// The longest delay of an acknowledgement for bulk. QUIC's default of 25 ms would look like a queue, and would delay the
+/// discovery that large packets do not arrive.
+const BULK_ACK_DELAY: Duration = Duration::from_millis(2);
+/// Four streams fill 10 Gb/s at a round trip of 6 ms; larger windows would only hold waiting data.
+const DEFAULT_STREAM_WINDOW: u32 = 2 << 20;
+/// On a long path, the window of one bulk stream, and of all together.
+const WIDE_STREAM_WINDOW: u32 = 8 << 20;
+const WIDE_WINDOWS_IN_ALL: u32 = 32 << 20;
 /// How long a connection stays at the smallest MTU after a black hole, as when large packets are disabled.
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(250);
 /// The most bulk streams of a link.
@@ -51,18 +58,6 @@ const MAX_INCOMING: usize = 16;
 /// The most bytes that are buffered for each waiting connection.
 const INCOMING_BUFFER_BYTES: u64 = 64 << 10;
 
-/// QUIC's congestion control.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Congestion {
-    /// Backs off at a loss, as TCP does: fair to others on a shared network. Until then it fills every
-    /// buffer on the path, and all other messages wait behind it.
-    Cubic,
-    /// Cubic that keeps the queue before the link short, as long as no other traffic fills it.
-    Shallow,
-    /// Measures bandwidth and delay: faster on a path that loses packets.
-    Bbr,
-}
-
 /// The streams that a connection carries.
 #[derive(Clone, Debug)]
 pub(super) enum Carries {
@@ -78,9 +73,6 @@ pub(super) enum Carries {
 pub struct Tuning {
     /// The protocol's name in TLS.
     pub protocol: &'static [u8],
-    /// The congestion control for bulk data. Control and faults on a connection of their own always
-    /// use Cubic.
-    pub congestion: Congestion,
     /// The largest UDP payload that is sent or accepted, 1,200 to 65,507 bytes. The link begins
     /// with 1,200 and discovers what the path lets through.
     pub mtu_limit: u16,
@@ -124,16 +116,13 @@ impl Default for Tuning {
     fn default() -> Self {
         Self {
             protocol: ALPN,
-            congestion: Congestion::Shallow,
             // Jumbo frames: 9,000 bytes less the headers of IPv6 and UDP.
             mtu_limit: 8952,
-            large_packets_within: Some(Duration::from_millis(30)),
+            large_packets_within: Some(Duration::from_millis(10)),
             request_tcp: false,
             bulk_streams: 4,
             bulk_connections: 1,
-            // Four streams fill 10 Gb/s at a round trip of 6 ms; larger windows would only hold
-            // waiting data.
-            stream_window_bytes: 2 << 20,
+            stream_window_bytes: DEFAULT_STREAM_WINDOW,
             keep_alive: Duration::from_millis(500),
             dead_after: Duration::from_millis(2400),
             stall_limit: Duration::from_secs(3),
@@ -224,6 +213,19 @@ impl Tuning {
         }
     }
 
+    /// The settings for the bulk connections of a link, if its path needs wider windows (MIG-105): a stream cannot be read past a
+    /// lost packet, so its window must hold about three round trips. A window that was set explicitly stays.
+    pub(super) fn widened(&self, round_trip: Duration, bulk_streams: u8) -> Option<Self> {
+        let share = WIDE_WINDOWS_IN_ALL.checked_div(bulk_streams.into())?;
+        (round_trip >= LONG_PATH && self.stream_window_bytes == DEFAULT_STREAM_WINDOW).then(|| {
+            Self {
+                bulk_streams,
+                stream_window_bytes: share.min(WIDE_STREAM_WINDOW),
+                ..self.clone()
+            }
+        })
+    }
+
     /// Whether a source accepts this window for each stream.
     pub(super) fn takes_window(stream_window_bytes: u32) -> bool {
         STREAM_WINDOW.contains(&stream_window_bytes)
@@ -254,25 +256,20 @@ impl Tuning {
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         // The source opens all streams.
         let mut transport = self.transport(0, 0)?;
-        match (carries, self.congestion) {
-            (Carries::Messages, _) => transport.congestion_controller_factory(cubic_for_messages()),
-            (Carries::Bulk(large), Congestion::Shallow) => {
+        match carries {
+            Carries::Messages => transport.congestion_controller_factory(cubic_for_messages()),
+            Carries::Bulk(large) => {
+                let mut acks = quinn::AckFrequencyConfig::default();
+                acks.max_ack_delay(Some(BULK_ACK_DELAY));
                 if large.is_some() {
-                    let mut acks = quinn::AckFrequencyConfig::default();
-                    acks.max_ack_delay(Some(LARGE_ACK_DELAY))
-                        .ack_eliciting_threshold(0u32.into());
-                    transport
-                        .initial_mtu(large::PACKET_BYTES)
-                        .ack_frequency_config(Some(acks));
+                    acks.ack_eliciting_threshold(0u32.into());
+                    transport.initial_mtu(large::PACKET_BYTES);
                 }
+                transport.ack_frequency_config(Some(acks));
                 transport.congestion_controller_factory(Arc::new(ShallowConfig {
                     bound: bound.clone(),
                     large: large.clone(),
                 }))
-            }
-            (Carries::Bulk(_), Congestion::Cubic) => &mut transport,
-            (Carries::Bulk(_), Congestion::Bbr) => {
-                transport.congestion_controller_factory(Arc::new(BbrConfig::default()))
             }
         };
         config.transport_config(Arc::new(transport));

@@ -16,7 +16,7 @@ use super::admission::{ANSWER_BYTES, Answer, Ask, EXPORTER_BYTES, EXPORTER_LABEL
 use super::bulk::BulkSender;
 use super::call::{Called, Caller, Reached};
 use super::cap::Cap;
-use super::config::{Carries, Congestion, MAX_BULK_CONNECTIONS, Tuning};
+use super::config::{Carries, MAX_BULK_CONNECTIONS, Tuning};
 use super::connections::Shared;
 use super::error::{CloseCode, Phase, TransportError};
 use super::framed::Framed;
@@ -167,7 +167,7 @@ impl Dialer {
         }
         let first = self.admitted(called.remove(0), ask).await?;
         let (control, answer) = (first.stream, first.answer);
-        let is_near = tuning.large_packets_within >= Some(first.called.connection.rtt());
+        let is_near = tuning.large_packets_within >= Some(first.called.connection.min_rtt());
         let datagram_bytes: BTreeMap<_, _> = probes
             .into_iter()
             .filter(|_| is_near)
@@ -208,10 +208,10 @@ impl Dialer {
         self.streams(Arc::new(shared), control, answer).await
     }
 
-    /// Asks each address whether it takes large packets. Only the shallow controller can return to ordinary ones.
+    /// Asks each address whether it takes large packets.
     fn probe(&self, to: &Addresses) -> Vec<(SocketAddr, Probe)> {
         let tuning = &self.caller.tuning;
-        if tuning.large_packets_within.is_none() || tuning.congestion != Congestion::Shallow {
+        if tuning.large_packets_within.is_none() {
             return Vec::new();
         }
         let send = |&address| Some((address, Probe::send(address, tuning.mtu_limit).ok()?));

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
+use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -17,7 +17,7 @@ use super::bulk_loop::BulkLoop;
 use super::config::Tuning;
 use super::dialer::exporter;
 use super::error::{CloseCode, Phase, TransportError};
-use super::identity::Fingerprint;
+use super::identity::{Fingerprint, Identity};
 use super::stream::StreamKind;
 use super::token::{Secret, Token};
 
@@ -31,6 +31,9 @@ pub(super) struct Door {
     secret: Secret,
     admission: Mutex<Admission>,
     tuning: Tuning,
+    identity: Arc<Identity>,
+    /// For the bulk connections of the latest link, see [`Tuning::widened`]. Stream windows are fixed in the handshake.
+    widened: Mutex<Option<Arc<ServerConfig>>>,
     /// The most connections for bulk.
     connections: u8,
     /// Held from the decision on a connection until it is passed on. The source sends the ask of the next
@@ -54,6 +57,7 @@ impl Door {
     /// after `expires`.
     pub(super) fn new(
         token: &Token,
+        identity: Arc<Identity>,
         expires: Option<Instant>,
         tuning: Tuning,
         addresses: usize,
@@ -63,6 +67,8 @@ impl Door {
             secret: token.secret().clone(),
             admission: Mutex::new(Admission::new(expires)),
             tuning,
+            identity,
+            widened: Mutex::default(),
             order: tokio::sync::Mutex::default(),
         }
     }
@@ -76,6 +82,10 @@ impl Door {
         // The state is consistent after every step, so a poisoned lock can be used.
         let guard = self.admission.lock();
         guard.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn widened(&self) -> MutexGuard<'_, Option<Arc<ServerConfig>>> {
+        self.widened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Frees the token if `ask` was for the first connection of a new migration, which failed.
@@ -118,7 +128,12 @@ impl Door {
         bulk_loop: Option<BulkLoop>,
         admitted: &mpsc::Sender<Admitted>,
     ) -> Result<(), TransportError> {
-        let connecting = incoming.accept().map_err(TransportError::lost)?;
+        let widened = self.widened().clone().filter(|_| bulk_loop.is_some());
+        let connecting = match widened {
+            Some(config) => incoming.accept_with(config),
+            None => incoming.accept(),
+        };
+        let connecting = connecting.map_err(TransportError::lost)?;
         let connection = connecting.await.map_err(TransportError::lost)?;
         let source = peer_fingerprint(&connection)?;
         let stream = connection.accept_bi().await;
@@ -151,6 +166,13 @@ impl Door {
             stream_window_bytes: self.tuning.stream_window_bytes,
             supports_tcp: true,
         };
+        if ask.index == 0 {
+            let tuning = self
+                .tuning
+                .widened(connection.min_rtt(), answer.bulk_streams);
+            let config = tuning.map(|tuning| tuning.server(&self.identity));
+            *self.widened() = config.transpose()?.map(Arc::new);
+        }
         prioritise(&send, StreamKind::Admission)?;
         // The window has room for eight bytes, so this does not wait.
         let written = send.write_all(&answer.encode()).await;

@@ -56,14 +56,8 @@ pub struct LinkStats {
     pub round_trip: Duration,
     /// The largest datagram in use, in bytes.
     pub mtu: u16,
-    /// The most bytes that may be in flight.
-    pub congestion_window_bytes: u64,
     /// UDP and TCP payload sent, in bytes, including TLS, QUIC and retransmissions.
     pub sent_bytes: u64,
-    /// UDP payload received, in bytes.
-    pub received_bytes: u64,
-    /// Packets that were considered lost and sent again.
-    pub lost_packets: u64,
     /// How often the path seemed to accept only smaller datagrams than before.
     pub black_holes: u64,
     /// The number of connections that send large packets (MIG-99).
@@ -93,10 +87,7 @@ impl Peer {
                 sum.round_trip = stats.path.rtt;
                 sum.mtu = stats.path.current_mtu;
             }
-            sum.congestion_window_bytes += stats.path.cwnd;
             sum.sent_bytes += stats.udp_tx.bytes + self.shared.tcp_sent[index].bytes();
-            sum.received_bytes += stats.udp_rx.bytes;
-            sum.lost_packets += stats.path.lost_packets;
             sum.large_packet_connections +=
                 usize::from(stats.path.current_mtu == super::large::PACKET_BYTES);
             sum.black_holes += stats.path.black_holes_detected;

@@ -77,7 +77,7 @@ impl Receiver {
         versions: VersionRange,
     ) -> Result<Self, TransportError> {
         tuning.check()?;
-        let identity = Identity::generate()?;
+        let identity = Arc::new(Identity::generate()?);
         let mut token = Token::generate(identity.fingerprint(), &[])?;
         let (mut endpoints, mut loops, mut bound) = (Vec::new(), Vec::new(), Vec::new());
         for &address in addresses.into().as_slice() {
@@ -106,7 +106,13 @@ impl Receiver {
         let expires = invitation
             .valid_for
             .and_then(|valid_for| Instant::now().checked_add(valid_for));
-        let door = Arc::new(Door::new(&token, expires, tuning, reachable_at));
+        let door = Arc::new(Door::new(
+            &token,
+            identity.clone(),
+            expires,
+            tuning,
+            reachable_at,
+        ));
         let (sender, admitted) = mpsc::channel(MAX_ADMITTED);
         let mut acceptors = JoinSet::new();
         for (endpoint, loops) in endpoints.iter().zip(loops) {

@@ -12,6 +12,8 @@
 //! is plain Cubic for a while, then checks again. A path that became longer looks the same; this costs
 //! the bound, not throughput.
 //!
+//! On a long path, a [`Floor`] keeps random loss from closing the window.
+//!
 //! [`Limit`] is pure: time and acknowledgements are passed in. Pacing is left to quinn.
 
 use std::any::Any;
@@ -22,6 +24,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use super::floor::{Floor, LONG_PATH};
 use super::large::{self, LargePackets, Suitability};
 
 /// The queue that bulk may build while only messages wait behind it: sender and receiver may be off
@@ -101,6 +104,8 @@ struct Limit {
     best_since: Option<Instant>,
     /// The most bytes in flight; `None` as long as the queue was never too long.
     cap: Option<u64>,
+    /// Since when every acknowledgement has shown a queue that is too long.
+    late_since: Option<Instant>,
     look: Option<Look>,
     contested_until: Option<Instant>,
     contests: u32,
@@ -130,9 +135,12 @@ impl Limit {
                 return true;
             }
         }
-        if round_trip > within {
+        self.late_since = (round_trip > within).then(|| self.late_since.unwrap_or(now));
+        if let Some(since) = self.late_since {
+            // One late acknowledgement must not end slow start where growth takes long.
+            let is_sure = self.cap.is_some() || shortest < LONG_PATH || now >= since + bound;
             let rate = self.best[0].max(self.best[1]);
-            if busy && rate > 0.0 {
+            if busy && is_sure && rate > 0.0 {
                 self.cap = Some((rate * within.as_secs_f64()) as u64);
             }
         } else if round_trip < shortest + bound / 2 {
@@ -207,11 +215,14 @@ impl Limit {
 #[derive(Clone)]
 struct Shallow {
     cubic: Cubic,
+    floor: Floor,
     limit: Limit,
     bound: Arc<QueueBound>,
     mtu: u64,
     /// `Some` while the connection makes large packets.
     large: Option<(Arc<LargePackets>, Suitability)>,
+    /// When it gave them up. Their loss says nothing about congestion.
+    large_until: Option<Instant>,
 }
 
 impl Shallow {
@@ -245,6 +256,7 @@ impl Controller for Shallow {
     ) {
         let round_trip = now.saturating_duration_since(sent);
         self.judge_path(|path| path.acknowledged(bytes, round_trip.saturating_sub(rtt.min())));
+        self.floor.acknowledged(now, sent, bytes, rtt.min());
         let what = (bytes, !app_limited);
         let may_grow = self.limit.arrived(now, what, round_trip, self.bound.time());
         // A window of twice the limit is enough to start from when the limit rises.
@@ -271,7 +283,19 @@ impl Controller for Shallow {
         is_persistent_congestion: bool,
         lost_bytes: u64,
     ) {
+        if self.large_until.is_some_and(|until| sent <= until) {
+            return;
+        }
         self.judge_path(|path| path.lost(lost_bytes));
+        // A large packet or two are usually lost with a single fragment. If that is frequent, the connection gives them up.
+        let dropped = match self.large {
+            Some(_) if lost_bytes <= 2 * u64::from(large::PACKET_BYTES) => lost_bytes.min(self.mtu),
+            _ => lost_bytes,
+        };
+        match is_persistent_congestion {
+            true => self.floor = Floor::default(),
+            false => self.floor.lost(now, sent, dropped, self.mtu),
+        }
         self.cubic
             .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
     }
@@ -279,15 +303,20 @@ impl Controller for Shallow {
     fn on_mtu_update(&mut self, new_mtu: u16) {
         if let Some((large, _)) = self.large.take() {
             large.disable("large packets do not arrive");
-            // Their loss says nothing about congestion.
+            self.large_until = Some(Instant::now());
             self.cubic = Cubic::new(Arc::default(), Instant::now(), new_mtu);
+            self.floor = Floor::default();
         }
         self.mtu = new_mtu.into();
         self.cubic.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        let window = self.cubic.window().min(self.limit());
+        let window = self
+            .cubic
+            .window()
+            .max(self.floor.bytes())
+            .min(self.limit());
         self.large
             .as_ref()
             .map_or(window, |(_, path)| path.window(window))
@@ -337,10 +366,12 @@ impl ControllerFactory for ShallowConfig {
         };
         Box::new(Shallow {
             cubic,
+            floor: Floor::default(),
             large: self
                 .large
                 .clone()
                 .map(|large| (large, Suitability::default())),
+            large_until: None,
             limit: Limit::default(),
             bound: self.bound.clone(),
             mtu: mtu.into(),
@@ -467,6 +498,20 @@ mod tests {
         assert!(path.limit.contested_until.is_none());
         assert!(longest <= URGENT * 3, "{longest:?}");
         assert!(reached >= 125e6 * 0.95, "{reached}");
+    }
+
+    #[test]
+    fn the_loss_of_abandoned_large_packets_does_not_end_slow_start() {
+        let (sent, large) = (Instant::now(), Some(Arc::new(LargePackets::new(1472))));
+        let config = Arc::new(ShallowConfig {
+            bound: Arc::default(),
+            large,
+        });
+        let mut controller = config.build(sent, large::PACKET_BYTES);
+        // quinn reports the black hole first, and then the loss that revealed it.
+        controller.on_mtu_update(1200);
+        controller.on_congestion_event(Instant::now(), sent, false, 1 << 20);
+        assert_eq!(controller.metrics().ssthresh, Some(u64::MAX));
     }
 
     #[test]
