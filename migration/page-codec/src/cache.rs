@@ -96,6 +96,11 @@ impl CopyCache {
         found
     }
 
+    /// Keeps a copy of a page whose previous content is unknown.
+    pub(crate) fn keep(&self, page: u64, content: (u64, &[u8]), round: u32) {
+        self.replace(page, u64::MAX, content, round, &mut Vec::new());
+    }
+
     /// Bytes that the copies take.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let copies: usize = self.shards.iter().map(|s| lock(s).slots.len()).sum();

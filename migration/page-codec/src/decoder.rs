@@ -1,7 +1,8 @@
 //! Writes batches into the guest's memory at the target.
 //!
 //! The decoder keeps only the digests of a batch. Untouched memory stays untouched when zero pages
-//! arrive. Content is checked before it is written: a damaged batch changes no page.
+//! arrive. Content is checked before it is written: a damaged batch changes no page. Direct pages rely on the link's
+//! authentication alone.
 
 use std::io;
 use std::sync::Arc;
@@ -136,7 +137,7 @@ impl PageDecoder {
         }
         let kind = match batch.header.kind {
             BatchKind::Zeros => &mut self.stats.zero,
-            BatchKind::Raw => &mut self.stats.raw,
+            BatchKind::Raw | BatchKind::Direct => &mut self.stats.raw,
             BatchKind::Zstd => &mut self.stats.zstd,
             BatchKind::Delta => &mut self.stats.delta,
         };
@@ -166,7 +167,7 @@ impl PageDecoder {
     ) -> Result<(), ApplyError> {
         let pages = batch.header.pages;
         let parts = match batch.header.kind {
-            BatchKind::Zeros | BatchKind::Raw => batch.payload.parts(),
+            BatchKind::Zeros | BatchKind::Raw | BatchKind::Direct => batch.payload.parts(),
             BatchKind::Zstd => {
                 // `BatchReader` lets no more than `MAX_BLOCK_PAGES` pages through.
                 block.resize(pages as usize * PAGE_BYTES, 0);
@@ -192,9 +193,11 @@ impl PageDecoder {
         };
         let mut digests = std::mem::take(&mut self.page_digests);
         digests.clear();
-        let seed = self.digests.seed();
-        let all = parts.iter().flat_map(|part| part.chunks_exact(PAGE_BYTES));
-        digests.extend(all.map(|page| seed.digest(page)));
+        if batch.header.kind != BatchKind::Direct {
+            let seed = self.digests.seed();
+            let all = parts.iter().flat_map(|part| part.chunks_exact(PAGE_BYTES));
+            digests.extend(all.map(|page| seed.digest(page)));
+        }
         let checked = self.check(batch, &digests);
         self.page_digests = digests;
         checked?;

@@ -8,6 +8,8 @@
 //! 2. the digest is that of the target's content: not at all (MIG-72);
 //! 3. it was sent before, and its copy or the digests of its parts are known: as a delta (MIG-73);
 //! 4. in a block of up to 64 pages, compressed with zstd if that is fastest (MIG-74), else raw.
+//!
+//! The first round on a fast link needs neither copy nor digest: the link reads its pages from guest memory (MIG-101).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,6 +135,7 @@ pub struct PageEncoder {
     check_blocks: u32,
     distrust_blocks: u32,
     always: bool,
+    may_send_direct: bool,
     delta_record: DeltaRecord,
     sink: Sink,
 }
@@ -164,6 +167,7 @@ impl PageEncoder {
             check_blocks: PROBE_CHECK_BLOCKS,
             distrust_blocks: 0,
             always: false,
+            may_send_direct: false,
             delta_record: DeltaRecord::default(),
         }
     }
@@ -173,6 +177,13 @@ impl PageEncoder {
     #[must_use]
     pub fn sending_always(mut self) -> Self {
         self.always = true;
+        self
+    }
+
+    /// Allows direct batches, which the target must support. Neither end has digests of their pages.
+    #[must_use]
+    pub const fn sending_direct(mut self, is_allowed: bool) -> Self {
+        self.may_send_direct = is_allowed;
         self
     }
 
@@ -322,6 +333,13 @@ impl PageEncoder {
         (first, count): Run,
         out: &mut Output,
     ) -> Result<(), EncodeError> {
+        self.plan = self.codec.next_block();
+        if self.is_direct((first, count))
+            && let Some(view) = memory.view(first, count)
+        {
+            self.encode_view(first, &view, out);
+            return Ok(());
+        }
         let mut block = self.pool.take();
         let read = memory.read(first, block.fill(count as usize * PAGE_BYTES));
         read.map_err(|source| EncodeError::Memory {
@@ -329,9 +347,30 @@ impl PageEncoder {
             count,
             source,
         })?;
-        self.plan = self.codec.next_block();
         self.encode_copy(first, &Bytes::from_owner(block), out);
         Ok(())
+    }
+
+    fn is_direct(&self, (first, count): Run) -> bool {
+        let digests = self.sink.sent.digests();
+        self.may_send_direct
+            && self.sink.round == 0
+            && self.plan == Codec::Raw
+            && !self.codec.link_is_slow()
+            && (first..first + count).all(|page| digests.known(page).is_none())
+    }
+
+    fn encode_view(&mut self, first: u64, view: &Bytes, out: &mut Output) {
+        let mut direct = Pending::default();
+        for (page, bytes) in (first..).zip(view.chunks_exact(PAGE_BYTES)) {
+            match is_zero(bytes) {
+                true => self.add_zeros((page, 1), out),
+                false => direct.add_run((page, 1)),
+            }
+        }
+        if direct.pages > 0 {
+            self.sink.send_direct(&direct, first, view, out);
+        }
     }
 
     fn encode_copy(&mut self, first: u64, bytes: &Bytes, out: &mut Output) {
@@ -376,6 +415,14 @@ impl PageEncoder {
         if known == Some(digest) {
             self.sink.stats.unchanged.pages += 1;
             return Fate::Done;
+        }
+        // A page that was sent directly has no base yet, but its copy is one for the next round.
+        let was_direct = self.may_send_direct && self.sink.round > 0 && page < digests.pages();
+        if known.is_none() && was_direct && self.delta_record.is_worth_trying(page) {
+            self.sink
+                .sent
+                .copies
+                .keep(page, (digest, bytes), self.sink.round);
         }
         let is_delta = known.is_some_and(|known| {
             // This must come before `parts.note`, which overwrites the digests of the target's

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 
+use bytes::Bytes;
 use godwit_proto::PageSet;
 
 /// Guest page size, bytes.
@@ -26,12 +27,17 @@ pub trait GuestMemory: Send + Sync {
     /// # Errors
     /// When the pages are not in memory, or memory cannot be read.
     fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError>;
+    /// These pages without a copy, where that is possible. They change when the guest writes, so nothing may depend on reading
+    /// the same value twice.
+    fn view(&self, _first: u64, _count: u64) -> Option<Bytes> {
+        None
+    }
     /// Writes whole pages from `first` on.
     ///
     /// # Errors
     /// When the pages are not in memory, or memory is exhausted.
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError>;
-    /// As [`GuestMemory::write`] for consecutive `parts` of whole pages. Worth overriding where several short writes cost
+    /// As [`GuestMemory::write`] for consecutive `parts` that add up to whole pages. Worth overriding where several short writes cost
     /// less than joining them.
     ///
     /// # Errors

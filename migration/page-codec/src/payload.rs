@@ -1,7 +1,7 @@
 //! The payload of a batch that is being received.
 //!
-//! Whole raw pages stay in the buffers in which they were decrypted. Everything else is copied: pages that straddle two
-//! buffers, and payloads that must be contiguous.
+//! Uncompressed pages stay in the buffers in which they were decrypted. Everything else is copied: pages that straddle two
+//! buffers and need a digest, and payloads that must be contiguous.
 
 use std::ops::Range;
 
@@ -37,17 +37,24 @@ impl Payload {
         self.copied.put(input.take(limit));
     }
 
+    /// Takes up to `limit` bytes from `input`, and copies them only if they are few.
+    pub(super) fn take(&mut self, input: &mut impl Buf, limit: usize) {
+        let length = limit.min(input.remaining());
+        if length < MIN_SHARED_BYTES {
+            return self.copy_from(input, length);
+        }
+        self.shared
+            .push((self.copied.len(), input.copy_to_bytes(length)));
+        self.shared_bytes += length;
+    }
+
     /// Takes up to `limit` bytes of raw pages from `input`.
     pub(super) fn take_pages(&mut self, input: &mut impl Buf, limit: usize) {
         let end = self.len() + limit.min(input.remaining());
         let boundary = self.len().next_multiple_of(PAGE_BYTES).min(end);
         self.copy_from(input, boundary - self.len());
         let whole = (end - boundary) / PAGE_BYTES * PAGE_BYTES;
-        if whole >= MIN_SHARED_BYTES {
-            self.shared
-                .push((self.copied.len(), input.copy_to_bytes(whole)));
-            self.shared_bytes += whole;
-        }
+        self.take(input, whole);
         self.copy_from(input, end - self.len());
     }
 

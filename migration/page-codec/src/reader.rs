@@ -138,6 +138,7 @@ impl BatchReader {
         let payload_left = header.payload_bytes as usize - self.payload.len();
         match header.kind {
             BatchKind::Raw => self.payload.take_pages(input, payload_left),
+            BatchKind::Direct => self.payload.take(input, payload_left),
             _ => self.payload.copy_from(input, payload_left),
         }
         if self.missing() > 0 {

@@ -8,6 +8,7 @@ use super::output::Output;
 use super::sent::SentPages;
 use super::stats::{KindStats, PageStats};
 use super::wire::{self, BatchKind, MAX_BLOCK_PAGES, Outgoing, Run};
+use crate::PAGE_BYTES;
 
 /// Pages of one kind that wait for their batch.
 #[derive(Debug, Default)]
@@ -61,14 +62,29 @@ impl Sink {
         payload: &[u8],
         out: &mut Output,
     ) {
-        self.send_head(kind, level, block, payload, out);
+        self.send_head(kind, level, block, payload.len(), out);
         out.last().extend_from_slice(payload);
     }
 
     /// Sends raw pages from where they are.
     pub(super) fn send_whole(&mut self, block: &Pending, payload: Bytes, out: &mut Output) {
-        self.send_head(BatchKind::Raw, 0, block, &payload, out);
+        self.send_head(BatchKind::Raw, 0, block, payload.len(), out);
         out.push(payload);
+    }
+
+    /// Sends the pages of `block` out of `view`, which starts at page `first`.
+    pub(super) fn send_direct(
+        &mut self,
+        block: &Pending,
+        first: u64,
+        view: &Bytes,
+        out: &mut Output,
+    ) {
+        let bytes = |pages: u64| pages as usize * PAGE_BYTES;
+        self.send_head(BatchKind::Direct, 0, block, bytes(block.pages), out);
+        for &(page, count) in &block.runs {
+            out.push(view.slice(bytes(page - first)..bytes(page - first + count)));
+        }
     }
 
     /// Writes and counts a batch, except for the payload, which the caller sends next.
@@ -77,7 +93,7 @@ impl Sink {
         kind: BatchKind,
         level: i8,
         block: &Pending,
-        payload: &[u8],
+        payload_bytes: usize,
         out: &mut Output,
     ) {
         let digests = self.sent.digests();
@@ -88,7 +104,7 @@ impl Sink {
             sequence: self.sequence,
             runs: &block.runs,
             digests: &block.digests,
-            payload,
+            payload_bytes,
         };
         let start = out.last().len();
         wire::write_head(&batch, digests.seed(), out.last());
@@ -96,11 +112,11 @@ impl Sink {
         self.sequence += 1;
         let stats = match kind {
             BatchKind::Zeros => &mut self.stats.zero,
-            BatchKind::Raw => &mut self.stats.raw,
+            BatchKind::Raw | BatchKind::Direct => &mut self.stats.raw,
             BatchKind::Zstd => &mut self.stats.zstd,
             BatchKind::Delta => &mut self.stats.delta,
         };
-        let (pages, bytes) = (block.pages, (head_bytes + payload.len()) as u64);
+        let (pages, bytes) = (block.pages, (head_bytes + payload_bytes) as u64);
         *stats += KindStats { pages, bytes };
         if kind == BatchKind::Zeros {
             block

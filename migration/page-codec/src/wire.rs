@@ -26,6 +26,7 @@
 //! | 1 raw | the pages |
 //! | 2 zstd | one frame that holds the pages |
 //! | 3 delta | for each page the length of its delta as a varint, and the delta |
+//! | 4 direct | the pages. The check covers no digests. Only for a target that has declared its support (MIG-101) |
 //!
 //! A delta is pairs of varints, bytes to skip and bytes to replace, each pair followed by the new
 //! bytes. Varints hold seven bits a byte, low bits first, at most ten bytes; they need not have the
@@ -87,6 +88,8 @@ pub enum BatchKind {
     Zstd = 2,
     /// Deltas to the target's pages.
     Delta = 3,
+    /// Uncompressed pages without digests.
+    Direct = 4,
 }
 
 /// The header of a batch, checked against the limits.
@@ -263,7 +266,7 @@ impl BatchHeader {
         let full = u64::from(pages) * PAGE_BYTES as u64;
         let fits = match self.kind {
             BatchKind::Zeros => found == 0,
-            BatchKind::Raw => u64::from(found) == full,
+            BatchKind::Raw | BatchKind::Direct => u64::from(found) == full,
             BatchKind::Zstd => found > 0 && u64::from(found) < full,
             BatchKind::Delta => found >= pages && u64::from(found) < full,
         };
@@ -302,6 +305,7 @@ impl BatchKind {
             1 => Ok(Self::Raw),
             2 => Ok(Self::Zstd),
             3 => Ok(Self::Delta),
+            4 => Ok(Self::Direct),
             found => Err(WireError::Kind { found }),
         }
     }
@@ -315,7 +319,7 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) sequence: u64,
     pub(crate) runs: &'a [Run],
     pub(crate) digests: &'a [u64],
-    pub(crate) payload: &'a [u8],
+    pub(crate) payload_bytes: usize,
 }
 
 /// Appends a batch to `out`, except for the payload, which the caller sends next. The caller must
@@ -328,7 +332,7 @@ pub(crate) fn write_head(batch: &Outgoing<'_>, seed: DigestSeed, out: &mut Vec<u
         varint::push(count - 1, &mut list);
         (pages, end) = (pages + count, first + count);
     }
-    debug_assert!(list.len() <= MAX_LIST_BYTES && batch.payload.len() <= MAX_BLOCK_BYTES);
+    debug_assert!(list.len() <= MAX_LIST_BYTES && batch.payload_bytes <= MAX_BLOCK_BYTES);
     let header = BatchHeader {
         kind: batch.kind,
         round: batch.round,
@@ -336,7 +340,7 @@ pub(crate) fn write_head(batch: &Outgoing<'_>, seed: DigestSeed, out: &mut Vec<u
         pages: pages.try_into().expect("a guest of at most MAX_PAGES"),
         level: batch.level,
         list_bytes: list.len() as u16,
-        payload_bytes: batch.payload.len() as u32,
+        payload_bytes: batch.payload_bytes as u32,
         check: 0,
     };
     out.extend_from_slice(&header.checked_bytes());

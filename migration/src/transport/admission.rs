@@ -135,6 +135,7 @@ pub(super) struct Answer {
     pub(super) bulk_connections: u8,
     pub(super) stream_window_bytes: u32,
     pub(super) supports_tcp: bool,
+    pub(super) supports_direct: bool,
 }
 
 impl Answer {
@@ -143,7 +144,7 @@ impl Answer {
         [
             self.bulk_streams,
             self.bulk_connections,
-            self.supports_tcp.into(),
+            u8::from(self.supports_tcp) | u8::from(self.supports_direct) << 1,
             0,
             a,
             b,
@@ -159,6 +160,7 @@ impl Answer {
             bulk_connections,
             stream_window_bytes: u32::from_le_bytes([a, b, c, d]),
             supports_tcp: flags & 1 != 0,
+            supports_direct: flags & 2 != 0,
         }
     }
 }
@@ -309,6 +311,7 @@ mod tests {
             bulk_connections: 2,
             stream_window_bytes: 0x0102_0304,
             supports_tcp: false,
+            supports_direct: false,
         };
         assert_eq!(answer.encode(), [4, 2, 0, 0, 4, 3, 2, 1]);
     }
@@ -320,6 +323,7 @@ mod tests {
             bulk_connections: 1,
             stream_window_bytes: 8 << 20,
             supports_tcp: true,
+            supports_direct: false,
         };
         assert_eq!(Answer::decode(answer.encode()), answer);
     }

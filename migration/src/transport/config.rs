@@ -81,6 +81,8 @@ pub struct Tuning {
     pub large_packets_within: Option<Duration>,
     /// Whether a source asks to send bulk streams over TCP (MIG-100).
     pub request_tcp: bool,
+    /// Whether the target needs the digests of all pages, because the source retains its memory (MIG-79).
+    pub needs_digests: bool,
     /// The number of bulk streams, 1 to 16.
     pub bulk_streams: u8,
     /// The number of connections for bulk alone, 0 to 8. If a target has several addresses, there
@@ -120,6 +122,7 @@ impl Default for Tuning {
             mtu_limit: 8952,
             large_packets_within: Some(Duration::from_millis(10)),
             request_tcp: false,
+            needs_digests: false,
             bulk_streams: 4,
             bulk_connections: 1,
             stream_window_bytes: DEFAULT_STREAM_WINDOW,

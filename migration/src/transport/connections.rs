@@ -31,6 +31,8 @@ pub(super) struct Shared {
     pub(super) tcp_sent: Vec<ByteCount>,
     /// Why the link does not use TCP although it was requested.
     pub(super) tcp_fallback: OnceLock<String>,
+    /// Whether pages may be sent without digests (MIG-101).
+    pub(super) allows_direct: bool,
     /// The reason why the first connection ended; this side then closed the others.
     first_end: Arc<OnceLock<ConnectionError>>,
 }
@@ -64,6 +66,7 @@ impl Shared {
             cap,
             bound,
             unreached: Vec::new(),
+            allows_direct: false,
             first_end,
         }
     }

@@ -198,7 +198,8 @@ impl Dialer {
             connections.push((called.connection, called.bulk_loop));
         }
         let cap = Cap::new(tuning.bandwidth_cap);
-        let shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
+        let mut shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
+        shared.allows_direct = answer.supports_direct && !tuning.needs_digests;
         if purpose == Purpose::Resume && tuning.request_tcp {
             // TCP may be what failed, as on a path that passes its handshake but no data. Retrying it could lose the VM.
             let _ = self

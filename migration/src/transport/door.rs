@@ -165,6 +165,7 @@ impl Door {
             bulk_connections: ask.bulk_connections.min(self.connections),
             stream_window_bytes: self.tuning.stream_window_bytes,
             supports_tcp: true,
+            supports_direct: true,
         };
         if ask.index == 0 {
             let tuning = self

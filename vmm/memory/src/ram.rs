@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 mod huge;
+mod view;
 
 use std::fs::File;
 use std::io;

@@ -135,7 +135,7 @@ fn each_lie_of_a_header_has_its_reason() {
             expected: 1
         })
     ));
-    assert!(matches!(with(&[(3, 4)]), Err(E::Kind { found: 4 })));
+    assert!(matches!(with(&[(3, 5)]), Err(E::Kind { found: 5 })));
     assert!(matches!(
         with(&[(8, 1)]),
         Err(E::Sequence {

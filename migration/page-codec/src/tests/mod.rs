@@ -1,6 +1,7 @@
 //! Sends pages from one memory to another, and feeds the decoder hostile input.
 
 mod bench;
+mod direct;
 mod golden;
 mod hostile;
 pub(crate) mod memory;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use godwit_migration::ports::{self, PortError};
 use godwit_proto::PageSet;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -41,6 +42,11 @@ impl ports::GuestMemory for MemoryPort {
         Ok(self.0.read(offset(first)?, bytes)?)
     }
 
+    fn view(&self, first: u64, count: u64) -> Option<Bytes> {
+        let view = self.0.view(offset(first).ok()?, offset(count).ok()?);
+        view.map(Bytes::from_owner)
+    }
+
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
         let at = offset(first)?;
         // Long runs are usually memory that arrives for the first time. Single pages are those that
@@ -52,14 +58,15 @@ impl ports::GuestMemory for MemoryPort {
         }
     }
 
-    fn write_parts(&self, mut first: u64, parts: &[&[u8]]) -> Result<(), PortError> {
+    fn write_parts(&self, first: u64, parts: &[&[u8]]) -> Result<(), PortError> {
         // Small pages are allocated by a system call or a page fault for each write.
         if self.0.huge_pages() == HugePages::None {
             return self.write(first, &parts.concat());
         }
+        let mut at = offset(first)?;
         for part in parts {
-            self.write(first, part)?;
-            first += part.len() as u64 / PAGE;
+            self.0.fill(at, part)?;
+            at += part.len() as u64;
         }
         Ok(())
     }

@@ -246,6 +246,7 @@ impl Plan {
             bandwidth_cap: options.bandwidth_cap,
             cable: faults.cable(),
             request_tcp: request.terms.transport == Some(Transport::Tcp),
+            needs_digests: request.terms.retain_ms.is_some_and(|time| time > 0),
             threads: Some(threads.clone()),
             ..Tuning::default()
         };
