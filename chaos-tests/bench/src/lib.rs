@@ -173,7 +173,7 @@ impl Subject {
 pub struct Bench {
     /// Whether it shall end in minutes.
     pub quick: bool,
-    /// Overrides the number of runs in `disks`.
+    /// Overrides the number of runs of a comparison.
     pub turns: Option<std::num::NonZeroUsize>,
     /// Measure only the parts whose name contains this; all when empty.
     pub only: String,
@@ -261,7 +261,7 @@ impl Bench {
 
     /// The runs of each contender in a comparison that no overall time limit may shorten. Each run has its own timeouts.
     fn runs(&self) -> usize {
-        self.repeats(2, 7)
+        self.turns.map_or_else(|| self.repeats(2, 9), Into::into)
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -8,7 +8,7 @@ use godwit_bench::{Bench, Subject, control};
 const USAGE: &str = "\
 usage: bench SUBJECT [--quick] [--runs N] [--json] [--only PART] [--baseline BINARY]
   --quick     run fewer repetitions; finishes in minutes
-  --runs      the number of runs in `disks`, at full size
+  --runs      the number of runs of a comparison, at full size
   --json      print the results as one JSON document
   --only      run only the parts whose name contains PART
   --baseline  an earlier version's godwit, for `overhead` of `hot-plug`, `authorization` of `control`, `idle` of `disks`

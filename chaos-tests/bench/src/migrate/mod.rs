@@ -19,11 +19,11 @@ mod large;
 mod link;
 mod loops;
 mod lossy;
+mod one_copy;
 mod qemu;
 mod rate;
 mod relay;
 mod results;
-mod tls;
 mod trip;
 mod warm;
 

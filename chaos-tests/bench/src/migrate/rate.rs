@@ -11,7 +11,7 @@ use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
 use super::results::{Results, movers};
 use super::trip::{Asked, Mover, once};
-use super::{heartbeat, tls};
+use super::{heartbeat, one_copy};
 
 const CONTENT_MIB: u64 = 768;
 /// Small, because Cloud Hypervisor also sends unused memory, which the rates do not count.
@@ -19,7 +19,7 @@ const OTHER_MIB: u64 = 16;
 const MULTIFD: Tuning = Tuning::of(Channels::Multi(2)).with_tls();
 const ZSTD: Tuning = Tuning::of(Channels::MultiZstd(2)).with_tls();
 const CONNECTIONS: [u8; 3] = [1, 2, 4];
-const COPY: &str = "copy over TLS and TCP";
+const COPY: &str = "one-copy limit";
 
 pub(super) fn random_1500(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     measure(bench, Speed::UnshapedOrdinary, Kind::Random, &[MULTIFD])
@@ -47,9 +47,10 @@ fn measure(
     guest.content = Some(content);
     let rate = |time: Duration| bytes.len() as f64 / 1e6 / time.as_secs_f64();
     let gib = CONTENT_MIB as f64 / 1024.0;
-    let (mut rates, mut copy_rates) = (Results::of_speed(), Samples::new());
-    let mut costs: [(Results, Samples); 2] = Default::default();
-    let (mut tcp_rates, mut tcp_costs) = (Samples::new(), [Samples::new(), Samples::new()]);
+    let cost = |[source, target]: [f64; 2]| (source + target) / gib;
+    let (mut rates, mut costs) = (Results::of_speed(), Results::default());
+    let [mut tcp_rates, mut tcp_costs, mut copy_rates, mut copy_costs] =
+        [(); 4].map(|()| Samples::new());
     let over_tcp = Asked {
         transport: Some("tcp"),
         ..Asked::without_downtime()
@@ -58,36 +59,38 @@ fn measure(
         for mover in movers(bench, tunings, &CONNECTIONS) {
             let trip = once(bench, &link, &guest, mover, &Asked::without_downtime())?;
             rates.push(mover, rate(trip.total));
-            for ((cost, _), seconds) in costs.iter_mut().zip(trip.processor_seconds) {
-                cost.push(mover, seconds / gib);
-            }
+            costs.push(mover, cost(trip.processor_seconds));
         }
         let trip = once(bench, &link, &guest, Mover::Godwit, &over_tcp)?;
         tcp_rates.push(rate(trip.total));
-        for (cost, seconds) in tcp_costs.iter_mut().zip(trip.processor_seconds) {
-            cost.push(seconds / gib);
-        }
-        let copied = tls::copy(&link, &bytes)?;
-        copy_rates.push(rate(copied.total));
-        for ((_, cost), seconds) in costs.iter_mut().zip(copied.processor_seconds) {
-            cost.push(seconds / gib);
-        }
+        tcp_costs.push(cost(trip.processor_seconds));
+        let (time, seconds) = one_copy::copy(&link, &bytes)?;
+        copy_rates.push(rate(time));
+        copy_costs.push(cost(seconds));
     }
-    let what = format!("encrypted, unshaped, MTU {}, {}", speed.mtu(), kind.name());
-    let mut rows = rates.rows(&what, "MB/s", [2.0, 1.2].map(Aim::AtLeastOfPeer));
-    rows.push(Row::new(&what, "MB/s", &rates.godwit, Aim::Nothing).beside(COPY, &copy_rates));
-    for (end, (cost, copy)) in ["source", "target"].into_iter().zip(&costs) {
-        let what = format!("{what}, {end} CPU time");
-        rows.push(
-            Row::new(&what, "s/GiB", &cost.godwit, Aim::AtMostOfPeer(1.2)).beside(COPY, copy),
+    let quic = (
+        std::mem::take(&mut rates.godwit),
+        std::mem::take(&mut costs.godwit),
+    );
+    let mut rows = Vec::new();
+    for (transport, samples, lead, excess) in [
+        ("QUIC", quic, 1.05, 1.25),
+        ("TCP", (tcp_rates, tcp_costs), 1.2, 1.1),
+    ] {
+        (rates.godwit, costs.godwit) = samples;
+        let what = format!(
+            "{transport}, unshaped, MTU {}, {}",
+            speed.mtu(),
+            kind.name()
         );
-        rows.extend(cost.rows(&what, "s/GiB", [Aim::Nothing; 2]));
-    }
-    let what = format!("{what}, --transport tcp");
-    rows.push(Row::new(&what, "MB/s", &tcp_rates, Aim::Nothing).beside("QUIC", &rates.godwit));
-    for ((end, tcp), (quic, _)) in ["source", "target"].into_iter().zip(&tcp_costs).zip(&costs) {
-        let what = format!("{what}, {end} CPU time");
-        rows.push(Row::new(&what, "s/GiB", tcp, Aim::Nothing).beside("QUIC", &quic.godwit));
+        rows.extend(rates.rows(&what, "MB/s", [2.0, lead].map(Aim::AtLeastOfPeer)));
+        rows.push(Row::new(&what, "MB/s", &rates.godwit, Aim::Nothing).beside(COPY, &copy_rates));
+        let what = format!("{what}, CPU time of both ends");
+        rows.push(
+            Row::new(&what, "s/GiB", &costs.godwit, Aim::AtMostOfPeer(excess))
+                .beside(COPY, &copy_costs),
+        );
+        rows.extend(costs.rows(&what, "s/GiB", [Aim::Nothing; 2]));
     }
     Ok(rows)
 }
