@@ -42,9 +42,9 @@ const WIDE_WINDOWS_IN_ALL: u32 = 32 << 20;
 /// How long a connection stays at the smallest MTU after a black hole, as when large packets are disabled.
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(250);
 /// The most bulk streams of a link.
-pub(super) const MAX_BULK_STREAMS: u8 = 16;
-/// The most connections of a link besides the first: one for each address.
-pub(super) const MAX_BULK_CONNECTIONS: u8 = Addresses::MAX as u8;
+pub(super) const MAX_BULK_STREAMS: u8 = 64;
+/// The most connections of a link besides the first.
+pub(super) const MAX_BULK_CONNECTIONS: u8 = MAX_BULK_STREAMS;
 /// The valid range of a stream's window: a target must not make the source buffer without limit.
 const STREAM_WINDOW: std::ops::RangeInclusive<u32> = 64 << 10..=32 << 20;
 /// The control and fault streams, which have windows of their own besides those of bulk.
@@ -83,9 +83,9 @@ pub struct Tuning {
     pub request_tcp: bool,
     /// Whether the target needs the digests of all pages, because the source retains its memory (MIG-79).
     pub needs_digests: bool,
-    /// The number of bulk streams, 1 to 16.
+    /// The number of bulk streams, 1 to 64.
     pub bulk_streams: u8,
-    /// The number of connections for bulk alone, 0 to 8. If a target has several addresses, there
+    /// The number of connections for bulk alone, 0 to 64. If a target has several addresses, there
     /// is at least one to each. With 0, bulk shares the first connection with control and faults.
     /// On a connection of its own, QUIC buffers only as much bulk data as the path needs, see
     /// [`BulkSender`](super::BulkSender).
@@ -311,7 +311,7 @@ impl Tuning {
             .max_concurrent_uni_streams(u32::from(uni).into())
             .datagram_receive_buffer_size(None)
             .stream_receive_window(self.stream_window_bytes.into())
-            .receive_window(VarInt::from_u64(window).expect("18 windows of 32 MiB"))
+            .receive_window(VarInt::from_u64(window).expect("66 windows of 32 MiB"))
             .send_window(window)
             // Not `initial_mtu`: if the path drops datagrams of that size, the handshake never
             // ends.

@@ -32,6 +32,9 @@ use super::token::Token;
 /// long enough for one lost packet of a handshake, but short, because a vCPU may wait.
 const RESUMING: Duration = Duration::from_millis(1200);
 
+/// The time that a link may spend on admitting more connections than a target can have addresses.
+const ADMISSION_TIME: Duration = Duration::from_millis(500);
+
 /// A source that holds a token. It keeps its certificate, by which the target recognises it.
 #[derive(Debug)]
 pub struct Dialer {
@@ -155,11 +158,14 @@ impl Dialer {
         }
         let addresses: Vec<_> = called.iter().map(|called| called.address).collect();
 
+        // Each connection takes a round trip to be admitted.
+        let affordable = ADMISSION_TIME.div_duration_f64(called[0].connection.rtt()) as u8;
+        let affordable = affordable.max(Addresses::MAX as u8);
         let mut ask = Ask {
             purpose,
             index: 0,
             bulk_streams: tuning.bulk_streams,
-            bulk_connections: tuning.connections_to(addresses.len()),
+            bulk_connections: tuning.connections_to(addresses.len()).min(affordable),
         };
         // Control, faults and the first bulk connection use the first address; further bulk connections take all in turn.
         for spare in called.drain(1..) {

@@ -21,13 +21,16 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::sync::mpsc;
 
 use super::bulk_loop::BulkLoop;
-use super::config::{MAX_BULK_CONNECTIONS, Tuning};
+use super::config::Tuning;
 use super::error::TransportError;
 use super::socket;
 use super::tag::{Tag, TagKey};
 
 /// The most loops of a port: for a link, and for the one before it, which may still be ending.
-pub(super) const MAX_LOOPS: usize = 2 * MAX_BULK_CONNECTIONS as usize;
+pub(super) fn max_loops(tuning: &Tuning) -> usize {
+    2 * usize::from(tuning.connections_to(super::Addresses::MAX))
+}
+
 /// The most datagrams that wait for another socket's endpoint. Further ones are lost, as in a full socket.
 const MAX_PASSED: usize = 256;
 const MAX_PASSED_BYTES: usize = 1 << 20;
@@ -122,7 +125,7 @@ impl Port {
         let inbox = match (known, tag) {
             (Some(at), _) => &loops[at].1,
             (None, Some(tag))
-                if loops.len() < MAX_LOOPS
+                if loops.len() < max_loops(&self.tuning)
                     && !self.started.is_closed()
                     && self.key.made(datagram) =>
             {

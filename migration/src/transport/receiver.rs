@@ -31,7 +31,7 @@ use super::tcp;
 use super::token::Token;
 
 /// The most admitted connections that wait to be accepted.
-const MAX_ADMITTED: usize = 16;
+const MAX_ADMITTED: usize = 2 * super::config::MAX_BULK_CONNECTIONS as usize;
 
 /// The guest that a target expects, and the validity of its token.
 #[derive(Clone, Debug, Default)]

@@ -60,6 +60,6 @@ mod tests {
             assert_eq!(kind.byte(), byte);
             Some(kind)
         });
-        assert_eq!(known.count(), 3 + 16);
+        assert_eq!(known.count(), 3 + 64);
     }
 }

@@ -643,14 +643,14 @@ async fn settings_out_of_range_are_refused_by_name() {
         (
             "bulk_streams",
             Tuning {
-                bulk_streams: 17,
+                bulk_streams: 65,
                 ..Tuning::default()
             },
         ),
         (
             "bulk_connections",
             Tuning {
-                bulk_connections: 9,
+                bulk_connections: 65,
                 ..Tuning::default()
             },
         ),

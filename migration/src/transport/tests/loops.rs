@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::super::port::MAX_LOOPS;
+use super::super::port::max_loops;
 use super::super::tag::TagKey;
 use super::*;
 use crate::ports::Threads;
@@ -177,17 +177,38 @@ async fn loops_get_their_packets_behind_a_translation_that_merges_and_changes_ad
 async fn first_packets_start_few_threads_and_a_source_that_gets_none_still_arrives() {
     let (mut tuning, threads) = with_three_loops();
     tuning.handshake_limit = PATIENCE;
+    let limit = max_loops(&tuning);
     let mut receiver = receiver(tuning);
     let (key, address) = (TagKey::new(receiver.token().secret()), receiver.address());
     let socket = UdpSocket::bind(LOOPBACK).await.unwrap();
-    for _ in 0..4 * MAX_LOOPS {
+    for _ in 0..4 * limit {
         let id = key.first_id();
         let first = [&[0xc0, 0, 0, 0, 1, id.len() as u8], &*id].concat();
         socket.send_to(&first, address).await.unwrap();
     }
-    threads.becomes(MAX_LOOPS).await;
+    threads.becomes(limit).await;
     let dialer = dialer(&receiver, Tuning::default());
     let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
     transfer(source.unwrap(), target.unwrap(), 1 << 20).await;
-    assert_eq!(threads.0.load(Ordering::Relaxed), MAX_LOOPS);
+    assert_eq!(threads.0.load(Ordering::Relaxed), limit);
+}
+
+#[tokio::test]
+async fn a_link_can_have_64_streams() {
+    let tuning = Tuning {
+        bulk_streams: 64,
+        bulk_connections: 24,
+        handshake_limit: PATIENCE,
+        ..Tuning::default()
+    };
+    let (mut source, mut target, ..) = link_with(tuning.clone(), tuning).await;
+    for number in 0..64 {
+        let (index, mut found) = (usize::from(number), [0]);
+        source.bulk[index].write(&[number]).await.unwrap();
+        target.bulk[index]
+            .read_exact(&mut found, PATIENCE)
+            .await
+            .unwrap();
+        assert_eq!(found, [number]);
+    }
 }

@@ -39,7 +39,9 @@ const WATCH: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::f
 const WITH_DISKS: Duration = Duration::from_secs(86_400);
 
 /// The most bulk streams of a link.
-const MAX_STREAMS: u16 = 16;
+const MAX_STREAMS: u16 = 64;
+/// Without `--streams`: enough for 200 Gb/s. Each worker that compresses takes 2 MiB.
+const DEFAULT_WORKERS: usize = 16;
 
 /// The identity under which a guest is moved.
 pub struct Leaver {
@@ -68,7 +70,7 @@ pub fn move_guest(
 ) -> Result<Receipt, CodedError> {
     let is_multiqueue = guest.spec().has_multiqueue_disk();
     let replicated_bytes = leaver.mirrors.as_ref().map_or(0, Mirrors::migrated_bytes);
-    let (runtime, plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
+    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
         why: request.why.clone(),
@@ -121,7 +123,7 @@ pub fn forecast(
     }
     let is_multiqueue = guest.spec().has_multiqueue_disk();
     // The memory that the target has kept of the guest is for the real move.
-    let (runtime, plan) = Plan::of(
+    let (runtime, mut plan) = Plan::of(
         guest.clone(),
         request,
         leaver,
@@ -282,13 +284,15 @@ impl Plan {
         Ok((runtime, plan))
     }
 
-    async fn connect(&self) -> Result<SourceLink, CodedError> {
+    async fn connect(&mut self) -> Result<SourceLink, CodedError> {
         let opened = self
             .reconnect
             .dialer
             .open(self.reconnect.addresses.clone())
             .await;
         let mut link = opened.map_err(|error| unreachable(&error))?;
+        // Released targets grant at most 16.
+        self.offer.streams = link.bulk.len() as u16;
         driver::settle(&mut link.control).await?;
         Ok(link)
     }
@@ -331,7 +335,7 @@ fn options(guest: &Guest, request: &MigrateRequest) -> Options {
     // A connection needs a stream.
     let enough = asked
         .streams
-        .max(Tuning::connections_for(processors()).into());
+        .max(Tuning::connections_for(processors().min(DEFAULT_WORKERS)).into());
     Options {
         streams: request.terms.streams.unwrap_or(enough).min(MAX_STREAMS),
         unit_pages: unit_pages(guest),

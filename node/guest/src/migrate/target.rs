@@ -291,7 +291,7 @@ impl Listening {
         };
         let (runtime, threads) = Threads::start()?;
         let tuning = Tuning {
-            bulk_streams: 16,
+            bulk_streams: godwit_proto::migrate::MAX_STREAMS as u8,
             bulk_connections: Tuning::connections_for(processors()),
             cable: faults.cable(),
             threads: Some(threads.clone()),
