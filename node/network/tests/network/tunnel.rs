@@ -76,9 +76,10 @@ impl Pair {
             .args(["--net", "sh", "-c", &check])
             .output();
         if !checked.is_ok_and(|output| output.status.success()) {
-            say_skipped(&format!(
-                "needs root, ip, nft and interfaces of the type {kind}"
-            ));
+            say_skipped(match is_encrypted {
+                true => "the kernel has no WireGuard",
+                false => "needs root, ip, nft and VXLAN",
+            });
             return None;
         }
         let hosts = ["a", "b"].map(Namespace::new);

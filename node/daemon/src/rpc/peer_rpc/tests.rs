@@ -2,6 +2,7 @@
 
 mod certificates;
 mod migration_tokens;
+mod rows;
 mod senders;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use godwit_proto::raft::{
 use godwit_proto::record::{Record, RecordWriter};
 use godwit_raft::{Limits, Member, Replica, ReplicaConfig, Timing};
 
+use self::rows::names;
 use self::senders::{ALL, Who, outcome};
 use super::*;
 use crate::config::{DataDir, NodeConfig};
@@ -222,7 +224,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 51] = [
+const TABLE: [(&str, &str); 53] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -458,67 +460,6 @@ fn request(
         "was-recovered" => PeerRequest::WasRecovered,
         "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
         name => panic!("{name} is no request"),
-    }
-}
-
-/// The rows of [`TABLE`] for a request. There is no wildcard, so that each new request needs rows.
-fn names(request: &PeerRequest) -> &'static [&'static str] {
-    match request {
-        PeerRequest::Join(_) => &["join"],
-        PeerRequest::Raft(_) => &[
-            "raft append",
-            "raft vote",
-            "raft pre-vote",
-            "raft snapshot",
-            "raft transfer",
-            "raft fetch",
-        ],
-        PeerRequest::Propose(_) => &["propose", "propose join"],
-        PeerRequest::ReadRevision => &["read-revision"],
-        PeerRequest::Heartbeat(_) => &["heartbeat"],
-        PeerRequest::Relay(_) => &["relay own", "relay for another"],
-        PeerRequest::Wake => &["wake"],
-        PeerRequest::Progress { .. } => &["progress"],
-        PeerRequest::WatchProgress { .. } => &["watch-progress"],
-        PeerRequest::Cancel { .. } => &["cancel"],
-        PeerRequest::Forecast { .. } => &["forecast"],
-        PeerRequest::AwaitForecast { .. } => &["await-forecast"],
-        PeerRequest::GuestUsage { .. } => &["guest-usage"],
-        PeerRequest::NodeUsage => &["node-usage"],
-        PeerRequest::History { .. } => &["history"],
-        PeerRequest::Restart => &["restart"],
-        PeerRequest::Console { .. } => &["console"],
-        PeerRequest::ConsoleSession(_) => &["console-session"],
-        PeerRequest::Connect { .. } => &["connect"],
-        PeerRequest::EndGuest { .. } => &["end-guest"],
-        PeerRequest::ResetGuest { .. } => &["reset-guest"],
-        PeerRequest::SerialLog { .. } => &["serial-log"],
-        PeerRequest::ReadImage { .. } => &["read-image"],
-        PeerRequest::ReadVolume { .. } => &["read-volume"],
-        PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],
-        PeerRequest::MakeVolume(_) => &["make-volume"],
-        PeerRequest::KernelTunnel => &["kernel-tunnel"],
-        PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
-        PeerRequest::SettleVolume { .. } => &["settle-volume"],
-        PeerRequest::TakeFrames => &["take-frames"],
-        PeerRequest::OpenTunnel(_) => &["open-tunnel"],
-        PeerRequest::Data(request) => match **request {
-            DataRequest::Revision => &["data revision"],
-            DataRequest::Secret(_) => &["data secret"],
-            DataRequest::Changes { .. } => &["data changes"],
-            DataRequest::Progress(_) => &["data progress"],
-            DataRequest::GuestAgent(_) => &["data guest-agent"],
-            DataRequest::Export(_) => &["data export"],
-            DataRequest::PrepareGrowth(..) => &["data prepare-growth"],
-            DataRequest::Clone(_) => &["data clone"],
-            DataRequest::Audit(_) => &["data audit"],
-            DataRequest::ReceiverKey(_) => &["data receiver-key"],
-            DataRequest::QuorumAlert(_) => &["data quorum-alert"],
-        },
-        PeerRequest::MigrationToken(_) => &["migration-token"],
-        PeerRequest::RenewCertificate(_) => &["renew-certificate"],
-        PeerRequest::WasRecovered => &["was-recovered"],
-        PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],
     }
 }
 
