@@ -41,7 +41,10 @@ pub fn of_stop(state: &State, id: GuestId) -> Duration {
     let own = of_vm(&guest.preferences);
     match guest.intent {
         RunIntent::Stopped => state.requested_grace(guest).unwrap_or(own),
-        RunIntent::Running if guest.controls.is_rebooting => own,
+        // A stop that has become a reboot keeps its grace period.
+        RunIntent::Running if guest.controls.is_rebooting => {
+            guest.controls.stop_grace.unwrap_or(own)
+        }
         // This replica has not applied the request yet, which may allow more time.
         RunIntent::Running => own.max(DEFAULT),
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Blocker, Command, GuestCommand, GuestControl, Operation, OperationKind,
+    Blocker, Command, Guest, GuestCommand, GuestControl, ObjectRef, Operation, OperationKind,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::GuestId;
@@ -13,7 +13,7 @@ use super::Controller;
 use super::in_flight::Subject;
 use crate::plan;
 use crate::scheduler::Space;
-use crate::state::State;
+use crate::state::{State, VmAction};
 
 /// The number of failed migrations after which a VM is shut down.
 pub(super) const MAX_FAILURES: u32 = 3;
@@ -60,6 +60,7 @@ impl Controller {
         for (guest, wait) in waits {
             if state
                 .guest(guest)
+                .filter(|vm| !awaits_job(state, drain, vm))
                 .and_then(|vm| state.grace_to_park(vm, node))
                 .is_none()
             {
@@ -90,4 +91,12 @@ impl Controller {
             );
         }
     }
+}
+
+/// A shutdown waits for the same jobs as a migration (OPS-04).
+fn awaits_job(state: &State, drain: &Operation, vm: &Guest) -> bool {
+    let terms = state.plan_of(drain.id).map(|plan| &plan.terms);
+    state
+        .conflict(vm, VmAction::of_drain(vm, terms))
+        .is_some_and(|found| matches!(found.subject, ObjectRef::Job(_)))
 }

@@ -35,7 +35,7 @@ pub fn of_cluster(
         .map(|lease| lease.meta.revision)
         .min();
     for vm in state.guests() {
-        found.extend(outage(vm));
+        found.extend(outage(vm).or_else(|| left_off(state, vm)));
         if state.is_open_unconfirmed(vm) && !vm.template.networks.is_empty() {
             found.push(Problem::of(Kind::VmOpen, vm));
         }
@@ -74,6 +74,17 @@ fn outage(vm: &Guest) -> Option<Problem> {
         ),
     };
     Some(Problem::of(kind, vm).because(detail))
+}
+
+/// A VM that a drain has shut down, if its node is lost or the drain was aborted.
+fn left_off(state: &State, vm: &Guest) -> Option<Problem> {
+    let node = vm.controls.parked.filter(|parked| parked.restarts)?.node;
+    if state.holds_lease(node) && state.is_drained(node) {
+        return None;
+    }
+    let name = &state.node(node)?.meta.name;
+    let detail = format!("a drain has shut it down until node {name} is uncordoned");
+    Some(Problem::of(Kind::VmDown, vm).because(&detail))
 }
 
 fn failover(

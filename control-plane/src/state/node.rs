@@ -379,6 +379,7 @@ impl State {
             self.put_guest(context, guest);
         }
         self.happened(context, ObjectRef::Node(id), EventKind::NodeLost, message);
+        self.unpark_for_failover(context, id);
         Ok(ObjectRef::Lease(id))
     }
 

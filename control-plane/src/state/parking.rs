@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    EventKind, Guest, GuestPreferences, ObjectRef, Operation, OperationKind, OperationState, Owner,
-    Parked, RollStep, RunIntent,
+    EventKind, FailoverPolicy, Guest, GuestPreferences, ObjectRef, Operation, OperationKind,
+    OperationState, Owner, Parked, RollStep, RunIntent,
 };
 use godwit_proto::id::{GuestId, NodeId};
 
@@ -113,7 +113,24 @@ impl State {
 
     /// Has the controller start the VMs that were shut down for a node, which is now uncordoned or removed.
     pub(super) fn unpark(&mut self, context: &Context<'_>, node: NodeId) {
-        for mut guest in self.parked_on(node).cloned().collect::<Vec<_>>() {
+        let vms = self.parked_on(node).cloned().collect();
+        self.end_parking(context, vms, "after maintenance");
+    }
+
+    /// A node that is lost before it is empty has failed, and may never be uncordoned. Its VMs keep their failover (OPS-05).
+    pub(super) fn unpark_for_failover(&mut self, context: &Context<'_>, node: NodeId) {
+        let is_draining = self.drain_of(node).is_some();
+        let vms = self.parked_on(node).filter(|vm| {
+            vm.failover != FailoverPolicy::Never
+                && vm.controls.parked.is_some_and(|parked| parked.restarts)
+                && (is_draining || vm.ownership.owner != Owner::Nobody)
+        });
+        let vms = vms.cloned().collect();
+        self.end_parking(context, vms, "because its node was lost");
+    }
+
+    fn end_parking(&mut self, context: &Context<'_>, vms: Vec<Guest>, reason: &str) {
+        for mut guest in vms {
             let restarts = guest
                 .controls
                 .parked
@@ -124,8 +141,7 @@ impl State {
                     (RunIntent::Running, guest.meta.generation.next());
                 // Its process may be exiting already, which must not count as a power-off by the guest.
                 guest.controls.is_rebooting = guest.ownership.owner != Owner::Nobody;
-                guest.controls.stop_grace = None;
-                let message = format!("VM {} starts again after maintenance", guest.meta.name);
+                let message = format!("VM {} starts again {reason}", guest.meta.name);
                 self.happened(
                     context,
                     ObjectRef::Guest(guest.id),

@@ -105,7 +105,7 @@ impl State {
             }
         }
         if stops_vms {
-            guest.intent = RunIntent::Stopped;
+            (guest.intent, guest.controls.parked) = (RunIntent::Stopped, None);
             self.release(context, &guest, ObservedState::Stopped);
         } else {
             self.put_guest(context, guest);

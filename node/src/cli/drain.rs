@@ -185,6 +185,11 @@ impl Drain {
             },
             begun => begun?,
         };
+        let warnings = changed["warnings"].as_array().into_iter().flatten();
+        let warnings: Vec<String> = warnings
+            .filter_map(|text| text.as_str().map(str::to_owned))
+            .collect();
+        session.warn(&warnings);
         match self.detach {
             true => session.done(&changed, &format!("node {name} is being drained")),
             false => {

@@ -77,6 +77,7 @@ fn a_blocked_vm_is_off_from_the_operators_request_until_the_uncordon() {
             plan: None,
         }));
         if is_slow {
+            assert_eq!(grace::of_stop(&world.workload.state, VM), s(7));
             world.workload.report(VM, ObservedState::Stopped).unwrap();
         }
         world.pass(15, &[]);
@@ -125,5 +126,62 @@ fn no_vm_is_parked_without_the_option_or_on_a_lost_node() {
             cluster.apply(Command::Guest(park)).is_ok(),
             option.is_some() && !is_lost
         );
+    }
+}
+
+/// A VM with failover that the drain is shutting down.
+fn parked() -> Cluster {
+    let mut cluster = Cluster::running(3);
+    cluster.apply(drain(Some(7))).unwrap();
+    let park = GuestCommand::Control {
+        guest: VM,
+        control: Box::new(GuestControl::Park(node(1))),
+        expected: None,
+    };
+    cluster.apply(Command::Guest(park)).unwrap();
+    cluster
+}
+
+#[test]
+fn a_parked_vm_fails_over_if_its_node_is_lost_during_the_drain() {
+    let mut cluster = parked();
+    cluster.lapse(1).unwrap();
+    cluster.fail_over(2).unwrap();
+}
+
+#[test]
+fn a_parked_vm_is_reported_while_its_drained_node_is_lost() {
+    let is_reported = |cluster: &Cluster| {
+        let state = cluster.state();
+        crate::problems::of_cluster(state, state.now(), &crate::plan::survival(state), &[])
+            .iter()
+            .any(|problem| problem.key.kind == godwit_proto::api::ProblemKind::VmDown)
+    };
+    let mut cluster = parked();
+    cluster.observe(ObservedState::Stopped).unwrap();
+    assert!(!is_reported(&cluster));
+    cluster.lapse(1).unwrap();
+    assert!(is_reported(&cluster));
+}
+
+#[test]
+fn a_recovery_that_stops_all_vms_starts_no_parked_one() {
+    let mut state = parked().workload.state;
+    state.recover(&[node(1)].into(), true, state.now()).unwrap();
+    assert_eq!(state.guest(VM).unwrap().intent, RunIntent::Stopped);
+}
+
+#[test]
+fn a_blocked_vm_is_not_shut_down_during_its_snapshot() {
+    for has_job in [false, true] {
+        let mut cluster = Cluster::running(2);
+        if has_job {
+            cluster.begin_snapshot();
+        }
+        cluster.cordon(2);
+        cluster.apply(drain(Some(7))).unwrap();
+        let mut world = World::of(cluster.workload);
+        world.pass(15, &[]);
+        assert_eq!(should_run(&world), has_job);
     }
 }

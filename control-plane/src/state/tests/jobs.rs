@@ -72,7 +72,7 @@ impl Cluster {
         }))
     }
 
-    pub(super) fn begin_snapshot(&mut self) -> JobId {
+    pub(crate) fn begin_snapshot(&mut self) -> JobId {
         self.begin(Task::Snapshot {
             guest: VM,
             name: "before".into(),
