@@ -19,6 +19,9 @@ const MIN_GAIN: f64 = 0.15;
 const SCARCE: f64 = 0.7;
 /// Below this rate of each loop, bytes per second on the wire, no target is the limit: loops that wait, wait for the link.
 const NARROW: f64 = 150e6;
+/// From this rate on, bytes per second on the wire, two loops work: one sends while the other's target is interrupted. A trial is too
+/// short to show that gain. Loops that yield to busy guests do not reach this rate.
+const FAST: f64 = 500e6;
 /// The parts of their time that loops wait for a narrow link, from which on no further one is tried, and one is given up.
 const ENOUGH: f64 = 0.2;
 const TOO_MANY: f64 = 0.6;
@@ -118,7 +121,12 @@ impl LoopCount {
             false => 0.0,
         };
         self.until_try = self.until_try.saturating_sub(1);
+        let least = match work.wire_bytes as f64 / seconds >= FAST {
+            true => self.least.max(2).min(self.most),
+            false => self.least,
+        };
         match self.trial.take() {
+            _ if self.count < least => self.retreat(least),
             Some(trial) if !trial.has_settled => {
                 self.trial = Some(Trial {
                     has_settled: true,
@@ -130,10 +138,10 @@ impl LoopCount {
                 if !is_scarce && rate > before.1 * (1.0 + added * MIN_GAIN) {
                     self.rest = FIRST_REST;
                 } else {
-                    self.retreat(before.0);
+                    self.retreat(before.0.max(least));
                 }
             }
-            None if self.count > self.least && (is_scarce || link_limits > TOO_MANY) => {
+            None if self.count > least && (is_scarce || link_limits > TOO_MANY) => {
                 self.retreat(self.count - 1);
             }
             None if self.until_try == 0
@@ -209,7 +217,8 @@ mod tests {
     fn there_are_as_many_loops_as_the_link_needs_and_processors_are_idle() {
         for (idle_processors, link, expected) in [
             (16, 125e6, 1),
-            (16, 1e9, 1),
+            (16, 300e6, 1),
+            (16, 1e9, 2),
             (16, 3e9, 3),
             (16, 12.5e9, 8),
             (2, 12.5e9, 2),

@@ -264,8 +264,8 @@ impl Tuning {
             Carries::Bulk(large) => {
                 let mut acks = quinn::AckFrequencyConfig::default();
                 acks.max_ack_delay(Some(BULK_ACK_DELAY));
-                if large.is_some() {
-                    acks.ack_eliciting_threshold(0u32.into());
+                if let Some(large) = large {
+                    acks.ack_eliciting_threshold(large.ack_threshold.into());
                     transport.initial_mtu(large::PACKET_BYTES);
                 }
                 transport.ack_frequency_config(Some(acks));

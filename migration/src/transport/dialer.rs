@@ -184,9 +184,12 @@ impl Dialer {
         for turn in 0..usize::from(answer.bulk_connections) {
             let address = addresses[turn % addresses.len()];
             let (caller, bound) = (self.caller.clone(), Arc::clone(&bound));
-            let large = datagram_bytes
-                .get(&address)
-                .map(|&bytes| Arc::new(LargePackets::new(bytes)));
+            let large = datagram_bytes.get(&address).map(|&bytes| {
+                Arc::new(match turn < addresses.len() {
+                    true => LargePackets::new(bytes),
+                    false => LargePackets::additional(bytes),
+                })
+            });
             calls.spawn(async move {
                 (
                     turn,

@@ -30,6 +30,8 @@ pub(super) const MIN_WINDOW: u64 = 5 * PACKET_BYTES as u64 / 2;
 pub(super) struct LargePackets {
     /// The largest datagram that the path carried.
     pub(super) datagram_bytes: u16,
+    /// How many packets the target may leave unacknowledged.
+    pub(super) ack_threshold: u32,
     enabled: AtomicBool,
 }
 
@@ -37,7 +39,17 @@ impl LargePackets {
     pub(super) const fn new(datagram_bytes: u16) -> Self {
         Self {
             datagram_bytes,
+            ack_threshold: 0,
             enabled: AtomicBool::new(true),
+        }
+    }
+
+    /// For a connection that only adds CPU time to another one. The first cannot save acknowledgements, because it must fill a slow
+    /// link with two packets in flight.
+    pub(super) const fn additional(datagram_bytes: u16) -> Self {
+        Self {
+            ack_threshold: 3,
+            ..Self::new(datagram_bytes)
         }
     }
 

@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use crate::transport::connections::Shared;
 use crate::transport::{Cable, CloseCode, PATIENCE, TransportError, Tuning};
 
-/// The most bytes that wait in the kernel to be sent: one write.
-const UNSENT_BYTES: u32 = super::writer::WRITE_BYTES as u32;
+/// The most bytes that wait in the kernel to be sent: a batch of 256 KiB with its headers.
+const UNSENT_BYTES: u32 = 272 << 10;
 /// How long QUIC has to deliver the peer's reason, which a TCP reset may overtake.
 const REASON_WAIT: Duration = Duration::from_millis(250);
 const CABLE_POLL: Duration = Duration::from_millis(10);

@@ -16,8 +16,9 @@ use tokio::time::timeout;
 use super::socket::Socket;
 use crate::transport::{ByteCount, Phase, StallDetector, TransportError};
 
-/// The most bytes of one system call: a batch of 256 KiB with its headers.
-pub(super) const WRITE_BYTES: usize = 272 << 10;
+/// The most bytes of one system call: three records, which fit one segment with offload. Larger writes leave the cache, and make a
+/// sender that paces (BBR) set a timer for each segment.
+pub(super) const WRITE_BYTES: usize = 48 << 10;
 
 #[derive(Debug)]
 pub(in crate::transport) struct Writer {
