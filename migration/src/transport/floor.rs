@@ -18,6 +18,8 @@ const MAX_QUEUE: Duration = Duration::from_millis(4);
 /// Loss is heavy if it exceeds one byte in this many by more than [`LOSS_ALLOWANCE`] packets.
 const LOSS_SHARE: u64 = 50;
 const LOSS_ALLOWANCE: u64 = 8;
+/// Delay counts as a queue once it has lasted this many round trips. A host that waits for a CPU causes shorter delays.
+pub(super) const LATE_ROUNDS: u32 = 3;
 /// A round of fewer bytes can be late because of one delayed acknowledgement.
 const FEW_BYTES: u64 = 64 << 10;
 /// What remains after congestion, as in Cubic.
@@ -42,6 +44,7 @@ pub(super) struct Floor {
     was_full: bool,
     excess_loss: u64,
     backed_off: Option<Instant>,
+    late_rounds: u32,
     calm_rounds: u32,
     pause_rounds: u32,
 }
@@ -75,7 +78,7 @@ impl Floor {
         });
         round.bytes += bytes;
         round.shortest = round.shortest.min(shortest);
-        if !self.was_full {
+        if !self.was_full && self.late_rounds == 0 {
             self.bytes = self.bytes.max(2 * round.bytes);
         }
     }
@@ -84,17 +87,21 @@ impl Floor {
         self.calm_rounds = self.calm_rounds.saturating_add(1);
         let allowed = (empty / PARTS).clamp(MIN_QUEUE, MAX_QUEUE);
         let queue = round.shortest.saturating_sub(empty);
-        if queue > allowed {
+        self.late_rounds = match queue > allowed {
+            true => self.late_rounds.saturating_add(1),
+            false => 0,
+        };
+        if self.late_rounds >= LATE_ROUNDS {
             self.was_full |= round.bytes > FEW_BYTES;
             let fitting = scale(
                 round.bytes,
                 (empty + allowed).div_duration_f64(round.shortest),
             );
             self.bytes = fitting.clamp(scale(self.bytes, BACKOFF), self.bytes);
-        } else if self.calm_rounds > self.pause_rounds {
+        } else if self.late_rounds == 0 && self.calm_rounds > self.pause_rounds {
             let growth = (1.0 - queue.div_duration_f64(allowed)) / f64::from(PARTS);
-            // Only a window that is in use grows.
-            let used = scale(round.bytes, 1.0 + 2.0 * growth);
+            // Only a window that is in use grows. A busy host misses timers for pacing, and so uses only a part.
+            let used = 2 * round.bytes;
             let grown = scale(self.bytes.max(round.bytes), 1.0 + growth);
             self.bytes = self.bytes.max(grown.min(used));
         }

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use super::floor::{Floor, LONG_PATH};
+use super::floor::{Floor, LATE_ROUNDS, LONG_PATH};
 use super::large::{self, LargePackets, Suitability};
 
 /// The queue that bulk may build while only messages wait behind it: sender and receiver may be off
@@ -54,6 +54,8 @@ const MOST_DOUBLINGS: u32 = 5;
 /// The number of bytes that must be acknowledged for one more byte in flight, while the queue is
 /// shorter than the bound.
 const GROWTH: u64 = 4;
+/// On a path that holds fewer bytes, a queue grows too fast to wait for several round trips.
+const SMALL_WINDOW: f64 = 64e3;
 /// The least data in flight, in datagrams: QUIC's initial window.
 const LEAST_DATAGRAMS: u64 = 10;
 
@@ -137,10 +139,15 @@ impl Limit {
         }
         self.late_since = (round_trip > within).then(|| self.late_since.unwrap_or(now));
         if let Some(since) = self.late_since {
-            // One late acknowledgement must not end slow start where growth takes long.
-            let is_sure = self.cap.is_some() || shortest < LONG_PATH || now >= since + bound;
+            // A busy host delays some acknowledgements, a queue all of them. A long path takes long to recover from a mistake.
             let rate = self.best[0].max(self.best[1]);
-            if busy && is_sure && rate > 0.0 {
+            let patience = match self.cap {
+                _ if shortest < LONG_PATH => Duration::ZERO,
+                _ if rate * shortest.as_secs_f64() > SMALL_WINDOW => shortest * LATE_ROUNDS,
+                None => bound,
+                Some(_) => Duration::ZERO,
+            };
+            if busy && now >= since + patience && rate > 0.0 {
                 self.cap = Some((rate * within.as_secs_f64()) as u64);
             }
         } else if round_trip < shortest + bound / 2 {
