@@ -50,7 +50,7 @@ pub(super) struct Terms {
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
     /// Number of parallel page streams, 1 to 64; also limits the number of CPUs used for them
-    /// [default: one per CPU, 4 to 16]
+    /// [default: one per CPU, 4 to 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     streams: Option<u16>,
     /// Retain the VM's memory on the source for this many seconds after the migration, so that the VM can migrate back

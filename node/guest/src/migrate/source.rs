@@ -40,8 +40,8 @@ const WITH_DISKS: Duration = Duration::from_secs(86_400);
 
 /// The most bulk streams of a link.
 const MAX_STREAMS: u16 = 64;
-/// Without `--streams`: enough for 200 Gb/s. Each worker that compresses takes 2 MiB.
-const DEFAULT_WORKERS: usize = 16;
+/// Without `--streams`: enough for 100 Gb/s. More would exceed 64 MiB beyond the guest's memory when they compress.
+const DEFAULT_WORKERS: usize = 8;
 
 /// The identity under which a guest is moved.
 pub struct Leaver {
