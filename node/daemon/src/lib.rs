@@ -370,6 +370,9 @@ async fn serve(
     tasks.0.shutdown().await;
     let is_member = node.membership.recorded() != MembershipRecord::Left
         && membership::lockout::check(data).is_ok();
+    if !is_member {
+        network::kernel_tunnel::leave(cluster).await;
+    }
     node.mesh.detach(is_member).await;
     drop(server);
     peers.close().await;

@@ -78,10 +78,9 @@ impl KernelTunnel {
         loop {
             let places = placement.borrow_and_update().clone();
             let wanted = self.wanted(&places);
-            let has_network = !places.here().is_empty() && (may_exist || wanted.is_ok()) && {
-                let look = spawn_blocking(move || tunnel::has_network(&cluster.to_string(), PORT));
-                look.await.unwrap_or(false)
-            };
+            let has_network = !places.here().is_empty()
+                && (may_exist || wanted.is_ok())
+                && has_network(cluster).await;
             match wanted {
                 Ok(kind)
                     if failure.is_some_and(|(failed, at)| {
@@ -304,6 +303,18 @@ async fn probe(tunnel: Arc<Tunnel>) -> Result<BTreeSet<NodeId>, String> {
         false => Err("an interface of the kernel tunnel was changed; creating it again".into()),
     })
     .await
+}
+
+/// Removes the tunnel of a node that is no longer a member, with its ports and keys. The forwarder must still be running.
+pub(crate) async fn leave(cluster: ClusterId) {
+    if has_network(cluster).await {
+        remove().await;
+    }
+}
+
+async fn has_network(cluster: ClusterId) -> bool {
+    let look = spawn_blocking(move || tunnel::has_network(&cluster.to_string(), PORT));
+    look.await.unwrap_or(false)
 }
 
 async fn remove() {
