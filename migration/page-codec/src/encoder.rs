@@ -136,6 +136,7 @@ pub struct PageEncoder {
     distrust_blocks: u32,
     always: bool,
     may_send_direct: bool,
+    expects_repeats: bool,
     delta_record: DeltaRecord,
     sink: Sink,
 }
@@ -168,6 +169,7 @@ impl PageEncoder {
             distrust_blocks: 0,
             always: false,
             may_send_direct: false,
+            expects_repeats: false,
             delta_record: DeltaRecord::default(),
         }
     }
@@ -185,6 +187,12 @@ impl PageEncoder {
     pub const fn sending_direct(mut self, is_allowed: bool) -> Self {
         self.may_send_direct = is_allowed;
         self
+    }
+
+    /// Suspends direct batches while many pages become dirty. With shadow paging that includes pages that the guest only reads,
+    /// and only a digest saves sending them twice.
+    pub const fn expect_repeats(&mut self, is_expected: bool) {
+        self.expects_repeats = is_expected;
     }
 
     /// Makes the encoder use the buffers of `pool`, which several encoders can share.
@@ -354,6 +362,7 @@ impl PageEncoder {
     fn is_direct(&self, (first, count): Run) -> bool {
         let digests = self.sink.sent.digests();
         self.may_send_direct
+            && !self.expects_repeats
             && self.sink.round == 0
             && self.plan == Codec::Raw
             && !self.codec.link_is_slow()

@@ -115,6 +115,7 @@ impl MeasuredLog {
             tracing::debug!(%error, "the dirty log does not tell what was written in this round");
         }
         let (pages, duration) = (sent.pages(), sent.took());
+        sent.note_dirty(written.count());
         let mut pending = sent.left();
         // What was written is sent in the next round in any case. If the guest writes faster than the link carries, it will
         // by then have changed again, and sending it now too would be in vain.

@@ -152,6 +152,7 @@ impl Sender {
             if self.encoder.codec_mut().wants_burst() && self.loops.allow_burst(self.rank, job) {
                 self.burst.get_or_insert_default();
             }
+            self.encoder.expect_repeats(job.round.expects_repeats());
             let piece_pages = self.piece_pages();
             let work = self.send(&runs, piece_pages).await?;
             let is_sparse = self.burst.is_some() && work.wire_bytes < SPARSE_BYTES;

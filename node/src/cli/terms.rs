@@ -49,7 +49,7 @@ pub(super) struct Terms {
     /// Network bandwidth limit, in bytes per second; accepts K, M or G
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
-    /// Number of parallel page streams, 1 to 64; also limits the number of CPUs used for them
+    /// Number of parallel page streams, 1 to 64 (16 in a cluster); also limits the number of CPUs used for them
     /// [default: one per CPU, 4 to 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     streams: Option<u16>,

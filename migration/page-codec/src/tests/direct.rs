@@ -59,3 +59,12 @@ fn pages_that_the_target_has_and_slow_links_use_digests() {
     make_fast(&mut pair);
     assert_eq!(pair.send(&source, &ALL, 0), 0);
 }
+
+#[test]
+fn unchanged_pages_of_a_busy_guest_are_sent_once() {
+    let (mut pair, source) = pair();
+    make_fast(&mut pair);
+    pair.encoder.expect_repeats(true);
+    pair.send(&source, &ALL, 0);
+    assert_eq!(pair.send(&source, &ALL, 1), 0);
+}
