@@ -167,6 +167,7 @@ impl Node {
             replica: replica.clone(),
             peers: peers.clone(),
         });
+        let filter_revision = opened.guests.filter_revision();
         let mesh = Forwarding::new(
             id,
             config.listen.ip(),
@@ -214,7 +215,13 @@ impl Node {
             peers: peers.clone(),
             history: history.clone(),
             restarter: opened.restarter,
-            tunnel: KernelTunnel::new(id, opened.identity, replica.clone(), peers.clone()),
+            tunnel: KernelTunnel::new(
+                id,
+                opened.identity,
+                replica.clone(),
+                peers.clone(),
+                filter_revision,
+            ),
         });
         let vm_requests = Arc::new(VmRequests::new(
             id,

@@ -15,7 +15,7 @@ use godwit_network::tunnel::{
 use godwit_peers::peers::Peers;
 use godwit_proto::api::NatPath;
 use godwit_proto::cluster::NatTunnel;
-use godwit_proto::id::{ClusterId, NodeId};
+use godwit_proto::id::{ClusterId, NodeId, Revision};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_raft::Replica;
 use tokio::net::lookup_host;
@@ -39,23 +39,41 @@ type Placement = watch::Receiver<Arc<Places>>;
 /// For each peer, why its path is not in use, and for how many rounds.
 type Health = BTreeMap<NodeId, Result<(), (String, u32)>>;
 
+/// The response to [`PeerRequest::KernelTunnel`].
+#[derive(serde::Serialize, serde::Deserialize)]
+pub(super) struct Status {
+    #[serde(flatten)]
+    offer: Option<Offer>,
+    /// The revision that all tap filters of the node have reached.
+    pub(super) filters: Revision,
+}
+
 pub(crate) struct KernelTunnel {
     me: NodeId,
     /// The directory of the node's keys.
     identity: PathBuf,
     replica: Replica,
     peers: Peers,
+    /// See [`Status::filters`].
+    filters: watch::Receiver<Revision>,
     open: watch::Sender<Option<Arc<Tunnel>>>,
     paths: watch::Sender<Vec<NatPath>>,
 }
 
 impl KernelTunnel {
-    pub(crate) fn new(me: NodeId, identity: PathBuf, replica: Replica, peers: Peers) -> Arc<Self> {
+    pub(crate) fn new(
+        me: NodeId,
+        identity: PathBuf,
+        replica: Replica,
+        peers: Peers,
+        filters: watch::Receiver<Revision>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             me,
             identity,
             replica,
             peers,
+            filters,
             open: watch::Sender::default(),
             paths: watch::Sender::default(),
         })
@@ -68,16 +86,30 @@ impl KernelTunnel {
     /// Responds to the [`PeerRequest::KernelTunnel`] of a member.
     pub(crate) fn respond(&self, from: NodeId) -> PeerResponse {
         let offer = self.open.borrow().as_ref().map(|tunnel| tunnel.offer(from));
-        PeerResponse::Text(offer.and_then(|offer| serde_json::to_string(&offer).ok()))
+        let filters = *self.filters.borrow();
+        PeerResponse::Text(serde_json::to_string(&Status { offer, filters }).ok())
     }
 
     pub(crate) async fn run(self: Arc<Self>, cluster: ClusterId, mut placement: Placement) {
         // An earlier daemon may have left a tunnel.
         let mut may_exist = true;
+        let mut filters = self.filters.clone();
         let mut failure: Option<(NatTunnel, Instant)> = None;
         loop {
             let places = placement.borrow_and_update().clone();
             let wanted = self.wanted(&places);
+            // A restarted daemon replays old settings, and none of those may turn encryption off.
+            let is_current = *filters.borrow_and_update() != Revision::default();
+            if wanted == Ok(NatTunnel::Vxlan) && !is_current {
+                self.report(vec![by_forwarder(
+                    Vec::new(),
+                    "waiting for the cluster's current settings".into(),
+                )]);
+                if let Ok(Err(_)) = timeout(PROBE_EVERY, filters.changed()).await {
+                    return;
+                }
+                continue;
+            }
             let has_network = !places.here().is_empty()
                 && (may_exist || wanted.is_ok())
                 && has_network(cluster).await;

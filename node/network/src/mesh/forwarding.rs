@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use etherparse::IpNumber;
 use godwit_proto::id::NodeId;
 
+use super::Holds;
 use super::flow::Flow;
 use super::frame::{self, Content, Frame, Mac, Packet, readdress};
 use crate::addresses::Range;
@@ -45,6 +46,7 @@ pub struct Places {
     pub(super) nodes: BTreeMap<NodeId, Ipv4Addr>,
     pub(super) guests: HashMap<Mac, Placed>,
     by_address: HashMap<Ipv4Addr, Mac>,
+    pub(crate) holds: Holds,
 }
 
 /// What becomes of a frame from this node's bridge.
@@ -85,9 +87,36 @@ impl Places {
             range,
             here,
             nodes,
+            holds: Holds::default(),
             by_address: guests.iter().map(|g| (g.address, g.mac)).collect(),
             guests: guests.into_iter().map(|g| (g.mac, g)).collect(),
         }
+    }
+
+    /// The same places with these holds.
+    #[must_use]
+    pub fn with_holds(self, holds: Holds) -> Self {
+        Self { holds, ..self }
+    }
+
+    /// Whether a frame is from or to a VM that the filters of `node` may misjudge.
+    pub(crate) fn is_held(&self, node: NodeId, bytes: &[u8]) -> bool {
+        !self.holds.changes.is_empty()
+            && Frame::parse(bytes).is_some_and(|frame| {
+                let by_mac = [frame.source, frame.destination].map(|mac| self.guest(mac));
+                // A packet that a host routes has that host's MAC address.
+                let by_ip = match frame.content {
+                    Content::Packet(packet) => {
+                        [packet.source, packet.destination].map(|ip| self.guest_of(ip))
+                    }
+                    _ => [None; 2],
+                };
+                by_mac
+                    .into_iter()
+                    .chain(by_ip)
+                    .flatten()
+                    .any(|vm| self.holds.blocks(node, vm.address))
+            })
     }
 
     /// This host's own address within the range, beside that of the gateway.

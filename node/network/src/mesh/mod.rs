@@ -14,6 +14,7 @@
 mod flow;
 mod forwarding;
 mod frame;
+mod holds;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -34,6 +35,7 @@ use forwarding::{Outgoing, is_multicast6};
 pub use forwarding::{Placed, Places};
 use frame::{Frame, Mac, lesson};
 pub(crate) use frame::{HEADER, ndp};
+pub use holds::{Changed, Holds};
 pub use update::PlacesUpdate;
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.
@@ -125,6 +127,9 @@ impl Mesh {
     /// Passes a frame of another node on to the bridge, if that node may send it.
     pub fn receive(&self, from: NodeId, frame: &mut [u8]) {
         let places = self.places();
+        if places.is_held(from, frame) {
+            return tracing::trace!(%from, "dropped a frame of a node with outdated filters");
+        }
         let Some(incoming) = places.incoming(from, frame) else {
             return tracing::trace!(%from, "dropped a frame that this node may not send");
         };
@@ -145,7 +150,7 @@ impl Mesh {
     /// Returns the nodes that get a frame from the bridge, or answers it.
     pub(crate) fn route(&self, frame: &mut [u8]) -> Vec<NodeId> {
         let places = self.places();
-        let nodes = match places.outgoing(frame) {
+        let mut nodes = match places.outgoing(frame) {
             Outgoing::Nothing => return Vec::new(),
             Outgoing::Answer(answer) => {
                 self.write(&answer);
@@ -164,6 +169,7 @@ impl Mesh {
                 _ => homes,
             },
         };
+        nodes.retain(|node| !places.is_held(*node, frame));
         // The bridge sends what it does not know to all guests. It cannot learn multicast addresses, and a VM could grow
         // `taught` by 2^32 of them.
         if let Some(Frame { destination, .. }) = Frame::parse(frame)

@@ -7,7 +7,7 @@ use godwit_proto::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::frame::Mac;
-use super::{Placed, Places};
+use super::{Holds, Placed, Places};
 use crate::Range;
 
 /// Turns one [`Places`] into another.
@@ -17,6 +17,8 @@ pub struct PlacesUpdate {
     here: BTreeSet<NodeId>,
     /// `None` if unchanged.
     nodes: Option<BTreeMap<NodeId, Ipv4Addr>>,
+    /// `None` if unchanged.
+    holds: Option<Box<Holds>>,
     changed: Vec<Placed>,
     /// `None` if `changed` has all VMs.
     removed: Option<Vec<Mac>>,
@@ -49,6 +51,7 @@ impl Places {
             range: self.range(),
             here: self.here().clone(),
             nodes: (is_first || self.nodes != known.nodes).then(|| self.nodes.clone()),
+            holds: (is_first || self.holds != known.holds).then(|| Box::new(self.holds.clone())),
             changed: changed.cloned().collect(),
             removed: (!is_first).then(|| removed.copied().collect()),
         }
@@ -69,6 +72,11 @@ impl Places {
             update.here,
             nodes,
             guests.into_values().collect(),
+        )
+        .with_holds(
+            update
+                .holds
+                .map_or_else(|| self.holds.clone(), |holds| *holds),
         )
     }
 }

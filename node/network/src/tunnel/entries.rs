@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use godwit_proto::id::NodeId;
 
 use super::{MAX_NODES, VNI};
-use crate::mesh::Places;
+use crate::mesh::{Placed, Places};
 
 /// The offsets in the entry of a VM, whose key is its IPv4 address. A node appears as the cookie that this node has given
 /// it, and 0 is no node.
@@ -59,8 +59,39 @@ pub fn peers(places: &Places, me: NodeId) -> BTreeSet<NodeId> {
     nodes
 }
 
+/// Whether all traffic with `node` is left to the forwarder, which can keep a single VM from a single node.
+pub(super) fn is_suspended(places: &Places, node: NodeId) -> bool {
+    places.holds.overdue.contains(&node)
+        && places
+            .guests_here()
+            .any(|vm| places.holds.blocks(node, vm.address))
+}
+
+/// The running VMs that cannot meet outdated filters through the tunnel.
+fn admitted<'a>(places: &'a Places, cookies: &HashMap<NodeId, u64>) -> Vec<&'a Placed> {
+    let peers_of = |vm: &'a Placed| {
+        vm.at
+            .iter()
+            .chain(&vm.left)
+            .copied()
+            .filter(|node| cookies.contains_key(node))
+    };
+    let mut vms: Vec<_> = places.guests().filter(|vm| !vm.at.is_empty()).collect();
+    if !places.holds.changes.is_empty() {
+        vms.retain(|&vm| !peers_of(vm).any(|node| places.holds.blocks(node, vm.address)));
+        let reachable: BTreeSet<_> = vms.iter().copied().flat_map(peers_of).collect();
+        vms.retain(|vm| {
+            !places.has_here(vm.mac)
+                || !reachable
+                    .iter()
+                    .any(|node| places.holds.blocks(*node, vm.address))
+        });
+    }
+    vms
+}
+
 pub(super) fn guests(places: &Places, cookies: &HashMap<NodeId, u64>) -> Guests {
-    let entries = places.guests().filter(|vm| !vm.at.is_empty()).map(|vm| {
+    let entries = admitted(places, cookies).into_iter().map(|vm| {
         let mut entry = [0; guest::BYTES];
         let is_here = vm.at.iter().any(|node| places.here().contains(node));
         put(&mut entry, guest::ADDRESS, &vm.address.octets());

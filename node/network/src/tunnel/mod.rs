@@ -178,6 +178,10 @@ impl Tunnel {
             &load(&programs::from_tunnel(wiring))?,
         )?;
         devices::start_vxlan()?;
+        // The program of an earlier daemon does not know the holds.
+        if !places.holds.asked.is_empty() {
+            tunnel.take_over_sending()?;
+        }
         if !is_encrypted && Device::find(WIREGUARD).is_some() {
             tunnel.take_over_sending()?;
             devices::remove_wireguard().map_err(failed("remove the WireGuard interface"))?;
@@ -327,7 +331,8 @@ impl Tunnel {
     /// Returns whether a VM has changed.
     fn update(&self, places: &Places) -> io::Result<bool> {
         let mut known = lock(&self.known);
-        let peers = peers(places, self.me);
+        let mut peers = peers(places, self.me);
+        peers.retain(|node| !entries::is_suspended(places, *node));
         self.retain_routes(&mut known, |node| peers.contains(&node))?;
         known.cookies = peers
             .into_iter()

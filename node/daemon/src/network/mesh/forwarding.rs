@@ -21,6 +21,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Links;
+use super::confirmations::Confirmations;
 use super::supervisor::Supervisor;
 use super::tunnel_plan::{self, TunnelPlan};
 use crate::host::poll::next_poll;
@@ -43,6 +44,7 @@ pub(crate) struct Forwarding {
     address: IpAddr,
     replica: Replica,
     peers: Peers,
+    dir: PathBuf,
     supervisor: Arc<Mutex<Supervisor>>,
     places: watch::Sender<Arc<Places>>,
     adopted: OnceCell<()>,
@@ -60,7 +62,7 @@ impl Forwarding {
     ) -> Arc<Self> {
         let links = Links::new(peers.clone(), replica.clone());
         let supervisor = Arc::new(Mutex::new(Supervisor::new(
-            dir,
+            dir.clone(),
             program,
             address,
             links.clone(),
@@ -71,6 +73,7 @@ impl Forwarding {
             address,
             replica,
             peers,
+            dir,
             supervisor,
             places: watch::Sender::default(),
             adopted: OnceCell::new(),
@@ -84,6 +87,10 @@ impl Forwarding {
 
     pub(crate) fn watch_places(&self) -> watch::Receiver<Arc<Places>> {
         self.places.subscribe()
+    }
+
+    pub(super) fn load_confirmations(&self) -> Confirmations {
+        Confirmations::load(self.dir.clone(), self.replica.clone(), self.peers.clone())
     }
 
     /// Takes over the forwarder of an earlier daemon, and waits until the state is as recent as the forwarder's.

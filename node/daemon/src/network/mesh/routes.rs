@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::Forwarding;
+use super::confirmations::FilterInputs;
 use super::places::{Neighbours, places};
 use crate::network::nat_activation::NatActivation;
 
@@ -34,7 +35,8 @@ pub(crate) async fn run(
     nat_activation: Arc<NatActivation>,
 ) {
     mesh.adopt().await;
-    let mut outlives_daemon = None;
+    let mut confirmations = mesh.load_confirmations();
+    let mut applied = None;
     let config = Config::new(cluster.to_string());
     let mut changes = replica.changes();
     let mut neighbours = Neighbours::default();
@@ -54,15 +56,23 @@ pub(crate) async fn run(
                         && here.len() == 1
                         && state.nodes().nth(1).is_some(),
                 };
-                (places(state, here, now()), settings)
+                (
+                    places(state, here, now()),
+                    FilterInputs::of(state),
+                    settings,
+                    state.settings().nat_tunnel,
+                )
             })
         });
-        if let Some((places, settings)) = found
-            && (outlives_daemon != Some(settings.outlives_daemon) || places != *mesh.places())
-        {
-            outlives_daemon = Some(settings.outlives_daemon);
-            arrived = places.arrived();
-            mesh.learn(places, settings).await;
+        if let Some((places, inputs, settings, tunnel)) = found {
+            let places = confirmations.restrict(places, inputs);
+            // The forwarder keeps the revision, so the next daemon does not go back to an earlier kind of tunnel.
+            let wanted = Some((settings.outlives_daemon, tunnel));
+            if applied != wanted || places != *mesh.places() {
+                applied = wanted;
+                arrived = places.arrived();
+                mesh.learn(places, settings).await;
+            }
         }
         let generation = nat_activation.table_generation();
         if generation != table {
@@ -80,9 +90,12 @@ pub(crate) async fn run(
             }
         }
         sleep(PAUSE).await;
-        if let Ok(Err(_)) = timeout(LOOK_EVERY, changes.changed()).await {
-            // The replica has ended, and the daemon will.
-            return;
+        tokio::select! {
+            () = confirmations.changed() => seen.at = None,
+            result = timeout(LOOK_EVERY, changes.changed()) => if let Ok(Err(_)) = result {
+                // The replica has ended, and the daemon will.
+                return;
+            },
         }
     }
 }
@@ -120,7 +133,11 @@ impl Seen {
 fn is_about_places(object: ObjectRef) -> bool {
     matches!(
         object,
-        ObjectRef::Guest(_) | ObjectRef::Migration(_) | ObjectRef::Network(_) | ObjectRef::Node(_)
+        ObjectRef::Guest(_)
+            | ObjectRef::Migration(_)
+            | ObjectRef::Network(_)
+            | ObjectRef::SecurityGroup(_)
+            | ObjectRef::Node(_)
     )
 }
 

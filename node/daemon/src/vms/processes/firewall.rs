@@ -12,6 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
 use godwit_raft::Replica;
 use rustix::io::Errno;
+use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::sleep_until;
 
@@ -31,6 +32,7 @@ pub(super) struct Firewall {
     replica: OnceLock<Replica>,
     /// Locked from before the state is read until a policy is applied, so that none replaces a newer one.
     taps: Mutex<Taps>,
+    revision: watch::Sender<Revision>,
 }
 
 #[derive(Default)]
@@ -154,7 +156,9 @@ pub(crate) fn run(
                 });
                 drop(taps);
                 if is_outdated {
-                    guests.refresh_firewall(&agent, &replica);
+                    guests.refresh_firewall(&agent, &replica, seen);
+                } else {
+                    guests.firewall.revision.send_replace(seen);
                 }
             });
             let next_look = tokio::time::Instant::now() + PAUSE;
@@ -170,7 +174,12 @@ pub(crate) fn run(
 }
 
 impl Guests {
-    fn refresh_firewall(&self, agent: &AgentLoop, replica: &Replica) {
+    /// The revision that the filters of all taps have reached. It is 0 until the replica has caught up with the leader.
+    pub(crate) fn filter_revision(&self) -> watch::Receiver<Revision> {
+        self.firewall.revision.subscribe()
+    }
+
+    fn refresh_firewall(&self, agent: &AgentLoop, replica: &Replica, seen: Revision) {
         let mut taps = self.firewall.taps();
         taps.is_complete = false;
         // The NICs are taken from what the agent has acted on, because the replica can lag behind that.
@@ -203,5 +212,8 @@ impl Guests {
             }
         }
         taps.applied.retain(|tap, _| present.contains(tap));
+        if taps.is_complete {
+            self.firewall.revision.send_replace(seen);
+        }
     }
 }
