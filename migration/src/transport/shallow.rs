@@ -141,13 +141,13 @@ impl Limit {
         if let Some(since) = self.late_since {
             // A busy host delays some acknowledgements, a queue all of them. A long path takes long to recover from a mistake.
             let rate = self.best[0].max(self.best[1]);
-            let patience = match self.cap {
+            let tolerance = match self.cap {
                 _ if shortest < LONG_PATH => Duration::ZERO,
                 _ if rate * shortest.as_secs_f64() > SMALL_WINDOW => shortest * LATE_ROUNDS,
                 None => bound,
                 Some(_) => Duration::ZERO,
             };
-            if busy && now >= since + patience && rate > 0.0 {
+            if busy && now >= since + tolerance && rate > 0.0 {
                 self.cap = Some((rate * within.as_secs_f64()) as u64);
             }
         } else if round_trip < shortest + bound / 2 {

@@ -14,7 +14,7 @@ use godwit_proto::id::NodeId;
 use crate::world::{Namespace, say_skipped};
 
 const PORT: &str = "port";
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Node `n` runs VM `n`. The third exists only in the state.
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -162,7 +162,7 @@ impl Pair {
     #[track_caller]
     fn expect(&self, arrives: bool) {
         let wait = if arrives {
-            PATIENCE
+            TIMEOUT
         } else {
             Duration::from_millis(100)
         };
@@ -192,9 +192,9 @@ impl Pair {
         let before = fragments();
         let listener = self.vms[1].run(|| TcpListener::bind((to, 0)).unwrap());
         let to = listener.local_addr().unwrap();
-        let mut client = self.vms[0].run(|| TcpStream::connect_timeout(&to, PATIENCE).unwrap());
+        let mut client = self.vms[0].run(|| TcpStream::connect_timeout(&to, TIMEOUT).unwrap());
         let (mut server, _) = listener.accept().unwrap();
-        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
         std::thread::spawn(move || client.write_all(&vec![7; 200_000]));
         assert_eq!(server.read_to_end(&mut Vec::new()).unwrap(), 200_000);
         assert_eq!(fragments(), before);

@@ -2,11 +2,11 @@ use super::*;
 use crate::devices::serial::test_port as port;
 use std::time::Instant;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn client(hub: &Hub) -> UnixStream {
     let (near, far) = UnixStream::pair().unwrap();
-    far.set_read_timeout(Some(PATIENCE)).unwrap();
+    far.set_read_timeout(Some(TIMEOUT)).unwrap();
     hub.attach(near);
     far
 }
@@ -41,7 +41,7 @@ fn output_that_woke_nobody_reaches_the_first_client() {
         } else {
             UnixStream::connect(&path).unwrap()
         };
-        first.set_read_timeout(Some(PATIENCE)).unwrap();
+        first.set_read_timeout(Some(TIMEOUT)).unwrap();
         expect(&mut first, b"early\n");
         sink.write(b"$");
         expect(&mut first, b"$");
@@ -57,7 +57,7 @@ fn every_client_gets_the_output_and_a_new_one_what_was_before_it() {
     let listener = UnixListener::bind(&path).unwrap();
     let hub = Hub::spawn(&sink, Some(listener), None).unwrap();
     let mut first = UnixStream::connect(&path).unwrap();
-    first.set_read_timeout(Some(PATIENCE)).unwrap();
+    first.set_read_timeout(Some(TIMEOUT)).unwrap();
     expect(&mut first, b"early ");
     let mut second = client(&hub);
     expect(&mut second, b"early ");
@@ -86,7 +86,7 @@ fn a_client_that_does_not_read_loses_output_and_stalls_nobody() {
     for _ in 0..2048 {
         sink.write(&line);
         expect(&mut good, &line);
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TIMEOUT);
     }
     assert!(sink.lost() > 0);
     let mut rest = vec![0; BACKLOG];
@@ -105,7 +105,7 @@ fn input_of_clients_reaches_a_full_port_in_order() {
     let mut got = Vec::new();
     let start = Instant::now();
     while got.len() < sent.len() {
-        assert!(start.elapsed() < PATIENCE, "only {} bytes came", got.len());
+        assert!(start.elapsed() < TIMEOUT, "only {} bytes came", got.len());
         let mut status = [0];
         pio.read(0x3fd, &mut status);
         if status[0] & 1 == 0 {
@@ -146,7 +146,7 @@ fn too_many_clients_are_turned_away() {
         if !is_over(client(&hub)) {
             break;
         }
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TIMEOUT);
     }
 }
 
@@ -157,7 +157,7 @@ fn a_session_learns_what_was_accepted_after_a_reconnect_and_at_the_handover() {
     let hub = Hub::spawn(&sink, None, Some(serial.clone())).unwrap();
     let attach = || {
         let (near, far) = UnixStream::pair().unwrap();
-        far.set_read_timeout(Some(PATIENCE)).unwrap();
+        far.set_read_timeout(Some(TIMEOUT)).unwrap();
         hub.attach_session(near, 7);
         far
     };

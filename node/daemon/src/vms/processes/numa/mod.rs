@@ -1,10 +1,10 @@
 //! Gives each VM that fits one NUMA node a preference for it.
 //!
 //! A VM process inherits its memory policy, so that it needs no further system calls in its jail, and the policy holds from
-//! the first page that a migration delivers. Linux has no such preference for threads; [`steering`] provides one.
+//! the first page that a migration delivers. Linux has no such preference for threads; [`affinity`] provides one.
 
+mod affinity;
 mod policy;
-mod steering;
 mod topology;
 
 use std::fs;

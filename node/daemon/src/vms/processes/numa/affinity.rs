@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The counters of the previous pass, and its decisions.
 #[derive(Default)]
-struct Steering {
+struct Affinity {
     /// When `/proc/stat` was read, and its content.
     stat: Option<(Instant, String)>,
     /// The CPU time of each process.
@@ -35,13 +35,13 @@ impl Guests {
         if !topology::is_numa() {
             return std::future::pending().await;
         }
-        let (mut steering, mut has_failed) = (Steering::default(), false);
+        let (mut affinity, mut has_failed) = (Affinity::default(), false);
         loop {
-            let steered = block_in_place(|| steering.pass(&self.live_processes()));
-            if let (Err(error), false) = (&steered, has_failed) {
+            let managed = block_in_place(|| affinity.pass(&self.live_processes()));
+            if let (Err(error), false) = (&managed, has_failed) {
                 tracing::warn!(%error, "cannot move a VM's threads between NUMA nodes; retrying");
             }
-            has_failed = steered.is_err();
+            has_failed = managed.is_err();
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -59,7 +59,7 @@ impl Guests {
     }
 }
 
-impl Steering {
+impl Affinity {
     fn pass(&mut self, processes: &[(i32, PathBuf)]) -> io::Result<()> {
         let placed = processes
             .iter()
