@@ -124,11 +124,23 @@ impl Forwarding {
             .await;
     }
 
-    pub(super) async fn learn(&self, places: Places, settings: Settings) {
-        let places = Arc::new(places);
-        self.places.send_replace(places.clone());
-        self.supervise(move |supervisor| supervisor.learn(&places, settings))
-            .await;
+    /// Returns the function that publishes new places. It does not wait for the forwarder, because one that hangs would keep
+    /// later holds from the kernel tunnel (TUN-07).
+    pub(super) fn publisher(self: Arc<Self>) -> impl Fn(Places, Settings) + Send + Sync {
+        let (latest, mut pending) = watch::channel((self.places(), Settings::default()));
+        let this = self.clone();
+        tokio::spawn(async move {
+            while pending.changed().await.is_ok() {
+                let (places, settings) = pending.borrow_and_update().clone();
+                this.supervise(move |supervisor| supervisor.learn(&places, settings))
+                    .await;
+            }
+        });
+        move |places: Places, settings: Settings| {
+            let places = Arc::new(places);
+            self.places.send_replace(places.clone());
+            latest.send_replace((places, settings));
+        }
     }
 
     /// Responds to the [`PeerRequest::OpenTunnel`] of a member.

@@ -36,6 +36,7 @@ pub(crate) async fn run(
 ) {
     mesh.adopt().await;
     let mut confirmations = mesh.load_confirmations();
+    let publish = mesh.clone().publisher();
     let mut applied = None;
     let config = Config::new(cluster.to_string());
     let mut changes = replica.changes();
@@ -71,7 +72,7 @@ pub(crate) async fn run(
             if applied != wanted || places != *mesh.places() {
                 applied = wanted;
                 arrived = places.arrived();
-                mesh.learn(places, settings).await;
+                publish(places, settings);
             }
         }
         let generation = nat_activation.table_generation();
