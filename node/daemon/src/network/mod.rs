@@ -1,5 +1,6 @@
 //! This node's part of the NAT network, and the address at which it receives migrations.
 
+mod address_owners;
 pub(crate) mod bridge_firewall;
 pub(crate) mod kernel_tunnel;
 pub(crate) mod mesh;

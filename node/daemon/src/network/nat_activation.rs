@@ -6,7 +6,10 @@ use std::time::Duration;
 use godwit_network::BRIDGE;
 use godwit_proto::cluster::MachineNet;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::GuestId;
 use tokio::sync::Notify;
+
+use super::address_owners::AppliedOwners;
 
 /// How long a guest waits for the network.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -17,6 +20,7 @@ pub(crate) struct NatActivation {
     known: Mutex<Known>,
     changed: Condvar,
     called: Notify,
+    pub(super) owners: AppliedOwners,
 }
 
 #[derive(Default)]
@@ -50,6 +54,22 @@ impl NatActivation {
     /// Why this node does not have the network.
     pub(crate) fn wait_for(self: &Arc<Self>, nets: &[MachineNet]) -> Result<NatGuard, CodedError> {
         self.wait(nets, PATIENCE)
+    }
+
+    /// As [`Self::wait_for`], for NICs that `guest` is about to use.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        guest: GuestId,
+        nets: &[MachineNet],
+    ) -> Result<NatGuard, CodedError> {
+        let guard = self.wait_for(nets)?;
+        let mut on_nat = nets.iter().filter(|net| net.bridge == BRIDGE);
+        if on_nat.all(|net| self.owners.wait(guest, net.mac, PATIENCE)) {
+            return Ok(guard);
+        }
+        let text = "this node's forwarder may still take the NIC's address for another VM's";
+        Err(CodedError::new(ErrorCode::Tap, text)
+            .with_fix("try again; see the node's log for details"))
     }
 
     /// Brings the network up for a connection of this node, and keeps it while the guard exists. Blocks like [`Self::wait_for`].

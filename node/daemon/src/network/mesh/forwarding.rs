@@ -25,6 +25,8 @@ use super::confirmations::Confirmations;
 use super::supervisor::Supervisor;
 use super::tunnel_plan::{self, TunnelPlan};
 use crate::host::poll::next_poll;
+use crate::network::address_owners::Owners;
+use crate::network::nat_activation::NatActivation;
 use crate::rpc::peer::{ask, peer_of};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -126,20 +128,25 @@ impl Forwarding {
 
     /// Returns the function that publishes new places. It does not wait for the forwarder, because one that hangs would keep
     /// later holds from the kernel tunnel (TUN-07).
-    pub(super) fn publisher(self: Arc<Self>) -> impl Fn(Places, Settings) + Send + Sync {
-        let (latest, mut pending) = watch::channel((self.places(), Settings::default()));
+    pub(super) fn publisher(
+        self: Arc<Self>,
+        nat: Arc<NatActivation>,
+    ) -> impl Fn(Places, Settings, Owners) + Send + Sync {
+        let (latest, mut pending) =
+            watch::channel((self.places(), Settings::default(), Owners::new()));
         let this = self.clone();
         tokio::spawn(async move {
             while pending.changed().await.is_ok() {
-                let (places, settings) = pending.borrow_and_update().clone();
+                let (places, settings, owners) = pending.borrow_and_update().clone();
                 this.supervise(move |supervisor| supervisor.learn(&places, settings))
                     .await;
+                nat.owners.set(owners);
             }
         });
-        move |places: Places, settings: Settings| {
+        move |places: Places, settings: Settings, owners: Owners| {
             let places = Arc::new(places);
             self.places.send_replace(places.clone());
-            latest.send_replace((places, settings));
+            latest.send_replace((places, settings, owners));
         }
     }
 

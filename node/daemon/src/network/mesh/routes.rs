@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::Forwarding;
 use super::confirmations::FilterInputs;
 use super::places::{Neighbours, places};
+use crate::network::address_owners::owners_in;
 use crate::network::nat_activation::NatActivation;
 
 /// The pause between two looks at a state that changes all the time.
@@ -36,7 +37,7 @@ pub(crate) async fn run(
 ) {
     mesh.adopt().await;
     let mut confirmations = mesh.load_confirmations();
-    let publish = mesh.clone().publisher();
+    let publish = mesh.clone().publisher(nat_activation.clone());
     let mut applied = None;
     let config = Config::new(cluster.to_string());
     let mut changes = replica.changes();
@@ -62,17 +63,18 @@ pub(crate) async fn run(
                     FilterInputs::of(state),
                     settings,
                     state.settings().nat_tunnel,
+                    owners_in(state),
                 )
             })
         });
-        if let Some((places, inputs, settings, tunnel)) = found {
+        if let Some((places, inputs, settings, tunnel, owners)) = found {
             let places = confirmations.restrict(places, inputs);
             // The forwarder keeps the revision, so the next daemon does not go back to an earlier kind of tunnel.
-            let wanted = Some((settings.outlives_daemon, tunnel));
+            let wanted = Some((settings.outlives_daemon, tunnel, owners.clone()));
             if applied != wanted || places != *mesh.places() {
                 applied = wanted;
                 arrived = places.arrived();
-                publish(places, settings);
+                publish(places, settings, owners);
             }
         }
         let generation = nat_activation.table_generation();

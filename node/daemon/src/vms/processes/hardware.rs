@@ -170,7 +170,7 @@ impl Guests {
             return plug(device, &[file]);
         }
         Handle::current().block_on(volumes.catch_up(subject.revision))?;
-        let _nat = self.nat_activation.wait_for(&machine.nets)?;
+        let _nat = self.nat_activation.admit(guest.id, &machine.nets)?;
         let owner = TapOwner {
             firewall: &self.firewall,
             guest: guest.id,

@@ -76,7 +76,9 @@ impl GuestSupervisor {
                 .unwrap_or_default(),
         };
         let spec = described.spec.clone();
-        let _nat = self.nat_activation.wait_for(&launch.machine.nets)?;
+        let _nat = self
+            .nat_activation
+            .admit(launch.guest, &launch.machine.nets)?;
         let lease = lease.map(PathBuf::from);
         let assignment = Assignment {
             mtus: net::mtus(&launch.machine.nets),
