@@ -38,10 +38,10 @@ pub(crate) fn check_holders(
         let held = format!("{title} is in use by VM {}", local(&vm["name"]));
         let is_managed = state.as_ref().map(|state| workspace::manages(state, vm));
         match (is_managed, is_last) {
-            (Some(false), _) | (None, true) => {
+            (Some(false), _) => {
                 return Err(Failure::new(
                     format!("{held}, and this plan does not release it first"),
-                    "remove it from that VM, delete that VM first, or keep it with `tofu state rm`",
+                    "remove it from that VM, delete or import that VM first, or keep it with `tofu state rm`",
                 ));
             }
             (Some(true), false) if !invocation.is_partial() => {}

@@ -172,8 +172,11 @@ impl Planner {
                 self.ledger.reconsider(kind, old);
             }
             self.ledger.decide(kind, old, Fate::Replaced)?;
-            let named = self.invocation.replacements(kind);
-            self.ledger.count_replacement(kind, old, None, named)?;
+            // A tainted resource is not planned as an update first, and needs no `-replace`.
+            if updated.is_some() {
+                let named = self.invocation.replacements(kind);
+                self.ledger.count_replacement(kind, old, None, named)?;
+            }
             obstacles::check_holders(resource, old, &self.ledger, &self.invocation, false)?;
             if !is_free {
                 obstacles::check_order(resource, old)?;

@@ -12,10 +12,15 @@ use crate::value::{items, text};
 
 /// The text of the local state that has `object`. A remote or an encrypted state is out of reach.
 pub(crate) fn state_with(object: &Value) -> Option<String> {
-    let workspaces = entries("terraform.tfstate.d").chain([".".into()]);
-    workspaces
-        .filter_map(|directory| fs::read_to_string(directory.join("terraform.tfstate")).ok())
-        .find(|state| manages(state, object))
+    let selected =
+        std::env::var("TF_WORKSPACE").or_else(|_| fs::read_to_string(".terraform/environment"));
+    let path = match selected.as_deref().map(str::trim) {
+        Ok("" | "default") | Err(_) => "terraform.tfstate".into(),
+        Ok(name) => format!("terraform.tfstate.d/{name}/terraform.tfstate"),
+    };
+    fs::read_to_string(path)
+        .ok()
+        .filter(|state| manages(state, object))
 }
 
 /// Whether a resource of `state` has the ID of `object`. A reference to it does not count.
@@ -70,7 +75,7 @@ fn declares(source: &str, kind: Kind, name: &str) -> bool {
             literal == name
         } else {
             // Nothing is destroyed ahead of a VM, so a doubt about one needs only a warning.
-            kind != Kind::Vm && name.starts_with(literal)
+            kind != Kind::Vm && !literal.is_empty() && name.starts_with(literal)
         };
         can_be_meant && value("create_before_destroy=true").is_some()
     })
@@ -86,7 +91,7 @@ mod tests {
         for (name, rest, expected) in [
             ("\"d0\"", set.to_owned(), true),
             ("\"d${count.index}\"", set.replace('{', "{\n"), true),
-            ("var.name", set.to_owned(), true),
+            ("var.name", set.to_owned(), false),
             ("\"d\"", set.to_owned(), false),
             ("\"e${count.index}\"", set.to_owned(), false),
             ("\"d0\"", set.replace("true", "false"), false),
