@@ -86,8 +86,11 @@ impl KernelTunnel {
     /// Responds to the [`PeerRequest::KernelTunnel`] of a member.
     pub(crate) fn respond(&self, from: NodeId) -> PeerResponse {
         let offer = self.open.borrow().as_ref().map(|tunnel| tunnel.offer(from));
-        let filters = *self.filters.borrow();
-        PeerResponse::Text(serde_json::to_string(&Status { offer, filters }).ok())
+        let status = Status {
+            offer,
+            filters: *self.filters.borrow(),
+        };
+        PeerResponse::Text(serde_json::to_string(&status).ok())
     }
 
     pub(crate) async fn run(self: Arc<Self>, cluster: ClusterId, mut placement: Placement) {
