@@ -218,13 +218,14 @@ async function firmwareScreen(context, address) {
   const page = await open(context, address, '#/guests/uefi/screen');
   await hasPicture(page);
   check('the screen shows the firmware\'s picture', true);
-  const reconnected = page.waitForEvent('websocket', (socket) => socket.url().includes('/ui/screen/'));
-  await ask('POST', '/v1/guests/uefi/migrate', {});
-  await reconnected;
+  let hasReconnected = false;
+  page.on('websocket', (socket) => { hasReconnected ||= socket.url().includes('/ui/screen/'); });
+  // The VM's next process sends the whole picture.
   await page.evaluate(() => document.querySelector('canvas').getContext('2d').reset());
+  await ask('POST', '/v1/guests/uefi/migrate', {});
   await shows(page, '.title', /Running on bravo/);
   await hasPicture(page);
-  check('and again after a migration', true);
+  check('and again after a migration, on the same connection', !hasReconnected);
   await inspect(page, 'screen');
   await page.close();
 }
