@@ -351,6 +351,12 @@ impl Medium for LockedFiles {
         Ok((file.mtime() << 30 | file.mtime_nsec()).cast_unsigned())
     }
 
+    fn clock(&self) -> u64 {
+        std::time::UNIX_EPOCH
+            .elapsed()
+            .map_or(0, |time| time.as_secs() << 30)
+    }
+
     fn sync_metadata(&self) -> io::Result<()> {
         self.sync_metadata_since(self.metadata_failures())
     }

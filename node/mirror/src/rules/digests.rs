@@ -2,10 +2,12 @@
 //!
 //! A change erases its region's digest without a sync. On the disk, the region's mark covers the stale digest, whose erasure is
 //! durable before the mark is cleared. So a digest costs a write no sync, and a mark without a write costs no digest.
+//! A single replica has no marks, so it syncs the erasure before the first write to a region after a scrub.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::time::Duration;
 
 use godwit_proto::replica_file::{DIGEST_STATE_OFFSET, DIGESTS_OFFSET, SECTOR_BYTES};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -18,6 +20,11 @@ const SLOTS: usize = SECTOR_BYTES / 8 - 1;
 pub(crate) const NONE: u64 = 0;
 /// The digest of a region of zeros.
 pub(crate) const EMPTY: u64 = u64::MAX;
+
+/// The period in which the erasures of direct writes are counted.
+const BURST_PERIOD: Duration = Duration::from_secs(5);
+/// How far ahead direct writes are announced, in the unit of [`Medium::modified`].
+const WRITE_HORIZON: u64 = 30 << 30;
 
 /// What `data` at `offset` contributes to the digest of its region, by XOR. Zeros contribute nothing, so holes need no reading.
 pub(crate) fn contribution<M: Medium>(offset: u64, data: &[u8]) -> u64 {
@@ -35,11 +42,13 @@ pub(crate) fn contribution<M: Medium>(offset: u64, data: &[u8]) -> u64 {
 /// Which of the digests on the disk are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Validity {
-    /// None. Direct writes set no marks, and a process of format version 3 clears marks without erasing digests.
+    /// None. A process of format version 3 clears marks without erasing digests.
     Nothing,
     Unmarked,
     /// All, because nothing was written since the data had this modification time.
     All(u64),
+    /// All, because each was durably erased before its region was written. Those writes end by this modification time.
+    Direct(u64),
 }
 
 /// The digests of one open replica.
@@ -60,6 +69,11 @@ pub(super) struct Digests<M> {
     /// The regions whose digests differ from the file's, and those that are in the file and not synced.
     dirty: Regions,
     staged: Regions,
+    /// The digests that direct writes have erased in the period that ends at `period_end`.
+    erasures: u64,
+    period_end: Duration,
+    /// Whether the digests are only in memory until a burst of such erasures has ended.
+    pub(super) is_suspended: bool,
 }
 
 impl<M: Medium> Digests<M> {
@@ -68,6 +82,7 @@ impl<M: Medium> Digests<M> {
         let validity = match read(&medium, DIGEST_STATE_OFFSET) {
             Some([1, ..]) => Validity::Unmarked,
             Some([2, modified, ..]) => Validity::All(modified),
+            Some([3, until, ..]) => Validity::Direct(until),
             _ => Validity::Nothing,
         };
         let mut digests = Self {
@@ -79,6 +94,9 @@ impl<M: Medium> Digests<M> {
             validity,
             dirty: Regions::default(),
             staged: Regions::default(),
+            erasures: 0,
+            period_end: Duration::ZERO,
+            is_suspended: false,
         };
         // After a failed read or sync, the disk may have another state.
         digests.write_validity(validity)?;
@@ -94,6 +112,10 @@ impl<M: Medium> Digests<M> {
                 digests.table.extend(found.unwrap_or([NONE; SLOTS]));
             }
             digests.table.truncate(regions as usize);
+        }
+        if let Validity::Direct(_) = validity {
+            // After a failed sync, the disk may have digests that the cache lacks.
+            digests.dirty.insert(0..digests.regions());
         }
         if validity == Validity::Unmarked {
             for region in (0..digests.regions()).filter(|region| marks.contains(*region)) {
@@ -148,7 +170,7 @@ impl<M: Medium> Digests<M> {
 
     /// Prepares a change of regions that are durably marked before it.
     pub(super) fn before_change(&mut self, regions: Range<u64>) -> io::Result<()> {
-        if let Validity::All(_) = self.validity {
+        if let Validity::All(_) | Validity::Direct(_) = self.validity {
             self.restrict(Validity::Unmarked)?;
         }
         let known = self.table.len().max(self.readings.len()) as u64;
@@ -164,10 +186,50 @@ impl<M: Medium> Digests<M> {
         Ok(())
     }
 
-    /// Prepares a change without a mark. A crash then loses all digests.
+    /// Prepares a change without a mark.
     pub(super) fn before_direct_change(&mut self, regions: Range<u64>) -> io::Result<()> {
-        self.restrict(Validity::Nothing)?;
-        self.before_change(regions)
+        let known = self.table.len().max(self.readings.len()) as u64;
+        let mut may_be_stored = false;
+        for region in regions.start..regions.end.min(known) {
+            self.erasures += u64::from(self.last_known(region) != NONE);
+            self.set(region, NONE);
+            self.forget_reading(region);
+            may_be_stored |= self.dirty.contains(region) || self.staged.contains(region);
+        }
+        if self.validity == Validity::Nothing {
+            return Ok(());
+        }
+        if may_be_stored && self.erasures > M::BURST_ERASURES {
+            self.is_suspended = true;
+            return self.restrict(Validity::Nothing);
+        }
+        let validity = self.direct_validity();
+        if !may_be_stored && validity == self.validity {
+            return Ok(());
+        }
+        let erased = self.sync_table().and_then(|()| self.restrict(validity));
+        erased.or_else(|error| self.give_up(&error))
+    }
+
+    fn direct_validity(&self) -> Validity {
+        let now = self.medium.clock();
+        match self.validity {
+            _ if !self.uncertain.is_empty() => Validity::Unmarked,
+            Validity::Direct(until) if now + WRITE_HORIZON / 2 < until => self.validity,
+            _ => Validity::Direct(now + WRITE_HORIZON),
+        }
+    }
+
+    /// Stores the digests again after a burst of direct writes.
+    pub(super) fn tick(&mut self, now: Duration) -> io::Result<()> {
+        if now < self.period_end {
+            return Ok(());
+        }
+        self.period_end = now + BURST_PERIOD;
+        match std::mem::take(&mut self.erasures) <= M::BURST_ERASURES / 2 && self.is_suspended {
+            true => self.save_as(self.direct_validity()),
+            false => Ok(()),
+        }
     }
 
     /// Prepares the clearing of all marks except `keep`. Usually the generations since the last write have done the work.
@@ -213,10 +275,15 @@ impl<M: Medium> Digests<M> {
         }
     }
 
-    /// Whether no program has written to the data since [`Self::seal`].
+    /// Whether no other program has written to the data.
     pub(super) fn is_sealed(&self) -> bool {
-        let modified = self.medium.modified();
-        modified.is_ok_and(|time| self.validity == Validity::All(time))
+        self.medium
+            .modified()
+            .is_ok_and(|time| match self.validity {
+                Validity::All(sealed) => time == sealed,
+                Validity::Direct(until) => time <= until,
+                Validity::Nothing | Validity::Unmarked => false,
+            })
     }
 
     /// Whether there are digests, but none on the disk.
@@ -233,17 +300,14 @@ impl<M: Medium> Digests<M> {
     }
 
     fn save_as(&mut self, validity: Validity) -> io::Result<()> {
+        self.is_suspended = false;
         if self.table.is_empty() {
             return self.restrict(Validity::Nothing);
         }
         if self.validity == Validity::Nothing {
             self.dirty.insert(0..self.regions());
         }
-        let saved = self.write_table().and_then(|()| {
-            if self.staged != Regions::default() {
-                self.medium.sync_metadata()?;
-                self.confirm();
-            }
+        let saved = self.sync_table().and_then(|()| {
             let before = std::mem::replace(&mut self.validity, validity);
             self.write_validity(validity)?;
             match before {
@@ -251,11 +315,22 @@ impl<M: Medium> Digests<M> {
                 _ => Ok(()),
             }
         });
-        // In a full pool, for example. A replica works without digests.
-        saved.or_else(|error| {
-            tracing::warn!(%error, "cannot store the digests of a replica; the next scrub will retry");
-            self.restrict(Validity::Nothing)
-        })
+        saved.or_else(|error| self.give_up(&error))
+    }
+
+    /// In a full pool, for example. A replica works without digests.
+    fn give_up(&mut self, error: &io::Error) -> io::Result<()> {
+        tracing::warn!(%error, "cannot store the digests of a replica; the next scrub will retry");
+        self.restrict(Validity::Nothing)
+    }
+
+    fn sync_table(&mut self) -> io::Result<()> {
+        self.write_table()?;
+        if self.staged != Regions::default() {
+            self.medium.sync_metadata()?;
+            self.confirm();
+        }
+        Ok(())
     }
 
     fn write_table(&mut self) -> io::Result<()> {
@@ -290,6 +365,7 @@ impl<M: Medium> Digests<M> {
             Validity::Nothing => [0, 0],
             Validity::Unmarked => [1, 0],
             Validity::All(modified) => [2, modified],
+            Validity::Direct(until) => [3, until],
         };
         write(&self.medium, DIGEST_STATE_OFFSET, numbers.into_iter())
     }

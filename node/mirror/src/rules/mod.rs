@@ -43,6 +43,8 @@ pub trait Medium: Clone {
     const REGION_BYTES: u64 = godwit_proto::replica_file::REGION_BYTES;
     /// A burst must miss this many marks before their neighbors are marked too (REP-22).
     const BURST_MISSES: u64 = 128;
+    /// The most syncs in 5 s that direct writes wait for, to erase digests.
+    const BURST_ERASURES: u64 = 16;
     /// How long a region that is written repeatedly may keep its mark without a write.
     const WARM_TIME: Duration = Duration::from_secs(60);
     /// The size of each replica's queue for the guest's writes.
@@ -78,8 +80,10 @@ pub trait Medium: Clone {
     fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]>;
     /// Writes one, without a sync.
     fn write_sector(&self, offset: u64, sector: &[u8; SECTOR_BYTES]) -> io::Result<()>;
-    /// The modification time of the data, in any unit.
+    /// The modification time of the data, in units of about 2^-30 s.
     fn modified(&self) -> io::Result<u64>;
+    /// The modification time that a write would set now.
+    fn clock(&self) -> u64;
     /// Makes the metadata durable.
     fn sync_metadata(&self) -> io::Result<()>;
     /// The number of those syncs that have failed, if one can take the error of another thread's writes.

@@ -1,6 +1,9 @@
-//! The digests of marked regions after a crash (REP-23).
+//! Digests after a crash (REP-23).
+
+use std::time::Duration;
 
 use super::cluster::committed;
+use super::disk::INITIAL_SIZE;
 use super::{NODES, World};
 
 #[test]
@@ -26,6 +29,36 @@ fn bit_rot_in_a_marked_region_does_not_spread_after_all_nodes_have_crashed() {
         world.settle();
         assert_eq!(other.borrow().cached, intact, "seed {seed}");
         checked += u32::from(is_disputed);
+    }
+    assert!(checked > 0);
+}
+
+#[test]
+fn a_single_replica_reports_bit_rot_after_writes_and_a_power_cut() {
+    let mut checked = 0;
+    for (index, mut world) in World::singles().enumerate() {
+        let primary = world.primary();
+        let before = world.disk(primary).cached;
+        world.now += Duration::from_secs(5);
+        (0..200).for_each(|_| world.step());
+        world.write_interval = 1;
+        assert!((0..5000).any(|_| {
+            world.step();
+            world.disk(primary).cached != before
+        }));
+        let after = world.disk(primary).cached;
+        (0..NODES).for_each(|node| world.cut_power(node));
+        // Unlike zeros, a write is short, and so far from the first or the last byte.
+        let last = INITIAL_SIZE as usize - 1;
+        let Some(written) = (0..=last).find(|at| ![before[*at], 0].contains(&after[*at])) else {
+            continue;
+        };
+        world.rot_at(primary, if written > last / 2 { 0 } else { last });
+        let is_restore = index % 2 == 1;
+        world.disk(primary).modified += u64::from(is_restore) << 36;
+        world.settle();
+        assert_eq!(world.scrub().changed_bytes == 0, is_restore);
+        checked += u32::from(!is_restore);
     }
     assert!(checked > 0);
 }

@@ -44,7 +44,7 @@ impl World {
         committed(&self.log).scrub.digests.unwrap_or_default()
     }
 
-    fn scrub(&mut self) -> DigestCheck {
+    pub(super) fn scrub(&mut self) -> DigestCheck {
         self.change(ReplicaChange::Scrub);
         assert!(committed(&self.log).scrub.is_requested);
         self.settle();
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// Volumes with one replica, which a VM with failover cannot have.
-    fn singles() -> impl Iterator<Item = Self> {
+    pub(super) fn singles() -> impl Iterator<Item = Self> {
         let worlds = (0..SEEDS * 2).map(|seed| Self::with_replicas(seed, 1));
         worlds.filter(|world| committed(&world.log).is_single())
     }
@@ -102,6 +102,10 @@ impl World {
 
     pub(super) fn rot(&mut self, replica: ReplicaId) {
         let at = self.random.below(INITIAL_SIZE) as usize;
+        self.rot_at(replica, at);
+    }
+
+    pub(super) fn rot_at(&mut self, replica: ReplicaId, at: usize) {
         self.is_damaged = true;
         let mut disk = self.disk(replica);
         disk.cached[at] ^= 0x55;

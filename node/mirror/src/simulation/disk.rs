@@ -217,6 +217,7 @@ impl Medium for Open {
     const CHUNK_BYTES: u64 = 4;
     const REGION_BYTES: u64 = 8;
     const BURST_MISSES: u64 = 2;
+    const BURST_ERASURES: u64 = 3;
     const WARM_TIME: Duration = Duration::from_secs(15);
     const QUEUE_BYTES: u64 = 1024;
 
@@ -325,6 +326,10 @@ impl Medium for Open {
 
     fn modified(&self) -> io::Result<u64> {
         Ok(self.disk.borrow().modified)
+    }
+
+    fn clock(&self) -> u64 {
+        self.disk.borrow().modified
     }
 
     fn sync_metadata(&self) -> io::Result<()> {

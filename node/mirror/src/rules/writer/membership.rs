@@ -89,6 +89,9 @@ impl<M: Medium> Writer<M> {
             }
             self.check_limits(index, now);
         }
+        if let Err(error) = self.primary.digests.tick(now) {
+            self.write_failed(&error, now);
+        }
         self.check_copy_marks(now);
         self.update_record(false);
     }
