@@ -82,8 +82,6 @@ pub const BIOS_PM_PORT: u16 = 0x678;
 pub const BIOS_SCI_IRQ: u16 = 11;
 /// The CMOS clock's interrupt line.
 pub const RTC_IRQ: u32 = 8;
-/// The data port of the firmware's configuration device.
-pub const CONFIG_DATA_PORT: u16 = 0x511;
 /// As [`KVM_IDENTITY_MAP`] and [`KVM_TSS`], one after the other, for a guest with firmware.
 pub const FIRMWARE_KVM_PAGES: u64 = 0xfeff_c000;
 

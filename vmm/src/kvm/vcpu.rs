@@ -1,6 +1,7 @@
 //! One vCPU: entering the guest, and its state as bytes.
 
 use std::fmt;
+use std::slice::ChunksExactMut;
 
 use godwit_proto::state::vcpu::{CpuidEntry, Msr, VcpuState, Xcr};
 use kvm_bindings::{
@@ -66,6 +67,23 @@ impl Vcpu {
     /// The kernel's errno; `EINTR` and `EAGAIN` are the result of a kick.
     pub(crate) fn run(&mut self) -> Result<VcpuExit<'_>, kvm_ioctls::Error> {
         self.fd.run()
+    }
+
+    /// The data of each access in a `KVM_EXIT_IO` that `run` just returned. A string instruction makes many accesses in one
+    /// exit, and [`VcpuExit`] omits their size.
+    pub(crate) fn port_accesses(&mut self) -> ChunksExactMut<'_, u8> {
+        let run = self.fd.get_kvm_run();
+        assert_eq!(run.exit_reason, kvm_bindings::KVM_EXIT_IO);
+        // SAFETY: the kernel fills this union member for that exit reason, and it has only integers.
+        let io = unsafe { run.__bindgen_anon_1.io };
+        let size = usize::from(io.size);
+        let start = std::ptr::from_mut(run)
+            .cast::<u8>()
+            .wrapping_add(io.data_offset as usize);
+        // SAFETY: the kernel puts `count` items of `size` bytes at `data_offset` in the vCPU's mapping (KVM API 5), all of
+        // which `fd` has mapped. The slice borrows `self`, so the mapping remains and the vCPU cannot run.
+        let data = unsafe { std::slice::from_raw_parts_mut(start, size * io.count as usize) };
+        data.chunks_exact_mut(size)
     }
 
     /// Details of a `KVM_EXIT_INTERNAL_ERROR` that `run` just returned: the suberror (KVM API 5).

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
-use kvm_ioctls::VcpuExit;
 
 use super::{ProcessorError, Vm};
 use crate::boot::BootRegisters;
@@ -116,10 +115,8 @@ impl Vcpu {
         // An access that KVM splits into several exits needs several rounds; each is served as usual (KVM API 5,
         // "KVM_EXIT_IO").
         while Instant::now() < deadline {
-            match vcpu.run() {
-                Ok(exit) => {
-                    exit::handle(exit, outside);
-                }
+            match exit::serve_next(vcpu, outside) {
+                Ok(_) => {}
                 Err(errno) if errno.errno() == libc::EAGAIN => {}
                 Err(_) => break,
             }
@@ -215,14 +212,10 @@ impl Vcpu {
 
 #[inline]
 fn run_kvm(vcpu: &mut kvm::Vcpu, outside: &Outside, exits: &AtomicU64) -> Exit {
-    let exit = match vcpu.run() {
+    match exit::serve_next(vcpu, outside) {
         Ok(exit) => {
             exits.fetch_add(1, Ordering::Relaxed);
-            if let VcpuExit::Hyperv = exit {
-                vcpu.handle_hyperv_exit();
-                return Exit::Served;
-            }
-            exit::handle(exit, outside)
+            exit
         }
         Err(errno) => match errno.errno() {
             libc::EINTR => Exit::Kicked,
@@ -235,14 +228,6 @@ fn run_kvm(vcpu: &mut kvm::Vcpu, outside: &Outside, exits: &AtomicU64) -> Exit {
                 error: errno.to_string(),
             }),
         },
-    };
-    match exit {
-        Exit::Stopped(CrashCause::InternalError { .. }) => {
-            Exit::Stopped(CrashCause::InternalError {
-                suberror: vcpu.internal_error(),
-            })
-        }
-        exit => exit,
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use godwit_vcpu_interface::{CrashCause, Exit, Outside};
 use kvm_ioctls::VcpuExit;
 
-use crate::memory::layout::CONFIG_DATA_PORT;
+use crate::kvm;
 
 /// An event that a vCPU thread reports to the machine, once, before it pauses itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,24 +36,24 @@ impl fmt::Display for Crash {
 /// `KVM_EXIT_DIRTY_RING_FULL`, which kvm-ioctls does not name.
 const EXIT_DIRTY_RING_FULL: u32 = 31;
 
-/// Serves an exit. Guests probe for devices with accesses that no device answers: these read as
+/// Runs the guest until an exit, and serves it. Guests probe for devices with accesses that no device answers: these read as
 /// ones, and writes to them are ignored.
-pub(crate) fn handle(exit: VcpuExit<'_>, outside: &Outside) -> Exit {
+pub(crate) fn serve_next(
+    vcpu: &mut kvm::Vcpu,
+    outside: &Outside,
+) -> Result<Exit, kvm_ioctls::Error> {
     let Outside { pio, mmio, .. } = outside;
-    match exit {
-        // KVM delivers a whole `rep insb` in one exit. Firmware reads this port so, and it has only one byte.
-        VcpuExit::IoIn(CONFIG_DATA_PORT, data) => {
-            for byte in data.chunks_mut(1) {
-                pio.read(CONFIG_DATA_PORT.into(), byte);
+    Ok(match vcpu.run()? {
+        VcpuExit::IoIn(port, _) => {
+            for data in vcpu.port_accesses() {
+                pio.read(port.into(), data);
             }
             Exit::Served
         }
-        VcpuExit::IoIn(port, data) => {
-            pio.read(port.into(), data);
-            Exit::Served
-        }
-        VcpuExit::IoOut(port, data) => {
-            pio.write(port.into(), data);
+        VcpuExit::IoOut(port, _) => {
+            for data in vcpu.port_accesses() {
+                pio.write(port.into(), data);
+            }
             Exit::Served
         }
         VcpuExit::MmioRead(address, data) => {
@@ -64,13 +64,19 @@ pub(crate) fn handle(exit: VcpuExit<'_>, outside: &Outside) -> Exit {
             mmio.write(address, data);
             Exit::Served
         }
+        VcpuExit::Hyperv => {
+            vcpu.handle_hyperv_exit();
+            Exit::Served
+        }
         VcpuExit::Intr | VcpuExit::Hlt | VcpuExit::IrqWindowOpen => Exit::Served,
         VcpuExit::Shutdown => Exit::Stopped(CrashCause::TripleFault),
-        VcpuExit::InternalError => Exit::Stopped(CrashCause::InternalError { suberror: 0 }),
+        VcpuExit::InternalError => Exit::Stopped(CrashCause::InternalError {
+            suberror: vcpu.internal_error(),
+        }),
         VcpuExit::FailEntry(reason, _) => Exit::Stopped(CrashCause::FailEntry { reason }),
         VcpuExit::Unsupported(EXIT_DIRTY_RING_FULL) => Exit::RingFull,
         other => Exit::Stopped(CrashCause::UnknownExit {
             exit: format!("{other:?}"),
         }),
-    }
+    })
 }

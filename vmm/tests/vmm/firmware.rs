@@ -144,6 +144,38 @@ fn a_restored_guest_goes_on_in_its_firmware_and_a_reset_begins_it_again() {
     }
 }
 
+/// KVM delivers all of a `rep ins` in one exit.
+#[test]
+fn a_string_input_reads_its_port_once_for_each_element() {
+    const CODE: &[&[u8]] = &[
+        b"\xbf\x00\x10\x89\xfe",         // mov di, 0x1000; mov si, di
+        b"\xba\x10\x05\x31\xc0\xef",     // mov dx, 0x510; xor ax, ax; out dx, ax
+        b"\x42\xb9\x04\x00\xf3\x6c",     // inc dx; mov cx, 4; rep insb
+        b"\xba\xf8\x0c\x66\xb8def\0",    // mov dx, 0xcf8 (the PCI address); mov eax, "def"
+        b"\x66\xef\xb1\x02\xf3\x66\x6d", // out dx, eax; mov cl, 2; rep insd
+        b"\xba\xff\x03\xb0x\xee", // mov dx, 0x3ff (the UART's scratch register); mov al, 'x'; out dx, al
+        b"\xb1\x03\xf3\x6c",      // mov cl, 3; rep insb
+        b"\xb2\xf8\xb1\x0f\xf3\x6e", // mov dl, 0xf8; mov cl, 15; rep outsb
+        b"\xb0\x0a\xee\xf4",      // mov al, 10; out dx, al; hlt
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("firmware.fd");
+    std::fs::write(&path, firmware(CODE)).unwrap();
+    for processor in [ProcessorChoice::Auto, ProcessorChoice::Software] {
+        let mut running = Running::made_of(&OpenedFiles::default(), |attachments| {
+            Guest::build(
+                &with_firmware(&path),
+                Attachments {
+                    processor,
+                    ..attachments
+                },
+            )
+        });
+        running.guest.resume().unwrap();
+        assert_eq!(running.line(""), "QEMUdef\0def\0xxx", "{processor}");
+    }
+}
+
 /// The state of a guest, not finished and without its devices, and these.
 fn split(state: &[u8]) -> (RecordWriter, Vec<PciDeviceState>) {
     fn copy<R: Record>(from: &mut RecordReader<'_>, to: &mut RecordWriter) {

@@ -262,17 +262,3 @@ fn keys_wait_for_the_guest_also_across_a_move_and_do_not_collect() {
     target.pio.write(0x64, &[0xae]);
     assert_eq!(typed(&target.pio), [0x1e]);
 }
-
-#[test]
-fn a_string_input_that_kvm_delivers_in_one_exit_reads_consecutive_bytes() {
-    let outside = crate::vcpu::Outside {
-        pio: machine().pio,
-        mmio: Bus::new(),
-        fence: Arc::default(),
-        yield_requested: Arc::default(),
-    };
-    let mut signature = [0; 4];
-    let exit = kvm_ioctls::VcpuExit::IoIn(0x511, &mut signature);
-    crate::vcpu::exit::handle(exit, &outside);
-    assert_eq!(&signature, b"QEMU");
-}
