@@ -198,7 +198,7 @@ hyperv_host() { run_ignored 40m --test=nested linux_keeps_its_enlightenments; }
 
 kvm_unit_tests_host() {
     [[ -d target/kvm-unit-tests ]] || kvm_unit_tests
-    GODWIT_KUT_DIR=$PWD/target/kvm-unit-tests run_ignored 60m --test=nested programs_of_kvm_unit_tests
+    GODWIT_KUT_DIR=$PWD/target/kvm-unit-tests run_ignored 60m --test=nested programs_of_kvm_unit_tests --test-threads=1
 }
 
 # run_chaos STEP ARGUMENT...: leaves the summary and the timeline in target/chaos.

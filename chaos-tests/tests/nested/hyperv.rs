@@ -7,11 +7,13 @@ use godwit_chaos_tests::nested::image::{GUEST_INITRD, GUEST_KERNEL};
 use godwit_chaos_tests::nested::vmm::GODWIT;
 use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
 
-use super::{VMM_TESTS, all_passed, chain, godwit_binary, say, skipped, vmm_tests};
+use super::{VMM_TESTS, all_passed, built, chain, godwit_binary, program, say, skipped, vmm_tests};
 
 const SCRIPT: &str = "/opt/godwit/hyperv.sh";
 const SEABIOS: &str = "/usr/share/seabios";
 const LIMIT: Duration = Duration::from_secs(900);
+/// Programs of kvm-unit-tests that would exceed their timeouts. `docs/TESTING.md` says why.
+const TOO_SLOW: [&str; 2] = ["access_test", "apic"];
 
 #[test]
 #[ignore = "boots an emulated host, which is slow"]
@@ -29,19 +31,45 @@ fn linux_keeps_its_enlightenments_across_migrations_resets_and_hot_plug() {
     }
 }
 
-/// `hyperv_synic` and `hyperv_connections` are left out. They need QEMU's `hyperv-testdev`, which sends the messages and events
-/// of VMBus devices, and Godwit has none.
+/// The baseline is QEMU on the same KVM, because the host's emulated CPU fails some checks under any VMM.
+#[test]
+#[ignore = "boots an emulated host, and needs the disks that `.ci/run kvm_unit_tests` leaves in GODWIT_KUT_DIR"]
+fn the_programs_of_kvm_unit_tests_pass_as_under_qemu() {
+    let Some(mut spec) = with_suite("kvm-unit-tests") else {
+        return;
+    };
+    let names = std::env::var("GODWIT_KUT_ONLY").unwrap_or_else(|_| {
+        let files = spec.content.files.iter();
+        let mut names: Vec<_> = files
+            .filter_map(|file| file.to.strip_prefix("/suite/")?.strip_suffix(".img"))
+            .filter(|name| !name.starts_with("hyperv_") && !TOO_SLOW.contains(name))
+            .collect();
+        names.sort_unstable();
+        names.join(",")
+    });
+    let tests = program(&built(&["--test", "vmm"]), |target| target["name"] == "vmm");
+    spec.content.programs.push(carried(tests, VMM_TESTS));
+    spec.content.qemu = true;
+    let Some(host) = boot(spec) else { return };
+    run(&host, "ln -s qemu /bin/qemu-system-x86_64");
+    let has_failed = |name: &&str| {
+        let command = format!(
+            "GODWIT_KVM_UNIT_TESTS=/suite GODWIT_KUT_DIR=/suite GODWIT_KUT_PROCESSOR=kvm GODWIT_KUT_ONLY={name} \
+             {VMM_TESTS} --ignored --nocapture --quiet every_check_that_passes_under_qemu || \
+             diff /suite/{name}.qemu-kvm /suite/{name}.kvm || true"
+        );
+        !run(&host, &command).contains("test result: ok. 1 passed")
+    };
+    let failed: Vec<_> = names.split(',').filter(has_failed).collect();
+    assert!(failed.is_empty(), "worse than under QEMU: {failed:?}");
+}
+
 #[test]
 #[ignore = "boots an emulated host, and needs the disks that `.ci/run kvm_unit_tests` leaves in GODWIT_KUT_DIR"]
 fn the_programs_of_kvm_unit_tests_pass_across_migrations() {
-    let Some(dir) = std::env::var_os("GODWIT_KUT_DIR").map(PathBuf::from) else {
-        return skipped("GODWIT_KUT_DIR is not set");
+    let Some(spec) = with_suite("hyperv-unit-tests") else {
+        return;
     };
-    let mut spec = HostSpec::new("hyperv-unit-tests");
-    spec.content.files.extend(files_in(&dir, "/suite"));
-    spec.content
-        .files
-        .extend(files_in(Path::new(SEABIOS), SEABIOS));
     let Some(host) = boot(spec) else { return };
     for name in ["clock", "stimer", "stimer-direct"] {
         run(
@@ -49,6 +77,20 @@ fn the_programs_of_kvm_unit_tests_pass_across_migrations() {
             &format!("sh {SCRIPT} {GODWIT} unit_test /suite/hyperv_{name}.img"),
         );
     }
+}
+
+/// A host with SeaBIOS and the disks of kvm-unit-tests, but without the results from this machine.
+fn with_suite(name: &str) -> Option<HostSpec> {
+    let Some(dir) = std::env::var_os("GODWIT_KUT_DIR") else {
+        skipped("GODWIT_KUT_DIR is not set");
+        return None;
+    };
+    let mut spec = HostSpec::new(name);
+    let files = &mut spec.content.files;
+    files.extend(files_in(dir.as_ref(), "/suite"));
+    files.retain(|file| file.from.extension() == Some("img".as_ref()));
+    files.extend(files_in(SEABIOS.as_ref(), SEABIOS));
+    Some(spec)
 }
 
 fn boot(mut spec: HostSpec) -> Option<Host> {

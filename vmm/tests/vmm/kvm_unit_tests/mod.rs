@@ -1,4 +1,5 @@
-//! Runs kvm-unit-tests, and compares the results with those of QEMU's emulator. `docs/TESTING.md` lists the variables.
+//! Runs kvm-unit-tests, and compares the results with QEMU's on the same kind of accelerator.
+//! `docs/TESTING.md` lists the variables.
 
 mod device;
 mod run;
@@ -13,11 +14,11 @@ use godwit_vmm::processor::ProcessorChoice;
 /// A program of the suite's x86-64 build, its number of vCPUs, and its arguments.
 type Case = (&'static str, u32, &'static str);
 
-/// The other programs are benchmarks, or need what an x86-64-v2 VM lacks: nested virtualization, a PMU, an IOMMU, an HPET, S3,
-/// SMAP, protection keys, CET, TSX or asynchronous page faults.
+/// `docs/TESTING.md` says why the other programs are excluded.
 const CASES: &[Case] = &[
     ("access_test", 1, ""),
     ("apic", 2, ""),
+    ("apic-single", 1, ""),
     ("debug", 1, ""),
     ("emulator", 1, ""),
     ("eventinj", 1, ""),
@@ -39,6 +40,7 @@ const CASES: &[Case] = &[
     ("rmap_chain", 1, ""),
     ("setjmp", 1, ""),
     ("sieve", 1, ""),
+    ("smap", 1, ""),
     ("smptest", 3, ""),
     ("syscall", 1, ""),
     ("tsc", 1, ""),
@@ -66,6 +68,11 @@ impl Report {
         self.lines("--- DONE: ").next()?.strip_suffix(" ---")
     }
 
+    /// The last line of a program that did not end. The cause follows it.
+    fn last_output(&self) -> Option<&str> {
+        self.0.lines().rev().skip(1).find(|line| !line.is_empty())
+    }
+
     fn summary(&self) -> String {
         let (failed, status) = (
             self.lines("FAIL: ").count(),
@@ -78,7 +85,7 @@ impl Report {
     }
 
     /// How this result is worse than `baseline`. The names of passed checks cannot be compared, because they depend on the CPU.
-    fn regressions(&self, baseline: &Self) -> Vec<String> {
+    fn regressions(&self, baseline: &Self, is_kvm: bool) -> Vec<String> {
         let is_new = |check: &&str| !baseline.lines("FAIL: ").any(|known| known == *check);
         let mut found: Vec<_> = self
             .lines("FAIL: ")
@@ -91,7 +98,13 @@ impl Report {
         }
         // Status 1 only repeats that checks have failed.
         let is_complete = match self.status() {
-            None => false,
+            // A defect of the host's CPU or kernel stops both at the same check.
+            None => {
+                is_kvm
+                    && baseline.passed() > 0
+                    && baseline.status().is_none()
+                    && self.last_output() == baseline.last_output()
+            }
             Some("0") => true,
             Some("1") if self.lines("FAIL: ").next().is_some() => true,
             status => status == baseline.status(),
@@ -117,6 +130,8 @@ fn every_check_that_passes_under_qemu_passes() {
     fs::create_dir_all(&dir).unwrap();
     let processor =
         var("GODWIT_KUT_PROCESSOR").map_or(ProcessorChoice::Software, |name| name.parse().unwrap());
+    let is_kvm = processor == ProcessorChoice::Kvm;
+    let qemu = if is_kvm { "qemu-kvm" } else { "qemu" };
     let find = |name: &str| {
         *CASES
             .iter()
@@ -129,16 +144,16 @@ fn every_check_that_passes_under_qemu_passes() {
     for case @ (name, vcpus, _) in cases {
         // Existing files are reused, so that a host without GRUB and QEMU can run the test too.
         let [disk, baseline, log] =
-            ["img", "qemu", processor.name()].map(|kind| dir.join(name).with_extension(kind));
+            ["img", qemu, processor.name()].map(|kind| dir.join(name).with_extension(kind));
         if !disk.exists() {
             fs::write(&disk, run::boot_disk(&suite, case)).unwrap();
         }
         if !baseline.exists() {
-            fs::write(&baseline, run::on_qemu(&disk, vcpus).0).unwrap();
+            fs::write(&baseline, run::on_qemu(&disk, vcpus, processor).0).unwrap();
         }
         let baseline = Report(fs::read_to_string(baseline).unwrap());
         let mut spec = run::spec(&disk, vcpus);
-        if processor == ProcessorChoice::Kvm {
+        if is_kvm {
             // The emulated host lacks VME, which every level has.
             spec.cpu_profile = "host".into();
         }
@@ -151,7 +166,7 @@ fn every_check_that_passes_under_qemu_passes() {
         );
         regressions.extend(
             report
-                .regressions(&baseline)
+                .regressions(&baseline, is_kvm)
                 .iter()
                 .map(|what| format!("{name}: {what}")),
         );

@@ -23,6 +23,8 @@ const SECTOR: usize = 512;
 const ENVIRONMENT: usize = 511;
 /// x86-64-v2. QEMU omits what its emulator lacks.
 const QEMU_CPU: &str = "qemu64,-svm,+ssse3,+sse4.1,+sse4.2,+popcnt,+rdtscp,+x2apic,+tsc-deadline,+tsc-adjust,check=off";
+/// Like the profile `host`.
+const QEMU_HOST_CPU: &str = "host,-svm,-vmx,pmu=off";
 
 /// A disk without a file system: GRUB reads lists of sectors.
 pub(super) fn boot_disk(suite: &Path, (name, vcpus, arguments): Case) -> Vec<u8> {
@@ -107,16 +109,19 @@ pub(super) fn on_godwit(spec: &GuestSpec, processor: ProcessorChoice) -> Report 
     )
 }
 
-pub(super) fn on_qemu(disk: &Path, vcpus: u32) -> Report {
+pub(super) fn on_qemu(disk: &Path, vcpus: u32, processor: ProcessorChoice) -> Report {
+    let (accelerator, cpu) = match processor {
+        ProcessorChoice::Kvm => ("kvm", QEMU_HOST_CPU),
+        _ => ("tcg", QEMU_CPU),
+    };
     let output = tempfile::NamedTempFile::new().unwrap();
     let mut qemu = Command::new("qemu-system-x86_64")
-        .args(
-            "-accel tcg -nodefaults -display none -no-reboot -serial stdio -device pc-testdev"
-                .split(' '),
-        )
+        .args("-nodefaults -display none -no-reboot -serial stdio -device pc-testdev".split(' '))
         .args([
+            "-accel",
+            accelerator,
             "-cpu",
-            QEMU_CPU,
+            cpu,
             "-smp",
             &vcpus.to_string(),
             "-m",
