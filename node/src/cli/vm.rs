@@ -593,7 +593,7 @@ fn port_conflicts(guest: &Guest) -> Option<String> {
 fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     let (name, nodes) = (&guest.name, names(&guest.failed_on, " and "));
     error.message = format!("VM {name} failed on {nodes}: {}", error.message);
-    let fix = format!("the cluster retries until you run `godwit vm delete {name}`");
+    let fix = format!("the cluster retries until you run `godwit vm stop {name}`");
     error.fix.get_or_insert(fix);
     error
 }

@@ -54,11 +54,13 @@ pub enum TpmError {
     Read(PathBuf, #[source] io::Error),
     /// The disk has no valid state.
     #[error(
-        "the TPM state in {0:?} is damaged, encrypted or not of a TPM 2.0; restore it from a backup, or replace the disk tpm-state with an empty one, which loses the TPM's keys"
+        "the TPM state in {0:?} is damaged, encrypted or not of a TPM 2.0; roll the VM back to a snapshot, restore a backup, or replace the disk tpm-state with an empty one, which loses the TPM's keys"
     )]
     Damaged(PathBuf),
     /// The program does not accept the state.
-    #[error("cannot load the TPM state, which may be damaged or need a newer libtpms")]
+    #[error(
+        "cannot load the TPM state, which may be damaged or need a newer libtpms; upgrade libtpms, roll the VM back to a snapshot, or restore a backup"
+    )]
     Load(#[source] io::Error),
     /// The program has failed earlier.
     #[error("cannot reset the TPM, because swtpm has exited or failed; start the VM again")]
