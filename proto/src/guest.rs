@@ -191,6 +191,14 @@ pub enum Kernel {
     Bios(String),
 }
 
+impl BootSpec {
+    /// Whether this boots the built-in test guest, whatever is on the disks.
+    #[must_use]
+    pub const fn is_test_guest(&self) -> bool {
+        matches!(self.kernel, Kernel::BuiltIn) && self.cmdline.is_some()
+    }
+}
+
 impl Kernel {
     /// Stands for the path of the guest's first disk in a cluster, where that path is known only to the guest's node.
     /// Paths of files are absolute there.

@@ -46,10 +46,15 @@ impl PcOptions {
         self.machine == MachineType::Pc
     }
 
-    /// Why a VM with this firmware cannot have these options.
+    /// Why a VM with this firmware cannot have these options. The test guest needs none, since it knows where the devices are.
     #[must_use]
-    pub fn conflict(self, has_ovmf: bool, has_bios: bool) -> Option<&'static str> {
-        if self.is_pc() && !has_ovmf && !has_bios {
+    pub fn conflict(
+        self,
+        has_ovmf: bool,
+        has_bios: bool,
+        is_test_guest: bool,
+    ) -> Option<&'static str> {
+        if self.is_pc() && !has_ovmf && !has_bios && !is_test_guest {
             Some("machine type pc needs OVMF or SeaBIOS; use --firmware auto or --firmware bios")
         } else if self.secure_boot && !has_ovmf {
             Some("Secure Boot needs UEFI; use --firmware auto")

@@ -294,6 +294,7 @@ fn check_hardware(spec: &GuestSpec) -> Result<(), ConfigError> {
     } else if let Some(conflict) = spec.hardware.pc.conflict(
         matches!(spec.boot.kernel, Kernel::Firmware(_)),
         matches!(spec.boot.kernel, Kernel::Bios(_)),
+        spec.boot.is_test_guest(),
     ) {
         conflict
     } else {

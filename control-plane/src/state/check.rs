@@ -276,10 +276,11 @@ fn hardware(template: &GuestTemplate) -> Result<(), Refusal> {
             "balloon",
             "cannot return reserved huge pages; turn it off".into(),
         )
-    } else if let Some(conflict) = options
-        .pc
-        .conflict(template.firmware.is_some() && !has_bios, has_bios)
-    {
+    } else if let Some(conflict) = options.pc.conflict(
+        template.firmware.is_some() && !has_bios,
+        has_bios,
+        template.boot.is_test_guest(),
+    ) {
         ("hardware options", format!("conflict: {conflict}"))
     } else if options.pc.tpm && !has_tpm_state(template) {
         (

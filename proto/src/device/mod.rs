@@ -243,7 +243,8 @@ impl<'a> DeviceSet<'a> {
         is_pc: bool,
     ) -> Self {
         let disks = disks.filter_map(|(id, read_only)| match has_firmware {
-            true if id == DiskSpec::UEFI_VARIABLES || is_pc && id == DiskSpec::TPM_STATE => None,
+            _ if is_pc && id == DiskSpec::TPM_STATE => None,
+            true if id == DiskSpec::UEFI_VARIABLES => None,
             true if read_only && api::Disk::is_cdrom(id) => Some((DeviceKind::Cdrom, id)),
             _ => Some((DeviceKind::Disk, id)),
         });

@@ -62,7 +62,11 @@ fn name(end: End) -> &'static str {
 fn poweroff(cpu: &CpuBlock, fadt: &Fadt) {
     match (fadt.sleep_control, fadt.pm1a_control) {
         (Some(register), _) => store(register, SLEEP_CONTROL_OFF),
-        (None, Some(port)) => gate::out16(port, PM1_OFF),
+        (None, Some(port)) => {
+            gate::out16(port, PM1_OFF);
+            // Machine type `pc` has sleep type 5.
+            gate::out16(port, u16::from(SLEEP_CONTROL_OFF) << 8);
+        }
         (None, None) => line!(cpu, "error end=poweroff reason=no-sleep-control"),
     }
 }

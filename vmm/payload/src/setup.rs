@@ -16,7 +16,8 @@ use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
     BalloonTask, BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
-    Heartbeat, HotPlugTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, WatchdogTask,
+    Heartbeat, HotPlugTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, TpmTask,
+    WatchdogTask,
 };
 use crate::virtio::Refused;
 use crate::{paging, schedule, smp};
@@ -128,6 +129,9 @@ fn assign_optional(cpu: &CpuBlock, machine: &mut Machine, options: &Options, beg
         add("balloon", &|site| {
             BalloonTask::new(site, bytes, every).map(Task::Balloon)
         });
+    }
+    if options.tpm {
+        add("tpm", &|_| TpmTask::new(every).map(Task::Tpm));
     }
     let after = |ms: u64| begin.saturating_add(ms.saturating_mul(MS));
     if let Some(watchdog) = options.watchdog {

@@ -140,7 +140,7 @@ impl Hardware {
         power.register(&mut pio)?;
         let firmware = match platform {
             // A guest with Hyper-V enlightenments has no kvmclock, so it needs the CMOS clock for the date.
-            Platform::Direct if !config.pc.hyperv => {
+            Platform::Direct if !config.pc.hyperv && !config.pc.is_pc() => {
                 power.register_keyboard(&mut pio)?;
                 None
             }

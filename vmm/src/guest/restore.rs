@@ -96,7 +96,8 @@ impl SavedGuest {
             return mismatch("bytes per page", page_size, spec_page_size);
         }
         let found = self.firmware.len() as u64;
-        let here = has_firmware(&self.spec).max(self.spec.hardware.pc.hyperv.into());
+        let pc = self.spec.hardware.pc;
+        let here = has_firmware(&self.spec).max((pc.hyperv || pc.is_pc()).into());
         if found != here {
             return mismatch("sets of firmware ports", found, here);
         }

@@ -58,7 +58,7 @@ pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
 pub(super) fn pc(template: &GuestTemplate) -> Pc {
     let options = template.hardware.pc;
     Pc {
-        machine: template.firmware.as_ref().map(|_| options.machine),
+        machine: (template.firmware.is_some() || options.is_pc()).then_some(options.machine),
         ..options.into()
     }
 }

@@ -51,6 +51,7 @@ pub(crate) struct Options {
     pub(crate) watchdog: Option<Watchdog>,
     /// Milliseconds until a panic is reported to the host.
     pub(crate) pvpanic: Option<u64>,
+    pub(crate) tpm: bool,
     workloads: [Option<Workload>; MAX_WORKLOADS],
 }
 
@@ -73,6 +74,7 @@ impl Options {
             balloon: None,
             watchdog: None,
             pvpanic: None,
+            tpm: false,
             workloads: [None; MAX_WORKLOADS],
         };
         if line.trim().is_empty() {
@@ -102,6 +104,7 @@ impl Options {
             "watchdog" => self.watchdog = Some(Watchdog::parse(value)?),
             "pvpanic" if value.is_empty() => self.pvpanic = Some(0),
             "pvpanic" => self.pvpanic = Some(number(value)?),
+            "tpm" if value.is_empty() => self.tpm = true,
             "end" => self.end = Some(end(value)?),
             _ => {
                 let workload = workload(name, value, refuse)?;

@@ -16,6 +16,7 @@ mod marks;
 mod net;
 mod regs;
 mod rng;
+mod tpm;
 mod watchdog;
 
 pub use balloon::BalloonTask;
@@ -31,6 +32,7 @@ pub use hot_plug::HotPlugTask;
 pub use net::NetTask;
 pub use regs::RegsTask;
 pub use rng::RngTask;
+pub use tpm::TpmTask;
 pub use watchdog::{PanicTask, WatchdogTask};
 
 use crate::cpu::CpuBlock;
@@ -65,6 +67,7 @@ pub enum Task {
     Balloon(BalloonTask),
     Watchdog(WatchdogTask),
     Panic(PanicTask),
+    Tpm(TpmTask),
     Finish(Finish),
 }
 
@@ -86,6 +89,7 @@ impl Task {
             Self::Balloon(task) => task.poll(cpu, now),
             Self::Watchdog(task) => task.poll(cpu, now),
             Self::Panic(task) => task.poll(cpu, now),
+            Self::Tpm(task) => task.poll(cpu, now),
             Self::Finish(task) => task.poll(cpu, now),
         }
     }
@@ -106,6 +110,7 @@ impl Task {
             | Self::Balloon(_)
             | Self::Watchdog(_)
             | Self::Panic(_)
+            | Self::Tpm(_)
             | Self::Finish(_) => false,
         }
     }
