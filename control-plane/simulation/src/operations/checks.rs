@@ -31,6 +31,8 @@ pub(super) enum Violation {
     /// An operation has no record, or several.
     WrongRecords,
     StateInvariant,
+    /// A VM with a TPM was started on, or migrated to, a node that cannot provide one.
+    TpmMissing,
     VmNeverStops,
     VmNeverRuns,
     /// A VM never runs, and its disks have survived on different nodes.

@@ -259,7 +259,9 @@ impl World {
             0 => self.ask(stop(guest)),
             1..=3 => self.start(guest),
             4 => {
-                let wanted = self.random.one_of(&[1, 2, 2, 3]);
+                // Replicas go only where the VM can run, and only two nodes with a TPM may survive.
+                let has_tpm = self.state.guest(guest)?.template.hardware.pc.tpm;
+                let wanted = self.random.one_of(&[1, 2, 2, if has_tpm { 2 } else { 3 }]);
                 self.ask(replica_command(volume, ReplicaChange::SetWanted(wanted)))
             }
             5 | 6 => {

@@ -1,4 +1,4 @@
-//! The initial cluster: four equal nodes with two local pools.
+//! The initial cluster: four nodes with two local pools. They are equal, except that one cannot provide a TPM.
 
 use std::rc::Rc;
 
@@ -8,13 +8,17 @@ use godwit_proto::cluster::{
     GuestTemplate, Labels, NewGuest, NodeCommand, NodeReport, PoolChange, PoolKind, PoolStatus,
     RaiseLevel, ReplicaChange, ResourceCommand, TargetAccess, VolumeAttachment, VolumeContent,
 };
+use godwit_proto::firmware::Firmware;
+use godwit_proto::guest::DiskSpec;
 use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
+use godwit_proto::pc::MachineType;
 
 use super::files::{Content, File, replica_command};
 use super::world::World;
 
 pub(super) const NODES: [NodeId; 4] = [node(0), node(1), node(2), node(3)];
+pub(super) const NODE_WITHOUT_TPM: NodeId = NODES[0];
 pub(super) const POOLS: [PoolId; 2] = [
     PoolId::from_bytes([0x70; 16]),
     PoolId::from_bytes([0x71; 16]),
@@ -83,12 +87,13 @@ impl World {
         }
         let model = workload.node(0);
         for node in NODES {
-            let report = Box::new(NodeReport {
+            let mut report = Box::new(NodeReport {
                 id: node,
                 name: format!("n{}", index(node) + 1),
                 pools: POOLS.into(),
                 ..model.clone()
             });
+            report.cpu.pc.tpm = level >= FeatureLevel::OPERATIONS && node != NODE_WITHOUT_TPM;
             commands.extend(
                 [
                     NodeCommand::Join {
@@ -166,15 +171,15 @@ impl World {
         })
     }
 
-    /// Starts an HA VM that has a disk on each set of nodes.
-    pub(super) fn create_vm(&mut self, id: GuestId, disks: &[&[NodeId]]) {
+    /// Starts an HA VM that has a disk on each set of nodes. With a TPM, the last one holds its state.
+    pub(super) fn create_vm(&mut self, id: GuestId, disks: &[&[NodeId]], has_tpm: bool) {
         let volumes = disks
             .iter()
             .map(|nodes| self.create_disk(nodes).unwrap())
             .collect();
         self.recover();
         let model = Workload::new(EMPTY, 1).guest();
-        let template = GuestTemplate {
+        let mut template = GuestTemplate {
             vcpus: 1,
             hardware: HardwareOptions {
                 hot_plug: true,
@@ -186,6 +191,12 @@ impl World {
             node_selector: Labels::none(),
             ..model.template
         };
+        if has_tpm {
+            template.firmware = Some(Firmware::Bios);
+            template.hardware.pc.machine = MachineType::Pc;
+            template.hardware.pc.tpm = true;
+            template.volumes.last_mut().unwrap().id = DiskSpec::TPM_STATE.into();
+        }
         let new = NewGuest {
             id,
             name: self.new_name(),

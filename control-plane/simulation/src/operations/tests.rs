@@ -36,7 +36,7 @@ impl World {
     /// A VM with two disks and a snapshot runs on the first node.
     fn with_vm(level: FeatureLevel, seed: u64, replicas: usize) -> Self {
         let mut world = Self::new(level, seed);
-        world.create_vm(VM, &[&NODES[..replicas], &NODES[..replicas]]);
+        world.create_vm(VM, &[&NODES[..replicas], &NODES[..replicas]], false);
         world.recover();
         world.request(Type::Snapshot, VM, 0).unwrap();
         world.recover();
@@ -87,8 +87,13 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
         seed,
         if seed.is_multiple_of(5) { 3 } else { 2 },
     );
+    let has_tpm = first_level >= FeatureLevel::OPERATIONS && seed % 8 < 4;
     // The replicas of the second VM have yet to be brought together.
-    world.create_vm(VMS[1], &[&[NODES[1], NODES[2]], &[NODES[1], NODES[3]]]);
+    world.create_vm(
+        VMS[1],
+        &[&[NODES[1], NODES[2]], &[NODES[1], NODES[3]]],
+        has_tpm,
+    );
     world.slowness = world.random.one_of(&[2, 3, 6]);
     let (start, calm) = (world.now, world.random.one_of(&[10, 30, 100]));
     if first_level < level {

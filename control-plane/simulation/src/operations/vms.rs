@@ -10,6 +10,7 @@ use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 
 use super::checks::Violation;
 use super::files::replication;
+use super::setup::NODE_WITHOUT_TPM;
 use super::world::{Proposer, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +70,8 @@ impl World {
         }
         let mut commands = Vec::new();
         for guest in state.guests_on(me) {
+            let can_run = me != NODE_WITHOUT_TPM || !guest.template.hardware.pc.tpm;
+            self.require(can_run, Violation::TpmMissing, || format!("{guest:?}"));
             match guest.ownership.owner {
                 Owner::Nobody => {}
                 Owner::Node { epoch, .. } => commands.extend(self.own(state, guest, me, epoch)),
