@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Instant, SystemTime};
 
 use godwit_proto::api::Guest;
+use godwit_proto::guest::DiskSpec;
 use godwit_proto::process::DeviceStats;
 
 use crate::journal::{Check, Journal};
@@ -102,6 +103,11 @@ impl Canaries {
         std::iter::once(self.progress(&vm.id).flushed_writes)
             .chain(others)
             .collect()
+    }
+
+    /// The highest value that the counter in a VM's TPM has had; 0 without a TPM.
+    pub(crate) fn tpm_count(&self, id: &str) -> u64 {
+        self.with_spare(id, DiskSpec::TPM_STATE, |tpm| tpm.flushed_writes())
     }
 
     /// The sums over all canaries.
@@ -412,6 +418,20 @@ mod tests {
         assert_eq!(violations(true, 40), 0);
         assert_eq!(violations(true, 39), 1);
         assert_eq!(violations(false, 90), 1);
+    }
+
+    #[test]
+    fn a_tpm_must_keep_each_acknowledged_increment() {
+        let then = |line: &str| {
+            judged(&[
+                (1, "tpm count=7 wrong=0 time_ns=9".into()),
+                (2, format!("{line} time_ns=1")),
+            ])
+        };
+        assert_eq!(then("tpm-verify count=7"), []);
+        for line in ["tpm-verify count=6", "tpm count=9 wrong=1"] {
+            assert_eq!(then(line), [Check::DurableWrites]);
+        }
     }
 
     #[test]

@@ -8,9 +8,9 @@ use godwit_proto::api::{
 };
 use godwit_proto::codes::CodedError;
 
-use crate::hot_plug;
 use crate::journal::{Check, Kind};
 use crate::workload::{CANARY_LABEL, Failure, Target, Workload, describe, require, retry};
+use crate::{data_disks, hot_plug};
 
 /// Reading all VMs and nodes costs the daemons more than the other polls do.
 const POLL: Duration = Duration::from_millis(75);
@@ -83,10 +83,12 @@ impl Workload {
             let (id, name, start) = (&vm.id, &vm.name, self.journal.seconds());
             let stopped = retry(target, timeout, |target| self.stop(target, name));
             let boots = self.canaries.progress(id).boots;
+            let tpm_count = self.canaries.tpm_count(id);
             let booted = stopped.and_then(|_| {
                 retry(target, timeout, |target| {
                     self.start(target, name)?;
-                    let has_booted = self.canaries.progress(id).boots > boots;
+                    let has_booted = self.canaries.progress(id).boots > boots
+                        && self.has_used_tpm(vm, tpm_count);
                     require(has_booted, || {
                         format!("VM {name} has not verified its disk")
                     })
@@ -97,7 +99,10 @@ impl Workload {
                 break;
             }
             let flushed = self.canaries.progress(id).flushed_writes;
-            let detail = format!("all {flushed} flushed writes are intact");
+            let tpm = data_disks::tpm_state(vm)
+                .map(|_| format!(" and {tpm_count} TPM increments"))
+                .unwrap_or_default();
+            let detail = format!("all {flushed} flushed writes{tpm} are intact");
             let text = format!("reboot {name}");
             self.journal.record(Kind::Check, start, &text, Ok(&detail));
         }
@@ -142,6 +147,11 @@ impl Workload {
         }
     }
 
+    /// Whether the counter in the VM's TPM, if it has one, has changed from `before`.
+    fn has_used_tpm(&self, vm: &Guest, before: u64) -> bool {
+        data_disks::tpm_state(vm).is_none() || self.canaries.tpm_count(&vm.id) != before
+    }
+
     fn is_ours(&self, name: &str) -> bool {
         self.should_run.contains_key(name) || self.in_doubt.contains(name)
     }
@@ -156,7 +166,7 @@ impl Workload {
     fn recovered(
         &self,
         target: &impl Target,
-        baselines: &mut BTreeMap<(String, Option<u64>), u64>,
+        baselines: &mut BTreeMap<(String, Option<u64>), (u64, u64)>,
     ) -> Result<usize, Failure> {
         let api = target.api();
         // The nodes of an existing cluster are its operator's business.
@@ -215,7 +225,9 @@ impl Workload {
                 false => progress.memory_checks,
             };
             let key = (vm.id.clone(), vm.epoch);
-            if is_canary(vm) && count == *baselines.entry(key).or_insert(count) {
+            let now = (count, self.canaries.tpm_count(&vm.id));
+            let (before, tpm_before) = *baselines.entry(key).or_insert(now);
+            if is_canary(vm) && (count == before || !self.has_used_tpm(vm, tpm_before)) {
                 stalled = Some(format!("{}, but is not making progress", describe(vm)));
             }
         }

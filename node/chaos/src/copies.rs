@@ -12,6 +12,7 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
+use godwit_proto::guest::DiskSpec;
 
 use crate::backups::faults::FileKind;
 use crate::backups::{TARGET, latest_backup, restore};
@@ -39,6 +40,8 @@ pub(crate) struct Copies {
     templates: BTreeMap<String, (String, u64)>,
     /// By ID, the last write of each verified snapshot, and each disk's last one with none missing before it.
     snapshots: BTreeMap<String, (u64, Vec<u64>)>,
+    /// By the ID of a job, which is also that of its snapshot, the least value of the TPM's counter.
+    tpm_floors: BTreeMap<String, u64>,
     /// By VM name, the file that a rollback would replace, the snapshot's last write, and whether the VM was to run.
     rollbacks: BTreeMap<String, (String, u64, bool)>,
 }
@@ -135,6 +138,7 @@ impl Workload {
         })?;
         self.copies.requests += 1;
         self.copies.lower_floor(name, &self.canaries.flushed(&vm));
+        let tpm_count = self.canaries.tpm_count(&vm.id);
         let call = match kind {
             CopyKind::Snapshot { memory } => api.create_snapshot(
                 name,
@@ -221,6 +225,9 @@ impl Workload {
                 self.copies.lower_floor(name, &complete);
                 self.backups.forget_requests(name);
                 self.canaries.expect_rollback(&vm.id, &complete);
+                let kept = *self.copies.tpm_floors.get(&snapshot).unwrap_or(&0);
+                self.canaries
+                    .with_spare(&vm.id, DiskSpec::TPM_STATE, |tpm| tpm.expect_rollback(kept));
                 api.roll_back(
                     &snapshot,
                     &Rollback {
@@ -231,6 +238,9 @@ impl Workload {
             }
         };
         let id = call.wait()?.id;
+        if !self.copies.may_roll_back(name) {
+            self.copies.tpm_floors.insert(id.clone(), tpm_count);
+        }
         if waits && let Some(failure) = await_job(target, &id, self.timeout)?.failure {
             return Err(Failure::Step(failure.message));
         }
@@ -395,7 +405,12 @@ impl Workload {
     fn check_new_vms(&mut self, api: &Client) -> Result<(), Failure> {
         for copy in api.list::<Guest>().wait()?.items {
             if let Some((vm, backup)) = self.copies.new_vms.get(&copy.name).cloned() {
-                let disks = export(api, copy.disks.iter().map(|disk| &disk.volume.id))?;
+                let disks = export(
+                    api,
+                    data_disks::permanent(&copy)
+                        .iter()
+                        .map(|disk| &disk.volume.id),
+                )?;
                 // The original may have been down after a power cut.
                 let shape = (canary_blocks(&copy), Some(Consistency::Stopped));
                 let floors = match backup {

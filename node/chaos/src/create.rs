@@ -6,6 +6,8 @@ use godwit_proto::api::{CreateGuest, CreateVolume, Failover, Guest, HugePages, N
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::device::DiskBus;
+use godwit_proto::guest::DiskSpec;
+use godwit_proto::pc::MachineType;
 
 use crate::scenario::DiskKind;
 use crate::workload::{CANARY_LABEL, CANARY_MEMORY_BYTES, Failure, MEMORY_LOAD, Target, Workload};
@@ -35,7 +37,7 @@ impl Workload {
         (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
         node: Option<&str>,
         (dirty_rate, is_unthrottled): (u64, bool),
-        has_hot_plug: bool,
+        (has_hot_plug, has_tpm): (bool, bool),
     ) -> Result<String, Failure> {
         match target.api().show::<Guest>(vm).wait() {
             Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
@@ -77,6 +79,11 @@ impl Workload {
         let has_hot_plug = has_hot_plug || data_disks > 0;
         if has_hot_plug {
             hot_plug::enable(&mut guest, &mut cmdline);
+        }
+        if has_tpm {
+            guest.hardware.pc.machine = Some(MachineType::Pc);
+            guest.hardware.pc.tpm = Some(true);
+            cmdline += " tpm";
         }
         self.creations += 1;
         // Both page sizes, independently of the disk slot, which alternates.
@@ -125,7 +132,8 @@ impl Workload {
                 ..NewDisk::new(&name)
             });
             cmdline += &format!(" {load}");
-            for id in (1..=data_disks).map(data_disks::id) {
+            let others = (1..=data_disks).map(|index| (data_disks::id(index), bus));
+            for (id, bus) in others.chain(has_tpm.then(|| (DiskSpec::TPM_STATE.into(), None))) {
                 (request.name, request.size_bytes) = (format!("{name}-{id}"), SMALL_DISK_BYTES);
                 self.volumes.push(request.name.clone());
                 target.api().create(&request).wait()?;

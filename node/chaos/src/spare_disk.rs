@@ -1,7 +1,10 @@
 //! Judges the evidence about a disk that comes and goes: what its canary prints, and which processes have it open.
+//! The increments of a TPM's counter are judged as flushed writes to such a disk.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
+
+use godwit_proto::guest::DiskSpec;
 
 use crate::canary::{Instance, parse};
 use crate::journal::Check;
@@ -22,6 +25,9 @@ pub(crate) struct SpareDisk {
 impl SpareDisk {
     /// Splits a line about an added disk into the disk's ID and the rest.
     pub(crate) fn split(line: &str) -> Option<(&str, String)> {
+        if line.starts_with("tpm") {
+            return Some((DiskSpec::TPM_STATE, line.into()));
+        }
         let (start, rest) = line.split_once(" serial=")?;
         let (id, rest) = rest.split_once(' ')?;
         Some((id, format!("{start} {rest}")))
@@ -60,17 +66,32 @@ impl SpareDisk {
                 (wrong > 0).then_some((Check::DurableWrites, what))
             }
             "added-blk-verify" => {
-                let earlier = self.durable.range(..moment).map(|(_, durable)| *durable);
-                let flushed = earlier
-                    .max()
-                    .unwrap_or(0)
-                    .min(self.rollback.unwrap_or(u64::MAX));
+                let flushed = self.required_at(moment);
                 let lost = flushed.saturating_sub(field("complete")?) + field("bad")?;
                 let what = format!("lost {lost} of {flushed} flushed writes to a plugged disk");
                 (lost > 0).then_some((Check::DurableWrites, what))
             }
+            "tpm" => {
+                self.durable.insert(moment, field("count")?);
+                let what = "found that its TPM has lost or repeated an increment";
+                (field("wrong")? > 0).then(|| (Check::DurableWrites, what.into()))
+            }
+            "tpm-verify" => {
+                let required = self.required_at(moment);
+                let what = format!("lost TPM state, whose counter had reached {required},");
+                (field("count")? < required).then_some((Check::DurableWrites, what))
+            }
             _ => None,
         }
+    }
+
+    /// The writes that the guest must find at `moment`.
+    fn required_at(&self, moment: (Instance, u64)) -> u64 {
+        let earlier = self.durable.range(..moment).map(|(_, durable)| *durable);
+        earlier
+            .max()
+            .unwrap_or(0)
+            .min(self.rollback.unwrap_or(u64::MAX))
     }
 
     /// Whether a process that was `asked` at this time, and runs the VM, must not have the disk open. One of an earlier epoch

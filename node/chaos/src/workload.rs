@@ -241,6 +241,7 @@ impl Workload {
                 has_hot_plug,
                 data_disks,
                 is_unthrottled,
+                has_tpm,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
@@ -249,7 +250,7 @@ impl Workload {
                     (*disk, *data_disks, *bus),
                     node.as_deref(),
                     (*dirty_rate, *is_unthrottled),
-                    *has_hot_plug,
+                    (*has_hot_plug, *has_tpm),
                 )?;
                 if matches!(disk, DiskKind::Replicated(_)) {
                     self.wait_replicas(target, vm, ReplicationState::InSync)?;
@@ -431,7 +432,10 @@ impl Workload {
         let found = show(target, vm).wait()?;
         self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
-        for disk in data_disks::permanent(&found) {
+        for disk in data_disks::permanent(&found)
+            .iter()
+            .chain(data_disks::tpm_state(&found))
+        {
             target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }
         Ok(String::new())

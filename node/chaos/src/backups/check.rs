@@ -309,7 +309,12 @@ impl Workload {
                 continue;
             }
             let restored: Guest = api.show(&name).wait()?;
-            let disks = export(&api, restored.disks.iter().map(|disk| &disk.volume.id))?;
+            let disks = export(
+                &api,
+                crate::data_disks::permanent(&restored)
+                    .iter()
+                    .map(|disk| &disk.volume.id),
+            )?;
             self.judge_restore(id, &disks, canary_blocks(&restored));
             self.delete_copy(&api, &restored)?;
         }

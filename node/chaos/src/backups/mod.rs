@@ -248,7 +248,13 @@ impl Workload {
         let (api, flushed) = (target.api(), self.canaries.flushed(vm));
         self.backups.create_target(&api)?;
         let read = || {
-            let disks = export(&api, vm.disks.iter().map(|disk| &disk.volume.id)).ok()?;
+            let disks = export(
+                &api,
+                crate::data_disks::permanent(vm)
+                    .iter()
+                    .map(|disk| &disk.volume.id),
+            )
+            .ok()?;
             Some(Vec::from_iter(disks.iter().map(CanaryDisk::digest)))
         };
         let before = (waits && self.should_run.get(&vm.name) == Some(&false))

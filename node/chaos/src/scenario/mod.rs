@@ -121,6 +121,8 @@ pub(crate) enum Operation {
         data_disks: usize,
         /// Whether the canary writes to its first disk as fast as it can.
         is_unthrottled: bool,
+        /// Whether the canary also increments a counter in a TPM.
+        has_tpm: bool,
     },
     Start(String),
     Stop(String),

@@ -412,6 +412,10 @@ impl Known<'_> {
                 if is_unthrottled && args.options.get("disk") == Some(&"none") {
                     return Err("unthrottled=yes requires a disk".into());
                 }
+                let has_tpm = args.flag("tpm")?;
+                if has_tpm && (has_hot_plug || args.options.get("disk") == Some(&"none")) {
+                    return Err("tpm=yes requires a disk, and excludes hot-plug=yes".into());
+                }
                 let buses = [
                     ("virtio", None),
                     ("scsi", Some(DiskBus::Scsi)),
@@ -423,6 +427,7 @@ impl Known<'_> {
                         .option("bus", |name| choice("bus", name, &buses))?
                         .flatten(),
                     is_unthrottled,
+                    has_tpm,
                     data_disks,
                     disk: match args.option("disk", |name| choice("disk", name, &disks))? {
                         Some(DiskKind::Replicated(default)) => {
