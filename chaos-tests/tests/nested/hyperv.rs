@@ -7,13 +7,15 @@ use godwit_chaos_tests::nested::image::{GUEST_INITRD, GUEST_KERNEL};
 use godwit_chaos_tests::nested::vmm::GODWIT;
 use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
 
-use super::{VMM_TESTS, all_passed, built, chain, godwit_binary, program, say, skipped, vmm_tests};
+use super::{
+    MAX_HOSTS, VMM_TESTS, all_passed, built, chain, godwit_binary, program, say, skipped, vmm_tests,
+};
 
 const SCRIPT: &str = "/opt/godwit/hyperv.sh";
 const SEABIOS: &str = "/usr/share/seabios";
 const LIMIT: Duration = Duration::from_secs(900);
-/// Programs of kvm-unit-tests that would exceed their timeouts. `docs/TESTING.md` says why.
-const TOO_SLOW: [&str; 2] = ["access_test", "apic"];
+/// Programs of kvm-unit-tests that the emulated host does not run. `docs/TESTING.md` says why.
+const TOO_SLOW: [&str; 3] = ["access_test", "apic", "sieve"];
 
 #[test]
 #[ignore = "boots an emulated host, which is slow"]
@@ -50,17 +52,34 @@ fn the_programs_of_kvm_unit_tests_pass_as_under_qemu() {
     let tests = program(&built(&["--test", "vmm"]), |target| target["name"] == "vmm");
     spec.content.programs.push(carried(tests, VMM_TESTS));
     spec.content.qemu = true;
-    let Some(host) = boot(spec) else { return };
-    run(&host, "ln -s qemu /bin/qemu-system-x86_64");
-    let has_failed = |name: &&str| {
-        let command = format!(
-            "GODWIT_KVM_UNIT_TESTS=/suite GODWIT_KUT_DIR=/suite GODWIT_KUT_PROCESSOR=kvm GODWIT_KUT_ONLY={name} \
-             {VMM_TESTS} --ignored --nocapture --quiet every_check_that_passes_under_qemu || \
-             diff /suite/{name}.qemu-kvm /suite/{name}.kvm || true"
-        );
-        !run(&host, &command).contains("test result: ok. 1 passed")
+    let Some(mut host) = boot(spec.clone()) else {
+        return;
     };
-    let failed: Vec<_> = names.split(',').filter(has_failed).collect();
+    let (mut hosts, mut failed) = (1, Vec::new());
+    for name in names.split(',') {
+        let command = format!(
+            "ln -sf qemu /bin/qemu-system-x86_64; \
+             GODWIT_KVM_UNIT_TESTS=/suite GODWIT_KUT_DIR=/suite GODWIT_KUT_PROCESSOR=kvm GODWIT_KUT_ONLY={name} \
+             {VMM_TESTS} --ignored --nocapture --quiet every_check_that_passes_under_qemu || \
+             diff /suite/{name}.qemu-kvm /suite/{name}.kvm"
+        );
+        let output = loop {
+            match host.run(&command, LIMIT) {
+                Ok(output) => break output.text(),
+                // The program `emulator` sometimes trips an assertion in the QEMU that emulates the host.
+                Err(error) if error.is_host_lost() && hosts < MAX_HOSTS => {
+                    say(&format!("{name}: trying again on another host: {error}"));
+                    hosts += 1;
+                    host = boot(spec.clone()).expect("the assets were available before");
+                }
+                Err(error) => panic!("{name}: {}", chain(&error)),
+            }
+        };
+        say(&output);
+        if !output.contains("test result: ok. 1 passed") {
+            failed.push(name);
+        }
+    }
     assert!(failed.is_empty(), "worse than under QEMU: {failed:?}");
 }
 

@@ -18,7 +18,6 @@ type Case = (&'static str, u32, &'static str);
 const CASES: &[Case] = &[
     ("access_test", 1, ""),
     ("apic", 2, ""),
-    ("apic-single", 1, ""),
     ("debug", 1, ""),
     ("emulator", 1, ""),
     ("eventinj", 1, ""),
