@@ -176,10 +176,10 @@ fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
 fn random_runs_find_each_defect_of_level_3() {
     // Each search begins at a seed that is known to succeed. After a change of the model, it only takes longer.
     for (violation, damage, known) in [
-        (Violation::UnsavedDisksReplaced, Damage::Death, 3),
-        (Violation::LastCopyErased, Damage::Death, 168),
-        (Violation::WriteLost, Damage::Past, 23),
-        (Violation::VmNeverStops, Damage::Death, 72),
+        (Violation::UnsavedDisksReplaced, Damage::Death, 21),
+        (Violation::LastCopyErased, Damage::Death, 240),
+        (Violation::WriteLost, Damage::Past, 29),
+        (Violation::VmNeverStops, Damage::Death, 81),
         (Violation::DisksNeverGathered, Damage::Death, 12),
     ] {
         let mut seeds = (known..known + 3000).filter(|seed| Damage::of(*seed) == damage);
