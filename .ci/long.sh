@@ -224,6 +224,9 @@ replay_scenario() {
     if grep -q disk=rbd "$2"; then
         apt_install ceph-mon ceph-osd ceph-common
     fi
+    if grep -q tpm=yes "$2"; then
+        apt_install swtpm
+    fi
     if grep -q '^file-system' "$2"; then
         apt_install xfsprogs
     fi
