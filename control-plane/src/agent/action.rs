@@ -1,7 +1,8 @@
 //! The actions that an agent requests from its node's daemon.
 
-use godwit_proto::cluster::{Command, DiskOwner, GuestMachine, LeaseProfile, Ledger};
+use godwit_proto::cluster::{Command, DiskOwner, GuestMachine, LeaseProfile, Ledger, Standby};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
+use godwit_proto::process::StandbyRequest;
 
 use crate::ownership::Origin;
 
@@ -82,6 +83,17 @@ pub enum Action {
         migration: MigrationId,
         /// The guest.
         guest: GuestId,
+    },
+    /// Create the process of this standby. Requested once.
+    PrepareStandby(Box<Launch>, Box<Standby>),
+    /// Send a request to the process of a primary or a standby.
+    Standby {
+        /// The VM.
+        guest: GuestId,
+        /// The epoch of the process.
+        epoch: Epoch,
+        /// `Protect`, `Release` or `TakeOver`.
+        request: Box<StandbyRequest>,
     },
     /// Propose a command to the current leader.
     Propose(Command),

@@ -2,6 +2,7 @@
 
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
+use godwit_proto::process::StandbyStatus;
 
 /// A guest process of this node.
 ///
@@ -24,6 +25,8 @@ pub struct Found {
     pub sending: Option<Sending>,
     /// The receipt, as JSON, of the migration that brought the guest here.
     pub receipt: Option<String>,
+    /// Its status as a primary or a standby. A standby is `Starting` until it resumes the VM.
+    pub standby: Option<StandbyStatus>,
 }
 
 /// The status of a guest.

@@ -149,6 +149,8 @@ pub enum Role {
     Source(Move),
     /// The node receives the guest.
     Target(Move),
+    /// The node has the VM's standby.
+    Standby,
 }
 
 /// A migration, as seen from one of its ends.

@@ -34,6 +34,9 @@ pub struct GuestControls {
     /// Its last rollback from or to machine type `pc`, on which its VM generation ID depends.
     #[rkyv(with = Required<{ field::name("vm.last_rollback") }, 4>)]
     pub last_rollback: Option<JobId>,
+    /// Its standby.
+    #[rkyv(with = Required<{ field::name("vm.standby") }, 4>)]
+    pub standby: super::StandbyState,
 }
 
 impl GuestControls {
@@ -105,6 +108,8 @@ pub enum GuestControl {
     UseVolume(NodeId, Epoch, VolumeId),
     /// From the leader: the drain of this node cannot migrate it, so it is [`Parked`]. Requires feature level 4.
     Park(NodeId),
+    /// Change its standby. Requires feature level 4.
+    Standby(Box<super::StandbyCommand>),
 }
 
 /// The hardware of a VM's process after a change.
@@ -135,6 +140,9 @@ pub struct DesiredControls {
     pub target: Option<HardwareTarget>,
     /// Whether the node may change the process. Otherwise it only watches whether the guest has reached `target`.
     pub is_changing: bool,
+    /// Its standby, which may be on this node.
+    #[rkyv(with = Required<{ field::name("desired.standby") }, 4>)]
+    pub standby: Option<Box<super::Standby>>,
 }
 
 /// The hardware that a running VM is to have: the devices of its machine except `remove`, and this size.

@@ -4,6 +4,8 @@ use std::ops::RangeInclusive;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::field::{self, Required};
+
 /// How a VM shares the cluster with other VMs.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GuestTuning {
@@ -13,6 +15,9 @@ pub struct GuestTuning {
     pub start_priority: Option<u8>,
     /// Its share of its node.
     pub limits: ResourceLimits,
+    /// Whether it should have a [standby](super::Standby). That counts only while it has failover.
+    #[rkyv(with = Required<{ field::name("tuning.standby") }, 4>)]
+    pub wants_standby: bool,
 }
 
 /// A VM's share of its node. 0 means the default weight, or no limit.

@@ -89,6 +89,7 @@ mod rule;
 mod security_group;
 mod settings;
 mod snapshot;
+mod standby;
 mod target_damage;
 mod version_1;
 
@@ -174,4 +175,5 @@ pub use settings::{
     ReplicationSettings, Settings, Strategy,
 };
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};
+pub use standby::{Standby, StandbyChange, StandbyCommand, StandbyLoss, StandbyState};
 pub use target_damage::{TargetDamage, TargetFindings};

@@ -9,6 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::ExitReason;
 use crate::cluster::{DiskOwner, LeaseProfile};
 use crate::codes::CodedError;
+use crate::field::{self, Optional};
 use crate::id::{Epoch, GuestId, MigrationId, NodeId};
 
 /// The right to run a guest. A later mandate, with a higher epoch, replaces one that was relinquished.
@@ -75,6 +76,9 @@ pub struct MandateStatus {
     pub ran: bool,
     /// The last migration of the guest to another node, if there was one.
     pub departure: Option<Departure>,
+    /// Its status as a primary or a standby.
+    #[rkyv(with = Optional<{ field::name("status.standby") }>)]
+    pub standby: Option<super::StandbyStatus>,
 }
 
 /// The state of a mandate.

@@ -25,6 +25,7 @@ mod control;
 mod mandate;
 mod request;
 mod response;
+mod standby;
 
 pub use console::{ConsoleEvent, ConsoleSession, InvalidEvent};
 pub use control::{Control, HardwareStatus, NewDevice};
@@ -38,6 +39,7 @@ pub use response::{
     DeviceStats, ExitReason, GuestState, GuestStats, HandedTap, NamedCounter, Response,
     SnapshotReport, VcpuStats,
 };
+pub use standby::{StandbyPhase, StandbyRequest, StandbyStatus};
 
 pub use crate::message::MessageError;
 

@@ -152,6 +152,8 @@ pub enum Request {
     Control(Box<super::Control>),
     /// Turn this stream into a console session: [`Response::Ok`](super::Response::Ok), if this process has the VM now.
     ConsoleSession(Box<super::ConsoleSession>),
+    /// Act as a primary or a standby.
+    Standby(Box<super::StandbyRequest>),
 }
 
 impl Request {

@@ -11,7 +11,8 @@ use godwit_proto::id::{Epoch, MigrationId};
 use godwit_proto::process::{
     AwaitRequest, ConsoleKind, Departure, DeviceStats, ExitReason, GuestState, GuestStats,
     HandedTap, Leaving, MandateState, MandateStatus, NamedCounter, Parting, Proof, REQUEST_LIMITS,
-    RESPONSE_LIMITS, Request, Response, SnapshotReport, VERSIONS, VcpuStats,
+    RESPONSE_LIMITS, Request, Response, SnapshotReport, StandbyPhase, StandbyRequest,
+    StandbyStatus, VERSIONS, VcpuStats,
 };
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use godwit_proto::state::clock::ClockState;
@@ -216,6 +217,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::ShareMemory => "share-memory",
         Request::TakeMemory => "take-memory",
         Request::ConsoleSession(_) => "console-session",
+        Request::Standby(_) => "standby",
         Request::SetLimits(_) => "set-limits",
         Request::Capture { .. } => "capture",
         Request::CreateFromMemory(_) => "create-from-memory",
@@ -330,6 +332,10 @@ pub(crate) fn requests() -> Vec<Request> {
             ..minimal_guest_spec()
         })),
         Request::GuestAgent,
+        Request::Standby(Box::new(StandbyRequest::Wait(Some(StandbyStatus {
+            epoch: godwit_proto::id::Epoch::new(9),
+            phase: StandbyPhase::WantsTakeover(7),
+        })))),
         Request::ConsoleSession(Box::new(godwit_proto::process::ConsoleSession {
             id: 7,
             which: ConsoleKind::Screen,
@@ -390,6 +396,7 @@ pub(crate) fn responses() -> Vec<Response> {
             left_by: Some(MigrationId::from_bytes([7; 16])),
         },
         Response::MandateStatus(Box::new(MandateStatus {
+            standby: None,
             mandate: Some(process::mandate()),
             state: MandateState::Running,
             ran: true,

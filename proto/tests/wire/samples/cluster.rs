@@ -42,6 +42,7 @@ mod restores;
 mod retained;
 mod rolls;
 mod security_groups;
+mod standby;
 mod target_damage;
 mod typed_fields;
 
@@ -69,6 +70,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(controls::records());
     samples.extend(typed_fields::records());
     samples.extend(parking::records());
+    samples.extend(standby::records());
     samples.extend(growth::records());
     samples.extend(pool_options::records());
     samples.extend(rebalancing::records());

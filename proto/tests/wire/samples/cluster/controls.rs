@@ -92,6 +92,7 @@ fn changing(status: ChangeStatus) -> Guest {
             parked: None,
             has_lost_groups: false,
             last_rollback: None,
+            standby: godwit_proto::cluster::StandbyState::default(),
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,
             is_protected: true,
@@ -110,6 +111,7 @@ fn answer() -> HeartbeatAnswer {
     let guest = &mut answer.desired.as_mut().unwrap().guests[0];
     guest.machine.hardware = options();
     guest.controls = DesiredControls {
+        standby: None,
         is_paused: false,
         target: Some(target()),
         is_changing: true,
@@ -158,5 +160,6 @@ fn name(control: &GuestControl) -> &'static str {
         GuestControl::Progress(..) => "progress",
         GuestControl::UseVolume(..) => "use-volume",
         GuestControl::Park(_) => "park",
+        GuestControl::Standby(_) => "standby",
     }
 }

@@ -77,6 +77,7 @@ fn moves() -> Vec<RebalanceMove> {
 pub(super) fn tuning() -> GuestTuning {
     GuestTuning {
         pinned: true,
+        wants_standby: false,
         start_priority: Some(7),
         limits: ResourceLimits {
             cpu_weight: 200,
