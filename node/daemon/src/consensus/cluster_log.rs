@@ -139,6 +139,16 @@ impl ClusterLog {
         self.commit(entry).await
     }
 
+    /// As [`Self::propose_once`], but turns to each new leader without waiting for the old one. The command must be repeatable.
+    pub(crate) async fn propose_urgently(&self, command: Command) -> Result<Applied, CodedError> {
+        loop {
+            tokio::select! {
+                () = self.leader_client.next_leader() => {}
+                result = self.propose_once(command.clone(), self.actor().to_owned()) => return result,
+            }
+        }
+    }
+
     async fn commit(&self, entry: Entry) -> Result<Applied, CodedError> {
         let invalid = |error: &dyn std::error::Error| {
             CodedError::from_error(ErrorCode::RequestInvalid, error)
@@ -294,8 +304,13 @@ impl ClusterLog {
     ) -> Result<HeartbeatAnswer, CodedError> {
         let request = LeaderRequest::Heartbeat(sequence(heartbeat)?);
         let here = || async { self.answer_heartbeat(heartbeat) };
-        let answer = self.leader_client.heartbeat(&request, here);
-        let answer = match answer.await? {
+        let answer = loop {
+            tokio::select! {
+                () = self.leader_client.next_leader() => {}
+                answer = self.leader_client.heartbeat(&request, here) => break answer?,
+            }
+        };
+        let answer = match answer {
             PeerResponse::Heartbeat(bytes) => RecordReader::new(&bytes)
                 .and_then(|mut reader| reader.one::<HeartbeatAnswer>())
                 .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?,

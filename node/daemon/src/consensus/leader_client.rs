@@ -33,6 +33,8 @@ pub struct LeaderClient {
     backoff: Box<dyn Fn() -> Backoff + Send + Sync>,
     /// The node that another node last named as the leader.
     hint: Mutex<Option<Peer>>,
+    /// The leader that the role named last. A new one replaces the hint.
+    elected: Mutex<Option<NodeId>>,
     /// The voter that relayed the last heartbeat, if the leader did not answer directly.
     relay: Mutex<Option<Peer>>,
     /// Counts failed heartbeats. One that is only late must not select another voter: each connection is kept alive for good,
@@ -77,6 +79,7 @@ impl LeaderClient {
             role,
             backoff,
             hint: Mutex::default(),
+            elected: Mutex::default(),
             relay: Mutex::default(),
             relay_turn: AtomicUsize::new(0),
             first,
@@ -252,6 +255,16 @@ impl LeaderClient {
         if role.am_leader {
             return Some(Leader::Me);
         }
+        if let Some(leader) = leader_id(&role)
+            && self
+                .elected
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .replace(leader)
+                != Some(leader)
+        {
+            *self.hint() = None;
+        }
         if let Some(hint) = self.hint().clone() {
             return Some(Leader::Other(hint));
         }
@@ -305,6 +318,18 @@ impl LeaderClient {
         Some(known.swap_remove(index))
     }
 
+    /// Waits until this node learns of another leader than the one that it knows now.
+    pub(crate) fn next_leader(&self) -> impl Future<Output = ()> + use<> {
+        let mut role = self.role.clone();
+        let known = leader_id(&role.borrow());
+        async move {
+            let is_new = |role: &Role| role.leader.is_some() && leader_id(role) != known;
+            if role.wait_for(is_new).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     fn forget(&self, peer: &Peer) {
         let mut hint = self.hint();
         if hint.as_ref() == Some(peer) {
@@ -333,6 +358,10 @@ fn voters_for(me: NodeId, role: &Role) -> Vec<&Member> {
 }
 
 /// Without random bytes, only the jitter is lost.
+fn leader_id(role: &Role) -> Option<NodeId> {
+    role.leader.as_ref().map(|leader| leader.id)
+}
+
 fn random() -> u16 {
     godwit_system::random::bytes().map_or(0, u16::from_ne_bytes)
 }
