@@ -5,7 +5,7 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
     GuestControl, Job, MigrationCommand, NodeCommand, NotifyCommand, PoolChange, RebalanceCommand,
-    ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
+    ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange, StandbyChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -97,6 +97,15 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
         Command::Guest(GuestCommand::Control { control, .. }) => match &**control {
             GuestControl::Report(report) => itself(report.node, "report"),
+            GuestControl::Standby(command)
+                if matches!(
+                    command.change,
+                    StandbyChange::Assign | StandbyChange::ConfirmLoss
+                ) =>
+            {
+                leader("assign a standby")
+            }
+            GuestControl::Standby(command) => itself(command.node, "report on a standby"),
             GuestControl::Park(_) => leader("stop a VM for a drain"),
             GuestControl::Progress(node, _) | GuestControl::UseVolume(node, ..) => {
                 itself(*node, "report")

@@ -162,6 +162,7 @@ impl Worker<'_> {
                         | GuestControl::Progress(..)
                         | GuestControl::UseVolume(..)
                 ) && self.hosts(*guest)
+                    || matches!(&**control, GuestControl::Standby(command) if command.node == self.id)
             }
             Command::Guest(GuestCommand::Start {
                 guest,

@@ -12,11 +12,12 @@ use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::is_independent_of_files;
 use godwit_proto::cluster::{
-    Command, GuestCommand, GuestFact, GuestNote, LeaseAnswer, MigrationCommand, Role, Window,
-    released_text,
+    Command, GuestCommand, GuestControl, GuestFact, GuestNote, LeaseAnswer, MigrationCommand, Role,
+    Standby, Window, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision};
+use godwit_proto::process::StandbyRequest;
 use tokio::sync::Notify;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -348,6 +349,27 @@ impl AgentLoop {
             },
             Action::AllowSwitch { migration, guest } => guests.allow_switch(guest, migration),
             Action::CancelSend { migration, guest } => guests.cancel_send(guest, migration),
+            Action::PrepareStandby(launch, standby) => {
+                guests.prepare_standby(launch, standby, volumes.standby_preparation(revision))?;
+                self.prove();
+            }
+            Action::Standby {
+                guest,
+                epoch,
+                mut request,
+            } => {
+                if let StandbyRequest::Protect(standby) = &mut *request {
+                    let session = Standby::session(guest, standby.epoch);
+                    standby.token = standby
+                        .token
+                        .take()
+                        .map(|token| self.tokens.resolve(session, token));
+                }
+                guests.order_standby(guest, epoch, request);
+            }
+            Action::Propose(command) if is_about_standby(&command) => {
+                tokio::spawn(self.clone().propose_standby(log.clone(), command));
+            }
             Action::Propose(command) => self.propose(log, volumes, revision, command),
         }
         Ok(())
@@ -358,6 +380,20 @@ impl AgentLoop {
         let knows = |state: &State| state.migration(migration).is_some();
         log.learn(LEARN_TIME, knows).await;
         self.learned.notify_one();
+    }
+
+    /// A VM's clients may be waiting for this command, and the node that has failed may be the leader.
+    async fn propose_standby(self: Arc<Self>, log: Arc<ClusterLog>, mut command: Command) {
+        let proposal = async {
+            self.tokens.withhold(&log, &mut command).await?;
+            log.propose_urgently(command).await?;
+            self.wake();
+            // The VM's routes follow this node's copy of the log, which a worker fetches rarely.
+            log.linearize().await
+        };
+        if let Err(error) = proposal.await {
+            tracing::debug!(%error, "a change of a standby was not confirmed");
+        }
     }
 
     /// Proposes a command as this node. The next desired state shows whether it was committed.
@@ -424,4 +460,8 @@ impl AgentLoop {
     fn agent(&self) -> MutexGuard<'_, Agent> {
         self.agent.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn is_about_standby(command: &Command) -> bool {
+    matches!(command, Command::Guest(GuestCommand::Control { control, .. }) if matches!(**control, GuestControl::Standby(_)))
 }

@@ -1,4 +1,4 @@
-//! Keeps the tokens of migrations out of the log while the cluster has workers (WRK-06).
+//! Keeps the tokens of migrations and standbys out of the log while the cluster has workers (WRK-06).
 //!
 //! Whoever has a token can send the target any memory, which then runs with the VM's disks. So the target gives it to the
 //! source directly, and commits only a placeholder.
@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
-use godwit_proto::cluster::{Command, MigrationCommand};
+use godwit_proto::cluster::{
+    Command, GuestCommand, GuestControl, MigrationCommand, Standby, StandbyChange, StandbyCommand,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
 use godwit_proto::peer::PeerRequest;
@@ -47,15 +49,17 @@ impl MigrationTokens {
         log: &ClusterLog,
         command: &mut Command,
     ) -> Result<(), CodedError> {
-        let Command::Migration(MigrationCommand::TargetReady { migration, token }) = command else {
+        let Some((id, token)) = token_in(command) else {
             return Ok(());
         };
         if !log.with_state(State::has_workers) {
             return Ok(());
         }
-        let id = *migration;
         learn(log, id).await?;
         let source = log.with_state(|state| {
+            if let Some(standby) = standby(state, id) {
+                return peer_of(state, standby.primary).map(Some);
+            }
             let found = state.migration(id).ok_or_else(no_migration)?;
             // An offline migration has no secret in its token.
             (!found.offline)
@@ -91,10 +95,10 @@ impl MigrationTokens {
                 state
                     .migration(id)
                     .filter(|found| !found.phase.is_finished())
+                    .map(|found| (found.source, found.target))
+                    .or_else(|| standby(state, id).map(|found| (found.primary, found.node)))
             };
-            let is_expected =
-                running(id).is_some_and(|found| (found.source, found.target) == (self.me, from));
-            if !is_expected || token.len() > MAX_TOKEN_BYTES {
+            if running(id) != Some((self.me, from)) || token.len() > MAX_TOKEN_BYTES {
                 return Err(no_migration());
             }
             let mut received = self.received();
@@ -115,6 +119,36 @@ impl MigrationTokens {
     fn received(&self) -> MutexGuard<'_, BTreeMap<MigrationId, String>> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn token_in(command: &mut Command) -> Option<(MigrationId, &mut String)> {
+    match command {
+        Command::Migration(MigrationCommand::TargetReady { migration, token }) => {
+            Some((*migration, token))
+        }
+        Command::Guest(GuestCommand::Control { guest, control, .. }) => {
+            let GuestControl::Standby(command) = &mut **control else {
+                return None;
+            };
+            let StandbyCommand {
+                epoch,
+                change: StandbyChange::Ready(token),
+                ..
+            } = &mut **command
+            else {
+                return None;
+            };
+            Some((Standby::session(*guest, *epoch), token))
+        }
+        _ => None,
+    }
+}
+
+fn standby(state: &State, session: MigrationId) -> Option<&Standby> {
+    state.guests().find_map(|guest| {
+        let current = guest.controls.standby.current.as_deref();
+        current.filter(|standby| Standby::session(guest.id, standby.epoch) == session)
+    })
 }
 
 /// This node's state may be older than the migration.

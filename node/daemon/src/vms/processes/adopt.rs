@@ -5,6 +5,7 @@ use std::time::Duration;
 use godwit_control_plane::agent::End;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::Origin;
 
@@ -51,8 +52,8 @@ impl GuestSupervisor {
         let is_unused = client.standing().is_ok_and(|status| {
             let is_target = status
                 .mandate
-                .is_some_and(|mandate| matches!(mandate.origin, Origin::Moved(_)));
-            !status.ran && !is_target && status.departure.is_none()
+                .is_some_and(|mandate| matches!(mandate.origin, Origin::Moved(id) if id != Standby::session(mandate.guest, mandate.epoch)));
+            !status.ran && !is_target && status.departure.is_none() && status.standby.is_none()
         });
         if !is_unused || !matches!(client.stats(), Err(ClientError::Refused(_))) {
             return Ok(client);

@@ -358,9 +358,10 @@ fn incident(name: &str, panics: u64, watchdog_resets: u64) -> String {
 }
 
 fn size_balloons(jobs: &mut Jobs, subjects: &[Subject]) {
-    // During a migration, nothing returns to the host.
+    // During a migration or with a standby, nothing returns to the host.
     let has_balloon = |subject: &&Subject| {
         subject.guest.role == Role::Owner
+            && subject.guest.controls.standby.is_none()
             && (subject.guest.machine.hardware.min_memory_bytes > 0
                 || subject.counters.balloon_requested > 0)
     };

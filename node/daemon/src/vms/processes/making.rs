@@ -12,7 +12,9 @@ use godwit_control_plane::agent::{Doing, Launch};
 use godwit_control_plane::ownership::Origin;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
-use godwit_proto::process::{self, AwaitRequest, Control, DiskTerms, Mandate, Overrides};
+use godwit_proto::process::{
+    self, AwaitRequest, Control, DiskTerms, Mandate, Overrides, StandbyRequest,
+};
 use godwit_storage::LocalCopy;
 
 use super::control_group::Limits;
@@ -64,7 +66,9 @@ impl GuestSupervisor {
         let lease = lease.transpose()?;
         let incoming = awaited.map(|(incoming, _)| incoming);
         let source_dir = incoming.and_then(|incoming| incoming.source_dir.as_deref());
-        let copy = match incoming.filter(|_| !has_replicas && source_dir.is_none()) {
+        let copy = match incoming
+            .filter(|incoming| !has_replicas && source_dir.is_none() && incoming.standby.is_none())
+        {
             Some(incoming) => LocalCopy::Incoming(incoming.migration),
             None => LocalCopy::Current,
         };
@@ -120,6 +124,18 @@ impl GuestSupervisor {
                 None => client.create(&spec),
             }
             .map_err(refused)?,
+            Some((
+                Incoming {
+                    standby: Some(standby),
+                    ..
+                },
+                address,
+            )) => {
+                let request = await_request(&spec, address, PATIENCE);
+                client
+                    .standby(StandbyRequest::Await((**standby).clone(), request))
+                    .map_err(refused)?;
+            }
             Some((incoming, address)) => {
                 let (_, token) = await_guest(&mut client, &spec, address, PATIENCE)?;
                 let (migration, token) = (incoming.migration, Some(token));
@@ -176,7 +192,13 @@ pub(super) fn await_guest(
     address: IpAddr,
     patience: Duration,
 ) -> Result<(String, String), CodedError> {
-    let request = AwaitRequest {
+    client
+        .await_guest(await_request(spec, address, patience))
+        .map_err(|error| error.coded())
+}
+
+fn await_request(spec: &GuestSpec, address: IpAddr, patience: Duration) -> AwaitRequest {
+    AwaitRequest {
         listen: std::net::SocketAddr::from((address, 0)).to_string(),
         patience_ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX),
         overrides: Overrides {
@@ -185,6 +207,5 @@ pub(super) fn await_guest(
             ..Overrides::default()
         },
         overcommit: true,
-    };
-    client.await_guest(request).map_err(|error| error.coded())
+    }
 }

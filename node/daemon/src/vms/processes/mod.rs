@@ -26,6 +26,7 @@ mod serial_log;
 mod spec;
 mod stage;
 pub(crate) mod stall;
+mod standby;
 mod supervisor;
 pub(crate) mod usage;
 mod workers;
@@ -262,6 +263,7 @@ impl Guests {
             moves,
             source_dir: self.source_dir(launch.guest, source)?,
             is_paused: self.controls.is_paused(launch.guest),
+            standby: None,
         };
         let mode = StartMode::Receive(launch, incoming, self.address, volumes);
         self.begin(key, found, mode)
@@ -584,6 +586,7 @@ fn found(guest: GuestId, epoch: Epoch, leased: bool, doing: Doing) -> Found {
         is_unread: false,
         sending: None,
         receipt: None,
+        standby: None,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SendError, Sender};
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use super::supervisor::Order;
 
 /// Keeps a process that sends unrequested data from making its supervisor spin.
-const MIN_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) struct OrderSender {
     queue: Sender<Order>,
@@ -21,6 +22,7 @@ pub(super) struct OrderSender {
 
 pub(super) struct Orders {
     pub(super) queue: Receiver<Order>,
+    is_woken: Arc<AtomicBool>,
     doorbell: Arc<OwnedFd>,
 }
 
@@ -31,7 +33,14 @@ pub(super) fn channel() -> io::Result<(OrderSender, Orders)> {
         queue: sender,
         doorbell: doorbell.clone(),
     };
-    Ok((sender, Orders { queue, doorbell }))
+    Ok((
+        sender,
+        Orders {
+            queue,
+            is_woken: Arc::default(),
+            doorbell,
+        },
+    ))
 }
 
 impl OrderSender {
@@ -44,6 +53,15 @@ impl OrderSender {
 }
 
 impl Orders {
+    /// Returns a function that ends the current or the next wait. Unlike a sender, it does not keep the queue open.
+    pub(super) fn waker(&self) -> impl Fn() + Send + use<> {
+        let (is_woken, doorbell) = (self.is_woken.clone(), self.doorbell.clone());
+        move || {
+            is_woken.store(true, Ordering::SeqCst);
+            let _ = rustix::io::write(&doorbell, &1u64.to_ne_bytes());
+        }
+    }
+
     /// Waits for the next order. Times out early if `process` becomes readable, as its connection does when the VM exits.
     pub(super) fn next(
         &self,
@@ -54,6 +72,9 @@ impl Orders {
         let _ = rustix::io::read(&self.doorbell, &mut [0; 8]);
         if let Ok(order) = self.queue.try_recv() {
             return Ok(order);
+        }
+        if self.is_woken.swap(false, Ordering::SeqCst) {
+            return Err(RecvTimeoutError::Timeout);
         }
         let watched = [
             Watched::readable(&self.doorbell),

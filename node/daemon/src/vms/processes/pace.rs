@@ -41,7 +41,8 @@ impl Pace {
             matches!(
                 sending,
                 Some(Stage::Copying | Stage::WantsWindow | Stage::MaySwitch)
-            ) || matches!(known.found.doing, Doing::Receiving { .. } | Doing::Starting);
+            ) || matches!(known.found.doing, Doing::Receiving { .. } | Doing::Starting)
+                && known.found.standby.is_none();
         let usage = known.usage.unwrap_or_default();
         let written = usage.total_traffic.written;
         if std::mem::replace(&mut self.written_bytes, written) != written

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::agent::{Doing, End, Found, Launch, Sending, Stage};
 use godwit_migration::transport::Token;
 use godwit_proto::api::GuestMemory;
-use godwit_proto::cluster::{DiskOwner, Forced};
+use godwit_proto::cluster::{DiskOwner, Forced, Standby};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId, PAGE_BYTES};
 use godwit_proto::process::{
@@ -30,6 +30,7 @@ use super::pace::Pace;
 use super::readings::Readings;
 use super::stage::stage;
 use super::stall::StallWatch;
+use super::standby::StandbyWatch;
 use super::usage::{Meter, Traffic, TrafficMeter, Usage, processor_time};
 use super::{end, revived};
 use crate::network::nat_activation::NatActivation;
@@ -60,6 +61,10 @@ pub(super) enum Order {
     Refresh,
     AllowSwitch,
     CancelSend,
+    Standby {
+        request: Box<process::StandbyRequest>,
+        is_paused: bool,
+    },
     /// Ask the guest to power off, and force it off after this grace period, which counts from the first such order.
     Stop(Duration),
     /// End the guest at once.
@@ -88,6 +93,8 @@ pub(super) struct Incoming {
     pub(super) source_dir: Option<PathBuf>,
     /// Whether its user has paused the VM, which must then not run here either.
     pub(super) is_paused: bool,
+    /// Set if the VM arrives only by a takeover.
+    pub(super) standby: Option<Box<Standby>>,
 }
 
 /// The state of a process, which the supervisor shares with the rest of the daemon.
@@ -101,6 +108,7 @@ pub(super) struct Known {
     pub(super) usage: Option<Usage>,
     /// Whether the VM waits for disk space or for memory.
     pub(super) stall: StallWatch,
+    pub(super) standby: StandbyWatch,
     /// Those of its balloon and its watchdog.
     pub(super) counters: Counters,
     /// Computes the CPU load.
@@ -142,6 +150,7 @@ impl Shared {
                 pid: None,
                 usage: None,
                 stall: StallWatch::default(),
+                standby: StandbyWatch::default(),
                 counters: Counters::default(),
                 meter: Meter::default(),
                 traffic_meter: TrafficMeter::default(),
@@ -511,6 +520,9 @@ impl GuestSupervisor {
             }
             Order::AllowSwitch => client.open_window(),
             Order::CancelSend => client.cancel_migration(),
+            Order::Standby { request, is_paused } => {
+                self.request_standby(client, *request, is_paused)
+            }
             Order::Refresh | Order::Stop(_) | Order::End | Order::Destroy => Ok(()),
         }
     }
@@ -557,6 +569,7 @@ impl GuestSupervisor {
         {
             self.keep_memory(*migration, parting);
         }
+        self.watch_standby(status.standby.as_ref());
         let requested = Instant::now();
         let stats = match client.stats() {
             Ok(stats) => Some(stats),
@@ -611,6 +624,7 @@ known.usage = stats.map(|stats| Usage {
             });
             let found = &mut known.found;
             found.is_unread = false;
+            found.standby = status.standby.or_else(|| known.standby.rejection.clone());
             if let Some(mandate) = &status.mandate {
                 found.epoch = mandate.epoch;
                 found.leased = mandate.leased;
@@ -620,7 +634,9 @@ known.usage = stats.map(|stats| Usage {
                 Some(process::Origin::Moved(migration)) if !status.ran => Some(migration),
                 _ => None,
             };
+            let is_standby = comes_by == Some(Standby::session(found.guest, found.epoch));
             found.doing = match (status.state, comes_by, runs) {
+                (MandateState::Waiting, ..) if is_standby => Doing::Starting,
                 (MandateState::Waiting, Some(migration), _) => match &found.doing {
                     Doing::Receiving { .. } => found.doing.clone(),
                     // The daemon was restarted and has lost the token, so the guest cannot arrive.
