@@ -30,6 +30,7 @@ mod hot_plug;
 mod incoming_memory;
 mod io_limits;
 mod optional;
+mod pause;
 mod power_on;
 mod resize;
 mod restore;
