@@ -424,6 +424,9 @@ pub struct VmDefinition {
     /// Whether it had a change of hardware that was not in effect yet.
     #[serde(default)]
     pub had_pending_change: bool,
+    /// Whether it should have a standby. This is not set in `guest`, where earlier versions would reject it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
     /// Its CPU features, if it had the `cluster` CPU model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<super::CpuBaseline>,

@@ -71,6 +71,9 @@ pub struct CreateGuest {
     /// The high availability (HA) policy: what happens when the VM's node is lost.
     #[serde(default)]
     pub failover: Failover,
+    /// Whether the VM has a standby, which continues it without a restart. Requires `failover` and feature level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub standby: bool,
     /// The number of replicas for each of the VM's local volumes, 1 to 3. By default they keep their number, which failover
     /// raises to at least 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -107,6 +110,7 @@ impl CreateGuest {
             hardware: Hardware::default(),
             node_selector: LabelMap::new(),
             failover: Failover::default(),
+            standby: false,
             replicas: None,
             tuning: Tuning::default(),
             start: true,
@@ -311,6 +315,9 @@ pub struct SetPolicy {
     /// The high availability (HA) policy: what happens when the VM's node is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
+    /// Whether the VM has a standby. Requires failover and feature level 4. Turning failover off also turns this off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<bool>,
     /// The VM revision that the client last read. The request is rejected if the VM has changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -386,6 +393,9 @@ pub struct Guest {
     pub protection: Option<super::Protection>,
     /// The high availability (HA) policy: what happens when the VM's node is lost.
     pub failover: Failover,
+    /// Present if the VM should have a standby. Requires the request header `Godwit-Feature-Level: 4`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<super::GuestStandby>,
     /// Number of vCPUs.
     pub vcpus: u32,
     /// Memory size, in bytes.

@@ -62,6 +62,7 @@ mod rule;
 mod schema;
 mod security_group;
 mod stall;
+mod standby;
 mod time;
 mod tuning;
 mod usage;
@@ -121,6 +122,7 @@ pub use roll::{ReportRoll, Roll, RollGuest, RollNode, RollReport, StartRoll};
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use security_group::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
 pub use stall::{Stall, StallReason};
+pub use standby::{GuestStandby, StandbyCondition, StandbyUsage};
 pub use time::Time;
 pub use tuning::Tuning;
 pub use usage::{

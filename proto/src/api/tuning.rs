@@ -46,6 +46,7 @@ impl Tuning {
         GuestTuning {
             pinned: self.pinned.unwrap_or(current.pinned),
             start_priority: self.start_priority.or(current.start_priority),
+            wants_standby: current.wants_standby,
             limits: ResourceLimits {
                 cpu_weight: self.cpu_weight.unwrap_or(limits.cpu_weight),
                 cpu_permille: self.cpu_limit_permille.unwrap_or(limits.cpu_permille),

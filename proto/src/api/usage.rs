@@ -59,6 +59,9 @@ pub struct GuestUsage {
     /// What the guest says about its memory. Absent without a balloon driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_memory: Option<super::GuestMemory>,
+    /// What the VM's standby costs. Absent while it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<super::StandbyUsage>,
 }
 
 /// The load of a node and of its guests, as one node tells it to another.
