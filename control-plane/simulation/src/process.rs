@@ -122,6 +122,7 @@ impl World {
                     stage: sending.stage.clone(),
                 }),
                 receipt: None,
+                standby: None,
             }
         });
         found.collect()
@@ -207,6 +208,7 @@ impl World {
             Action::AllowSwitch { migration, guest } => self.switch(host, guest, migration),
             Action::CancelSend { migration, guest } => self.cancel(host, guest, migration),
             Action::Record(_) | Action::Propose(_) => {}
+            Action::PrepareStandby(..) | Action::Standby { .. } => unreachable!("no standby"),
         }
     }
 

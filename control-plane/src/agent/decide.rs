@@ -45,6 +45,7 @@ impl Agent {
         let Some(desired) = self.desired.take() else {
             return Vec::new();
         };
+        self.grace.expire(now, &desired.guests);
         let pledges = self.ledger.clone();
         let is_new = now < *self.first_decision.get_or_insert(now) + ADOPTION_TIME;
         let mut look = Look {
@@ -102,7 +103,10 @@ impl Agent {
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
         let served = self.served.values().copied();
-        served.chain(self.proposals.deadline()).min()
+        served
+            .chain(self.proposals.deadline())
+            .chain(self.grace.deadline())
+            .min()
     }
 }
 
@@ -130,21 +134,22 @@ impl Look<'_> {
             let revivable = desired.revives == Some(process.epoch)
                 && own.is_none()
                 && !matches!(process.doing, Doing::Ended(_))
-                && !matches!(desired.role, Role::Target(_));
+                && !matches!(desired.role, Role::Target(_) | Role::Standby);
             in_the_way |= revivable || !process.is_serving();
             match revivable {
                 true => self.revive(desired, process),
                 false => self.unwanted(process),
             }
         }
-        if self.defers_for_shutdown(desired, own) {
+        if self.defers_for_standby(desired, own) || self.defers_for_shutdown(desired, own) {
             return;
         }
         match (&desired.role, own) {
             (Role::Owner, Some(process)) => self.owned(desired, process),
             (Role::Source(moving), Some(process)) => self.source(desired, moving, process),
             (Role::Target(moving), Some(process)) => self.target(desired, moving, process),
-            _ if in_the_way => {}
+            (_, None) if in_the_way => {}
+            (Role::Standby, _) => self.standby(desired, own),
             (Role::Owner, None) => self.missing(desired),
             (Role::Source(moving), None) => self.source_missing(desired, moving),
             (Role::Target(moving), None) => self.target_missing(desired, moving),

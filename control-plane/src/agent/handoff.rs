@@ -145,6 +145,7 @@ impl Process {
             is_unread: false,
             sending,
             receipt: None,
+            standby: None,
         }
     }
 }
@@ -419,6 +420,7 @@ impl World {
                 before.then(|| Stage::Kept(error()))
             }),
             Action::Record(_) | Action::Propose(_) => {}
+            Action::PrepareStandby(..) | Action::Standby { .. } => unreachable!("no standby"),
         }
         self.look();
     }

@@ -40,6 +40,7 @@ impl Look<'_> {
                 }
                 is_closed
             }
+            (Role::Standby, _) => false,
             (Role::Owner, _) if desired.intent == RunIntent::Stopped => false,
             // It starts when the host is back, or fails over.
             (Role::Owner, None) => !self.was_begun(desired),

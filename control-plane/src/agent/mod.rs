@@ -26,6 +26,7 @@ pub mod hardware;
 mod host_shutdown;
 mod moves;
 mod proposals;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -33,12 +34,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    DesiredState, Heartbeat, HeartbeatAnswer, LeaseAnswer, Ledger, Pledge, Role, Window,
+    DesiredState, Heartbeat, HeartbeatAnswer, LeaseAnswer, Ledger, Pledge, Role, Standby, Window,
 };
 use godwit_proto::id::{Epoch, GuestId, Incarnation, MigrationId, NodeId, Revision};
 
 use crate::lease::{ClockBound, Grant, NodeLease};
 use proposals::Proposals;
+use standby::GracePeriods;
 
 pub use action::{Action, Launch};
 pub use facts::{Doing, End, Found, Sending, Stage};
@@ -57,13 +59,14 @@ pub struct Agent {
     due: BTreeSet<(GuestId, Epoch)>,
     /// Migrations whose target knows that the window is open.
     informed: BTreeSet<MigrationId>,
-    /// Incoming migrations whose process this agent has requested, not an earlier one.
+    /// Incoming migrations and standbys whose process this agent has requested, not an earlier one.
     prepared: BTreeSet<MigrationId>,
     /// Migrations that no process here serves memory for, and when to report that.
     served: BTreeMap<MigrationId, Duration>,
     /// When the first desired state was acted on.
     first_decision: Option<Duration>,
     proposals: Proposals,
+    grace: GracePeriods,
     /// Whether the host is shutting down its guests.
     shutting_down: bool,
 }
@@ -118,6 +121,7 @@ impl Agent {
             served: BTreeMap::new(),
             first_decision: None,
             proposals: Proposals::default(),
+            grace: GracePeriods::default(),
             shutting_down: false,
         }
     }
@@ -187,6 +191,7 @@ impl Agent {
         self.seen = desired.revision;
         let moves = desired.guests.iter().filter_map(|guest| match &guest.role {
             Role::Owner => None,
+            Role::Standby => Some(Standby::session(guest.id, guest.epoch)),
             Role::Source(moving) | Role::Target(moving) => Some(moving.migration),
         });
         let moves: BTreeSet<MigrationId> = moves.collect();
@@ -209,6 +214,12 @@ impl Agent {
         let owned = guests.filter(|guest| match &guest.role {
             Role::Owner | Role::Source(_) => true,
             Role::Target(moving) => moving.window == Window::Open,
+            // Like a target, it also needs the handover, and then does not have to wait for a proof.
+            Role::Standby => guest
+                .controls
+                .standby
+                .as_ref()
+                .is_some_and(|it| it.is_armed),
         });
         owned.filter_map(move |guest| {
             Some(Proof {

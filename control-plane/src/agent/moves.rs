@@ -89,7 +89,9 @@ impl Look<'_> {
     }
 
     fn begin_send(&mut self, desired: &DesiredGuest, moving: &Move, process: &Found) {
-        let is_free = process.sending.as_ref().is_none_or(Sending::is_over);
+        // The dirty log has one consumer, so a standby is released first.
+        let is_free =
+            process.standby.is_none() && process.sending.as_ref().is_none_or(Sending::is_over);
         let lives = matches!(process.doing, Doing::Running | Doing::Paused);
         if let Some(token) = &moving.token
             && is_free
@@ -263,7 +265,7 @@ impl Look<'_> {
 
 impl Sending {
     /// Whether this migration has ended for the source process.
-    fn is_over(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         matches!(self.stage, Stage::Kept(_) | Stage::Relinquished { .. })
     }
 }

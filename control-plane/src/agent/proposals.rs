@@ -1,8 +1,11 @@
 //! Recent proposals of this node, to avoid repeating them all the time.
 
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
-use godwit_proto::cluster::{Command, GuestCommand, MigrationCommand, ObservedState};
+use godwit_proto::cluster::{
+    Command, GuestCommand, GuestControl, MigrationCommand, ObservedState, StandbyChange,
+};
 use godwit_proto::id::{Epoch, Generation, GuestId, MigrationId};
 
 /// How long a proposal may take before it is repeated, because it may have been lost.
@@ -17,34 +20,41 @@ enum Subject {
     Complete(MigrationId),
     Abort(MigrationId),
     MemoryArrived(MigrationId),
+    Standby(GuestId, Epoch, Discriminant<StandbyChange>),
     Other,
 }
 
 /// Proposals in flight. Bounded, because each guest of the node has only a few.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Proposals {
+    /// Each with the time at which it may be repeated.
     made: Vec<(Subject, Duration)>,
 }
 
 impl Proposals {
     /// Forgets the proposals that may be repeated, so that the deadline does not stay in the past.
     pub(super) fn expire(&mut self, now: Duration) {
-        self.made.retain(|(_, at)| now < *at + RETRY);
+        self.made.retain(|(_, at)| now < *at);
     }
 
     /// Whether to propose `command` now.
     pub(super) fn begin(&mut self, command: &Command, now: Duration) -> bool {
+        self.begin_until(command, now + RETRY)
+    }
+
+    /// The same for a proposal that may be repeated at `retry_at`.
+    pub(super) fn begin_until(&mut self, command: &Command, retry_at: Duration) -> bool {
         let subject = subject(command);
         let is_new = self.made.iter().all(|(made, _)| *made != subject);
         if is_new {
-            self.made.push((subject, now));
+            self.made.push((subject, retry_at));
         }
         is_new
     }
 
     /// When the first proposal may be repeated.
     pub(super) fn deadline(&self) -> Option<Duration> {
-        self.made.iter().map(|(_, at)| *at + RETRY).min()
+        self.made.iter().map(|(_, at)| *at).min()
     }
 }
 
@@ -56,6 +66,12 @@ fn subject(command: &Command) -> Subject {
             report.state.clone(),
             report.generation,
         ),
+        Command::Guest(GuestCommand::Control { guest, control, .. }) => match &**control {
+            GuestControl::Standby(it) => {
+                Subject::Standby(*guest, it.epoch, discriminant(&it.change))
+            }
+            _ => Subject::Other,
+        },
         Command::Migration(command) => match command {
             MigrationCommand::TargetReady { migration, .. } => Subject::TargetReady(*migration),
             MigrationCommand::OpenWindow { migration } => Subject::OpenWindow(*migration),

@@ -97,6 +97,7 @@ fn found(epoch: u64, doing: Doing) -> Found {
         is_unread: false,
         sending: None,
         receipt: None,
+        standby: None,
     }
 }
 

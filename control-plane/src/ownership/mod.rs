@@ -26,5 +26,6 @@
 #[cfg(test)]
 mod model;
 mod runner;
+pub mod standby;
 
 pub use runner::{Origin, RunCommand, RunEvent, Runner};
