@@ -3,6 +3,8 @@
 //! Every change of a volume's replicas ends in [`State::put_replication`], which derives the writer and removes the replicas
 //! that are no longer needed. So the commands about VMs and migrations need no rules about replicas.
 
+mod takeover;
+
 use godwit_proto::cluster::{
     EventKind, FailoverPolicy, Guest, Migration, MigrationPhase, ObjectRef, Owner, ReplicaId,
     Replication, SyncState, Volume, VolumeReplica, VolumeWriter, Window,
@@ -196,6 +198,10 @@ impl State {
             super::replica_removal::inherit_disputes(&mut replication);
             self.remove_unneeded(&volume, &mut replication, target);
         }
+        let (term, is_open) = (replication.writer.term, replication.is_primary_confirmed());
+        replication
+            .rewind
+            .take_if(|rewind| is_open || rewind.term != term);
         // A scrub ends with the last replica that it could compare, unless it began without one.
         let was_single = volume
             .replication

@@ -289,6 +289,7 @@ fn disk_definition(state: &State, disk: &VolumeAttachment) -> DiskDefinition {
         origin: _,
         generation: _,
         unconfirmed: _,
+        rewind: _,
     }) = replication.as_deref()
     {
         found.replicas = *wanted;

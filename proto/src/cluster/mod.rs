@@ -156,8 +156,8 @@ pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, Rebala
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
     CertificateDigest, DesiredVolume, DigestCheck, ReplicaChange, ReplicaCommand, ReplicaId,
-    ReplicaProblem, ReplicaServer, Replication, Scrub, SyncState, VolumeDamage, VolumeOrigin,
-    VolumeReplica, VolumeWriter, WriterReport,
+    ReplicaProblem, ReplicaServer, Replication, Rewind, Scrub, SyncState, VolumeDamage,
+    VolumeOrigin, VolumeReplica, VolumeWriter, WriterReport,
 };
 pub use resource::*;
 pub use response::{Applied, Response};

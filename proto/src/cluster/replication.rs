@@ -58,6 +58,19 @@ pub struct Replication {
     #[rkyv(with = Required<{ field::name("repl.damage") }, 4>)]
     #[serde(skip)]
     pub damage: Option<VolumeDamage>,
+    /// The takeover of a standby, until the writer has opened the primary.
+    #[rkyv(with = Required<{ field::name("repl.rewind") }, 4>)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewind: Option<Rewind>,
+}
+
+/// Tells the primary's server to give its undo log to a standby that takes over (REP-31).
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rewind {
+    /// The standby's term.
+    pub term: u64,
+    /// The checkpoint from which it resumes.
+    pub checkpoint: u64,
 }
 
 /// One copy of a volume.
@@ -405,6 +418,7 @@ impl Replication {
             generation: DataGeneration::default(),
             unconfirmed: Vec::new(),
             damage: None,
+            rewind: None,
         }
     }
 
