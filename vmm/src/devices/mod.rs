@@ -4,6 +4,7 @@ pub(crate) mod ahci;
 pub(crate) mod chipset;
 pub(crate) mod firmware;
 pub(crate) mod hot_plug;
+pub(crate) mod output;
 pub(crate) mod pci;
 pub(crate) mod power;
 pub(crate) mod scsi;

@@ -9,7 +9,7 @@ use godwit_proto::device::{Device, DeviceKind, DiskBus};
 use super::error::GuestError;
 use super::hardware::Claiming;
 use super::io_limits::Limiters;
-use super::{DiskMirror, TapQueues};
+use super::{DiskMirror, OutputGate, TapQueues};
 use crate::bus::Bus;
 use crate::config::GuestConfig;
 use crate::devices::ahci::AhciCdrom;
@@ -78,6 +78,7 @@ pub(super) struct Builder<'a> {
     pub(super) ram: &'a Arc<GuestRam>,
     pub(super) interrupts: &'a Interrupts,
     pub(super) fence: &'a Arc<Fence>,
+    pub(super) output: &'a Arc<OutputGate>,
     pub(super) files: &'a OpenedFiles,
     pub(super) limiters: &'a Limiters,
     pub(super) claiming: Claiming,
@@ -149,7 +150,10 @@ impl Builder<'_> {
             DeviceKind::Nic => Box::new(self.nic(&listed.id, handles)?),
             DeviceKind::Rng => Box::new(Rng::open().map_err(failed("entropy device"))?),
             DeviceKind::Console => match self.console.take() {
-                Some(console) => Box::new(console),
+                Some(console) => {
+                    console.gate_by(self.output);
+                    Box::new(console)
+                }
                 None => return Ok(None),
             },
             DeviceKind::GuestAgent => {
@@ -226,6 +230,7 @@ impl Builder<'_> {
             Taps::Made(taps) => Net::plugged(&net, take(taps, id))?,
             Taps::Inherited(taps) => Net::adopt(&net, take(taps, id))?,
         };
+        nic.handle().gate_by(self.output);
         nic.limit_by(&self.limiters.receive, &self.limiters.transmit);
         // The emulator must see writes to code. It has no irqfds, so its NICs never switch.
         let vhost = VhostFiles::open(&net, self.files)

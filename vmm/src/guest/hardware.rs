@@ -6,6 +6,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use godwit_proto::state::vcpu::VcpuState;
 
@@ -15,7 +16,7 @@ use super::event::{Signal, Signals};
 use super::io_limits::Limiters;
 use super::optional::OptionalDevices;
 use super::power_on::PowerOn;
-use super::{Attachments, InheritedResources, Screen};
+use super::{Attachments, InheritedResources, OutputGate, Screen};
 use crate::boot::{self, BootRegisters, KernelSource};
 use crate::bus::Bus;
 use crate::config::{GuestConfig, KernelConfig};
@@ -62,6 +63,7 @@ pub(super) struct Hardware {
     pub(super) shared: Arc<VcpuShared>,
     pub(super) pci: Arc<PciRoot>,
     pub(super) serial: Arc<Serial>,
+    pub(super) output: Arc<OutputGate>,
     pub(super) power: Arc<AcpiPower>,
     /// Only with firmware or Hyper-V enlightenments.
     pub(super) firmware: Option<Arc<FirmwarePorts>>,
@@ -158,16 +160,18 @@ impl Hardware {
                 Some(Arc::new(ports))
             }
         };
-        let serial =
-            Serial::new(interrupts.line(SERIAL_IRQ)?, attachments.serial).map_err(|source| {
-                GuestError::Device {
-                    device: "serial port",
-                    source,
-                }
-            })?;
+        let fence = Arc::<Fence>::default();
+        let output = OutputGate::new(fence.clone(), ram.untracked_writers().clone());
+        let serial = Serial::new(
+            interrupts.line(SERIAL_IRQ)?,
+            output.wrap(attachments.serial),
+        )
+        .map_err(|source| GuestError::Device {
+            device: "serial port",
+            source,
+        })?;
         serial.register(&mut pio)?;
         let pci = PciRoot::with_topology(platform, Topology::of(&config.devices));
-        let fence = Arc::<Fence>::default();
         let report = signals.clone();
         fence.kick_with(move || report.send(Signal::Stalled));
         let limiters = Limiters::default();
@@ -176,6 +180,7 @@ impl Hardware {
             ram: &ram,
             interrupts: &interrupts,
             fence: &fence,
+            output: &output,
             files: &attachments.files,
             limiters: &limiters,
             claiming,
@@ -278,6 +283,7 @@ impl Hardware {
             shared,
             pci,
             serial,
+            output,
             power,
             firmware,
             flash,
@@ -459,13 +465,13 @@ impl Hardware {
         })
     }
 
-    /// Makes every network card announce its new location to its network.
-    pub(super) fn announce(&self) -> Result<(), GuestError> {
+    /// Makes every network card announce its new location to its network, for `extra` longer than usual.
+    pub(super) fn announce_for(&self, extra: Duration) -> Result<(), GuestError> {
         let cards = self.cards();
         if cards.is_empty() {
             return Ok(());
         }
-        let announcer = Announcer::start(cards).map_err(|source| GuestError::Device {
+        let announcer = Announcer::start(cards, extra).map_err(|source| GuestError::Device {
             device: "NIC announcement thread",
             source,
         })?;
@@ -479,7 +485,13 @@ impl Hardware {
     /// The screen, the keyboard and the pointer; only a Q35 has them.
     pub(super) fn screen(&self) -> Option<Screen> {
         let (ports, tablet) = (self.firmware.clone()?, self.handles().tablet.clone()?);
-        Some(Screen::new(&self.ram, ports, tablet, self.vga.clone()))
+        Some(Screen::new(
+            &self.ram,
+            ports,
+            tablet,
+            self.vga.clone(),
+            self.output.clone(),
+        ))
     }
 
     pub(super) fn agent(&self) -> Option<&AgentChannel> {

@@ -99,6 +99,7 @@ impl Guest {
             ram: &machine.ram,
             interrupts: &machine.interrupts,
             fence: &machine.shared.outside.fence,
+            output: &machine.output,
             files: &machine.files,
             limiters: &machine.limiters,
             claiming: Claiming::Now,

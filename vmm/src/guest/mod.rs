@@ -30,6 +30,7 @@ mod hot_plug;
 mod incoming_memory;
 mod io_limits;
 mod optional;
+mod output;
 mod pause;
 mod power_on;
 mod resize;
@@ -69,6 +70,7 @@ use crate::opened::OpenedFiles;
 use crate::processor::ProcessorChoice;
 use crate::vcpu::Throttle;
 
+pub use crate::devices::output::OutputGate;
 pub use crate::devices::virtio::block::{DiskContent, DiskHistory, DiskMirror, PointInTime};
 pub use crate::devices::virtio::console::AgentChannel;
 pub use crate::devices::virtio::input::Pointer;
@@ -563,7 +565,7 @@ impl Guest {
     /// # Errors
     /// [`GuestError::Device`] when only the first announcement is made.
     pub fn announce(&self) -> Result<(), GuestError> {
-        self.machine.announce()
+        self.machine.announce_for(Duration::ZERO)
     }
 
     /// Watches for the first frame that the guest sends on any network card after its last resume.

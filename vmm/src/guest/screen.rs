@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 
 use vm_memory::{Bytes, GuestAddress};
 
+use super::OutputGate;
 use super::error::GuestError;
 use crate::bus::Bus;
 use crate::devices::firmware::{FirmwarePorts, PIXEL_BYTES};
@@ -31,6 +32,7 @@ pub struct Screen {
     ports: Arc<FirmwarePorts>,
     tablet: TabletHandle,
     vga: Weak<Vga>,
+    output: Arc<OutputGate>,
 }
 
 impl Screen {
@@ -39,12 +41,14 @@ impl Screen {
         ports: Arc<FirmwarePorts>,
         tablet: TabletHandle,
         vga: Weak<Vga>,
+        output: Arc<OutputGate>,
     ) -> Self {
         Self {
             ram: Arc::downgrade(ram),
             ports,
             tablet,
             vga,
+            output,
         }
     }
 
@@ -75,6 +79,11 @@ impl Screen {
             }
         }
         Shown::Picture(picture.width, picture.height)
+    }
+
+    /// The gate for which a copied picture must wait.
+    pub fn output(&self) -> &OutputGate {
+        &self.output
     }
 
     /// Calls `send` unless the VM is paused, and returns whether it did. A migration would leave later input behind.

@@ -18,6 +18,8 @@ use crate::guest_process::thaw::{self, Thaw};
 
 /// How long the replicas may take to confirm the writes before a capture.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a capture or a reply of the guest agent waits for the standby. The end of the VM may wait as long.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What captures need besides the VM.
 #[derive(Default)]
@@ -30,6 +32,18 @@ pub(super) struct Captures {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Waits until no takeover can undo what was read from the VM.
+fn wait_released(guest: &Guest) -> Result<(), CodedError> {
+    if guest.output().wait_released(RELEASE_TIMEOUT) {
+        return Ok(());
+    }
+    Err(CodedError::new(
+        ErrorCode::Busy,
+        "the VM's standby has not acknowledged a checkpoint in time",
+    )
+    .with_fix("check the standby with `godwit vm show`, and try again"))
 }
 
 impl Thaw for GuestSlot {
@@ -98,6 +112,7 @@ impl GuestSlot {
                 inode: stamp.map(|(inode, _)| inode),
             });
         }
+        wait_released(&guest)?;
         let captured = Captured {
             number: capture.disks.first().map_or(0, PointInTime::number),
             disks,
@@ -188,7 +203,8 @@ impl GuestSlot {
                 Err(_) => std::thread::sleep(Duration::from_millis(20)),
             }
         };
-        Ok(Agent::describe(guest.agent()))
+        let described = Agent::describe(guest.agent());
+        wait_released(&guest).map(|()| described)
     }
 
     /// Sets the file in which the VM's writes are recorded once it can write no more.

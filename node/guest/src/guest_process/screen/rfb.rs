@@ -19,6 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const FRAME: Duration = Duration::from_millis(40);
 /// How often a viewer that asks for nothing is told that the guest has ended.
 const IDLE: Duration = Duration::from_secs(1);
+/// How long a picture waits for the standby, before input is served and a new one is taken.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between input events that have waited. A burst would overflow the keyboard's buffer.
 const INPUT_INTERVAL: Duration = Duration::from_millis(5);
 /// The largest picture that another process may claim a viewer has.
@@ -44,6 +46,8 @@ const KEY_CODES: i32 = -258;
 pub(super) trait Display {
     /// As [`Screen::copy`].
     fn copy(&self, pixels: &mut Vec<u8>) -> Shown;
+    /// Waits until no takeover can undo the last copy. Returns false if that takes too long.
+    fn wait_released(&self) -> bool;
     /// As [`Screen::if_running`].
     fn if_running(&self, send: impl FnOnce()) -> bool;
     /// As [`Screen::send_key`].
@@ -53,6 +57,10 @@ pub(super) trait Display {
 }
 
 impl Display for Screen {
+    fn wait_released(&self) -> bool {
+        self.output().wait_released(RELEASE_TIMEOUT)
+    }
+
     fn if_running(&self, send: impl FnOnce()) -> bool {
         Self::if_running(self, send)
     }
@@ -338,6 +346,9 @@ impl<D: Display> Viewer<'_, D> {
             }
         };
         if size != self.size {
+            if !self.display.wait_released() {
+                return Ok(true);
+            }
             if !self.can(SIZE) {
                 return Err(broken("the screen resolution changed; reconnect"));
             }
@@ -354,7 +365,7 @@ impl<D: Display> Viewer<'_, D> {
             self.seen.clear();
         }
         let areas = changed(&self.seen, &self.now, size);
-        if areas.is_empty() {
+        if areas.is_empty() || !self.display.wait_released() {
             return Ok(true);
         }
         let mut update = vec![0, 0];

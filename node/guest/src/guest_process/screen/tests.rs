@@ -22,6 +22,8 @@ struct Guest(Arc<Mutex<State>>);
 struct State {
     shown: Shown,
     is_paused: bool,
+    /// What a takeover paints over the first pixel while a picture waits.
+    undo: Option<[u8; PIXEL]>,
     pixels: Vec<u8>,
     typed: Vec<u8>,
     pointed: Vec<Pointer>,
@@ -32,6 +34,7 @@ impl Guest {
         let guest = Self(Arc::new(Mutex::new(State {
             shown: Shown::Nothing,
             is_paused: false,
+            undo: None,
             pixels: Vec::new(),
             typed: Vec::new(),
             pointed: Vec::new(),
@@ -56,6 +59,11 @@ impl Guest {
 }
 
 impl Display for Guest {
+    fn wait_released(&self) -> bool {
+        let undo = self.0.lock().unwrap().undo.take();
+        undo.inspect(|colour| self.paint(0, *colour)).is_none()
+    }
+
     fn if_running(&self, send: impl FnOnce()) -> bool {
         let is_running = !self.0.lock().unwrap().is_paused;
         is_running.then(send).is_some()
@@ -159,6 +167,19 @@ fn a_viewer_gets_the_picture_and_then_only_what_changes() {
     );
     drop(viewer.stream);
     viewer.server.join().unwrap().unwrap();
+}
+
+#[test]
+fn a_picture_that_is_not_released_is_never_sent() {
+    let guest = Guest::with(1, 1);
+    guest.paint(0, [1, 1, 1, 0]);
+    guest.0.lock().unwrap().undo = Some([2, 2, 2, 0]);
+    let mut viewer = Viewer::connect(&guest);
+    viewer.size();
+    viewer.ask(false);
+    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
+    assert_eq!(viewer.rectangle(), ([0, 0, 1, 1], RAW));
+    assert_eq!(viewer.take(PIXEL), [2, 2, 2, 0]);
 }
 
 #[test]

@@ -8,7 +8,8 @@ use vmm_sys_util::eventfd::EventFd;
 use super::inbox::Inbox;
 use super::persist;
 use super::worker::ConsoleWorker;
-use crate::devices::terminal::{InputPort, Sink};
+use crate::devices::output::OutputGate;
+use crate::devices::terminal::{InputPort, NullSink, Sink};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
@@ -109,6 +110,12 @@ impl Console {
             worker: None,
         };
         Ok((console, ConsoleHandle(shared)))
+    }
+
+    /// Sends the output through `gate`.
+    pub(crate) fn gate_by(&self, gate: &Arc<OutputGate>) {
+        let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
+        *sink = gate.wrap(std::mem::replace(&mut *sink, Box::new(NullSink)));
     }
 }
 

@@ -31,6 +31,9 @@ const GAPS: [Duration; 4] = [
     Duration::from_millis(350),
 ];
 
+/// The gap between additional rounds.
+const LATE_GAP: Duration = Duration::from_millis(250);
+
 /// A RARP request of `mac` for itself (RFC 903), after an empty virtio header.
 pub(super) fn rarp_request(mac: [u8; 6]) -> [u8; HEADER_BYTES + FRAME_BYTES] {
     let mut packet = [0; HEADER_BYTES + FRAME_BYTES];
@@ -55,15 +58,16 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Announces `cards` once, and repeats it for less than a second on a thread of its own.
+    /// Announces `cards` once, and repeats it for less than a second plus `extra`, on a dedicated thread.
     ///
     /// # Errors
     /// When the thread cannot be started. The first round has been made.
-    pub(crate) fn start(cards: Vec<NetHandle>) -> io::Result<Self> {
+    pub(crate) fn start(cards: Vec<NetHandle>, extra: Duration) -> io::Result<Self> {
         cards.iter().for_each(NetHandle::announce);
         let (stop, stopped) = channel();
         let rounds = move || {
-            for gap in GAPS {
+            let late = (0..extra.as_millis() / LATE_GAP.as_millis()).map(|_| LATE_GAP);
+            for gap in GAPS.into_iter().chain(late) {
                 if stopped.recv_timeout(gap) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }

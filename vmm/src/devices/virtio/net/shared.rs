@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 
 use super::announce::rarp_request;
@@ -12,6 +12,7 @@ use super::counters::{NetCounters, add};
 use super::first_frame::FirstFrame;
 use super::tap::TapQueue;
 use super::vhost::Switch;
+use crate::devices::output::OutputGate;
 use crate::devices::virtio::VirtioInterrupt;
 
 /// The driver of an active card.
@@ -36,6 +37,7 @@ pub(super) struct Shared {
     /// Refers back to this while the NIC is active, so the NIC quiesces it when it is dropped.
     pub(super) switch: Arc<Switch>,
     driver: Mutex<Option<Driver>>,
+    gate: OnceLock<Arc<OutputGate>>,
     mac: Option<[u8; 6]>,
     /// The tap's queues, of which the first is always enabled. The references are weak, because
     /// handles may outlive the card but must not keep the tap open.
@@ -52,6 +54,14 @@ impl Shared {
             active_pairs: AtomicU16::new(1),
             ..Self::default()
         }
+    }
+
+    /// The VM's gate, while it holds output.
+    pub(super) fn holding_gate(&self) -> Option<&OutputGate> {
+        self.gate
+            .get()
+            .map(Arc::as_ref)
+            .filter(|gate| gate.is_holding())
     }
 
     pub(super) fn status(&self) -> u16 {
@@ -103,7 +113,11 @@ impl Shared {
         if self.link_up()
             && let (Some(mac), Some(tap)) = (self.mac, self.taps.first().and_then(Weak::upgrade))
         {
-            match tap.send(&rarp_request(mac)) {
+            let sent = match self.holding_gate() {
+                Some(gate) => gate.send_frame(&tap, rarp_request(mac).into()),
+                None => tap.send(&rarp_request(mac)),
+            };
+            match sent {
                 Ok(()) => add(&self.counters.announced, 1),
                 Err(error) => {
                     tracing::warn!(net = self.id, %error, "the tap device rejected an announcement");
@@ -149,6 +163,18 @@ impl NetHandle {
             queue.try_clone_file()
         });
         queues.collect()
+    }
+
+    /// Sends the frames of all queues through `gate`. Only the first call counts.
+    pub(crate) fn gate_by(&self, gate: &Arc<OutputGate>) {
+        self.shared.gate.get_or_init(|| gate.clone());
+    }
+
+    /// Drops the frames that wait in the tap.
+    pub(crate) fn discard_input(&self) {
+        for tap in self.shared.taps.iter().filter_map(Weak::upgrade) {
+            tap.discard();
+        }
     }
 
     /// The card's statistics.

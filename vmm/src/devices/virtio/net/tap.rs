@@ -1,11 +1,15 @@
 //! A tap on the host, with one file per queue.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use super::config::{HEADER_BYTES, MAX_QUEUE_PAIRS, NetConfig};
+use crate::devices::output::Outlet;
 use crate::kvm::tap_ioctl;
+
+/// Ends the discarding of frames during a flood. A tap queues 1000 by default.
+const MAX_DISCARDED: usize = 16 << 10;
 
 /// Why a network card cannot be created. Each error says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -238,9 +242,25 @@ impl TapQueue {
         (&self.file).write(packet).map(|_| ())
     }
 
+    /// Drops the frames that wait in the queue.
+    pub(super) fn discard(&self) {
+        for _ in 0..MAX_DISCARDED {
+            // A short read drops the rest of the frame. The receive worker reports a broken tap.
+            let Ok(1..) = (&self.file).read(&mut [0; 2 * HEADER_BYTES]) else {
+                return;
+            };
+        }
+    }
+
     /// Enables or disables the queue. It must not be in that state already.
     pub(super) fn enable(&self, enable: bool) -> io::Result<()> {
         tap_ioctl::enable_queue(self.as_fd(), enable)
+    }
+}
+
+impl Outlet for TapQueue {
+    fn emit(&self, bytes: &[u8]) -> io::Result<()> {
+        self.send(bytes)
     }
 }
 

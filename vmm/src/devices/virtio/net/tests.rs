@@ -3,6 +3,7 @@
 
 mod announce;
 mod bridged;
+mod held;
 mod pairs;
 mod rate_limit;
 mod segmentation;

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use virtio_queue::QueueT;
 use vmm_sys_util::timerfd::TimerFd;
@@ -14,6 +14,7 @@ use super::config::{HEADER_BYTES, MAX_FRAME_BYTES};
 use super::counters::add;
 use super::shared::Shared;
 use super::tap::TapQueue;
+use crate::devices::output::OutputGate;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::used::UsedChains;
@@ -29,6 +30,8 @@ const MIN_FRAME_BYTES: usize = 14;
 /// After this many bytes the driver gets an interrupt, so that it refills the ring while the rest
 /// is sent.
 const SIGNAL_BYTES: u64 = 256 << 10;
+/// How often a full [`OutputGate`] is checked.
+const GATE_POLL: Duration = Duration::from_millis(1);
 
 /// Serves one transmit queue.
 pub(super) struct TxWorker {
@@ -82,7 +85,7 @@ impl TxWorker {
             let (start, mut bytes) = (Instant::now(), 0);
             loop {
                 // Notifications stay disabled, because the timer brings the worker back.
-                if let Some(delay) = self.account.delay() {
+                if let Some(delay) = self.delay() {
                     poller.again_after(KICK, delay);
                     return Ok(());
                 }
@@ -111,6 +114,12 @@ impl TxWorker {
         }
     }
 
+    /// How long the next frame has to stay in the ring.
+    fn delay(&mut self) -> Option<Duration> {
+        let is_full = self.shared.holding_gate().is_some_and(OutputGate::is_full);
+        self.account.delay().or(is_full.then_some(GATE_POLL))
+    }
+
     fn chain_available(&mut self, poller: &Poller, budget: &mut usize) -> Result<bool, TxError> {
         if *budget == 0 || poller.stop_requested() {
             return Ok(false);
@@ -129,7 +138,7 @@ impl TxWorker {
         let len = chain::total_len(&self.chain.readable);
         let longest = (HEADER_BYTES + MAX_FRAME_BYTES) as u64;
         let is_frame = len >= (HEADER_BYTES + MIN_FRAME_BYTES) as u64 && len <= longest;
-        let sent = (is_frame && self.shared.link_up()).then(|| self.write());
+        let sent = (is_frame && self.shared.link_up()).then(|| self.write(len as usize));
         let counters = &self.shared.counters;
         if let Some(Ok(())) = sent {
             if self.shared.first_frame.sent() {
@@ -155,7 +164,13 @@ impl TxWorker {
         Ok(())
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn write(&mut self, len: usize) -> io::Result<()> {
+        if let Some(gate) = self.shared.holding_gate() {
+            let mut frame = vec![0; len];
+            chain::gather(self.io.memory(), &self.chain.readable, &mut frame)
+                .map_err(io::Error::other)?;
+            return gate.send_frame(&self.tap, frame);
+        }
         loop {
             match self.io.write_packet(self.tap.as_fd(), &self.chain.readable) {
                 Ok(_) => return Ok(()),

@@ -145,7 +145,7 @@ fn answers_that_nobody_asked_for_or_that_come_in_floods_change_nothing() {
 fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     let (mut rig, far) = Rig::stand_in(MERGEABLE);
     let handle = rig.device.handle();
-    let announcer = Announcer::start(vec![handle.clone()]).unwrap();
+    let announcer = Announcer::start(vec![handle.clone()], Duration::ZERO).unwrap();
     for round in 1..=5 {
         assert_eq!(received(&far), expected(), "round {round}");
     }
@@ -156,7 +156,7 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     nothing_comes(&far);
     // A second announcer that is stopped at once has made only its first round.
     let before = Instant::now();
-    drop(Announcer::start(vec![handle.clone()]).unwrap());
+    drop(Announcer::start(vec![handle.clone()], Duration::ZERO).unwrap());
     if before.elapsed() < Duration::from_millis(50) {
         assert_eq!(handle.counters().announced.load(Ordering::Relaxed), 6);
     }
@@ -215,7 +215,7 @@ fn a_bridge_learns_from_the_announcement_where_the_guest_is() {
         assert!(ip(&["link", "set", "br0", "up"]));
         assert!(!learnt());
         // The port takes a moment before it learns, which is why there are several rounds.
-        let _announcer = Announcer::start(vec![rig.device.handle()]).unwrap();
+        let _announcer = Announcer::start(vec![rig.device.handle()], Duration::ZERO).unwrap();
         eventually("the bridge knows the port", learnt);
     });
 }

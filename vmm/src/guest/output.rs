@@ -1,0 +1,34 @@
+//! The output of a VM that has a standby, and its NICs at a takeover.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_proto::cluster::LeaseProfile;
+
+use super::{Guest, GuestError, OutputGate};
+use crate::devices::virtio::net::NetHandle;
+
+impl Guest {
+    /// The gate that all its output passes.
+    pub fn output(&self) -> &Arc<OutputGate> {
+        &self.machine.output
+    }
+
+    /// Drops the frames that a standby's taps have collected. The primary has received them long ago.
+    pub fn discard_input(&self) {
+        self.machine
+            .cards()
+            .iter()
+            .for_each(NetHandle::discard_input);
+    }
+
+    /// As [`Guest::announce`], until the old primary's lease has expired. If that was frozen, it can still release frames
+    /// that mislead switches.
+    ///
+    /// # Errors
+    /// As [`Guest::announce`].
+    pub fn announce_takeover(&self) -> Result<(), GuestError> {
+        let lease = Duration::from_millis(LeaseProfile::DEFAULT.duration_ms.into());
+        self.machine.announce_for(lease)
+    }
+}
