@@ -25,7 +25,10 @@ pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> V
             ("image" | "seed" | "node", Some(_)) if kind == Kind::Volume => {}
             // The provider removes devices itself.
             ("disks" | "networks", _) if *value == json!([]) => {}
-            ("failover", _) => manifest[name] = failover(text(value)),
+            ("failover", _) => {
+                manifest[name] = failover(&text(value).replacen("standby", "restart", 1));
+                manifest["standby"] = text(value).starts_with("standby").into();
+            }
             ("labels", Some(vm)) => {
                 // Null removes a label.
                 let old = vm[name].as_object().into_iter().flatten();

@@ -80,11 +80,18 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
         "node" | "pool" => spelled(written, &object[name]),
         "current_node" => object["node"]["name"].clone(),
         "kernel" | "initrd" | "cmdline" => object["boot"][name].clone(),
-        "failover" => match object[name]["restart"]["priority"].as_u64() {
-            Some(0) if written != "restart=0" => "restart".into(),
-            Some(priority) => format!("restart={priority}").into(),
-            None => object[name].clone(),
-        },
+        "failover" => {
+            let word = if object["standby"].is_object() {
+                "standby"
+            } else {
+                "restart"
+            };
+            match object[name]["restart"]["priority"].as_u64() {
+                Some(0) if *written != format!("{word}=0") => word.into(),
+                Some(priority) => format!("{word}={priority}").into(),
+                None => object[name].clone(),
+            }
+        }
         // The daemon adds a label for firmware.
         "node_selector" => match written.as_object().filter(|_| is_known(written)) {
             Some(labels) => labels

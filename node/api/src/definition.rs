@@ -49,6 +49,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
             GuestTuning {
                 pinned: _,
                 start_priority: _,
+                wants_standby: _,
                 limits:
                     ResourceLimits {
                         cpu_weight: _,
@@ -72,6 +73,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
                 parked: _,
                 has_lost_groups: _,
                 last_rollback: _,
+                standby: _,
                 is_protected,
                 change,
                 is_paused: _,
@@ -99,6 +101,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         security_groups: security_groups(state, guest),
         placement_rules: placement_rules(state, guest),
         had_pending_change: change.is_some(),
+        standby: view::wants_standby(guest),
         cpu_baseline: cpu_baseline(state, guest),
     }
 }
@@ -226,6 +229,8 @@ fn request(state: &State, guest: &Guest, template: &GuestTemplate) -> CreateGues
         hardware: (*hardware).into(),
         node_selector: label_map(node_selector),
         failover: guest.failover.into(),
+        // See `VmDefinition::standby`.
+        standby: false,
         replicas: None,
         tuning: guest.tuning.into(),
         start: false,

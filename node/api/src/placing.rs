@@ -6,7 +6,7 @@ use std::time::Duration;
 use godwit_control_plane::plan::rebalance::{Loads, make_room};
 use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, explain};
 use godwit_control_plane::state::State;
-use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, labels};
+use godwit_proto::api::{Boot, CreateGuest, Disk, Failover, NewDisk, labels};
 use godwit_proto::cluster::{
     AccessRole, FeatureLevel, Guest, GuestOptions, GuestTemplate, GuestTuning, NewGuest, Owner,
     Volume, VolumeAttachment,
@@ -225,7 +225,10 @@ pub(super) fn new_guest_with(
             hardware: HardwareOptions::default(),
         },
         failover: request.failover.into(),
-        tuning: request.tuning.over(GuestTuning::default()),
+        tuning: request.tuning.over(GuestTuning {
+            wants_standby: request.standby && request.failover != Failover::Never,
+            ..GuestTuning::default()
+        }),
     };
     new_hardware::choose(state, request, &mut new.template)?;
     Ok(new)

@@ -56,7 +56,8 @@ pub(crate) enum Step {
     SetReplicas(u8),
     CreateVm(Box<CreateGuest>),
     Stop,
-    SetPolicy(LabelChanges, Option<Failover>),
+    /// The labels, the failover policy, and whether the VM has a standby.
+    SetPolicy(LabelChanges, Option<Failover>, Option<bool>),
     SetTuning(Tuning),
     Protect(bool),
     Migrate(String),

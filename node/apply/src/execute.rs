@@ -137,7 +137,9 @@ impl<'a> Executor<'a> {
                 self.send(client.stop_guest(target, StopMode::Graceful(None)))?;
                 self.settle(target).map(drop)
             }
-            Step::SetPolicy(labels, failover) => self.set_policy(client, target, labels, *failover),
+            Step::SetPolicy(labels, failover, standby) => {
+                self.set_policy(client, target, labels, *failover, *standby)
+            }
             Step::SetTuning(request) => self.send(client.set_guest_tuning(target, request)),
             Step::Protect(is_on) => self.send(client.set_delete_protection(target, *is_on)),
             Step::Migrate(node) => self.migrate(target, node),
@@ -262,6 +264,7 @@ impl<'a> Executor<'a> {
         vm: &str,
         labels: &LabelChanges,
         failover: Option<Failover>,
+        standby: Option<bool>,
     ) -> Result<(), CodedError> {
         // The policy cannot change during a migration.
         if failover.is_some() && client.show::<Guest>(vm).wait()?.moving.is_some() {
@@ -273,6 +276,7 @@ impl<'a> Executor<'a> {
             let request = SetPolicy {
                 labels: Some(merged(now.labels, labels)),
                 failover,
+                standby,
                 revision: Some(now.revision),
             };
             match self.send(client.set_guest_policy(vm, &request)) {

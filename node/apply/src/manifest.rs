@@ -135,6 +135,7 @@ pub(crate) struct VmSpec {
     pub(crate) disks: Vec<DiskSpec>,
     pub(crate) networks: Vec<NewNetworkCard>,
     pub(crate) failover: Option<Failover>,
+    pub(crate) standby: Option<bool>,
     pub(crate) huge_pages: Option<HugePages>,
     pub(crate) cpu: Option<Cpu>,
     pub(crate) boot: Boot,

@@ -125,6 +125,7 @@ fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> CreateGuest {
         },
         node_selector: spec.node_selector.clone(),
         failover: spec.failover.unwrap_or_default(),
+        standby: spec.standby.unwrap_or_default(),
         tuning: spec.tuning,
         ..defaults
     }
@@ -174,8 +175,13 @@ fn update<'a>(
         change.note(&format!("labels.{key}"), &vm.labels.get(key), value);
     }
     let failover = change.compare("failover", spec.failover, &vm.failover);
-    if !labels.is_empty() || failover.is_some() {
-        change.steps.push(Step::SetPolicy(labels, failover));
+    let standby = change.compare("standby", spec.standby, &vm.standby.is_some());
+    if !labels.is_empty() || failover.is_some() || standby.is_some() {
+        // The API rejects a file that turns failover off but keeps the standby.
+        let standby = standby.or(spec.standby.filter(|is_on| *is_on));
+        change
+            .steps
+            .push(Step::SetPolicy(labels, failover, standby));
     }
     settings.update_tuning(&mut change);
     let protection = change.compare(

@@ -24,6 +24,8 @@ pub(crate) struct Record {
 enum Shape {
     Text,
     Flag,
+    /// A flag, which an export shows as a map with a `state` if it is on.
+    FlagOrStatus,
     /// From the first number to the second.
     Number(u64, u64),
     /// Bytes, or a number with a unit.
@@ -180,6 +182,7 @@ pub(crate) const VM: Record = Record {
         ("disks", List(&Nested(&DISK))),
         ("networks", List(&Nested(&NIC))),
         ("failover", OneOf(&["never"], &RESTART)),
+        ("standby", Shape::FlagOrStatus),
         ("huge_pages", Word(&["none", "transparent", "2m"])),
         (
             "cpu",
@@ -424,11 +427,18 @@ impl Shape {
                 found.ok_or_else(|| wrong("a name or an ID"))
             }
             (Text | Reference, _) => node.text().map(Value::from).ok_or_else(|| wrong("text")),
-            (Flag, _) => match node.text().map(str::to_ascii_lowercase).as_deref() {
-                Some("true" | "yes" | "on") => Ok(Value::Bool(true)),
-                Some("false" | "no" | "off") => Ok(Value::Bool(false)),
-                _ => Err(wrong("true or false")),
-            },
+            (Self::FlagOrStatus, Content::Map(entries))
+                if entries.iter().any(|entry| entry.key == "state") =>
+            {
+                Ok(Value::Bool(true))
+            }
+            (Flag | Self::FlagOrStatus, _) => {
+                match node.text().map(str::to_ascii_lowercase).as_deref() {
+                    Some("true" | "yes" | "on") => Ok(Value::Bool(true)),
+                    Some("false" | "no" | "off") => Ok(Value::Bool(false)),
+                    _ => Err(wrong("true or false")),
+                }
+            }
             (Number(least, most), _) => match node.text().map(str::parse::<u64>) {
                 Some(Ok(number)) if (least..=most).contains(&number) => Ok(number.into()),
                 _ => Err(wrong(&format!("a number from {least} to {most}"))),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use godwit_proto::api::{GuestMemory, GuestUsage, StallReason};
+use godwit_proto::api::{GuestMemory, GuestUsage, StallReason, StandbyUsage};
 use godwit_proto::id::PoolId;
 use godwit_raft::Replica;
 use prometheus_client::collector::Collector;
@@ -51,6 +51,46 @@ impl Metric {
 
 fn bytes_per_second() -> Unit {
     Unit::Other("bytes_per_second".into())
+}
+
+fn encode_standbys(
+    encoder: &mut DescriptorEncoder<'_>,
+    standbys: &[(&str, StandbyUsage)],
+) -> fmt::Result {
+    let sent = Metric {
+        name: "guest_standby_sent",
+        help: "Traffic from each VM on this node to its standby",
+        unit: bytes_per_second(),
+        label: "guest",
+    };
+    sent.gauges(
+        encoder,
+        standbys
+            .iter()
+            .map(|(guest, usage)| (*guest, usage.sent_bytes_per_second)),
+    )?;
+    let mut seconds =
+        |name: &str, help: &str, micros: fn(&StandbyUsage) -> Option<u64>| -> fmt::Result {
+            let mut metric =
+                encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?;
+            for (guest, usage) in standbys {
+                if let Some(micros) = micros(usage) {
+                    ConstGauge::new(micros as f64 / 1e6)
+                        .encode(metric.encode_family(&[("guest", *guest)])?)?;
+                }
+            }
+            Ok(())
+        };
+    seconds(
+        "guest_standby_latency",
+        "Average time for which each VM on this node holds its output for its standby",
+        |usage| usage.added_latency_us,
+    )?;
+    seconds(
+        "guest_standby_pause",
+        "Average pause per checkpoint of each VM on this node",
+        |usage| usage.pause_us,
+    )
 }
 
 /// Collects what the guests of a node use and how far their migrations are, at each scrape.
@@ -128,6 +168,10 @@ impl Collector for VmCollector {
             Unit::Bytes,
         )
         .gauges(&mut encoder, reported(|memory| memory.balloon_bytes))?;
+        let standbys = usage
+            .iter()
+            .filter_map(|(guest, usage)| Some((guest.as_str(), GuestUsage::from(*usage).standby?)));
+        encode_standbys(&mut encoder, &standbys.collect::<Vec<_>>())?;
         let (name, help) = (
             "guest_stalled",
             "1 while a VM on this node waits for disk space (no-space) or for memory from its migration's source (post-copy)",

@@ -24,6 +24,7 @@ mod set;
 mod snapshot;
 mod ssh;
 pub(super) mod ssh_user;
+mod standby;
 mod stop;
 mod tpm;
 mod tuning;
@@ -55,6 +56,7 @@ use self::screen::Screen;
 use self::selection::Selection;
 use self::set::Set;
 use self::ssh::Ssh;
+use self::standby::failover;
 use self::stop::Stop;
 use super::cluster_status::without_kvm;
 use super::console;
@@ -359,14 +361,6 @@ fn place(guest: &Guest) -> String {
     }
 }
 
-fn failover(guest: &Guest) -> String {
-    use godwit_proto::api::Failover;
-    match guest.failover {
-        Failover::Never => "never".into(),
-        Failover::Restart { priority } => format!("restart={priority}"),
-    }
-}
-
 fn facts(guest: &Guest, agent: &str) -> String {
     let failure = guest.failure.clone().map(CodedError::from);
     let slot = |slot: Option<u8>| slot.map_or_else(String::new, |slot| format!(", slot {slot}"));
@@ -480,6 +474,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
             },
         )
         .add("failover", failover(guest))
+        .add("standby", standby::describe(guest))
         .add("protected", protection(guest))
         .add(
             "deletion",

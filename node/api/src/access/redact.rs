@@ -105,6 +105,9 @@ impl Redact for Guest {
         {
             hide(&mut protection.reason);
         }
+        if let Some(standby) = &mut self.standby {
+            hide(&mut standby.reason);
+        }
         if let Some(backup) = &mut self.backup {
             hide(&mut backup.last_error);
             backup

@@ -152,6 +152,7 @@ impl Collector for ClusterState {
             let ratio = ConstGauge::new(f64::from(*percent) / 100.0);
             ratio.encode(metric.encode_family(&[("volume", name.as_str())])?)?;
         }
+        counts.encode_standbys(&mut encoder)?;
         counts.backups.encode(&mut encoder)?;
         ended.encode(&mut encoder)
     }
@@ -193,6 +194,8 @@ struct Counts {
     damaged: u64,
     /// The volumes that are being copied, with their progress in percent.
     resyncs: Vec<(String, u8)>,
+    /// The started VMs that should have a standby: whether it is armed, and their takeovers.
+    standbys: Vec<(String, bool, u64)>,
     migrations: u64,
     backups: super::backups::BackupMetrics,
 }
@@ -212,6 +215,13 @@ impl Counts {
             let is_missing =
                 guest.intent == RunIntent::Running && guest_state != GuestState::Running;
             counts.not_running += u64::from(is_missing);
+            if guest.intent == RunIntent::Running && crate::view::wants_standby(guest) {
+                let standby = &guest.controls.standby;
+                let is_armed = standby.current.as_ref().is_some_and(|one| one.is_armed);
+                counts
+                    .standbys
+                    .push((guest.meta.name.clone(), is_armed, standby.takeovers));
+            }
         }
         for volume in state.volumes() {
             let Some(found) = crate::view::replication(state, volume) else {
@@ -228,6 +238,28 @@ impl Counts {
         let under_way = state.migrations().filter(|m| !m.phase.is_finished());
         counts.migrations = under_way.count() as u64;
         counts
+    }
+
+    fn encode_standbys(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "1 if the standby is armed, for each started VM that should have one";
+        let mut metric =
+            encoder.encode_descriptor("guest_standby_armed", help, None, MetricType::Gauge)?;
+        for (name, is_armed, _) in &self.standbys {
+            constant(u64::from(*is_armed))
+                .encode(metric.encode_family(&[("guest", name.as_str())])?)?;
+        }
+        let help = "Takeovers, for each started VM that should have a standby";
+        let mut metric = encoder.encode_descriptor(
+            "guest_standby_takeovers",
+            help,
+            None,
+            MetricType::Counter,
+        )?;
+        for (name, _, takeovers) in &self.standbys {
+            ConstCounter::new(*takeovers)
+                .encode(metric.encode_family(&[("guest", name.as_str())])?)?;
+        }
+        Ok(())
     }
 }
 

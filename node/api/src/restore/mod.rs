@@ -77,6 +77,7 @@ pub(crate) fn plan(
         security_groups,
         placement_rules,
         had_pending_change,
+        standby,
         cpu_baseline,
     } = definition;
     let mut planner = Planner {
@@ -85,6 +86,7 @@ pub(crate) fn plan(
         warnings,
     };
     let mut wanted = original.clone();
+    wanted.standby = *standby;
     wanted.name = state.access.new_name_beside(
         &original.name,
         request.name.as_ref().unwrap_or(&original.name),

@@ -17,6 +17,7 @@ enum Setting {
     Label(String),
     Failover,
     FailoverPriority,
+    Standby,
     StartPriority,
     Pinning,
     CpuWeight,
@@ -125,6 +126,7 @@ impl Setting {
         let others = [
             Self::Failover,
             Self::FailoverPriority,
+            Self::Standby,
             Self::StartPriority,
             Self::Pinning,
             Self::CpuWeight,
@@ -148,6 +150,7 @@ impl Setting {
                     *priority = 0;
                 }
             }
+            Self::Standby => vm.standby = false,
             Self::StartPriority => vm.tuning.start_priority = None,
             Self::Pinning => vm.tuning.pinned = None,
             Self::CpuWeight => vm.tuning.cpu_weight = None,
@@ -167,6 +170,7 @@ impl Setting {
             },
             Self::Failover => "the failover policy".into(),
             Self::FailoverPriority => "the failover priority".into(),
+            Self::Standby => "the standby".into(),
             Self::StartPriority => "the start priority".into(),
             Self::Pinning => "pinning".into(),
             Self::CpuWeight => "the CPU weight".into(),

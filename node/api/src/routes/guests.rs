@@ -9,8 +9,8 @@ use godwit_control_plane::state::check_new_guest;
 use godwit_control_plane::{advice, grace};
 use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
 use godwit_proto::cluster::{
-    Applied, Command, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent, limits,
-    released_text,
+    Applied, Command, FailoverPolicy, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent,
+    limits, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
@@ -24,7 +24,7 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, placing, space, view};
-use super::replicas;
+use super::{replicas, standby};
 use crate::access::Scoped;
 use godwit_system::random;
 
@@ -43,6 +43,7 @@ impl Collection for Guest {
 fn for_caller(state: &Scoped<'_>, mut guest: api::Guest) -> api::Guest {
     if !state.access.knows_level_4 {
         guest.stop = None;
+        guest.standby = None;
     }
     state.access.redacted(guest)
 }
@@ -107,6 +108,7 @@ pub(in super::super) async fn create(
         ));
     }
     check_grace(&request.labels)?;
+    standby::check(request.standby, request.failover)?;
     let asked = requester.request(&request);
     if api.look(|state| asked.done(CREATE, state))?.is_none() {
         placing::boot(&api, &request).await?;
@@ -301,9 +303,15 @@ pub(in super::super) async fn set_policy(
     if let Some(failover) = request.failover {
         replicas::check_failover(&api, &name, failover).await?;
     }
+    let asked = requester.request(&request);
+    let before = standby::set(&api, &asked, &name, &request).await?;
     let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
-        let read = request.revision.map(Revision::new);
+        // The change of the standby has checked the revision, and raised it.
+        let is_checked = before.as_ref().is_some_and(|before| {
+            before.labels() == guest.labels() && before.failover == guest.failover
+        });
+        let read = request.revision.filter(|_| !is_checked).map(Revision::new);
         let (labels, options) = GuestOptions::split(match &request.labels {
             Some(wanted) => labels(wanted),
             None => guest.labels().into_owned(),
@@ -321,14 +329,24 @@ pub(in super::super) async fn set_policy(
             again: read.is_none(),
         })
     };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
+    let applied = api.commit(&asked, standby::SET_POLICY, decide).await;
+    let applied = applied.map_err(|mut error| {
+        if before.is_some_and(|before| before.failover != FailoverPolicy::Never) {
+            error
+                .message
+                .insert_str(0, "only the standby setting was changed: ");
+        }
+        error
+    })?;
     Ok(written_with_advice(&api, StatusCode::OK, applied).await)
 }
 
 /// Responds to a committed change, with warnings about the VM.
 async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
     api.written_object_with(status, applied, |state, guest: &Guest| {
-        advice::of_guest(state, guest)
+        let mut warnings = advice::of_guest(state, guest);
+        warnings.extend(standby::lost_connections(state, guest));
+        warnings
     })
     .await
 }
@@ -391,6 +409,7 @@ pub(in super::super) async fn explain_new(
 ) -> Result<Response, ApiError> {
     request.name = api.access.new_name(&request.name)?;
     check_grace(&request.labels)?;
+    standby::check(request.standby, request.failover)?;
     placing::boot(&api, &request).await?;
     replicas::check_new_guest(&api, &request, query.stale).await?;
     let id = GuestId::from_bytes(random::id()?);

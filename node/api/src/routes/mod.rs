@@ -31,6 +31,7 @@ mod rolls;
 mod rules;
 mod security_groups;
 mod snapshots;
+mod standby;
 mod tuning;
 mod upgrade;
 pub(super) mod usage;

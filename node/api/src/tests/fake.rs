@@ -54,6 +54,7 @@ const GUEST_USAGE: GuestUsage = GuestUsage {
     outdated: false,
     limits_error: None,
     guest_memory: None,
+    standby: None,
 };
 
 /// A fake cluster.

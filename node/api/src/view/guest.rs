@@ -124,6 +124,7 @@ fn view(
         usage: None,
         protection,
         failover: guest.failover.into(),
+        standby: super::standby::standby(state, guest),
         vcpus: template.vcpus,
         memory_bytes: template.memory_bytes,
         huge_pages: template.huge_pages.into(),

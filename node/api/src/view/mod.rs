@@ -10,6 +10,7 @@ mod placement;
 mod rebalance;
 mod replication;
 mod resource;
+mod standby;
 mod under_way;
 
 use godwit_control_plane::state::State;
@@ -25,6 +26,7 @@ pub(super) use placement::explanation;
 pub(super) use rebalance::{rebalance, rebalance_plan};
 pub(super) use replication::{disk_copy, replication};
 pub(super) use resource::{image, network, pool, volume};
+pub(super) use standby::wants_standby;
 pub(super) use under_way::{migration, operation};
 
 macro_rules! named {

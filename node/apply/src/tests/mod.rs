@@ -339,7 +339,7 @@ networks: [{network: nat}, {network: nat, id: net0}]
         ..NewNetworkCard::default()
     };
     let expected = [
-        Step::SetPolicy(labels.into(), None),
+        Step::SetPolicy(labels.into(), None, None),
         Step::Migrate("b".into()),
         resize(Some(4), None),
         Step::AddDisk(NewDisk::new("data")),

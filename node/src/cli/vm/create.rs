@@ -123,11 +123,12 @@ pub(super) struct Create {
     /// Run the VM only on nodes with this label; repeatable
     #[arg(long = "node-selector", value_name = "KEY=VALUE")]
     node_selector: Vec<Assignment>,
-    /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
-    /// on another node. PRIORITY is 0 to 255; higher priorities restart first
+    /// High availability (HA) policy if the VM's node fails: never (do nothing), restart[=PRIORITY] to restart the VM
+    /// on another node, or standby[=PRIORITY] to continue it there with its memory and connections.
+    /// PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY", default_value = "never")]
     failover: FailoverArg,
-    /// Number of replicas for each of the VM's local disks, 1 to 3 [default: 1 for new disks; at least 2 with --failover restart]
+    /// Number of replicas for each of the VM's local disks, 1 to 3 [default: 1 for new disks; at least 2 with failover]
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
     /// Time allowed for a graceful shutdown before the VM is forced off, on `vm stop` or host shutdown; stored as the
@@ -278,7 +279,8 @@ impl Create {
             },
             rng: !self.no_rng,
             node_selector: map(&self.node_selector),
-            failover: self.failover.0,
+            failover: self.failover.policy,
+            standby: self.failover.standby,
             replicas: self.replicas,
             tuning: self.tuning.request(),
             start: !self.no_start,
@@ -332,22 +334,29 @@ impl From<CpuArg> for Cpu {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FailoverArg(pub(super) Failover);
+pub(super) struct FailoverArg {
+    pub(super) policy: Failover,
+    pub(super) standby: bool,
+}
 
 impl FromStr for FailoverArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        Ok(Self(match text.split_once('=') {
+        let policy = match text.split_once('=') {
             None if text == "never" => Failover::Never,
-            None if text == "restart" => Failover::Restart { priority: 0 },
-            Some(("restart", priority)) => Failover::Restart {
+            None if text == "restart" || text == "standby" => Failover::Restart { priority: 0 },
+            Some(("restart" | "standby", priority)) => Failover::Restart {
                 priority: priority
                     .parse()
                     .map_err(|_| format!("priority {priority:?} must be between 0 and 255"))?,
             },
-            _ => return Err("use never or restart[=PRIORITY]".into()),
-        }))
+            _ => return Err("use never, restart[=PRIORITY] or standby[=PRIORITY]".into()),
+        };
+        Ok(Self {
+            policy,
+            standby: text.starts_with("standby"),
+        })
     }
 }
 
@@ -451,7 +460,10 @@ mod tests {
 
     #[test]
     fn a_policy_is_a_word_and_a_priority() {
-        let of = |text: &str| text.parse::<FailoverArg>().map(|arg| arg.0);
+        let of = |text: &str| text.parse::<FailoverArg>().map(|arg| arg.policy);
+        assert_eq!(of("standby=9"), of("restart=9"));
+        let has_standby = |text: &str| text.parse::<FailoverArg>().unwrap().standby;
+        assert_eq!(["standby", "restart"].map(has_standby), [true, false]);
         assert_eq!(of("never"), Ok(Failover::Never));
         assert_eq!(of("restart"), Ok(Failover::Restart { priority: 0 }));
         assert_eq!(of("restart=9"), Ok(Failover::Restart { priority: 9 }));

@@ -267,6 +267,13 @@ fn forecast(forecast: &Value) -> String {
             bytes(number(forecast, "wire_bytes") as u64),
         )
         .add("link rate", rate("link_rate", 1.0))
-        .add("dirty rate", rate("dirty_rate", 4096.0));
+        .add("dirty rate", rate("dirty_rate", 4096.0))
+        .add(
+            "standby",
+            super::standby::forecast(
+                number(forecast, "dirty_rate") * number(forecast, "again_wire_bytes"),
+                number(forecast, "link_rate"),
+            ),
+        );
     facts.to_string()
 }

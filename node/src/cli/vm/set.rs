@@ -55,8 +55,9 @@ pub(super) struct Set {
     /// Add or remove the channel for qemu-guest-agent
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     guest_agent: Option<bool>,
-    /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
-    /// on another node. PRIORITY is 0 to 255; higher priorities restart first
+    /// High availability (HA) policy if the VM's node fails: never (do nothing), restart[=PRIORITY] to restart the VM
+    /// on another node, or standby[=PRIORITY] to continue it there with its memory and connections.
+    /// PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY")]
     failover: Option<FailoverArg>,
     /// Time allowed for a graceful shutdown before the VM is forced off, on `vm stop` or host shutdown; stored as the
@@ -175,9 +176,15 @@ impl Set {
         changes_labels: bool,
     ) -> Result<Value, CodedError> {
         let mut request = SetPolicy {
-            failover: self.failover.map(|failover| failover.0),
+            failover: self.failover.map(|failover| failover.policy),
             ..SetPolicy::default()
         };
+        // An older node rejects the field, so it is sent only if it matters.
+        if let Some(failover) = self.failover
+            && (failover.standby || session.get::<Guest>(guest)?.standby.is_some())
+        {
+            request.standby = Some(failover.standby);
+        }
         let mut tries = 1;
         loop {
             if changes_labels {

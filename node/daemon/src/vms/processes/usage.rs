@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::time::{Duration, Instant};
 
-use godwit_proto::api::GuestUsage;
-use godwit_proto::process::DeviceStats;
+use godwit_proto::api::{GuestUsage, StandbyUsage};
+use godwit_proto::process::{DeviceStats, StandbyStatus};
 
 use crate::host::resources::memory_of;
 
@@ -35,6 +35,53 @@ pub(crate) struct Traffic {
     pub(crate) written: u64,
     pub(crate) received: u64,
     pub(crate) sent: u64,
+    /// Only in totals.
+    standby_counters: Option<StandbyCounters>,
+    /// Only in rates.
+    standby: Option<StandbyUsage>,
+}
+
+/// The counters of a VM that has a standby, as described in [`StandbyStatus`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct StandbyCounters {
+    checkpoints: u64,
+    pause_ns: u64,
+    sent_bytes: u64,
+    releases: u64,
+    held_ns: u64,
+}
+
+impl StandbyCounters {
+    fn of(devices: &[DeviceStats]) -> Option<Self> {
+        let device = devices
+            .iter()
+            .find(|device| device.id == StandbyStatus::DEVICE)?;
+        let value = |name: &str| {
+            let found = device.counters.iter().find(|counter| counter.name == name);
+            found.map_or(0, |counter| counter.value)
+        };
+        Some(Self {
+            checkpoints: value(StandbyStatus::CHECKPOINTS),
+            pause_ns: value(StandbyStatus::PAUSE_NS),
+            sent_bytes: value(StandbyStatus::SENT_BYTES),
+            releases: value(StandbyStatus::RELEASES),
+            held_ns: value(StandbyStatus::HELD_NS),
+        })
+    }
+
+    /// `None` if the counters have restarted with a new standby.
+    fn since(self, before: Self, seconds: f64) -> Option<StandbyUsage> {
+        let rate = |count: u64| (count as f64 / seconds).round() as u64;
+        let checkpoints = self.checkpoints.checked_sub(before.checkpoints)?;
+        let releases = self.releases.checked_sub(before.releases)?;
+        Some(StandbyUsage {
+            sent_bytes_per_second: rate(self.sent_bytes.checked_sub(before.sent_bytes)?),
+            checkpoints_per_second: rate(checkpoints),
+            pause_us: (self.pause_ns.checked_sub(before.pause_ns)? / 1000).checked_div(checkpoints),
+            added_latency_us: (self.held_ns.checked_sub(before.held_ns)? / 1000)
+                .checked_div(releases),
+        })
+    }
 }
 
 impl Traffic {
@@ -50,6 +97,8 @@ impl Traffic {
             written: sum("write_bytes"),
             received: sum("rx_bytes"),
             sent: sum("tx_bytes"),
+            standby_counters: StandbyCounters::of(devices),
+            standby: None,
         }
     }
 
@@ -61,6 +110,10 @@ impl Traffic {
             written: rate(self.written, before.written),
             received: rate(self.received, before.received),
             sent: rate(self.sent, before.sent),
+            standby_counters: None,
+            standby: self
+                .standby_counters
+                .and_then(|now| now.since(before.standby_counters.unwrap_or_default(), seconds)),
         }
     }
 }
@@ -77,6 +130,11 @@ impl From<Usage> for GuestUsage {
             received_bytes_per_second: usage.traffic.map(|traffic| traffic.received),
             sent_bytes_per_second: usage.traffic.map(|traffic| traffic.sent),
             guest_memory: usage.guest_memory,
+            standby: usage
+                .total_traffic
+                .standby_counters
+                .and(usage.traffic)
+                .and_then(|traffic| traffic.standby),
             ..Self::default()
         }
     }
@@ -201,6 +259,38 @@ mod tests {
         assert_eq!(at(4, 106), Some(1500));
         assert_eq!(at(5, 110), Some(1500));
         assert_eq!(at(8, 106), Some(0), "a process that was started anew");
+    }
+
+    #[test]
+    fn the_cost_of_a_standby_is_averaged_since_the_last_reading() {
+        let total = |periods: u64| {
+            let counters = [
+                (StandbyStatus::CHECKPOINTS, 40),
+                (StandbyStatus::PAUSE_NS, 20_000_000),
+                (StandbyStatus::SENT_BYTES, 8000),
+                (StandbyStatus::RELEASES, 1),
+                (StandbyStatus::HELD_NS, 3_000_000),
+            ];
+            let counters = counters.map(|(name, value)| NamedCounter {
+                name: name.into(),
+                value: value * periods,
+            });
+            Traffic::of(&[DeviceStats {
+                id: StandbyStatus::DEVICE.into(),
+                counters: counters.into(),
+            }])
+        };
+        let expected = StandbyUsage {
+            sent_bytes_per_second: 2000,
+            checkpoints_per_second: 10,
+            pause_us: Some(500),
+            added_latency_us: Some(3000),
+        };
+        let since = |now: Traffic| now.since(total(2), 4.0).standby;
+        assert_eq!(since(total(3)), Some(expected));
+        assert_eq!(since(total(2)), Some(StandbyUsage::default()));
+        assert_eq!(since(total(1)), None, "a new standby");
+        assert_eq!(since(Traffic::of(&[])), None);
     }
 
     #[test]

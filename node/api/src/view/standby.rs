@@ -1,0 +1,38 @@
+//! The standby of a VM.
+
+use godwit_control_plane::state::State;
+use godwit_proto::api::{GuestStandby, StandbyCondition};
+use godwit_proto::cluster::{FailoverPolicy, Guest, RunIntent};
+
+use super::named_node;
+
+/// The stored setting has no effect without failover.
+pub(crate) fn wants_standby(guest: &Guest) -> bool {
+    guest.tuning.wants_standby && guest.failover != FailoverPolicy::Never
+}
+
+pub(super) fn standby(state: &State, guest: &Guest) -> Option<GuestStandby> {
+    let current = guest.controls.standby.current.as_deref();
+    wants_standby(guest).then(|| GuestStandby {
+        state: match current {
+            Some(standby) if standby.is_armed => StandbyCondition::Armed,
+            Some(_) => StandbyCondition::Seeding,
+            None => StandbyCondition::Unprotected,
+        },
+        node: current.map(|standby| named_node(state, standby.node)),
+        since: current.map(|standby| standby.since.into()),
+        reason: current.is_none().then(|| reason(state, guest)),
+        takeovers: guest.controls.standby.takeovers,
+    })
+}
+
+fn reason(state: &State, guest: &Guest) -> String {
+    if guest.intent == RunIntent::Stopped {
+        return "the VM is stopped".into();
+    }
+    let blocker = state.standby_blocker(guest);
+    blocker.map_or_else(
+        || "a standby has not been assigned yet".into(),
+        |error| error.to_string(),
+    )
+}

@@ -1,0 +1,102 @@
+//! Texts about a VM's failover policy and its standby.
+
+use godwit_proto::api::{Failover, Guest, Intent, StandbyUsage};
+
+use super::bytes;
+
+/// The shortest time between two checkpoints.
+const INTERVAL_MS: f64 = 5.0;
+
+/// The policy as `--failover` takes it, and the state of the standby.
+pub(super) fn failover(guest: &Guest) -> String {
+    let Failover::Restart { priority } = guest.failover else {
+        return "never".into();
+    };
+    match &guest.standby {
+        None => format!("restart={priority}"),
+        Some(_) if guest.intent == Intent::Stopped => format!("standby={priority}"),
+        Some(standby) => format!("standby={priority}, {}", standby.state.name()),
+    }
+}
+
+/// The lines of `vm show`.
+pub(super) fn describe(guest: &Guest) -> String {
+    let Some(standby) = &guest.standby else {
+        return String::new();
+    };
+    let mut lines = vec![match (&standby.node, standby.since) {
+        (Some(node), Some(since)) => {
+            format!("{} on {} since {since}", standby.state.name(), node.name)
+        }
+        _ => format!("none: {}", standby.reason.as_deref().unwrap_or("unknown")),
+    }];
+    lines.extend(
+        guest
+            .usage
+            .as_ref()
+            .and_then(|usage| usage.standby)
+            .map(cost),
+    );
+    if standby.takeovers > 0 {
+        lines.push(format!("takeovers: {}", standby.takeovers));
+    }
+    lines.join("\n")
+}
+
+fn cost(usage: StandbyUsage) -> String {
+    let ms = |us: u64| us as f64 / 1e3;
+    let parts = [
+        usage
+            .added_latency_us
+            .map(|us| format!("added latency {:.1} ms", ms(us))),
+        Some(format!(
+            "bandwidth {}/s",
+            bytes(usage.sent_bytes_per_second)
+        )),
+        usage.pause_us.map(|us| {
+            format!(
+                "{} checkpoints/s, pause {:.2} ms",
+                usage.checkpoints_per_second,
+                ms(us)
+            )
+        }),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// What a standby would cost, from the encoded size of the pages that change in a second, and the link's bytes per second.
+///
+/// The bandwidth is a lower bound: a page that changes in several checkpoints is sent with each.
+pub(super) fn forecast(changed: f64, link_rate: f64) -> String {
+    if link_rate <= 0.0 {
+        return String::new();
+    }
+    let (rate, share) = (bytes(changed as u64), changed / link_rate);
+    if share >= 1.0 {
+        return format!(
+            "needs {rate}/s, more than the link carries: the guest would be slowed, or lose its standby"
+        );
+    }
+    format!(
+        "needs at least {rate}/s ({:.0}% of the link), and the VM's memory on a second node\n\
+         delays output by about {:.0} ms plus a round trip between the nodes",
+        share * 100.0,
+        INTERVAL_MS * (1.0 + share)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forecast_compares_a_standby_with_the_link() {
+        let text = forecast(2e7, 1e8);
+        assert!(
+            text.contains("(20% of the link)") && text.contains("about 6 ms"),
+            "{text}"
+        );
+        assert!(forecast(2e8, 1e8).contains("more than the link carries"));
+        assert_eq!(forecast(2e7, 0.0), "");
+    }
+}
