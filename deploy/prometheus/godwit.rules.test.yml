@@ -114,6 +114,8 @@ tests:
       - {series: 'godwit_volumes_repaired{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_volumes_damaged{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_volumes_conflicting{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_guests_without_standby{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_guests_without_standby{instance="delta", cluster="west"}', values: '0x380 1x20'}
       - {series: 'godwit_guests_unprotected{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x400'}
       - {series: 'godwit_volumes{instance="delta", cluster="west", state="in-sync"}', values: '9x400'}
@@ -131,6 +133,7 @@ tests:
           - {labels: '{alertname="GodwitScrubRepaired", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitVolumeDamaged", severity="critical", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitScrubConflict", severity="critical", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitStandbyNotArmed", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitGuestsUnprotected", severity="warning", cluster="east"}', value: 1}
 
   - name: failed and missed backups raise alerts, but the old state of a node without a quorum does not

@@ -188,6 +188,15 @@ groups:
           summary: '{{ $value }} HA VMs would not survive the loss of their node.'
           description: '`godwit cluster status` names them, and `godwit vm show` gives the reason for each.'
 
+      - alert: GodwitStandbyNotArmed
+        expr: max by (cluster) (godwit_guests_without_standby and godwit_raft_has_quorum == 1) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} VMs lack an armed standby, and would lose their memory with their node.'
+          description: '`godwit vm list` marks them, and `godwit vm show` gives the reason for each.'
+
       - alert: GodwitMoveFailed
         expr: max by (cluster) (increase(godwit_migrations_ended_total{result="failed"}[30m])) > 0
         labels:

@@ -1,6 +1,7 @@
 //! Forwards another program's HTTP requests to a node unchanged.
 
-use godwit_proto::api::IDEMPOTENCY_KEY;
+use godwit_proto::api::{FEATURE_LEVEL, IDEMPOTENCY_KEY};
+use godwit_proto::cluster::FeatureLevel;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response};
@@ -16,6 +17,9 @@ impl Client {
     pub async fn forward(&self, request: Request<Bytes>) -> Result<Response<Incoming>, Error> {
         let (mut request, pool) = (request.map(Full::new), &self.shared.pool);
         self.identify(request.headers_mut())?;
+        request
+            .headers_mut()
+            .insert(FEATURE_LEVEL, u64::from(FeatureLevel::OPERATIONS.0).into());
         // The node may close a pooled connection at any time, so only a request that can be resent uses one.
         let is_repeatable =
             request.method() == Method::GET || request.headers().contains_key(IDEMPOTENCY_KEY);

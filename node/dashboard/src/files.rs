@@ -77,7 +77,8 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "vm/nics.js"
         "vm/options.js"
         "vm/serial-log.js"
-        "vm/size.js";
+        "vm/size.js"
+        "vm/standby.js";
 };
 
 pub(crate) async fn serve(request: Request) -> Response {

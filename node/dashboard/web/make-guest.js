@@ -13,13 +13,14 @@ const UEFI_VARIABLES = 2 ** 20;
 const FIRMWARE = { firmware: 'auto', nothing: 'bios' };
 
 /** The guest itself, without its disks. */
-export function requestFor({ name, vcpus, memory, labels, failover, network, node, image, firmware: chosen }) {
+export function requestFor({ name, vcpus, memory, labels, failover, standby, network, node, image, firmware: chosen }) {
   const firmware = chosen || FIRMWARE[image?.startup];
   const boot = !image ? {} : firmware ? { firmware } : { boot: { kernel: 'disk' } };
   return {
     name, vcpus, memory_bytes: memory, failover, ...boot,
     labels: image ? { image: localName(image.name), ...labels } : labels,
     networks: network ? [{ network }] : [],
+    ...(standby ? { standby } : {}),
     ...(node ? { node } : {}),
   };
 }

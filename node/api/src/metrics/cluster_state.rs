@@ -241,6 +241,14 @@ impl Counts {
     }
 
     fn encode_standbys(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let unarmed = self.standbys.iter().filter(|(_, is_armed, _)| !is_armed);
+        let help = "Started VMs that should have an armed standby but do not";
+        gauge(
+            encoder,
+            "guests_without_standby",
+            help,
+            unarmed.count() as u64,
+        )?;
         let help = "1 if the standby is armed, for each started VM that should have one";
         let mut metric =
             encoder.encode_descriptor("guest_standby_armed", help, None, MetricType::Gauge)?;

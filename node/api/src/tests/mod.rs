@@ -33,6 +33,7 @@ mod secured;
 mod security_groups;
 mod served;
 mod slots;
+mod standby;
 mod teams;
 mod under_way;
 mod usage;

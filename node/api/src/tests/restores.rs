@@ -80,6 +80,7 @@ async fn a_restore_returns_every_setting() {
         "guest.tuning": {"pinned": true, "start_priority": 9, "cpu_weight": 300, "disk_iops": 50},
         "guest.networks.0.anti_spoofing": false, "guest.disks.0.read_only": true,
         "disks.0.original": {"id": UUID, "name": "red/root"},
+        "guest.failover": {"restart": {}}, "standby": true,
     });
     let (mut before, after, notes) = restore(&changes, json!({}), false).await;
     before.guest.hardware.uuid = std::mem::replace(&mut before.id, after.id.clone());

@@ -143,6 +143,25 @@ fn resize(vcpus: Option<u32>, memory_bytes: Option<u64>) -> Step {
 }
 
 #[test]
+fn a_standby_is_a_flag_that_an_export_keeps() {
+    let standby = serde_json::from_value(json!({"state": "armed", "takeovers": 1})).unwrap();
+    let armed = Guest { standby, ..web() };
+    let export = json!(armed).to_string();
+    let set = |is_on| [Step::SetPolicy([].into(), None, Some(is_on))];
+    assert_eq!(
+        steps(web(), "name: web\nvcpus: 2\nstandby: true"),
+        set(true)
+    );
+    assert_eq!(steps(web(), &export), set(true));
+    assert!(steps(armed.clone(), &export).is_empty());
+    assert!(steps(armed.clone(), "name: web\nvcpus: 2").is_empty());
+    assert_eq!(
+        steps(armed, "name: web\nvcpus: 2\nstandby: false"),
+        set(false)
+    );
+}
+
+#[test]
 fn exported_objects_and_lists_change_nothing() {
     for vm in [web(), web_with_pending_change()] {
         let current = cluster_with(vm);

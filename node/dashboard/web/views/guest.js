@@ -12,6 +12,7 @@ import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../s
 import { changed, db, learn, readUsage } from '../store.js';
 import { act, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
 import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.js';
+import { standbyFacts } from '../vm/standby.js';
 import { hardwareTab } from '../vm/hardware.js';
 import { serialLog } from '../vm/serial-log.js';
 import { guestMemoryFacts } from '../vm/size.js';
@@ -134,7 +135,8 @@ export default function guest([name, tab = 'placement']) {
       ] : [fact('vCPUs', String(one.vcpus)), fact('Memory', bytes(one.memory_bytes))],
       guestMemoryFacts(one),
       one.firmware ? fact('Firmware', FIRMWARE[one.firmware] ?? one.firmware) : null,
-      fact('Failover (HA)', restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
+      fact('Failover (HA)', one.standby ? 'Continue on a standby' : restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
+      standbyFacts(one, view.current, used?.standby),
       restart && protection ? fact('Protected', protection.survives_node_loss ? 'Yes' : h('span', { class: 'warn' }, 'No'), h('small', {}, protection.reason ?? 'it would survive the loss of its node now')) : null,
       TUNING.map(([key, name, format]) => (one.tuning?.[key] === undefined ? null : fact(name, format(one.tuning[key])))),
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),

@@ -37,7 +37,7 @@ export default function newGuest() {
 
   const wanted = () => ({
     name: storedName({ ...values, name: values.name || 'new' }), vcpus: Number(values.vcpus), memory: sizeOf(values.memory), labels: labels(values.labels),
-    failover: values.failover === 'never' ? 'never' : { restart: { priority: Number(values.failover) } },
+    failover: values.failover === 'never' ? 'never' : { restart: { priority: Number(values.failover) || 0 } }, standby: values.failover === 'standby',
     network: values.network, node: values.node, image: db.images.get(values.image), pool: db.pools.get(values.pool),
     disk: values.disk ? sizeOf(values.disk) : null, firmware: values.firmware,
     seed: { ssh_keys: values.key.split('\n').map((key) => key.trim()).filter(Boolean), ...(values.password ? { password: values.password } : {}) },
@@ -112,7 +112,8 @@ export default function newGuest() {
             db.pools.size > 1 && image ? entry('Pool', choice(values, 'pool', pairs(db.pools, (one) => `, ${one.kind}`))) : null,
             entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ' (not available on any node)')), ['', 'None']])),
             entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'],
-              ...(may('operator') ? [['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']] : [['0', 'Restart on another node']])]),
+              ...(may('operator') ? [['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']] : [['0', 'Restart on another node']]),
+              ['standby', 'Standby: continue on another node']]),
               isLocal && values.failover !== 'never' ? (pool.nodes.length < 2 ? `Failover needs a second node with pool ${pool.name}` : 'Its disks get a second replica. The VM is protected once that copy is in sync.') : null),
             entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
             entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),
