@@ -29,6 +29,8 @@ impl Guest {
     /// As [`Guest::announce`].
     pub fn announce_takeover(&self) -> Result<(), GuestError> {
         let lease = Duration::from_millis(LeaseProfile::DEFAULT.duration_ms.into());
-        self.machine.announce_for(lease)
+        // A cluster can have longer leases. This node renews its own before half of it has passed.
+        let own = self.fence().time_left().unwrap_or_default();
+        self.machine.announce_for(lease.max(2 * own))
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::event::Woken;
 use super::hardware::locked;
 use super::{Guest, GuestEvent, Phase};
+use crate::vcpu::Throttle;
 
 const TICK: Duration = Duration::from_millis(500);
 
@@ -52,8 +53,13 @@ impl Guest {
                 .hot_plug
                 .iter()
                 .for_each(|controller| controller.remind());
-            // A migration or a snapshot may throttle the guest, or make it wait for pages.
-            let is_at_full_speed = self.ram().untracked_writers().are_allowed();
+            // A migration or a snapshot may throttle the guest, or make it wait for pages. A standby lasts, so it
+            // stops the watchdog only while it throttles.
+            let is_at_full_speed = self.ram().untracked_writers().are_allowed()
+                || self.output().is_holding()
+                    && !locked(&self.throttle)
+                        .as_ref()
+                        .is_some_and(Throttle::is_active);
             if is_at_full_speed
                 && optional
                     .watchdog

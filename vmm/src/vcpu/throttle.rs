@@ -55,6 +55,13 @@ impl Throttle {
         self.unpark();
     }
 
+    /// Whether any vCPU is throttled.
+    pub(crate) fn is_active(&self) -> bool {
+        self.percents
+            .iter()
+            .any(|percent| percent.load(Ordering::Relaxed) > 0)
+    }
+
     fn unpark(&self) {
         if let Some(thread) = &self.thread {
             thread.thread().unpark();

@@ -94,6 +94,12 @@ impl Fence {
         until != NEVER && now_ns() >= until
     }
 
+    /// The time until the deadline, if there is one.
+    pub fn time_left(&self) -> Option<Duration> {
+        let until = self.until.load(Ordering::Acquire);
+        (until != NEVER).then(|| Duration::from_nanos(until.saturating_sub(now_ns())))
+    }
+
     /// Waits until the fence is open and returns true, or returns false as soon as `give_up` does.
     pub fn wait_open(&self, give_up: impl Fn() -> bool) -> bool {
         while !give_up() {
