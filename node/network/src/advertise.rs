@@ -97,6 +97,7 @@ mod tests {
             at: Vec::new(),
             next: None,
             homes: Vec::new(),
+            is_next_standby: false,
             left: None,
         };
         let home = NodeId::from_bytes([1; 16]);

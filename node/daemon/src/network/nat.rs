@@ -3,12 +3,13 @@
 //!
 //! A node has the bridge only while it has a use for it. [`NatActivation`] is how a guest that comes waits for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
+use godwit_network::mesh::Places;
 use godwit_network::tunnel::WIREGUARD_PORT;
 use godwit_network::{
     BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Protocol, Publish,
@@ -18,6 +19,7 @@ use godwit_proto::cluster::{Guest, Network, Owner, project_name};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{ClusterId, NodeId};
 use godwit_raft::Replica;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
@@ -63,11 +65,15 @@ pub(crate) async fn run(
         nat.leave().await;
     }
     let mut last_use = Instant::now();
+    let mut places = nat.mesh.places();
     loop {
-        let _ = timeout(LOOK_EVERY, nat.presence.called()).await;
+        tokio::select! {
+            _ = timeout(LOOK_EVERY, nat.presence.called()) => {}
+            true = takeover(nat.mesh.watch_places(), &places) => {}
+        }
         let now = Instant::now();
         let exists = replica.with_state(|state| state.networks().any(is_nat));
-        let places = nat.mesh.places();
+        places = nat.mesh.places();
         let is_awaited = nat.presence.is_awaited();
         let is_used = exists && (is_awaited || places.has_use());
         if is_used {
@@ -123,6 +129,17 @@ pub(crate) async fn run(
             nat.publish(ports).await;
         }
     }
+}
+
+/// Waits until a VM that had a standby in `before` has changed its node, which its published ports must follow.
+async fn takeover(mut placement: watch::Receiver<Arc<Places>>, before: &Places) -> bool {
+    let protected = before.guests().filter(|vm| vm.is_next_standby);
+    let nodes: HashMap<_, _> = protected.map(|vm| (vm.mac, &vm.at)).collect();
+    let has_moved = |now: &Arc<Places>| {
+        now.guests()
+            .any(|vm| nodes.get(&vm.mac).is_some_and(|at| **at != vm.at))
+    };
+    !nodes.is_empty() && placement.wait_for(has_moved).await.is_ok()
 }
 
 /// The network on this node.
@@ -398,4 +415,40 @@ fn project_at(state: &State, sender: IpAddr) -> Option<&str> {
             .any(|(_, address)| Some(*address) == owner)
     });
     Some(found.map_or(project_name::DEFAULT, project_of))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use godwit_network::mesh::Placed;
+
+    use super::*;
+
+    #[test]
+    fn a_takeover_wakes_the_published_ports() {
+        let [primary, me] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        let places = |at, next: Option<NodeId>| {
+            let vm = Placed {
+                mac: godwit_network::mac(5),
+                address: Ipv4Addr::new(10, 86, 0, 5),
+                at: vec![at],
+                next,
+                is_next_standby: next.is_some(),
+                homes: Vec::new(),
+                left: None,
+            };
+            Arc::new(Places::new(
+                Range::DEFAULT,
+                [me].into(),
+                [].into(),
+                vec![vm],
+            ))
+        };
+        let before = places(primary, Some(me));
+        let placement = watch::Sender::new(places(primary, None));
+        let poll = || takeover(placement.subscribe(), &before).now_or_never();
+        assert_eq!(poll(), None);
+        placement.send_replace(places(me, None));
+        assert_eq!(poll(), Some(true));
+    }
 }

@@ -299,6 +299,7 @@ impl World {
                 address: guest.address,
                 at: [ids[*last]].into_iter().chain(next).collect(),
                 next,
+                is_next_standby: false,
                 left: homes.first().copied(),
                 homes,
             }

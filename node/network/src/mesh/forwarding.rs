@@ -29,8 +29,11 @@ pub struct Placed {
     pub address: Ipv4Addr,
     /// The nodes where it may be running: two while it changes over, and none if it does not run.
     pub at: Vec<NodeId>,
-    /// The node that it is about to move to.
+    /// The node that it is about to move to, or that has its standby. It is prepared, but gets no frames.
     pub next: Option<NodeId>,
+    /// Whether `next` has its standby.
+    #[serde(default)]
+    pub is_next_standby: bool,
     /// Where it was before, from the latest on, and where it moves from. Some of its connections may have begun there.
     pub homes: Vec<NodeId>,
     /// The one of `homes` that it left a moment ago. Frames from there may still be on their way.
@@ -419,6 +422,7 @@ pub(crate) mod tests {
             at: vec![id(at)],
             next: None,
             homes: homes.iter().copied().map(id).collect(),
+            is_next_standby: false,
             left: None,
         }
     }

@@ -128,3 +128,22 @@ fn solicitations_to_multicast_groups_allocate_no_state() {
     let taught: Vec<Mac> = lock(&mesh.taught).keys().copied().collect();
     assert_eq!(taught, [five]);
 }
+
+#[test]
+fn only_the_owner_of_a_vm_with_a_standby_exchanges_its_frames() {
+    let ((five, at5), (six, at6)) = (card(5), card(6));
+    for (owner, other, next) in [(2, 3, Some(id(3))), (3, 2, None)] {
+        let known = places(1);
+        let mut vms = [five, six].map(|mac| known.guest(mac).unwrap().clone());
+        (vms[0].at, vms[0].homes) = (vec![id(owner)], vec![id(2)]);
+        (vms[0].next, vms[0].is_next_standby) = (next, next.is_some());
+        let here = super::Places::new(Range::DEFAULT, [id(1)].into(), known.nodes, vms.into());
+        for mut frame in both((five, six), (at6, 1), (at5, 2)) {
+            assert_eq!(here.outgoing(&mut frame), Outgoing::Send(vec![id(owner)]));
+        }
+        for mut frame in both((six, five), (at5, 2), (at6, 1)) {
+            assert!(here.incoming(id(other), &mut frame).is_none());
+            assert!(here.incoming(id(owner), &mut frame).is_some());
+        }
+    }
+}

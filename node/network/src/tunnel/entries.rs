@@ -98,7 +98,8 @@ pub(super) fn guests(places: &Places, cookies: &HashMap<NodeId, u64>) -> Guests 
         put(&mut entry, guest::IS_HERE, &[is_here.into()]);
         put(&mut entry, guest::MAC, &vm.mac);
         // The forwarder sends the frames for a migrating VM to both of its nodes.
-        if let ([node], None) = (&vm.at[..], vm.next)
+        if let [node] = &vm.at[..]
+            && (vm.next.is_none() || vm.is_next_standby)
             && let Some(cookie) = cookies.get(node)
         {
             put(&mut entry, guest::ROUTE, &cookie.to_le_bytes());
@@ -146,4 +147,41 @@ pub(super) fn inner_mtu(host: IpAddr, path_mtu: u32, is_encrypted: bool) -> u32 
 
 fn put(entry: &mut [u8], offset: i16, bytes: &[u8]) {
     entry[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_standby_keeps_the_kernel_route_and_may_not_send() {
+        let [me, primary, standby] = [1, 2, 3].map(|byte| NodeId::from_bytes([byte; 16]));
+        for (is_next_standby, route) in [(true, 2), (false, 0)] {
+            let address = [10, 86, 0, 5];
+            let vm = Placed {
+                mac: crate::mac(5),
+                address: address.into(),
+                at: vec![primary],
+                next: Some(standby),
+                is_next_standby,
+                homes: vec![primary],
+                left: None,
+            };
+            let places = Places::new(
+                crate::Range::DEFAULT,
+                [me].into(),
+                BTreeMap::new(),
+                vec![vm],
+            );
+            let entry = guests(&places, &[(primary, 2), (standby, 3)].into())[&address];
+            assert_eq!(entry[guest::ROUTE as usize], route);
+            assert_eq!(
+                guest::SENDERS.map(|offset| entry[offset as usize]),
+                [2, 0, 0]
+            );
+            assert!(active_nodes(&places).contains(&standby));
+        }
+    }
 }

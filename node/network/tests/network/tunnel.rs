@@ -36,6 +36,7 @@ fn vm(index: usize) -> Placed {
         at: vec![node(index)],
         next: None,
         homes: Vec::new(),
+        is_next_standby: false,
         left: None,
     }
 }

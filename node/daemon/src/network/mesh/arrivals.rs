@@ -82,6 +82,7 @@ mod tests {
             at: vec![source],
             next: Some(me),
             homes: vec![source],
+            is_next_standby: false,
             left: None,
         };
         let places = Places::new(Range::DEFAULT, [me].into(), BTreeMap::new(), vec![vm]);

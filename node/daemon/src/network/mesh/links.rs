@@ -13,6 +13,7 @@ use godwit_peers::peers::{Duplex, Peers};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
 use godwit_raft::Replica;
+use godwit_vmm::guest::OutputGate;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
@@ -21,9 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::rpc::peer::peer_of;
 
-/// Frames that wait for a node, and their bytes. More are dropped, as by any network that is full.
-const QUEUED: usize = 256;
-const QUEUED_BYTES: usize = 1 << 20;
+/// Frames that wait for a node, and their bytes. More are dropped, as by any network that is full. A VM with a standby
+/// releases its frames in bursts, which must fit.
+const QUEUED: usize = OutputGate::MAX_FRAMES * 4 / 3;
+const QUEUED_BYTES: usize = OutputGate::MAX_FRAME_BYTES * 4 / 3;
 /// Frames are sent together up to about so many bytes.
 const TOGETHER: usize = 128 << 10;
 /// How long a node may take to accept a stream, or to take what is sent.
@@ -279,7 +281,7 @@ mod tests {
     async fn a_full_queue_drops_what_comes_and_then_takes_more() {
         let (queue, mut frames) = queue();
         for (length, expected) in [(60, QUEUED), (60_000, QUEUED_BYTES / 60_000 + 1)] {
-            for _ in 0..2 * QUEUED {
+            for _ in 0..2 * expected {
                 queue.add(vec![0; length].into());
             }
             let taken = std::iter::from_fn(|| frames.try_next()).count();

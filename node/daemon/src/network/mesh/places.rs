@@ -7,7 +7,7 @@ use std::time::Duration;
 use godwit_control_plane::state::State;
 use godwit_network::mesh::{Placed, Places};
 use godwit_network::{Range, nodes};
-use godwit_proto::cluster::{Guest, MigrationPhase, Owner, Window};
+use godwit_proto::cluster::{Guest, LeaseState, MigrationPhase, Owner, Window};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
 
 use crate::network::nat::addresses;
@@ -80,12 +80,13 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
     let mut guests = Vec::new();
     for guest in state.guests() {
         let moves = moves.get(&guest.id).map(Vec::as_slice).unwrap_or_default();
+        let takeover = taken_over_from(state, guest, now);
         for (mac, address) in addresses(state, guest) {
             taken.insert(u16::from_be_bytes([mac[4], mac[5]]));
             let (at, next) = whereabouts(guest);
             // While it changes over, nobody knows yet that it has left.
             let mut homes: Vec<_> = next.and(at.first().copied()).into_iter().collect();
-            for (_, home) in moves {
+            for home in takeover.iter().chain(moves.iter().map(|(_, home)| home)) {
                 if !homes.contains(home) && homes.len() < MAX_HOMES {
                     homes.push(*home);
                 }
@@ -96,6 +97,7 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
                 address,
                 at,
                 next,
+                is_next_standby: guest.controls.standby.current.is_some(),
                 homes,
                 left: late.map(|(_, node)| *node),
             });
@@ -109,11 +111,22 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
     Places::new(range, here, nodes, guests)
 }
 
-/// The nodes where a guest may be running, and the one that it is about to move to.
+/// The old primary's node, while it is alive: after a false suspicion or a crashed process, it still has the NAT state of
+/// the VM's connections. It is never [`Placed::left`], because the old primary may still be sending.
+fn taken_over_from(state: &State, guest: &Guest, now: Timestamp) -> Option<NodeId> {
+    let loss = guest.controls.standby.last_loss.as_ref()?;
+    let is_alive = state.lease(loss.node)?.state == LeaseState::Held;
+    (is_alive && loss.error.is_none() && is_within(loss.at, now, HOME_TIME)).then_some(loss.node)
+}
+
+/// The nodes where a guest may be running, and the one that it is about to move to or that has its standby.
 fn whereabouts(guest: &Guest) -> (Vec<NodeId>, Option<NodeId>) {
     match guest.ownership.owner {
         Owner::Nobody => (Vec::new(), None),
-        Owner::Node { node, .. } => (vec![node], None),
+        Owner::Node { node, .. } => {
+            let standby = guest.controls.standby.current.as_ref();
+            (vec![node], standby.map(|standby| standby.node))
+        }
         Owner::Moving(handoff) if handoff.is_in_place() => (vec![handoff.source], None),
         Owner::Moving(handoff) => {
             let (source, target) = (handoff.source, handoff.target);
@@ -130,4 +143,51 @@ fn is_within(at: Timestamp, now: Timestamp, time: Duration) -> bool {
     // The clocks of nodes differ a little.
     let age = now.as_millis().saturating_sub(at.as_millis());
     u128::from(age) < time.as_millis()
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_proto::cluster::{Standby, StandbyLoss};
+
+    use super::*;
+
+    #[test]
+    fn a_standby_is_next_and_a_surviving_primary_keeps_the_nat_connections() {
+        let state = Workload::full(
+            Size {
+                nodes: 8,
+                guests: 8,
+                services: 1,
+            },
+            1,
+        )
+        .state;
+        let running = state
+            .guests()
+            .find(|vm| vm.ownership.owner != Owner::Nobody);
+        let (mut vm, now) = (running.unwrap().clone(), state.now());
+        let (primary, epoch) = (whereabouts(&vm).0[0], vm.ownership.highest);
+        let node = NodeId::from_bytes([0xee; 16]);
+        vm.controls.standby.current = Some(Box::new(Standby {
+            node,
+            epoch,
+            primary,
+            primary_epoch: epoch,
+            token: None,
+            is_armed: false,
+            timeout_ms: 200,
+            since: now,
+        }));
+        assert_eq!(whereabouts(&vm), (vec![primary], Some(node)));
+        for (node, home) in [(primary, Some(primary)), (node, None)] {
+            vm.controls.standby.last_loss = Some(Box::new(StandbyLoss {
+                node,
+                at: now,
+                error: None,
+                streak: 1,
+            }));
+            assert_eq!(taken_over_from(&state, &vm, now), home);
+        }
+    }
 }
