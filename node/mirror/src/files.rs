@@ -1,5 +1,7 @@
 //! The data and metadata files of a replica.
 
+mod undo;
+
 use std::fs::{File, TryLockError};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
@@ -20,7 +22,7 @@ use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 use crate::control::ReplicaFiles;
 use crate::direct::DirectWrites;
 use crate::locked;
-use crate::rules::{Change, FlushRecord, Medium, Metadata, Regions};
+use crate::rules::{Change, FlushRecord, Medium, Metadata, Regions, UndoLog};
 
 /// `RWF_DONTCACHE` (Linux 6.14): a resync or a scrub leaves the page cache as it was.
 const DONT_CACHE: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x80);
@@ -42,6 +44,8 @@ pub(crate) struct Files {
     is_locked: AtomicBool,
     /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
     has_failed: AtomicBool,
+    /// Only a server fills it.
+    undo: Mutex<UndoLog>,
 }
 
 /// The locked files. The lock is released with the last clone.
@@ -83,6 +87,7 @@ impl Files {
             has_moved_record: AtomicBool::new(false),
             is_locked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
+            undo: Mutex::default(),
         };
         if let (Ok(header), Ok(data)) = (files.header(), files.open.data.metadata()) {
             files.excess_length = Some(data.len()).filter(|length| *length > header.size_bytes);
@@ -386,6 +391,7 @@ impl Medium for LockedFiles {
 
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
         let found = self.guard.files.header()?;
+        let file = self.metadata().metadata()?;
         // Always written: after a failed sync, the cached header may not be the one on the disk.
         let header = ReplicaHeader {
             term: metadata.term,
@@ -395,7 +401,7 @@ impl Medium for LockedFiles {
                 metadata.seal
             },
             generation: metadata.generation,
-            file_id: file_id(&self.metadata().metadata()?),
+            file_id: file_id(&file),
             ..found
         };
         let mut bytes = header.encode_file(&[]);
@@ -404,6 +410,7 @@ impl Medium for LockedFiles {
             .copy_from_slice(&metadata.flushes.encode());
         self.metadata().write_all_at(&bytes, 0)?;
         if is_durable {
+            self.free_undo(file.len());
             self.metadata().sync_data()
         } else {
             Ok(())

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use godwit_migration::transport::pinned;
-use godwit_proto::cluster::{CertificateDigest, ReplicaId, ReplicaServer};
+use godwit_proto::cluster::{CertificateDigest, ReplicaId, ReplicaServer, Rewind};
 use quinn::{Endpoint, Incoming};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::control::{Order, ReplicaFiles, Status};
@@ -44,6 +44,8 @@ struct Access {
     files: Option<Arc<Files>>,
     /// The term and the number of the newest connection, which replaces all others.
     newest: (u64, u64),
+    /// The takeover of a standby on this replica.
+    rewind: Option<Rewind>,
 }
 
 impl ReplicaProcess {
@@ -58,7 +60,8 @@ impl ReplicaProcess {
             certificate: network.certificate(),
         };
         let _runtime = network.runtime.enter();
-        let access = watch::Sender::default();
+        let access = watch::Sender::<Access>::default();
+        tokio::spawn(export_undo_logs(access.subscribe()));
         tokio::spawn(accept(
             pinned::listen(socket, &network.identity, &tuning())?,
             access.clone(),
@@ -80,15 +83,48 @@ impl ReplicaProcess {
         let writers: Vec<_> = writers
             .filter_map(|writer| Some((writer.term, writer.certificate?)))
             .collect();
+        let rewind = view.rewind.filter(|_| view.writer.replica == self.replica);
         let status = self.mirror.handle(order, files);
         let files = self.mirror.files(self.replica);
-        self.access
-            .send_modify(|access| (access.writers, access.files) = (writers, files));
+        self.access.send_modify(|access| {
+            (access.writers, access.files, access.rewind) = (writers, files, rewind);
+        });
         Status {
             server: Some(self.server.clone()),
             is_idle: status.is_idle && !crate::idle::is_serving(),
             ..status
         }
+    }
+}
+
+/// Gives the undo log to each standby that takes over, once the old writer's connection has released the lock (REP-31).
+async fn export_undo_logs(mut access: watch::Receiver<Access>) {
+    let mut done = None;
+    loop {
+        let order = |access: &Access| access.rewind.zip(access.files.clone());
+        let wanted = order(&access.borrow_and_update());
+        let Some((rewind, files)) = wanted.filter(|(rewind, _)| done != Some(*rewind)) else {
+            if access.changed().await.is_err() {
+                return;
+            }
+            continue;
+        };
+        let export = move || {
+            Some(
+                files
+                    .try_lock()
+                    .transpose()?
+                    .and_then(|files| files.export_undo(rewind)),
+            )
+        };
+        let Ok(Some(result)) = spawn_blocking(export).await else {
+            sleep(Duration::from_millis(1)).await;
+            continue;
+        };
+        if let Err(error) = result {
+            tracing::error!(%error, "cannot return to the standby's checkpoint; the VM will restart");
+        }
+        done = Some(rewind);
     }
 }
 
@@ -158,7 +194,10 @@ async fn authenticate(
                 })
                 .await,
         );
-        sleep(SEAL_GRACE).await;
+        // A standby is waiting, and its rewind would void the seal.
+        if access.borrow().rewind.is_none() {
+            sleep(SEAL_GRACE).await;
+        }
     };
     Ok(async move {
         let result = tokio::select! {

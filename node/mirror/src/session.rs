@@ -214,6 +214,7 @@ impl DiskThread {
             Request::Ping(_) if self.writeback.has_error() => self.writeback.settle()?,
             _ => {}
         }
+        self.files.note_undo(replica, request);
         if let Some(response) = replica.handle(request)? {
             self.respond(response);
         }

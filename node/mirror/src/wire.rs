@@ -14,7 +14,7 @@ use godwit_proto::replica_file::DataGeneration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::files::LockedFiles;
-use crate::rules::{Change, FlushRecord, Medium, Regions, Request, Response};
+use crate::rules::{Change, FlushRecord, Medium, Regions, Request, Response, UndoRequest};
 
 /// The protocol's name in TLS.
 const PROTOCOL: &[u8] = b"godwit-mirror/2";
@@ -47,6 +47,10 @@ const FLUSHES: u8 = 19;
 const MARK: u8 = 20;
 const RECORD: u8 = 22;
 const RECALL: u8 = 23;
+const UNDO_BARRIER: u8 = 24;
+const UNDO_COMMIT: u8 = 25;
+const UNDO_STAMP: u8 = 26;
+const UNDO_END: u8 = 27;
 
 /// The QUIC settings of both ends.
 pub(crate) fn tuning() -> Tuning {
@@ -223,6 +227,10 @@ impl From<Request> for Frame {
             Request::Generation(generation) => {
                 Self::with(GENERATION, 0, encode_generation(generation))
             }
+            Request::Undo(UndoRequest::Barrier(number)) => Self::new(UNDO_BARRIER, number, 0),
+            Request::Undo(UndoRequest::Commit(number)) => Self::new(UNDO_COMMIT, number, 0),
+            Request::Undo(UndoRequest::Stamp(number)) => Self::new(UNDO_STAMP, number, 0),
+            Request::Undo(UndoRequest::End) => Self::new(UNDO_END, 0, 0),
             Request::Seal => Self::new(SEAL, 0, 0),
         }
     }
@@ -264,6 +272,10 @@ impl TryFrom<Frame> for Request {
             RECALL => Self::Recall(first),
             READ => Self::Read(first..second),
             GENERATION => Self::Generation(decode_generation(&payload)?),
+            UNDO_BARRIER => Self::Undo(UndoRequest::Barrier(first)),
+            UNDO_COMMIT => Self::Undo(UndoRequest::Commit(first)),
+            UNDO_STAMP => Self::Undo(UndoRequest::Stamp(first)),
+            UNDO_END => Self::Undo(UndoRequest::End),
             SEAL => Self::Seal,
             _ => return Err(invalid()),
         })

@@ -1,5 +1,6 @@
 //! Connects the local disks of a cluster's VM to their replicas.
 
+mod standby;
 mod sync_errors;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use godwit_mirror::rules::Change;
+use godwit_mirror::rules::{Change, FlushClock};
 use godwit_mirror::{Host, Mirror, Start, control};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
@@ -30,6 +31,7 @@ use super::guest_slot::GuestSlot;
 #[derive(Clone, Debug, Default)]
 pub struct Mirrors {
     disks: Arc<Mutex<Vec<Arc<MirroredDisk>>>>,
+    flushes: FlushClock,
     slot: Arc<OnceLock<Weak<GuestSlot>>>,
 }
 
@@ -178,6 +180,7 @@ impl Mirrors {
         disks.retain(|disk| disk.mirror.is_replicated());
         Self {
             disks: Arc::new(Mutex::new(disks)),
+            flushes: self.flushes.clone(),
             slot: self.slot.clone(),
         }
     }

@@ -12,6 +12,7 @@
 
 mod activity;
 mod marks;
+mod standby;
 mod terms;
 
 use std::collections::BTreeMap;
@@ -199,19 +200,36 @@ impl Mirror {
 
     /// Applies a change to the primary and queues it for the other replicas. `None` if it had to wait until `give_up`.
     pub fn write(&self, change: &Change, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
-        let (result, flushing) = self.wait(give_up, |inner, now| {
-            // A VM may boot from a file that its node has extended before the writer has grown.
-            let writer = inner
-                .writable(now)
-                .filter(|writer| change.range().end <= writer.size())?;
-            let result = writer.write(change, now);
-            let flushing = writer.expects_flush().then(|| writer.primary().clone());
-            writer.failure().is_none().then_some((result, flushing))
-        })?;
-        if let Some(primary) = flushing {
-            primary.start_record();
+        let mut left = change.range();
+        loop {
+            let (result, flushing, has_advanced) = self.wait(give_up, |inner, now| {
+                // A VM may boot from a file that its node has extended before the writer has grown.
+                let writer = inner
+                    .writable(now)
+                    .filter(|writer| left.end <= writer.size())?;
+                let part = match change {
+                    Change::Zero(_) => &Change::Zero(writer.next_zeros(left.clone())),
+                    Change::Write(..) => change,
+                };
+                let before = writer.bytes_since_barrier();
+                let result = writer.write(part, now);
+                let flushing = writer.expects_flush().then(|| writer.primary().clone());
+                writer.failure().is_none().then(|| {
+                    left.start = part.range().end;
+                    (result, flushing, writer.bytes_since_barrier() > before)
+                })
+            })?;
+            if let Some(primary) = flushing {
+                primary.start_record();
+            }
+            if result.is_err() || left.is_empty() {
+                return Some(result);
+            }
+            // The caller starts over after a pause, so each attempt must discard some data.
+            if has_advanced && give_up() {
+                return None;
+            }
         }
-        Some(result)
     }
 
     /// Repeats a failed read up to the end of its first chunk, with a repair (REP-24). `None` if it had to wait until `give_up`.

@@ -23,7 +23,7 @@ const GROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a handover waits for the successor, and the end of a term for its seals.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The background thread's pauses: for a lock, while the writer is busy, and otherwise.
-const LOCK_RETRY: Duration = Duration::from_millis(1);
+pub(super) const LOCK_RETRY: Duration = Duration::from_millis(1);
 const BUSY_TICK: Duration = Duration::from_millis(10);
 const IDLE_TICK: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,7 @@ pub(super) struct Closing {
     links: Vec<Link>,
 }
 
-fn after(timeout: Duration) -> impl Fn() -> bool {
+pub(super) fn after(timeout: Duration) -> impl Fn() -> bool {
     let deadline = Instant::now() + timeout;
     move || Instant::now() >= deadline
 }
@@ -306,13 +306,7 @@ impl Mirror {
         Ok(Duration::ZERO)
     }
 
-    /// Starts a term. `None` while the previous writer or connection has the lock.
-    fn open(
-        &self,
-        network: &Network,
-        next: VolumeWriter,
-        files: &Arc<Files>,
-    ) -> io::Result<Option<LockedFiles>> {
+    pub(super) fn check_files(&self, files: &Files) -> io::Result<()> {
         if self
             .host
             .as_ref()
@@ -325,6 +319,17 @@ impl Mirror {
         if files.has_failed() {
             return Err(io::Error::other("its disk has lost writes"));
         }
+        Ok(())
+    }
+
+    /// Starts a term. `None` while the previous writer or connection has the lock.
+    fn open(
+        &self,
+        network: &Network,
+        next: VolumeWriter,
+        files: &Arc<Files>,
+    ) -> io::Result<Option<LockedFiles>> {
+        self.check_files(files)?;
         let Some(files) = files.try_lock()? else {
             return Ok(None);
         };
@@ -493,7 +498,7 @@ impl Inner {
     }
 
     /// Why the replica of the next term cannot be used.
-    fn problem(&self) -> Option<&ReplicaProblem> {
+    pub(super) fn problem(&self) -> Option<&ReplicaProblem> {
         let next = self.own_terms().next()?;
         let problems = &self.order.as_ref()?.problems;
         problems

@@ -10,6 +10,7 @@ mod regions;
 mod replica;
 mod share;
 mod sparse;
+mod undo;
 mod writer;
 
 use std::io;
@@ -24,7 +25,9 @@ pub(crate) use dirty::{Amount, DirtyWindow};
 pub use flush_record::FlushRecord;
 pub use regions::Regions;
 pub use replica::Replica;
-pub use writer::{Finished, Job, MarkBatch, Writer};
+pub use undo::UndoRequest;
+pub(crate) use undo::{Rewinder, UndoEntry, UndoLog};
+pub use writer::{Finished, FlushClock, Job, MarkBatch, Writer};
 
 /// The ticket of a [`Request::Ping`] that asks for a receipt. The server withholds the response while its disk is behind, so it may
 /// follow later ones (REP-20). A server of format version 3 responds immediately.
@@ -49,6 +52,8 @@ pub trait Medium: Clone {
     const WARM_TIME: Duration = Duration::from_secs(60);
     /// The size of each replica's queue for the guest's writes.
     const QUEUE_BYTES: u64 = 16 << 20;
+    /// The size of a standby's undo log at which the guest waits for a checkpoint.
+    const UNDO_BYTES: u64 = 32 * Self::CHUNK_BYTES;
 
     /// The size of the volume, according to the metadata.
     fn size(&self) -> u64;
@@ -165,6 +170,8 @@ pub enum Request {
     Mark(Vec<Range<u64>>),
     /// Clear all marks except these.
     Clear(Regions),
+    /// Change the undo log (REP-31).
+    Undo(UndoRequest),
     /// The writer has finished. This is the last request.
     Seal,
 }

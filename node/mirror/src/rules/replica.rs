@@ -110,6 +110,8 @@ impl<M: Medium> Replica<M> {
             }
             // A writer that has yet to grow has another last region.
             Request::Record(..) if self.size < self.medium.size() => {}
+            // The server keeps that log, because it outlives the connection.
+            Request::Undo(_) => return Ok(None),
             Request::Record(first, digests) => self.digests.record(*first, digests)?,
             Request::Recall(region) => {
                 return Ok(Some(Response::Recalled(self.digests.of(*region))));

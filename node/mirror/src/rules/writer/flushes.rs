@@ -22,6 +22,9 @@ impl<M: Medium> Writer<M> {
     /// Starts a flush, and returns its ticket. The caller then calls [`Medium::write_out_record`] on [`Writer::primary`], syncs
     /// the primary, and calls [`Writer::primary_synced`].
     pub fn flush(&mut self) -> u64 {
+        if let Some(barriers) = &self.barriers {
+            barriers.note_flush();
+        }
         let predicted = self.prediction.note_flush();
         let ticket = predicted.unwrap_or_else(|| self.send_flush());
         self.await_flush(ticket);

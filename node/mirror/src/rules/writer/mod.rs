@@ -6,6 +6,7 @@
 
 mod audit;
 mod background;
+mod barriers;
 mod catch_up;
 mod copy_marks;
 mod equality;
@@ -31,6 +32,7 @@ use godwit_proto::cluster::{
 use godwit_proto::replica_file::JOB_SEAL;
 
 pub use self::background::{Finished, Job};
+pub use self::barriers::FlushClock;
 pub use self::marks::MarkBatch;
 use super::backlog::cost_of;
 use super::compare::Pass;
@@ -57,6 +59,7 @@ pub struct Writer<M> {
     /// The highest ticket of a guest's flush that the primary has finished.
     synced: u64,
     background: background::Background,
+    barriers: Option<barriers::Barriers>,
     flow: flow::Flow,
     flushes: flushes::Flushes,
     growth: growth::Growth,
@@ -125,6 +128,7 @@ impl<M: Medium> Writer<M> {
             tickets,
             synced: tickets,
             background: background::Background::default(),
+            barriers: None,
             flow: flow::Flow::default(),
             flushes: flushes::Flushes::default(),
             growth: growth::Growth::default(),
@@ -169,7 +173,11 @@ impl<M: Medium> Writer<M> {
             self.is_paced_by(peer, now)
                 || awaits_seals && peer.is_member() && peer.stage <= Stage::Opening
         };
-        self.failure.is_none() && !self.peers.iter().any(blocks)
+        let awaits_checkpoint = self
+            .barriers
+            .as_ref()
+            .is_some_and(barriers::Barriers::is_full::<M>);
+        self.failure.is_none() && !self.peers.iter().any(blocks) && !awaits_checkpoint
     }
 
     /// Applies a change to the primary, and queues it for the other replicas.
@@ -189,6 +197,7 @@ impl<M: Medium> Writer<M> {
         self.generations.note_write();
         self.flushes.changes += 1;
         self.note_added(change);
+        self.note_undo(change);
         let expects_flush = self.prediction.note_write();
         if let Err(error) = self.primary.medium().apply(change) {
             self.write_failed(&error, now);

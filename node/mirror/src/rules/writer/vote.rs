@@ -235,6 +235,10 @@ impl<M: Medium> Writer<M> {
             }
             self.primary.medium().sync()?;
         }
+        // A rewind would bring the damage back.
+        if !repairs.is_empty() {
+            self.reset_undo_log();
+        }
         repairs.iter().for_each(|repair| self.mirror(repair));
         // A repair erases the digest of the other replicas, as any change does.
         if vote.has_digest() && !repairs.is_empty() {

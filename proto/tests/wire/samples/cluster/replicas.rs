@@ -185,7 +185,13 @@ pub(super) fn records() -> Vec<Sample> {
     });
     let mut scrubbing = volume.clone();
     scrubbing.replication.as_mut().unwrap().scrub.found_bytes = Some(bytes);
+    let mut rewinding = volume.clone();
+    rewinding.replication.as_mut().unwrap().rewind = Some(godwit_proto::cluster::Rewind {
+        term: 1,
+        checkpoint: 21,
+    });
     let objects = [
+        record("volume-with-rewind", rewinding),
         record("volume-with-damage", damaged),
         record("volume-with-early-conflict", scrubbing),
         record("volume-with-canceled-scrub", canceled),
