@@ -16,13 +16,18 @@ use crate::state::State;
 pub fn desired(state: &State, node: NodeId) -> DesiredState {
     let held = state.lease(node);
     let held = held.filter(|lease| lease.state == LeaseState::Held);
-    let guests = state.guests_on(node);
+    let mut guests: Vec<_> = state
+        .guests_on(node)
+        .chain(state.standbys_on(node))
+        .collect();
+    guests.sort_by_key(|guest| guest.id);
     DesiredState {
         node,
         revision: state.revision(),
         incarnation: held.map(|lease| lease.incarnation),
         lease: state.settings().lease,
         guests: guests
+            .into_iter()
             .flat_map(|guest| {
                 roles(state, node, guest).map(move |role| desired_guest(state, guest, role))
             })
@@ -63,9 +68,12 @@ fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<Desire
 fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> DesiredGuest {
     let is_migrating = matches!(&role, Role::Source(found) | Role::Target(found) if found.token.is_some())
         || state.follows(guest.id).is_some();
-    // A migration in progress has the highest epoch.
+    // A migration in progress or a standby has the highest epoch.
     let aborted = match guest.ownership.owner {
         Owner::Moving(handoff) => Epoch::new(handoff.successor.get().saturating_sub(1)),
+        _ if guest.standby().is_some() => {
+            Epoch::new(guest.ownership.highest.get().saturating_sub(1))
+        }
         _ => guest.ownership.highest,
     };
     let leased = guest.failover != FailoverPolicy::Never;
@@ -118,6 +126,7 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
                 })
             }),
             is_changing: guest.controls.is_changing(),
+            standby: guest.controls.standby.current.clone(),
         },
     }
 }
@@ -140,7 +149,10 @@ fn roles(
 ) -> impl Iterator<Item = (Epoch, Role)> + use<> {
     let roles = match guest.ownership.owner {
         Owner::Node { node: owner, epoch } if owner == node => [Some((epoch, Role::Owner)), None],
-        Owner::Node { .. } | Owner::Nobody => [None, None],
+        Owner::Node { .. } | Owner::Nobody => {
+            let standby = guest.standby().filter(|standby| standby.node == node);
+            [standby.map(|standby| (standby.epoch, Role::Standby)), None]
+        }
         Owner::Moving(handoff) => {
             let migration = state.migration(handoff.migration);
             let with = |peer, peer_epoch| Move {

@@ -15,6 +15,9 @@ use super::in_flight::Subject;
 use crate::plan;
 use crate::state::State;
 
+/// How long an armed standby may take to propose its takeover, before its VM is booted instead.
+const TAKEOVER_TIME: Duration = Duration::from_secs(2);
+
 /// The epoch and the counter of a disk lease that is not released.
 pub type LeaseReading = (Epoch, u64);
 
@@ -86,6 +89,13 @@ impl Controller {
     }
 
     fn postponed_until(&self, state: &State, guest: &Guest) -> Option<Duration> {
+        if let Some(standby) = guest.standby().filter(|standby| standby.is_armed) {
+            // A primary without its daemon keeps sending checkpoints until its mandate expires.
+            let lease_ms = state.lease(standby.primary)?.profile.duration_ms;
+            let silence =
+                Duration::from_millis(u64::from(lease_ms) + u64::from(standby.timeout_ms));
+            return Some(self.last_heard(standby.primary) + silence + TAKEOVER_TIME);
+        }
         if !state.has_disk_lease(guest) {
             return None;
         }

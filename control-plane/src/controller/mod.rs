@@ -33,6 +33,7 @@ mod rebalance;
 mod replicas;
 mod restarts;
 mod scrubs;
+mod standbys;
 #[cfg(test)]
 mod tests;
 
@@ -90,6 +91,7 @@ pub struct Controller {
     /// When each post-copy migration stops waiting for its lost source.
     source_deadlines: BTreeMap<MigrationId, Duration>,
     repairs: replicas::Repairs,
+    standbys: standbys::Standbys,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
     /// Since when each VM has blocked a drain that may shut it down.
@@ -134,6 +136,7 @@ impl Controller {
             copy_deadlines: BTreeMap::new(),
             source_deadlines: BTreeMap::new(),
             repairs: replicas::Repairs::default(),
+            standbys: standbys::Standbys::default(),
             blockers_told: BTreeMap::new(),
             blocked_since: BTreeMap::new(),
             tell_at: None,
@@ -183,6 +186,10 @@ impl Controller {
             return answer;
         };
         let seen = heartbeat.seen;
+        if seen == Revision::new(0) && state.standby_guests().next().is_some() {
+            self.standbys.restarted.insert(id, state.now());
+            self.standbys.wake_at = Some(now);
+        }
         self.heard.insert(id, Heard { at: now, seen });
         answer.lease = self.renew(now, heartbeat, state);
         answer.renew_ms = lease.profile.renew_ms;
@@ -282,6 +289,7 @@ impl Controller {
             self.repair(now, state, &mut commands);
             self.drain(now, state, &mut commands);
             self.rebalance(now, state, &mut commands);
+            self.assign_standbys(now, state, &mut commands);
         }
         commands
     }
@@ -302,6 +310,7 @@ impl Controller {
             self.unready_deadline(now),
             self.repairs.wake_at.map(|at| at.max(self.plan_again)),
             self.tell_at,
+            self.standbys.wake_at.map(|at| at.max(self.plan_again)),
             self.boots.wake_at.map(|at| at.max(self.plan_again)),
             self.failover_at.map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
@@ -319,6 +328,7 @@ impl Controller {
             || self.in_flight.expired()
             || self.failover_at.is_some_and(|at| now >= at)
             || self.repairs.wake_at.is_some_and(|at| now >= at)
+            || self.standbys.wake_at.is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
             || self.boots.wake_at.is_some_and(|at| now >= at)
             || self

@@ -94,6 +94,11 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         {
             STOP_BLOCKED
         }
+        Command::Guest(GuestCommand::Control { control, .. })
+            if matches!(**control, GuestControl::Standby(_)) =>
+        {
+            (FeatureLevel::OPERATIONS, "a standby")
+        }
         Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
         Command::Access(_) => Identity::REQUIRES.unwrap_or(NOTHING),

@@ -17,12 +17,14 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
             }
             continue;
         };
+        let armed = earlier.standby().filter(|standby| standby.is_armed);
         let earlier = earlier.ownership;
         for (node, epoch) in guest.ownership.runners() {
             let ran = earlier.runners().any(|runner| runner == (node, epoch));
             let reserved = matches!(earlier.owner, Owner::Moving(handoff)
                 if handoff.window == Window::Closed
-                    && (handoff.target, handoff.successor) == (node, epoch));
+                    && (handoff.target, handoff.successor) == (node, epoch))
+                || armed.is_some_and(|standby| (standby.node, standby.epoch) == (node, epoch));
             if !ran && !reserved && epoch <= earlier.highest {
                 wrong.push(format!(
                     "VM {} was assigned to node {node} with epoch {epoch}, but epoch {} was already issued",

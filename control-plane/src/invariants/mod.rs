@@ -15,6 +15,7 @@ mod numbers_grow;
 mod one_handoff;
 mod records_follow;
 mod replicas_follow_owner;
+mod standbys_can_take_over;
 mod taken_only_when_lapsed;
 mod volumes_have_one_guest;
 
@@ -33,7 +34,8 @@ pub struct Violation {
 type OfState = fn(&State) -> Vec<String>;
 type OfStep = fn(&State, &State) -> Vec<String>;
 
-const OF_STATE: [(&str, OfState); 11] = [
+const OF_STATE: [(&str, OfState); 12] = [
+    ("a standby can take over", standbys_can_take_over::check),
     (
         "operations in progress have open records",
         records_follow::check,

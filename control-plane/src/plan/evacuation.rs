@@ -9,8 +9,8 @@ use godwit_proto::id::{GuestId, NodeId};
 use super::Draft;
 use super::drain::{of_node, source_blocker};
 use super::drained_volumes::{DrainedVolume, drained_volumes};
+use super::horizon::Horizon;
 use super::node_loss::{Survival, survival_with};
-use super::standby::Horizon;
 use crate::scheduler::{Purpose, Space, explain};
 use crate::state::State;
 

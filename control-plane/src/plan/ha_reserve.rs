@@ -14,8 +14,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 
 use super::drain::{moves, of_node, owned_by};
+use super::horizon::Horizon;
 use super::node_loss::{Losses, Survival, by_size};
-use super::standby::Horizon;
+use super::standby::{reserve_standby, standby_demand};
 use crate::scheduler::{Amount, Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
 
@@ -193,6 +194,9 @@ fn check_guest_command(state: &State, command: &GuestCommand) -> Result<(), Code
         GuestCommand::SetPolicy {
             guest, failover, ..
         } => check_policy(state, *guest, *failover),
+        GuestCommand::Tune { guest, tuning, .. } if tuning.wants_standby => {
+            check_standby(state, *guest)
+        }
         _ => Ok(()),
     }
 }
@@ -262,6 +266,7 @@ fn check_growth(state: &State, guest: &Guest, target: Option<NodeId>) -> Result<
         .and_then(|counted| counted.ownership.hosts().next())
         .unwrap_or(node);
     after.put(counted.as_ref(), guest, target.unwrap_or(node));
+    after.add_standby(guest.id);
     after.check(&refusal, || Outlook::of(state))
 }
 
@@ -285,6 +290,24 @@ fn check_policy(state: &State, id: GuestId, failover: FailoverPolicy) -> Result<
     let mut after = Outlook::of(state);
     let settled = after.moved.entry(id).or_insert_with(|| guest.clone());
     settled.failover = failover;
+    after.add_standby(id);
+    after.check(&refusal, || Outlook::of(state))
+}
+
+/// A standby takes capacity that the VMs of other nodes may need.
+fn check_standby(state: &State, id: GuestId) -> Result<(), CodedError> {
+    let Some(guest) = state.guest(id).filter(|guest| !guest.tuning.wants_standby) else {
+        return Ok(());
+    };
+    let refusal = RefusedChange {
+        sentence: format!("cannot give VM {} a standby", guest.meta.name),
+        fix: "add a node, or stop some VMs",
+        has_force: false,
+    };
+    let mut after = Outlook::of(state);
+    let settled = after.moved.entry(id).or_insert_with(|| guest.clone());
+    settled.tuning.wants_standby = true;
+    after.add_standby(id);
     after.check(&refusal, || Outlook::of(state))
 }
 
@@ -352,6 +375,22 @@ impl<'a> Outlook<'a> {
 
     fn start(&mut self, guest: &Guest, node: NodeId) {
         self.put(None, guest, node);
+        self.add_standby(guest.id);
+    }
+
+    /// Counts the standby that a VM in `moved` will get. Its replicas may not exist yet.
+    fn add_standby(&mut self, id: GuestId) {
+        let Some(guest) = self
+            .moved
+            .get_mut(&id)
+            .filter(|guest| guest.wants_standby())
+        else {
+            return;
+        };
+        let demand = standby_demand(self.state, &self.inventory, guest).unbound();
+        if let Some(node) = self.scheduler.choose(&self.inventory, &demand) {
+            *guest = reserve_standby(&mut self.inventory, guest, node);
+        }
     }
 
     /// Starts a guest where the scheduler puts it, if anywhere.

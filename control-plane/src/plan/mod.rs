@@ -11,6 +11,7 @@ mod evacuation;
 mod failback;
 mod failover;
 mod ha_reserve;
+mod horizon;
 mod node_loss;
 mod protection;
 pub mod rebalance;
@@ -40,6 +41,7 @@ pub use protection::{Protection, survives_node_loss};
 pub(crate) use replicas::replica_fault;
 pub use replicas::{MAX_COPIES_PER_NODE, ReplicaFacts, ReplicaPlan, replicas};
 pub use restart::restart;
+pub(crate) use standby::{reserve_standby, standby_node, standby_obstacle};
 
 /// The maximum number of steps in a plan.
 pub const MAX_STEPS: usize = 256;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use godwit_proto::cluster::{FailoverPolicy, Guest, NodeState, Owner, RunIntent};
 use godwit_proto::id::{GuestId, NodeId};
 
-use super::standby::Horizon;
+use super::horizon::Horizon;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
 use crate::state::{State, as_restarted};
 
@@ -130,6 +130,12 @@ impl<'a> Losses<'a> {
         let mut placed = Vec::new();
         let mut without_place: Vec<&Guest> = Vec::new();
         for guest in guests {
+            // Its capacity is allocated already, and a cordon does not prevent a takeover.
+            if guest.standby().is_some_and(|standby| {
+                standby.is_armed && Some(standby.node) != self.horizon.drained
+            }) {
+                continue;
+            }
             let mut restarted = as_restarted(guest);
             let demand = Demand::planned(
                 self.state,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use godwit_proto::cluster::{FailoverPolicy, Guest, Owner, RunIntent};
 use godwit_proto::id::{GuestId, NodeId};
 
+use super::horizon::Horizon;
 use super::node_loss::Losses;
-use super::standby::Horizon;
 use crate::scheduler::{bindings, check, common_nodes};
 use crate::state::State;
 

@@ -1,83 +1,95 @@
-//! Where the replicas of a VM would be when its node is lost, for the simulations of [`node_loss`](super::node_loss).
+//! Chooses the nodes of standbys.
 
-use godwit_proto::cluster::Guest;
+use godwit_proto::cluster::{Guest, Owner, Standby, limits};
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
-use crate::scheduler::{Demand, Inventory, bindings};
-use crate::state::State;
+use crate::scheduler::{Demand, Inventory, Purpose, Scheduler, check};
+use crate::state::{State, truncate_error};
 
-/// The time of a simulated loss. The default is now.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Horizon {
-    /// Whether missing replicas have been added and resynced, and drained nodes have been stopped.
-    pub(super) is_settled: bool,
-    /// A node that has been drained and stopped.
-    pub(super) drained: Option<NodeId>,
-    /// Whether the replicas of `drained` have been replaced.
-    pub(super) moves_replicas: bool,
+/// The requirements of a live migration that copies no disks. The inventory must count the VM where its ownership says.
+pub(super) fn standby_demand<'a>(
+    state: &State,
+    inventory: &Inventory,
+    guest: &'a Guest,
+) -> Demand<'a> {
+    let mut demand = Demand::planned(state, inventory, guest, guest, Purpose::MoveWithoutVolumes);
+    demand.avoid_own_domain(inventory);
+    if let Some(loss) = guest
+        .controls
+        .standby
+        .last_loss
+        .as_ref()
+        .filter(|loss| loss.streak > 0)
+    {
+        demand.avoid(inventory, loss.node);
+    }
+    demand
 }
 
-impl Horizon {
-    /// Restricts `demand` to the nodes that would have the VM's volumes after the loss of its node. `None` if the VM would
-    /// wait for that node whatever the capacity.
-    pub(super) fn restrict<'a>(
-        self,
-        state: &State,
-        inventory: &Inventory,
-        guest: &Guest,
-        lost: NodeId,
-        mut demand: Demand<'a>,
-    ) -> Option<Demand<'a>> {
-        let is_stopped =
-            |node| self.drained == Some(node) || self.is_settled && state.is_drained(node);
-        let is_replaced = |node| {
-            !state.holds_lease(node)
-                || state.drain_moving_replicas(node).is_some()
-                || self.moves_replicas && self.drained == Some(node)
-        };
-        let mut bound = Vec::new();
-        for mut binding in bindings(state, guest) {
-            let volume = state.volume(binding.volume)?;
-            let replication = volume.replication.as_deref()?;
-            if self.is_settled {
-                let lasting = replication
-                    .replicas
-                    .iter()
-                    .filter(|one| !one.is_retiring && !is_replaced(one.node));
-                binding.nodes = lasting.map(|replica| replica.node).collect();
-            }
-            // A migration to a node without a replica takes the primary along.
-            let has_moved = replication
-                .on(lost)
-                .is_none_or(|replica| replica.replaces.is_some());
-            binding
-                .nodes
-                .retain(|node| *node != lost && !(has_moved && volume.node == Some(*node)));
-            // A VM that is about to get failover does not have its second replica in `wanted` yet.
-            if self.is_settled && binding.nodes.len() + 1 < replication.wanted.max(2).into() {
-                demand.require_pool(replication.pool);
-                continue;
-            }
-            binding
-                .nodes
-                .retain(|node| state.holds_lease(*node) && !is_stopped(*node));
-            bound.push(binding);
-        }
-        if self.is_settled {
-            // The planner brings the volumes of a VM together on the nodes of the first one in this order.
-            bound.sort_by_key(|one| {
-                let volume = state.volume(one.volume);
-                volume.map(|found| {
-                    (
-                        found.mirrored().map(|found| found.wanted),
-                        std::cmp::Reverse(found.size_bytes),
-                        found.id,
-                    )
-                })
-            });
-            bound.truncate(1);
-        }
-        demand.bind_for_failover(state, inventory, bound);
-        (self.is_settled || !demand.is_stranded()).then_some(demand)
+/// The best node for a VM's standby.
+pub(crate) fn standby_node(state: &State, inventory: &Inventory, guest: &Guest) -> Option<NodeId> {
+    Scheduler::new().choose(inventory, &standby_demand(state, inventory, guest))
+}
+
+/// Allocates capacity for a planned standby. Returns the VM as the inventory counts it then.
+pub(crate) fn reserve_standby(inventory: &mut Inventory, guest: &Guest, node: NodeId) -> Guest {
+    let mut planned = guest.clone();
+    if let Owner::Node {
+        node: primary,
+        epoch,
+    } = guest.ownership.owner
+    {
+        planned.controls.standby.current = Some(Box::new(Standby {
+            node,
+            epoch: guest.ownership.highest.next(),
+            primary,
+            primary_epoch: epoch,
+            token: None,
+            is_armed: false,
+            timeout_ms: 0,
+            since: guest.observed.at,
+        }));
     }
+    inventory.remove_guest(guest);
+    inventory.add_guest(&planned);
+    planned
+}
+
+/// Why no node can take a VM's standby, if none can. The closest fit comes first.
+pub(crate) fn standby_obstacle(state: &State, guest: &Guest) -> Option<CodedError> {
+    let inventory = state.inventory();
+    let demand = standby_demand(state, inventory, guest);
+    if Scheduler::new().choose(inventory, &demand).is_some() {
+        return None;
+    }
+    let others = state
+        .hosts()
+        .filter(|node| guest.ownership.hosts().all(|own| own != node.id));
+    let mut rejected: Vec<_> = others
+        .map(|node| (node, check(state, inventory, &demand, node)))
+        .collect();
+    rejected.sort_by_key(|(node, reasons)| (!demand.has_volumes_on(node.id), reasons.len()));
+    let text = format!(
+        "no other node can take the standby of VM {}",
+        guest.meta.name
+    );
+    let mut error = CodedError::new(ErrorCode::Unschedulable, text);
+    for (node, reasons) in rejected.iter().take(limits::MAX_BLOCKERS) {
+        let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
+        error
+            .causes
+            .push(format!("node {}: {}", node.meta.name, reasons.join(", ")));
+    }
+    let fix = rejected
+        .first()
+        .and_then(|(node, reasons)| match demand.has_volumes_on(node.id) {
+            true => reasons.first()?.remedy(&node.meta.name),
+            false => Some(
+                "wait until another node has in-sync replicas; see `godwit volume list`".into(),
+            ),
+        });
+    Some(truncate_error(
+        error.with_fix(fix.unwrap_or_else(|| "add a node".into())),
+    ))
 }

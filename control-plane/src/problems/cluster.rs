@@ -41,6 +41,11 @@ pub fn of_cluster(
         }
         found.extend(failover(state, vm, now, first_loss));
     }
+    found.extend(
+        state
+            .standby_guests()
+            .filter_map(|vm| missing_standby(state, vm)),
+    );
     let unprotected = unprotected.iter().filter_map(|id| state.guest(*id));
     found.extend(unprotected.map(|vm| Problem::of(Kind::VmUnprotected, vm)));
     found.extend(capacity(state, survival));
@@ -85,6 +90,26 @@ fn left_off(state: &State, vm: &Guest) -> Option<Problem> {
     let name = &state.node(node)?.meta.name;
     let detail = format!("a drain has shut it down until node {name} is uncordoned");
     Some(Problem::of(Kind::VmDown, vm).because(&detail))
+}
+
+/// It lasts through the attempts to seed one, or a VM whose attempts keep failing would never be reported.
+fn missing_standby(state: &State, vm: &Guest) -> Option<Problem> {
+    let is_running = vm.intent == RunIntent::Running
+        && matches!(
+            vm.observed.state,
+            ObservedState::Running | ObservedState::Paused
+        );
+    if !is_running || vm.standby().is_some_and(|standby| standby.is_armed) {
+        return None;
+    }
+    let cause = state
+        .standby_blocker(vm)
+        .or_else(|| state.standby_failure(vm).cloned());
+    let detail = cause.map_or_else(
+        || "its standby is being seeded".into(),
+        |error| error.to_string(),
+    );
+    Some(Problem::of(Kind::StandbyMissing, vm).because(&detail))
 }
 
 fn failover(

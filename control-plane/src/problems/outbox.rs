@@ -36,7 +36,7 @@ const fn delay(kind: Kind) -> Duration {
         | Kind::VmOpen
         | Kind::PoolFailed => 30,
         Kind::DrainBlocked | Kind::ReceiverFailing => 60,
-        Kind::VolumeDegraded => 300,
+        Kind::VolumeDegraded | Kind::StandbyMissing => 300,
         _ => 0,
     })
 }

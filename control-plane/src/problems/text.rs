@@ -174,6 +174,12 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs have lost their last security group",
             "All inbound traffic is accepted. Add a group, or confirm with `godwit vm set NAME --allow-open`.",
         ),
+        Kind::StandbyMissing => (
+            Warning,
+            "VM % has no armed standby",
+            "% VMs have no armed standby",
+            "A failover would reboot the guest; see `godwit vm show`.",
+        ),
         Kind::Unknown => (Warning, "% has a problem", "% objects have a problem", ""),
     }
 }

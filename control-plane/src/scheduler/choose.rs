@@ -272,7 +272,7 @@ fn best(inventory: &Inventory, demand: &Demand<'_>, candidates: &NodeSet) -> Opt
 /// migration.
 pub(super) fn has_room(inventory: &Inventory, demand: &Demand<'_>, slot: Slot) -> bool {
     let host = inventory.host(slot);
-    host.fits(demand.amount)
+    host.fits(demand.amount_on(slot))
         && (demand.purpose == Purpose::Start
             || host.migrations < inventory.settings.migrations_per_node)
 }

@@ -40,6 +40,8 @@ pub struct Demand<'a> {
     pub(super) guest: GuestId,
     pub(super) purpose: Purpose,
     pub(super) amount: Amount,
+    /// The allocation of its standby, which any placement of the VM frees.
+    standby: Option<(Slot, Amount)>,
     pub(super) vcpus: u32,
     pub(super) cpu: CpuNeed,
     pub(super) pc: PcSupport,
@@ -142,6 +144,7 @@ impl<'a> Demand<'a> {
                 true => Amount::default(),
                 false => Amount::of_guest(template),
             },
+            standby: inventory.standbys.get(&guest.id).copied(),
             vcpus: template.vcpus,
             cpu,
             pc: template.hardware.pc.into(),
@@ -194,6 +197,29 @@ impl<'a> Demand<'a> {
             ports: Vec::new(),
             ..self
         })
+    }
+
+    /// The capacity that must be free on a node.
+    pub(super) fn amount_on(&self, slot: Slot) -> Amount {
+        match self.standby {
+            Some((own, held)) if own == slot => self.amount.minus(held),
+            _ => self.amount,
+        }
+    }
+
+    /// Makes `node` the last choice.
+    pub(crate) fn avoid(&mut self, inventory: &Inventory, node: NodeId) {
+        let slot = inventory.slot(node);
+        self.failed.retain(|other| Some(*other) != slot);
+        self.failed.extend(slot);
+    }
+
+    /// Prefers nodes outside the VM's failure domain.
+    pub(crate) fn avoid_own_domain(&mut self, inventory: &Inventory) {
+        for slot in &self.present {
+            self.failed
+                .extend(inventory.domain_members(inventory.domain_at(*slot)).iter());
+        }
     }
 
     /// The nodes that a migration leaves: those of the VM, or that of its volumes if it is stopped.

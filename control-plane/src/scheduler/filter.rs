@@ -404,7 +404,7 @@ pub fn check(
         false => check_node(node),
     };
     let host = inventory.host(slot);
-    let (needed, free) = (demand.amount, host.free());
+    let (needed, free) = (demand.amount_on(slot), host.free());
     if needed.memory_mib > free.memory_mib {
         found.push(Rejection::Memory {
             needed_mib: needed.memory_mib,

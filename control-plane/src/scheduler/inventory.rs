@@ -13,7 +13,7 @@ use godwit_proto::cluster::{
     CpuBaseline, CpuLevel, Guest, Node, NodeProcessor, NodeState, Owner, PlacementRule, Scheduling,
     Settings,
 };
-use godwit_proto::id::{BaselineId, NetworkId, NodeId, PoolId, RuleId};
+use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 
 use super::bands::Bands;
 use super::cpu::TargetCpu;
@@ -51,6 +51,8 @@ pub struct Inventory {
     in_software: BTreeMap<u32, NodeSet>,
     pub(super) rules: Rules,
     pub(super) ports: Ports,
+    /// The allocation of each standby. Placement rules and ports count only where a VM runs.
+    pub(super) standbys: BTreeMap<GuestId, (Slot, Amount)>,
     migrations: u32,
     /// Empty in the state's own inventory; see [`Space::inventory`].
     pub(crate) space: Space,
@@ -88,6 +90,7 @@ impl Inventory {
             in_software: BTreeMap::new(),
             rules: Rules::default(),
             ports: Ports::default(),
+            standbys: BTreeMap::new(),
             migrations: 0,
             space: Space::default(),
         }
@@ -219,7 +222,7 @@ impl Inventory {
         self.rules.remove(id);
     }
 
-    /// Allocates capacity for a guest on its node, and on the target if it is migrating.
+    /// Allocates capacity for a guest on its node, and on that of its migration or its standby.
     pub fn add_guest(&mut self, guest: &Guest) {
         let rules = self.rules.of_guest(&guest.labels());
         let amount = Amount::of_guest(&guest.template);
@@ -234,6 +237,11 @@ impl Inventory {
                     rule.add(*slot, domain, &self.domains[domain.0 as usize]);
                 }
             }
+        }
+        if let Some(slot) = guest.standby().and_then(|standby| self.slot(standby.node)) {
+            self.standbys.insert(guest.id, (slot, amount));
+            self.hosts[slot.index()].take(amount);
+            self.load_changed(slot);
         }
         if is_moving(guest) {
             self.migrations += 1;
@@ -258,6 +266,10 @@ impl Inventory {
                     rule.remove(*slot, domain, &self.domains[domain.0 as usize]);
                 }
             }
+        }
+        if let Some((slot, amount)) = self.standbys.remove(&guest.id) {
+            self.hosts[slot.index()].give_back(amount);
+            self.load_changed(slot);
         }
         if is_moving(guest) {
             self.migrations -= 1;
@@ -315,7 +327,7 @@ impl Inventory {
         self.slot(node).map_or(0, |slot| self.host(slot).migrations)
     }
 
-    /// The number of guests with an allocation on a node, including those that are migrating to it.
+    /// The number of guests with an allocation on a node, including standbys and those that are migrating to it.
     #[must_use]
     pub fn guests_on(&self, node: NodeId) -> u32 {
         self.slot(node).map_or(0, |slot| self.host(slot).guests)

@@ -74,7 +74,13 @@ impl State {
         command: &GuestCommand,
     ) -> Result<ObjectRef, Refusal> {
         match command {
-            GuestCommand::Create(new) => self.create_guest(context, new),
+            GuestCommand::Create(new) => {
+                // A restore is exempt: a VM without its standby is better than none.
+                if new.tuning.wants_standby {
+                    self.check_standby_support(&new.name, &new.template)?;
+                }
+                self.create_guest(context, new)
+            }
             GuestCommand::Update {
                 guest,
                 template,
@@ -158,6 +164,12 @@ impl State {
         failover: FailoverPolicy,
     ) -> Result<(), Refusal> {
         check::template(template)?;
+        if let Some(vm) = self.guest(guest)
+            && vm.tuning.wants_standby
+            && failover != FailoverPolicy::Never
+        {
+            self.check_standby_support(&vm.meta.name, template)?;
+        }
         let mut homes: Option<Vec<NodeId>> = None;
         for (index, attachment) in template.volumes.iter().enumerate() {
             let volume = self.volumes.want(attachment.volume)?;

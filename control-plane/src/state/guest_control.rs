@@ -65,6 +65,7 @@ impl State {
                 self.continue_change(&mut guest, (*node, *epoch))?;
                 None
             }
+            GuestControl::Standby(command) => return self.change_standby(context, guest, command),
             GuestControl::Park(node) => return self.park(context, guest, *node),
             GuestControl::UseVolume(node, epoch, volume) => {
                 self.use_volume(&guest, (*node, *epoch), *volume)?;

@@ -20,6 +20,8 @@ pub(super) struct Index {
     pub(super) inventory: Inventory,
     /// The guests with an allocation on each node that has any.
     pub(super) residents: BTreeMap<NodeId, BTreeSet<GuestId>>,
+    /// The VMs that want or have a standby.
+    pub(super) standby_guests: BTreeSet<GuestId>,
     /// The revision at which each node's desired state last changed.
     pub(super) told: BTreeMap<NodeId, Revision>,
     /// The same for all nodes that are not in `told`.
@@ -86,6 +88,7 @@ impl Index {
         Self {
             inventory: Inventory::new(settings),
             residents: BTreeMap::new(),
+            standby_guests: BTreeSet::new(),
             told: BTreeMap::new(),
             told_before,
             serving: BTreeSet::new(),
@@ -105,6 +108,7 @@ impl Index {
         for (node, guests) in &self.residents {
             lines.push(format!("guests of {node}: {guests:?}"));
         }
+        lines.push(format!("{:?}", self.standby_guests));
         lines.push(format!("{:?}", self.serving));
         lines.push(format!("{:?}", self.offline));
         lines.push(format!("{:?}", self.finished_migrations));
@@ -167,6 +171,9 @@ impl Index {
 
     pub(super) fn add_guest(&mut self, guest: &Guest) {
         self.inventory.add_guest(guest);
+        if guest.wants_standby() || guest.controls.standby.current.is_some() {
+            self.standby_guests.insert(guest.id);
+        }
         for node in guest.ownership.hosts() {
             self.residents.entry(node).or_default().insert(guest.id);
         }
@@ -174,6 +181,7 @@ impl Index {
 
     pub(super) fn remove_guest(&mut self, guest: &Guest) {
         self.inventory.remove_guest(guest);
+        self.standby_guests.remove(&guest.id);
         for node in guest.ownership.hosts() {
             if let Some(guests) = self.residents.get_mut(&node) {
                 guests.remove(&guest.id);

@@ -65,6 +65,7 @@ mod retention;
 mod roll;
 mod security_group;
 mod snapshot;
+mod standby;
 mod table;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -219,6 +220,7 @@ impl State {
         let object = self.apply_command(&context, &entry.command)?;
         self.record_opened(&context, &opened);
         self.resize_migrated_vms(&context);
+        self.settle_standbys(&context);
         self.track_operations(&context);
         self.revision = context.revision;
         self.now = context.now;
@@ -538,12 +540,14 @@ impl State {
         backup::track_runs(&mut guest);
         self.replicate_added_disks(context, &guest);
         let id = guest.id;
+        self.tell_standby(context, id);
         let before: Vec<NodeId> = self.leave_hosts(id);
         self.index.add_guest(&guest);
         let hosts = before.iter().copied().chain(guest.ownership.hosts());
         hosts.for_each(|node| self.index.tell(node, context.revision));
         self.changed(context, ObjectRef::Guest(id));
         self.guests.put(guest);
+        self.tell_standby(context, id);
         self.update_replicas(context, id);
         self.end_drains(context, &before);
     }

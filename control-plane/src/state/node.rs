@@ -588,6 +588,7 @@ impl State {
             node.scheduling = Scheduling::Enabled;
             self.put_node(context, node.clone());
         }
+        self.remove_standbys_on(context, id);
         self.abort_offline_of_node(context, id);
         for guest in residents {
             self.release_from_removed(context, guest, id);

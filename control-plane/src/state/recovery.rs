@@ -60,6 +60,8 @@ impl State {
         for guest in Vec::from_iter(self.guests().cloned()) {
             self.recover_guest(context, guest, lost, stops_vms);
         }
+        // The lost entries may have dropped a standby.
+        self.settle_standbys(context);
         for id in lost {
             if let Some(lease) = self.lease(*id).filter(|_| self.holds_lease(*id)) {
                 self.lapse_lease(context, *id, lease.incarnation, self.reign())?;

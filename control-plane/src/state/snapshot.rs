@@ -472,6 +472,7 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
         if guest
             .ownership
             .hosts()
+            .chain(guest.standby().map(|standby| standby.node))
             .any(|node| state.node(node).is_none())
         {
             return Err(wrong(object, "is assigned to a node that does not exist"));

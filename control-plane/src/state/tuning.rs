@@ -1,4 +1,4 @@
-//! Changes a VM's limits, start priority and pinning.
+//! Changes a VM's limits, start priority and pinning, and whether it wants a standby.
 
 use godwit_proto::cluster::{EventKind, GuestTuning, ObjectRef, ResourceLimits};
 use godwit_proto::id::{GuestId, Revision};
@@ -15,12 +15,21 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let mut guest = self.guests.want_at(id, expected)?.clone();
         check(&tuning)?;
+        let change = match (guest.tuning.wants_standby, tuning.wants_standby) {
+            (false, true) => {
+                self.check_standby_support(&guest.meta.name, &guest.template)?;
+                if let Some(pending) = &guest.controls.change {
+                    self.check_standby_support(&guest.meta.name, &pending.wanted)?;
+                }
+                guest.controls.standby.last_loss = None;
+                "turned on the standby"
+            }
+            (true, false) => "turned off the standby",
+            _ => "updated the limits, start priority or pinning",
+        };
         guest.tuning = tuning;
         guest.meta.generation = guest.meta.generation.next();
-        let message = format!(
-            "updated the limits, start priority or pinning of VM {}",
-            guest.meta.name
-        );
+        let message = format!("{change} of VM {}", guest.meta.name);
         self.put_guest(context, guest);
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::Updated, message);

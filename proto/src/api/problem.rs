@@ -125,6 +125,8 @@ pub enum ProblemKind {
     ReceiverFailing,
     /// A VM has lost its last security group, and nobody has confirmed that.
     VmOpen,
+    /// A running VM that should have a standby has no armed one.
+    StandbyMissing,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::{FailoverPolicy, Guest, Owner};
 use crate::codes::CodedError;
 use crate::id::{Epoch, GuestId, MigrationId, NodeId, Timestamp};
 
@@ -47,6 +48,22 @@ impl Standby {
     }
 }
 
+impl Guest {
+    /// Whether it should have a standby while it runs.
+    #[must_use]
+    pub fn wants_standby(&self) -> bool {
+        self.tuning.wants_standby && self.failover != FailoverPolicy::Never
+    }
+
+    /// Its standby. A copy of the VM to which a plan has given another owner has none.
+    #[must_use]
+    pub fn standby(&self) -> Option<&Standby> {
+        let standby = self.controls.standby.current.as_deref()?;
+        let (node, epoch) = (standby.primary, standby.primary_epoch);
+        (self.ownership.owner == Owner::Node { node, epoch }).then_some(standby)
+    }
+}
+
 /// The unplanned end of a standby.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StandbyLoss {
@@ -56,7 +73,7 @@ pub struct StandbyLoss {
     pub at: Timestamp,
     /// Why the standby was dropped; `None` if it took over.
     pub error: Option<CodedError>,
-    /// The number of such ends in quick succession.
+    /// The number of such ends in quick succession; 0 once the node is known to have gone down.
     pub streak: u32,
 }
 
@@ -84,4 +101,6 @@ pub enum StandbyChange {
     Drop(Option<CodedError>),
     /// From the standby: it acknowledges nothing after this checkpoint, and becomes the owner.
     TakeOver(u64),
+    /// From the leader: the node of the last loss has restarted since, so the suspicion was right. The epoch is ignored.
+    ConfirmLoss,
 }

@@ -8,8 +8,8 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{GuestId, NodeId};
 
+use super::super::horizon::Horizon;
 use super::super::node_loss::Losses;
-use super::super::standby::Horizon;
 use super::loads::{Loads, demand_range};
 use super::wait::Runnable;
 use super::{Proposal, Request};
@@ -256,6 +256,8 @@ impl<'a> Board<'a> {
             && (guest.intent, &guest.observed.state)
                 == (RunIntent::Running, &ObservedState::Running)
             && !guest.tuning.pinned
+            // It would be without its standby until a new one is seeded.
+            && !guest.wants_standby()
             && !self.cooling_down.contains(&guest.id)
             && !self.staying.contains(&guest.id)
             && !self.moved.contains_key(&guest.id)

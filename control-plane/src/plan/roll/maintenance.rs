@@ -103,6 +103,7 @@ impl Round<'_> {
     fn against_draining(&self, batch: &[NodeId]) -> Vec<String> {
         let mut reasons = self.safety.against_draining(batch);
         reasons.extend(self.pending_outage(batch));
+        reasons.extend(self.unarmed_vm());
         if !self.roll.options.force && !survival(self.state).survives() {
             reasons.push("the cluster lacks failover capacity (N+1); --force ignores this".into());
         }

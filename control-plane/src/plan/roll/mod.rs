@@ -180,6 +180,15 @@ impl<'a> Round<'a> {
         Some(format!("job {} is in progress", job.meta.name))
     }
 
+    /// Names a VM that is about to be armed, which the next node's turn could prevent.
+    fn unarmed_vm(&self) -> Option<String> {
+        let guest = self.state.arming_guests().next()?;
+        Some(format!(
+            "the standby of VM {} is not armed yet",
+            guest.meta.name
+        ))
+    }
+
     /// The outage that is still to come for a node that is up.
     fn outage(&self, node: &RollNode) -> Option<PendingOutage> {
         let host = self.host(node.id)?;

@@ -148,6 +148,7 @@ impl Round<'_> {
             .against_restarting(node.id)
             .or_else(|| self.pending_outage(&[node.id]))
             .or_else(|| self.job_on(node.id))
+            .or_else(|| self.unarmed_vm().filter(|_| node.step == Step::Pending))
             .or_else(|| migration.map(|one| format!("migration {} is in progress", one.meta.name)));
         let is_sent = self
             .memory

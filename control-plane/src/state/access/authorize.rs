@@ -190,6 +190,19 @@ impl Author<'_> {
             GuestCommand::Stop { guest, .. }
             | GuestCommand::StopWithin { guest, .. }
             | GuestCommand::Delete { guest, .. } => operates(guest),
+            // The standby is part of the failover policy, and counts against the quota.
+            GuestCommand::Tune { guest, tuning, .. }
+                if self.state.guest(*guest).is_some_and(|vm| {
+                    let wants_standby = !vm.tuning.wants_standby;
+                    **tuning
+                        == GuestTuning {
+                            wants_standby,
+                            ..vm.tuning
+                        }
+                }) =>
+            {
+                operates(guest)
+            }
             GuestCommand::Tune { .. } => self.needs(THIS, Operator, None),
             GuestCommand::Control { guest, control, .. } => match &**control {
                 GuestControl::Pause
@@ -212,6 +225,7 @@ impl Author<'_> {
                 GuestControl::Report(_)
                 | GuestControl::Progress(..)
                 | GuestControl::Park(_)
+                | GuestControl::Standby(_)
                 | GuestControl::UseVolume(..) => self.needs(THIS, Admin, None),
             },
             GuestCommand::Report(_)
@@ -247,6 +261,7 @@ impl Author<'_> {
             pinned,
             start_priority,
             limits,
+            wants_standby: _,
         } = new.tuning;
         self.shared(
             pinned || start_priority.is_some(),

@@ -4,8 +4,9 @@
 //! it is checked again before it takes any space.
 
 use godwit_proto::cluster::{
-    BackupCommand, Command, Guest, GuestCommand, GuestControl, GuestTemplate, ImageCommand, Job,
-    Object, ObjectRef, Project, Quota, Resources, Task, Volume, project_name,
+    BackupCommand, Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestTemplate,
+    ImageCommand, Job, NewGuest, Object, ObjectRef, Project, Quota, Resources, Task, Volume,
+    project_name,
 };
 use godwit_proto::id::GuestId;
 
@@ -114,9 +115,16 @@ impl State {
     /// Volumes are checked where they are created and grown, which the API also does before it writes their files.
     pub(super) fn check_quota_of(&self, command: &Command) -> Result<(), Refusal> {
         match command {
-            Command::Guest(GuestCommand::Create(new)) => {
-                self.check_quota(&new.name, of_template(&new.template))
+            Command::Guest(GuestCommand::Create(new)) => self.check_quota(&new.name, of_new(new)),
+            Command::Guest(GuestCommand::Tune { guest, tuning, .. }) if tuning.wants_standby => {
+                self.check_new_standby(self.guest(*guest).filter(|vm| !vm.tuning.wants_standby))
             }
+            Command::Guest(GuestCommand::SetPolicy {
+                guest, failover, ..
+            }) if *failover != FailoverPolicy::Never => self.check_new_standby(
+                self.guest(*guest)
+                    .filter(|vm| vm.tuning.wants_standby && !vm.wants_standby()),
+            ),
             Command::Guest(GuestCommand::Update {
                 guest, template, ..
             }) => self.check_resize(*guest, template),
@@ -135,6 +143,16 @@ impl State {
             }
             _ => Ok(()),
         }
+    }
+
+    fn check_new_standby(&self, guest: Option<&Guest>) -> Result<(), Refusal> {
+        guest.map_or(Ok(()), |guest| {
+            let more = Resources {
+                memory_bytes: of_guest(guest).memory_bytes,
+                ..Resources::default()
+            };
+            self.check_quota(&guest.meta.name, more)
+        })
     }
 
     pub(in crate::state) fn check_resize(
@@ -229,10 +247,7 @@ impl State {
                     .map(|snapshot| growth(guest, &snapshot.template))
                     .unwrap_or_default()
             }
-            _ => task
-                .new_guest()
-                .map(|new| of_template(&new.template))
-                .unwrap_or_default(),
+            _ => task.new_guest().map(of_new).unwrap_or_default(),
         };
         let volumes = self.planned_volumes(task).into_iter();
         volumes
@@ -241,23 +256,31 @@ impl State {
     }
 }
 
-fn of_template(template: &GuestTemplate) -> Resources {
+fn of_new(new: &NewGuest) -> Resources {
+    of_template(
+        &new.template,
+        new.tuning.wants_standby && new.failover != FailoverPolicy::Never,
+    )
+}
+
+/// A standby has a second copy of the memory, but runs no vCPUs.
+fn of_template(template: &GuestTemplate, has_standby: bool) -> Resources {
     Resources {
         vms: 1,
         vcpus: template.vcpus.into(),
-        memory_bytes: template.memory_bytes,
+        memory_bytes: template
+            .memory_bytes
+            .saturating_mul(1 + u64::from(has_standby)),
         disk_bytes: 0,
     }
 }
 
 /// The larger of the VM's size and that of its pending change.
 fn of_guest(guest: &Guest) -> Resources {
-    let now = of_template(&guest.template);
-    let pending = guest
-        .controls
-        .change
-        .as_ref()
-        .map_or(now, |change| of_template(&change.wanted));
+    let now = of_template(&guest.template, guest.wants_standby());
+    let pending = guest.controls.change.as_ref().map_or(now, |change| {
+        of_template(&change.wanted, guest.wants_standby())
+    });
     Resources {
         vcpus: now.vcpus.max(pending.vcpus),
         memory_bytes: now.memory_bytes.max(pending.memory_bytes),
@@ -266,7 +289,7 @@ fn of_guest(guest: &Guest) -> Resources {
 }
 
 fn growth(guest: &Guest, wanted: &GuestTemplate) -> Resources {
-    let (now, wanted) = (of_guest(guest), of_template(wanted));
+    let (now, wanted) = (of_guest(guest), of_template(wanted, guest.wants_standby()));
     Resources {
         vcpus: wanted.vcpus.saturating_sub(now.vcpus),
         memory_bytes: wanted.memory_bytes.saturating_sub(now.memory_bytes),

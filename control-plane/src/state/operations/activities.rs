@@ -213,6 +213,7 @@ fn activity_of(job: &Job) -> Activity {
         } => Activity::SnapshotClone,
         _ if !is_running || job.is_written => Activity::PendingRead,
         Task::Backup { .. } => Activity::Backup,
+        Task::Snapshot { memory: true, .. } => Activity::MemorySnapshot,
         _ => Activity::Copy,
     }
 }

@@ -53,6 +53,8 @@ pub enum VmAction {
     BeginRollback,
     /// Complete a rollback.
     ReplaceDisks,
+    /// Have a standby. It blocks nothing: an activity that excludes it removes it.
+    Standby,
 }
 
 /// What an operation in progress is doing to a VM.
@@ -74,6 +76,8 @@ pub enum Activity {
     PendingRead,
     /// A snapshot, clone or template is reading its disks. An interruption fails it.
     Copy,
+    /// The same for a snapshot that includes its memory.
+    MemorySnapshot,
     /// A backup is reading its disks. It starts again after an interruption.
     Backup,
     /// A rollback has yet to begin.
@@ -126,6 +130,7 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         VmAction::QueueRollback  => [OK,  OK,  OK,  OK,  OK,  NO4, NO4, NO4, NO4, NO,  NO,  OK,  OK],
         VmAction::BeginRollback  => [NO4, OK,  NO4, OK,  NO4, OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
         VmAction::ReplaceDisks   => [OK,  OK,  NO,  OK,  OK,  OK,  OK,  NO4, NO4, OK,  OK,  OK,  NO4],
+        VmAction::Standby        => [NO,  NO,  NO,  NO,  NO,  NO,  OK,  OK,  OK,  OK,  OK,  OK,  NO],
     };
     match activity {
         Activity::Migration => migration,
@@ -135,7 +140,9 @@ pub(super) const fn rule(action: VmAction, activity: Activity) -> Rule {
         Activity::HardwareChange => hardware,
         Activity::VolumeMove => volume_move,
         Activity::PendingRead => pending,
-        Activity::Copy => copy,
+        // Both need the dirty log.
+        Activity::MemorySnapshot if matches!(action, VmAction::Standby) => NO,
+        Activity::Copy | Activity::MemorySnapshot => copy,
         Activity::Backup => backup,
         Activity::QueuedRollback => queued,
         Activity::Rollback => rollback,

@@ -1,0 +1,285 @@
+//! The standbys of VMs (`docs/spec/standby.md`).
+//!
+//! Every entry ends in [`State::settle_standbys`], so other commands need no rules about standbys, and an armed standby that
+//! is in the state may always take over.
+
+mod conditions;
+
+use godwit_proto::cluster::{
+    EventKind, Guest, ObjectRef, ObservedState, Owner, Standby, StandbyChange, StandbyCommand,
+    StandbyLoss,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{GuestId, NodeId, Timestamp};
+
+use super::guest_control::wrong_state;
+use super::{Context, Refusal, State, backup, check, truncate_error};
+use crate::scheduler::Purpose;
+
+const FIRST_TIMEOUT_MS: u32 = 200;
+/// The timeout must stay below the time for which an agent holds back the report of a crashed primary.
+const MAX_DOUBLINGS: u32 = 3;
+/// A loss after this long without one starts a new streak.
+const STREAK_MS: u64 = 600_000;
+
+/// Why a standby is removed.
+enum Removal {
+    Planned(String),
+    Failed(CodedError),
+}
+
+impl State {
+    /// The VMs that want a standby, by ID.
+    pub fn standby_guests(&self) -> impl Iterator<Item = &Guest> {
+        self.index
+            .standby_guests
+            .iter()
+            .filter_map(|id| self.guest(*id))
+    }
+
+    /// The VMs whose standby is on `node`, by ID. [`State::guests_on`] does not list them.
+    pub fn standbys_on(&self, node: NodeId) -> impl Iterator<Item = &Guest> {
+        self.standby_guests()
+            .filter(move |guest| guest.standby().is_some_and(|standby| standby.node == node))
+    }
+
+    /// The VM keeps its generation, because its configuration does not change.
+    pub(super) fn change_standby(
+        &mut self,
+        context: &Context<'_>,
+        mut guest: Guest,
+        command: &StandbyCommand,
+    ) -> Result<ObjectRef, Refusal> {
+        let (object, node) = (ObjectRef::Guest(guest.id), command.node);
+        let current = guest
+            .standby()
+            .filter(|found| found.epoch == command.epoch)
+            .cloned();
+        match (&command.change, current) {
+            (StandbyChange::Assign, _) => self.assign_standby(context, guest, command)?,
+            (StandbyChange::ConfirmLoss, _) => self.confirm_loss(context, guest, node),
+            (_, None) => {
+                return Err(wrong_state(
+                    &guest,
+                    &format!("has no standby with epoch {}", command.epoch),
+                    "",
+                ));
+            }
+            (StandbyChange::Ready(token), Some(mut standby))
+                if node == standby.node && standby.token.is_none() =>
+            {
+                check::filled("token", token)?;
+                standby.token = Some(token.clone());
+                guest.controls.standby.current = Some(Box::new(standby));
+                self.put_guest(context, guest);
+            }
+            (StandbyChange::Arm, Some(mut standby))
+                if node == standby.primary && standby.token.is_some() && !standby.is_armed =>
+            {
+                let message = format!(
+                    "the standby of VM {} on {} is armed",
+                    guest.meta.name,
+                    self.name_of(standby.node)
+                );
+                (standby.is_armed, standby.since) = (true, context.now);
+                guest.controls.standby.current = Some(Box::new(standby));
+                self.put_guest(context, guest);
+                self.happened(context, object, EventKind::Updated, message);
+            }
+            (StandbyChange::Drop(error), Some(standby))
+                if [standby.node, standby.primary].contains(&node) =>
+            {
+                // The primary holds its output until this is applied, so a long error is no reason to reject it.
+                let removal = match error {
+                    Some(error) => Removal::Failed(truncate_error(error.clone())),
+                    None => Removal::Planned(format!("{} has ended it", self.name_of(node))),
+                };
+                self.remove_standby(context, guest, removal);
+            }
+            (StandbyChange::TakeOver(checkpoint), Some(standby))
+                if node == standby.node && standby.is_armed =>
+            {
+                self.promote_standby(context, guest, &standby, *checkpoint);
+            }
+            (_, Some(_)) => {
+                return Err(wrong_state(
+                    &guest,
+                    "has a standby that this node cannot change in this way now",
+                    "",
+                ));
+            }
+        }
+        Ok(object)
+    }
+
+    /// Removes the standbys that can no longer take over.
+    pub(super) fn settle_standbys(&mut self, context: &Context<'_>) {
+        let ended = self.standby_guests().filter_map(|guest| {
+            let removal =
+                self.standby_removal(guest, guest.controls.standby.current.as_deref()?)?;
+            Some((guest.clone(), removal))
+        });
+        for (guest, removal) in ended.collect::<Vec<_>>() {
+            self.remove_standby(context, guest, removal);
+        }
+        let confirmed = self.standby_guests().filter_map(|guest| {
+            let loss = guest.controls.standby.last_loss.as_ref()?;
+            (loss.streak > 0 && !self.holds_lease(loss.node)).then(|| (guest.clone(), loss.node))
+        });
+        for (guest, node) in confirmed.collect::<Vec<_>>() {
+            self.confirm_loss(context, guest, node);
+        }
+    }
+
+    /// Their allocations must be freed while the node is still in the inventory.
+    pub(super) fn remove_standbys_on(&mut self, context: &Context<'_>, node: NodeId) {
+        for guest in Vec::from_iter(self.standbys_on(node).cloned()) {
+            self.remove_standby(
+                context,
+                guest,
+                Removal::Planned("the node was removed".into()),
+            );
+        }
+    }
+
+    /// Marks the desired state of the standby's node as changed.
+    pub(super) fn tell_standby(&mut self, context: &Context<'_>, id: GuestId) {
+        if let Some(node) = self
+            .guest(id)
+            .and_then(Guest::standby)
+            .map(|standby| standby.node)
+        {
+            self.index.tell(node, context.revision);
+        }
+    }
+
+    fn assign_standby(
+        &mut self,
+        context: &Context<'_>,
+        mut guest: Guest,
+        command: &StandbyCommand,
+    ) -> Result<(), Refusal> {
+        if !guest.wants_standby() || guest.standby().is_some() {
+            return Err(wrong_state(&guest, "needs no new standby", ""));
+        }
+        if command.epoch != guest.ownership.highest.next() {
+            return Err(Refusal::invalid("epoch", "is not the VM's next one"));
+        }
+        let (primary, primary_epoch) = self.check_can_seed(&guest)?;
+        self.check_fits(&guest, command.node, Purpose::MoveWithoutVolumes)?;
+        // The latest loss may yet be confirmed, so it does not count.
+        let doublings = streak(&guest, context.now)
+            .saturating_sub(1)
+            .min(MAX_DOUBLINGS);
+        guest.controls.standby.current = Some(Box::new(Standby {
+            node: command.node,
+            epoch: command.epoch,
+            primary,
+            primary_epoch,
+            token: None,
+            is_armed: false,
+            timeout_ms: FIRST_TIMEOUT_MS << doublings,
+            since: context.now,
+        }));
+        (guest.ownership.highest, guest.ownership.revives) = (command.epoch, None);
+        let message = format!(
+            "seeding a standby for VM {} on {}",
+            guest.meta.name,
+            self.name_of(command.node)
+        );
+        self.happened(
+            context,
+            ObjectRef::Guest(guest.id),
+            EventKind::Updated,
+            message,
+        );
+        self.put_guest(context, guest);
+        Ok(())
+    }
+
+    fn promote_standby(
+        &mut self,
+        context: &Context<'_>,
+        mut guest: Guest,
+        standby: &Standby,
+        checkpoint: u64,
+    ) {
+        let id = guest.id;
+        let message = format!(
+            "VM {} continues from its standby on {}, which lost contact with {}",
+            guest.meta.name,
+            self.name_of(standby.node),
+            self.name_of(standby.primary)
+        );
+        guest.ownership.owner = Owner::Node {
+            node: standby.node,
+            epoch: standby.epoch,
+        };
+        guest.controls.standby.current = None;
+        guest.controls.standby.takeovers += 1;
+        record_loss(&mut guest, standby.primary, None, context.now);
+        guest.observed.state = ObservedState::Starting;
+        (guest.observed.at, guest.observed.stall) = (context.now, None);
+        backup::end_tracking(&mut guest);
+        self.put_guest(context, guest);
+        self.take_over_volumes(context, id, checkpoint);
+        self.happened(
+            context,
+            ObjectRef::Guest(id),
+            EventKind::FailedOver,
+            message,
+        );
+    }
+
+    fn remove_standby(&mut self, context: &Context<'_>, mut guest: Guest, removal: Removal) {
+        let Some(standby) = guest.controls.standby.current.take() else {
+            return;
+        };
+        let (name, node) = (guest.meta.name.clone(), self.name_of(standby.node));
+        let message = match removal {
+            Removal::Planned(reason) => {
+                format!("removed the standby of VM {name} from {node}: {reason}")
+            }
+            Removal::Failed(error) => {
+                let reason = error.message.replace(char::is_control, " ");
+                record_loss(&mut guest, standby.node, Some(error), context.now);
+                format!("VM {name} lost its standby on {node}: {reason}")
+            }
+        };
+        // `Failed` would count as a crash of the VM.
+        self.happened(
+            context,
+            ObjectRef::Guest(guest.id),
+            EventKind::Updated,
+            message,
+        );
+        self.put_guest(context, guest);
+    }
+
+    /// A node that really went down is no reason to wait, or to be more patient with the next one.
+    fn confirm_loss(&mut self, context: &Context<'_>, mut guest: Guest, node: NodeId) {
+        if let Some(loss) = &mut guest.controls.standby.last_loss
+            && loss.node == node
+        {
+            loss.streak = 0;
+            self.put_guest(context, guest);
+        }
+    }
+}
+
+/// The number of recent losses in a row that no outage of a node explains.
+fn streak(guest: &Guest, now: Timestamp) -> u32 {
+    let loss = guest.controls.standby.last_loss.as_ref();
+    loss.filter(|loss| now.as_millis().abs_diff(loss.at.as_millis()) < STREAK_MS)
+        .map_or(0, |loss| loss.streak)
+}
+
+fn record_loss(guest: &mut Guest, node: NodeId, error: Option<CodedError>, at: Timestamp) {
+    let streak = streak(guest, at).saturating_add(1);
+    guest.controls.standby.last_loss = Some(Box::new(StandbyLoss {
+        node,
+        at,
+        error,
+        streak,
+    }));
+}
