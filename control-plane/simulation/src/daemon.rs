@@ -174,7 +174,10 @@ impl World {
         if due.is_some_and(|daemon| clock >= daemon.heartbeat_at) {
             self.beat(host);
         }
-        self.migrate_offline(host);
+        match self.setup.has_standbys {
+            true => self.supervise_replicas(host),
+            false => self.migrate_offline(host),
+        }
         if self.setup.has_jobs {
             self.work_on_jobs(host);
         }
@@ -378,6 +381,9 @@ fn shortly(action: &Action) -> String {
         Action::Start(launch) => format!("start {} at {}", launch.name, launch.epoch),
         Action::PrepareReceive { launch, .. } => {
             format!("prepare to receive {} at {}", launch.name, launch.epoch)
+        }
+        Action::PrepareStandby(launch, _) => {
+            format!("prepare the standby of {} at {}", launch.name, launch.epoch)
         }
         action => format!("{action:?}"),
     }

@@ -34,6 +34,8 @@ pub(super) enum Fault {
     PowerOff(usize, Duration),
     /// Takes all free space of a host's local pool for a while.
     FillPool(usize, Duration),
+    /// Kills a host's daemon for a while.
+    KillDaemon(usize, Duration),
     /// Restores a cut link.
     Mend(usize, usize),
     /// Ends a period of lost messages.
@@ -73,6 +75,10 @@ impl World {
                 self.hosts[host].pool_full_until = self.now + length;
             }
             Fault::Cut(..) | Fault::PowerCut(..) | Fault::FillPool(..) => {}
+            Fault::KillDaemon(host, length) => {
+                self.kill_daemon(host);
+                self.after(length, Event::StartDaemon { host });
+            }
             Fault::Mend(a, b) => {
                 self.cut.remove(&(a, b));
             }
@@ -89,6 +95,8 @@ impl World {
                     self.user(command);
                 }
                 let delay = self.between(100, if self.setup.has_jobs { 600 } else { 2_500 });
+                // Most requests remove a standby.
+                let delay = delay * if self.setup.has_standbys { 4 } else { 1 };
                 self.after(delay, Event::Fault(Fault::User));
             }
             Fault::Control if !self.healing => {
@@ -236,8 +244,7 @@ impl World {
                 self.count("losses");
             }
             8..11 => {
-                self.kill_daemon(victim);
-                self.after(length, Event::StartDaemon { host: victim });
+                self.strike(Fault::KillDaemon(victim, length));
                 self.count("daemons killed");
             }
             11..13 => self.strike(Fault::PowerCut(victim, length)),
@@ -552,6 +559,7 @@ impl Setup {
             broken: super::Broken::Nothing,
             has_jobs: false,
             has_workers: false,
+            has_standbys: false,
             trace: false,
         }
     }

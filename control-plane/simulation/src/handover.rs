@@ -63,6 +63,9 @@ impl World {
         let Some(process) = self.process(host, key) else {
             return;
         };
+        if process.vm.status(key.1).is_some() {
+            return self.fail(format!("{key:?} migrates before its standby is released"));
+        }
         process.sending = Some(Move {
             migration,
             stage: Stage::Copying,
@@ -355,6 +358,10 @@ impl World {
         };
         let target = (sending.target, sending.to);
         self.transfer_hardware((host, key), target);
+        let memory = self.hosts[host].processes[&key].vm.memory;
+        if let Some(process) = self.process(target.0, target.1) {
+            process.vm.memory = memory;
+        }
         self.note(|| format!("host {host}: {} at {} is given up", key.0, key.1));
         if let Some(process) = self.process(host, key) {
             process.runner.relinquish();

@@ -39,6 +39,9 @@ pub(super) fn command(guest: GuestId, control: GuestControl) -> Command {
 
 impl World {
     pub(super) fn control_wish(&mut self) -> Command {
+        if self.setup.has_standbys {
+            return self.standby_control_wish();
+        }
         if let Some(migration) = self.migration_during_change() {
             return migration;
         }

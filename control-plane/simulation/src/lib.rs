@@ -15,6 +15,7 @@
 //! | `jobs` | snapshots, rollbacks and backups |
 //! | `hot_plug`, `hardware` | pauses, reboots and hardware changes: the daemon's side, and that of the process and its guest |
 //! | `projects` | a project with a quota, and the requests of its member |
+//! | `standby` | VMs with a standby and a replicated disk, and what their clients see |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
@@ -46,6 +47,7 @@ mod operations;
 mod pool;
 mod process;
 mod projects;
+mod standby;
 mod tests;
 mod upgrade;
 mod volumes;
@@ -110,10 +112,21 @@ enum Broken {
     EarlyRemoval,
     /// A daemon does not repeat its report of a hardware change.
     SingleReport,
+    /// A primary does not hold its output.
+    UnheldOutput,
+    /// A primary releases its output when it gives up, before the log has removed the standby.
+    UncommittedDrop,
+    /// A standby acknowledges checkpoints after it has asked to take over.
+    LateAcknowledgment,
+    /// A standby resumes without rewinding its replica.
+    NoRewind,
+    /// A replica accepts the writes of the old primary.
+    NoWriterFence,
 }
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent options")]
 struct Setup {
     seed: u64,
     nodes: usize,
@@ -123,6 +136,8 @@ struct Setup {
     has_jobs: bool,
     /// Whether the nodes that do not vote are workers. They are honest: the leader does not screen their proposals here.
     has_workers: bool,
+    /// Whether there are only two VMs, each with a standby and a replicated disk.
+    has_standbys: bool,
     /// Whether to record a trace.
     trace: bool,
 }

@@ -364,6 +364,9 @@ impl World {
         if self.setup.has_workers {
             self.check_workers(&before, &entry.command);
         }
+        if self.setup.has_standbys {
+            self.follow_standbys(&entry.command);
+        }
         self.check_hardware();
         self.check_project();
         self.count_control(&entry.command);

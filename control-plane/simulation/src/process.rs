@@ -14,6 +14,7 @@ use super::disk::DiskEnd;
 use super::handover::Move;
 use super::hardware::Hardware;
 use super::host::Key;
+use super::standby::Vm;
 use super::world::{Event, World};
 use super::{Broken, MARGIN};
 
@@ -78,6 +79,7 @@ pub(super) struct Process {
     pub(super) hardware: Hardware,
     /// Whether a user has paused the VM.
     pub(super) is_held: bool,
+    pub(super) vm: Vm,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +91,11 @@ pub(super) struct Receiving {
 }
 
 impl Process {
+    /// Whether it runs the guest, and no standby has taken over from it.
+    pub(super) fn runs_visibly(&self) -> bool {
+        self.runs() && !self.vm.is_superseded
+    }
+
     /// Whether the guest's vCPUs run at this moment.
     pub(super) fn runs(&self) -> bool {
         let switching = self.sending.as_ref().is_some_and(|sending| sending.paused);
@@ -122,7 +129,7 @@ impl World {
                     stage: sending.stage.clone(),
                 }),
                 receipt: None,
-                standby: None,
+                standby: process.vm.status(key.1).filter(|_| is_read),
             }
         });
         found.collect()
@@ -137,7 +144,7 @@ impl World {
                     .listens
                     .then(|| format!("{host} {} {}", key.0, key.1)),
             },
-            (None, None) if !process.booted => Doing::Starting,
+            (None, None) if !process.booted || process.vm.is_standby() => Doing::Starting,
             (None, None) if process.runner.is_running() && !process.is_held => Doing::Running,
             (None, None) if process.fresh => Doing::Starting,
             (None, None) => Doing::Paused,
@@ -150,6 +157,7 @@ impl World {
         let to = match &action {
             Action::Stop { guest, epoch }
             | Action::SetLeased { guest, epoch, .. }
+            | Action::Standby { guest, epoch, .. }
             | Action::BeginSend { guest, epoch, .. } => Some((*guest, *epoch)),
             Action::Revive { guest, from, .. } => Some((*guest, *from)),
             Action::AllowSwitch { guest, migration } | Action::CancelSend { guest, migration } => {
@@ -208,11 +216,23 @@ impl World {
             Action::AllowSwitch { migration, guest } => self.switch(host, guest, migration),
             Action::CancelSend { migration, guest } => self.cancel(host, guest, migration),
             Action::Record(_) | Action::Propose(_) => {}
-            Action::PrepareStandby(..) | Action::Standby { .. } => unreachable!("no standby"),
+            Action::PrepareStandby(launch, standby) => {
+                self.prepare_standby(host, &launch, &standby);
+            }
+            Action::Standby {
+                guest,
+                epoch,
+                request,
+            } => self.ask_standby(host, (guest, epoch), &request),
         }
     }
 
-    fn make(&mut self, host: usize, launch: &Launch, receiving: Option<Receiving>) -> Key {
+    pub(super) fn make(
+        &mut self,
+        host: usize,
+        launch: &Launch,
+        receiving: Option<Receiving>,
+    ) -> Key {
         let key = (launch.guest, launch.epoch);
         self.births += 1;
         let slots = &launch.machine.slots;
@@ -254,6 +274,7 @@ impl World {
             volume: volume.ok().flatten(),
             hardware: Hardware::of(&launch.machine),
             is_held: false,
+            vm: Vm::default(),
         };
         self.hosts[host].processes.insert(key, process);
         self.check_begun(host, key);
@@ -365,6 +386,9 @@ impl World {
 
     /// Ends a process. Without `end`, it disappears without a trace.
     pub(super) fn end(&mut self, host: usize, key: Key, end: Option<&End>) {
+        if matches!(end, Some(End::Stopped | End::Interrupted(_))) {
+            self.say_goodbye(host, key);
+        }
         let is_seen = self.hosts[host].daemon.is_some();
         if let Some(process) = self.hosts[host].processes.get_mut(&key) {
             process.runner.relinquish();

@@ -21,7 +21,10 @@ const GIB: u64 = 1 << 30;
 impl Setup {
     /// Whether some VMs are in the project. These runs also change hardware, and the others draw no random number for it.
     pub(super) fn has_project(&self) -> bool {
-        self.broken == Broken::Nothing && !self.has_jobs && self.seed % 16 == 12
+        self.broken == Broken::Nothing
+            && !self.has_jobs
+            && !self.has_standbys
+            && self.seed % 16 == 12
     }
 
     /// The stored name of a VM or volume that exists from the start. Odd numbers are in the project.

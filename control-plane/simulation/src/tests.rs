@@ -24,7 +24,7 @@ const RBD_POOL: PoolId = PoolId::from_bytes([10; 16]);
 
 impl World {
     /// A cluster whose nodes hold leases and own guests. Nothing runs yet.
-    fn new(setup: Setup) -> Self {
+    pub(super) fn new(setup: Setup) -> Self {
         Self::with_storage(setup, false)
     }
 
@@ -123,7 +123,11 @@ impl World {
                 }))
                 .unwrap();
         }
-        for number in 0..setup.nodes as u8 + 3 {
+        let numbers = match setup.has_standbys {
+            true => vec![2, 5],
+            false => Vec::from_iter(0..setup.nodes as u8 + 3),
+        };
+        for number in numbers {
             let mut new = workload.guest();
             new.id = GuestId::from_bytes([0xa0 + number; 16]);
             new.name = setup.name("g", number);
@@ -150,10 +154,11 @@ impl World {
                 _ => FailoverPolicy::Restart { priority: number },
             };
             let guest = new.id;
-            let is_local = number % 3 == 0;
+            new.tuning.wants_standby = setup.has_standbys;
+            let is_local = number % 3 == 0 || setup.has_standbys;
             if is_local || (on_rbd && number % 3 == 2) {
                 let create = ResourceCommand::CreateVolume {
-                    replicas: 0,
+                    replicas: if setup.has_standbys { 2 } else { 0 },
                     id: new.template.volumes[0].volume,
                     name: new.name.clone(),
                     pool: if is_local { POOL } else { RBD_POOL },
@@ -223,6 +228,9 @@ impl World {
         for host in 0..setup.nodes {
             world.at(Duration::ZERO, Event::StartDaemon { host });
         }
+        if setup.has_standbys {
+            world.at(Duration::ZERO, Event::StepVms);
+        }
         world
     }
 }
@@ -251,7 +259,11 @@ fn seeds(first: u64, count: u64, has_jobs: bool) -> BTreeMap<&'static str, u64> 
     })
 }
 
-fn seeds_with(first: u64, count: u64, setup: impl Fn(u64) -> Setup) -> BTreeMap<&'static str, u64> {
+pub(super) fn seeds_with(
+    first: u64,
+    count: u64,
+    setup: impl Fn(u64) -> Setup,
+) -> BTreeMap<&'static str, u64> {
     let mut seen = BTreeMap::new();
     for seed in first..first + count {
         match run_or_trace(setup(seed)) {

@@ -19,7 +19,9 @@ impl Setup {
     /// Whether the run has an upgrade. Otherwise the cluster starts at the current level.
     pub(super) fn upgrades(&self) -> bool {
         match self.broken {
-            Broken::Nothing => self.seed % 2 == 1 && !self.has_jobs && !self.has_workers,
+            Broken::Nothing => {
+                self.seed % 2 == 1 && !self.has_jobs && !self.has_workers && !self.has_standbys
+            }
             broken => broken == Broken::NoLevelGate,
         }
     }

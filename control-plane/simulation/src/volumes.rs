@@ -18,11 +18,14 @@ use super::world::World;
 pub(super) const POOL: PoolId = PoolId::from_bytes([9; 16]);
 
 impl World {
-    /// The local volume of a VM. It has at most one.
+    /// The local volume of a VM, unless it is replicated. It has at most one.
     pub(super) fn local_volume(&self, guest: GuestId) -> Option<VolumeId> {
         let attachment = self.truth.guest(guest)?.template.volumes.first()?;
         let volume = self.truth.volume(attachment.volume)?;
-        volume.node.map(|_| volume.id)
+        volume
+            .node
+            .filter(|_| !self.setup.has_standbys)
+            .map(|_| volume.id)
     }
 
     fn files(&self, host: usize, volume: VolumeId) -> VolumeFiles {

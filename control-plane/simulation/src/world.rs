@@ -18,6 +18,7 @@ use super::hardware::Request;
 use super::host::{Host, Key};
 use super::log::Log;
 use super::process::Timer;
+use super::standby::Standbys;
 use super::{Broken, FAULTS, HEALING, Setup};
 
 /// The maximum number of lines in a trace.
@@ -134,6 +135,8 @@ pub(super) enum Event {
         host: usize,
         key: Key,
     },
+    /// VMs with a standby take a step.
+    StepVms,
     Fault(Fault),
 }
 
@@ -159,6 +162,7 @@ pub(super) struct World {
     /// The sectors of guests' leases on shared disks.
     pub(super) sectors: BTreeMap<GuestId, DiskLease>,
     pub(super) checks: Checks,
+    pub(super) standbys: Standbys,
     pub(super) births: u64,
     pub(super) requests: u64,
     pub(super) healing: bool,
@@ -340,6 +344,7 @@ impl World {
                 lands,
                 told,
             } => self.write_sector(host, key, record, lands, told),
+            Event::StepVms => self.step_vms(),
             Event::Fault(fault) => self.strike(fault),
         }
     }
@@ -376,6 +381,7 @@ impl World {
             disks: BTreeMap::new(),
             sectors: BTreeMap::new(),
             checks: Checks::default(),
+            standbys: Standbys::default(),
             births: 0,
             requests: 0,
             healing: false,

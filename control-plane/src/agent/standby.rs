@@ -81,10 +81,10 @@ impl Look<'_> {
             process.standby.as_ref().map(|status| &status.phase),
         ) {
             (_, Some(StandbyPhase::Ended(error))) => {
-                self.drop_standby(desired, standby, error.clone())
+                self.drop_standby(desired, standby, error.clone());
             }
             (Doing::Ended(End::Stopped), _) => {
-                self.standby_failed(desired, standby, process_gone())
+                self.standby_failed(desired, standby, process_gone());
             }
             (
                 Doing::Ended(End::Failed(error) | End::Interrupted(error) | End::NeverRan(error)),
@@ -160,7 +160,7 @@ impl Look<'_> {
         } else if let Some(standby) = current(desired, status.epoch) {
             match &status.phase {
                 StandbyPhase::Protected if !standby.is_armed => {
-                    self.change_standby(desired, standby, StandbyChange::Arm)
+                    self.change_standby(desired, standby, StandbyChange::Arm);
                 }
                 StandbyPhase::Ended(error) => self.drop_standby(desired, standby, error.clone()),
                 _ => {}

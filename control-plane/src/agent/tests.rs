@@ -15,6 +15,8 @@ use super::{Action, Agent, Doing, End, Found, LearnError, Sending, Stage};
 use crate::lease::ClockBound;
 use crate::ownership::Origin;
 
+mod standby;
+
 const NODE: NodeId = NodeId::from_bytes([1; 16]);
 const PEER: NodeId = NodeId::from_bytes([2; 16]);
 const GUEST: GuestId = GuestId::from_bytes([3; 16]);

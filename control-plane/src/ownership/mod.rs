@@ -18,6 +18,8 @@
 //! 4. A copy that lost both proofs is paused. Only a proof for its own epoch resumes it, and after
 //!    2. and 3. there is none.
 //!
+//! The exception is a primary whose [`standby`] has taken over: it may still run, but has no effect.
+//!
 //! The model checker in this module's tests runs the state machines of 2., 3. and 4. in every order
 //! of messages, losses, stalls, elections and late writes that fits into a few lease lengths, with
 //! clocks at the limits of their drift. It finds two copies running at once as soon as one of the

@@ -297,3 +297,67 @@ impl Watch {
 fn failure(message: String) -> CodedError {
     CodedError::new(ErrorCode::LinkLost, message)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = ms(200);
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    fn protected() -> (Primary, Follower) {
+        let mut primary = Primary::new(TIMEOUT, ms(0));
+        let mut follower = Follower::new(String::new(), TIMEOUT, ms(0));
+        assert!(follower.accept(primary.begin(ms(0), 7)));
+        assert_eq!(primary.acknowledge(1), Some(7));
+        (primary, follower)
+    }
+
+    #[test]
+    fn checkpoints_are_paced_and_acknowledged_in_order() {
+        let (mut primary, mut follower) = protected();
+        assert_eq!(primary.due_in(ms(1), true), Some(ms(4)));
+        assert_eq!(primary.due_in(ms(1), false), Some(ms(99)));
+        assert_eq!(primary.begin(ms(5), 8), 2);
+        assert_eq!(primary.due_in(ms(500), true), None);
+        assert_eq!(
+            (primary.acknowledge(3), primary.acknowledge(2)),
+            (None, None)
+        );
+        assert!(primary.has_ended() && !primary.may_open());
+        assert!(!follower.accept(3));
+        assert!(matches!(follower.phase(), StandbyPhase::Ended(Some(_))));
+    }
+
+    #[test]
+    fn an_end_that_was_frozen_listens_before_it_gives_up() {
+        let (mut primary, mut follower) = protected();
+        for now in (60_000..=60_150).step_by(25) {
+            assert!(!primary.has_ended() && follower.is_following(), "{now}");
+            primary.tick(ms(now));
+            follower.tick(ms(now));
+        }
+        assert!(primary.has_ended());
+        follower.goodbye(None);
+        assert!(!follower.accept(2));
+        assert_eq!(follower.takeover(), Some(1));
+    }
+
+    #[test]
+    fn heartbeats_do_not_excuse_a_checkpoint_that_never_completes() {
+        let (mut primary, mut follower) = protected();
+        primary.begin(ms(0), 8);
+        for now in (0..=2_000).step_by(25) {
+            assert!(!primary.has_ended(), "{now}");
+            primary.heard();
+            primary.tick(ms(now));
+        }
+        assert!(primary.has_ended());
+        follower.goodbye(None);
+        follower.lose_primary(failure("closed".into()));
+        assert_eq!(follower.phase(), StandbyPhase::Ended(None));
+    }
+}

@@ -50,6 +50,10 @@ impl World {
         let mut wanted = Vec::new();
         for guest in state.guests() {
             let (name, owner) = (&guest.meta.name, guest.ownership.owner);
+            wrong.extend(self.lacks_standby(guest));
+            if let Some(standby) = &guest.controls.standby.current {
+                wanted.push((self.host_of(standby.node), (guest.id, standby.epoch)));
+            }
             match (guest.intent, owner) {
                 (RunIntent::Running, Owner::Node { node, epoch }) => {
                     if guest.observed.state != ObservedState::Running {
@@ -74,7 +78,7 @@ impl World {
         for (number, host) in self.hosts.iter().enumerate() {
             for (key, process) in &host.processes {
                 found.push((number, *key));
-                if !process.runs() {
+                if !process.runs() && !process.vm.is_standby() {
                     wrong.push(format!("guest {} stands still on host {number}", key.0));
                 }
             }

@@ -15,7 +15,7 @@ impl World {
             self.count("failovers");
             let runs = self.hosts.iter().flat_map(|host| &host.processes);
             let runs = runs.filter(|(key, process)| {
-                key.0 == *guest && process.runs() && process.disk.is_none()
+                key.0 == *guest && process.runs_visibly() && process.disk.is_none()
             });
             if let Some((key, _)) = runs.map(|(key, _)| (*key, ())).next() {
                 self.fail(format!(

@@ -1,4 +1,5 @@
-//! One runner: at every instant of true time at most one process runs a guest.
+//! One runner: at every instant of true time at most one process runs a guest, apart from a primary whose standby has
+//! taken over.
 
 use crate::host::Key;
 use crate::world::World;
@@ -15,9 +16,12 @@ impl World {
     ) {
         self.note(|| format!("host {host}: {} at {} runs", key.0, key.1));
         self.count("runs");
+        if self.hosts[host].processes[&key].vm.is_superseded {
+            return;
+        }
         let others = self.hosts.iter().enumerate().flat_map(|(other, found)| {
             let processes = found.processes.iter();
-            processes.map(move |(found, process)| (other, *found, process.runs()))
+            processes.map(move |(found, process)| (other, *found, process.runs_visibly()))
         });
         let second = others
             .filter(|(_, found, runs)| found.0 == key.0 && *runs)
@@ -28,7 +32,10 @@ impl World {
                 key.0, key.1, found.1
             ));
         }
-        self.check_memory(host, key, fresh, memory, hands);
+        // With standbys, the content of memory and disks is compared instead.
+        if !self.setup.has_standbys {
+            self.check_memory(host, key, fresh, memory, hands);
+        }
         self.check_volume_is_current(host, key);
     }
 }
