@@ -16,3 +16,12 @@ pub mod tpm;
 pub(crate) mod vga;
 pub mod virtio;
 pub(crate) mod watchdog;
+
+/// How far a device stops. In both cases, it can be saved, and changes neither guest memory nor a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Pause {
+    /// The VM continues here. Syncs and waits for replicas continue, and the saved state repeats their requests.
+    Light,
+    /// The VM may continue elsewhere. Syncs are awaited, so that no error is lost (REP-20).
+    Full,
+}

@@ -58,7 +58,6 @@ use crate::config::GuestConfig;
 use crate::devices::chipset::pm::Event;
 use crate::devices::serial::Serial;
 use crate::devices::terminal::{NullSink, Sink};
-use crate::devices::tpm::Tpm;
 use crate::devices::virtio::console::Console;
 use crate::fence::{Fence, Stall};
 use crate::interrupt::LevelLine;
@@ -260,11 +259,7 @@ impl Guest {
     /// # Errors
     /// [`GuestError`] when the state is damaged or of another machine; the guest is then unusable.
     pub fn take_state(&self, state: &[u8]) -> Result<(), GuestError> {
-        let _turn = self.turn();
-        match self.current() {
-            Phase::Waiting => restore::take_state(self, state),
-            other => Err(wrong_state("load state into", other)),
-        }
+        self.take_checkpoint(state, Duration::ZERO)
     }
 
     fn assemble(
@@ -315,94 +310,6 @@ impl Guest {
     /// The specification of the guest, with the hardware that it has now.
     pub fn spec(&self) -> Arc<GuestSpec> {
         locked(&self.spec).clone()
-    }
-
-    /// Starts the guest, or continues it after a pause.
-    ///
-    /// # Errors
-    /// [`GuestError::WrongState`] when the guest is running already.
-    pub fn resume(&self) -> Result<(), GuestError> {
-        let _turn = self.turn();
-        self.resume_in_turn()
-    }
-
-    fn resume_in_turn(&self) -> Result<(), GuestError> {
-        match self.current() {
-            Phase::Created | Phase::Paused => {}
-            other => return Err(wrong_state("resume", other)),
-        }
-        self.machine.claim_disks()?;
-        if let Some(flash) = &self.machine.flash {
-            flash.resume().map_err(|source| GuestError::Device {
-                device: "UEFI variable writer thread",
-                source,
-            })?;
-        }
-        self.machine.power.resume()?;
-        if let Some(chipset) = &self.machine.optional.chipset {
-            chipset.resume();
-        }
-        self.machine.serial.resume();
-        if let Some(firmware) = &self.machine.firmware {
-            firmware.resume()?;
-        }
-        // After a failure, the source of a local migration continues with the same memory, so no vCPU may have run.
-        for vcpu in self.machine.vcpus() {
-            vcpu.check_alive()?;
-        }
-        for vcpu in self.machine.vcpus() {
-            vcpu.run()?;
-        }
-        // The guest need not wait for the threads of its devices: a doorbell that it rings meanwhile stays rung.
-        self.machine.pci.resume_all();
-        self.machine.tpm.iter().for_each(Tpm::resume);
-        *self.phase() = Phase::Running;
-        let now = Instant::now();
-        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
-        self.started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert(now);
-        Ok(())
-    }
-
-    /// Stops the vCPUs and lets the devices complete the requests that they have begun.
-    ///
-    /// # Errors
-    /// [`GuestError::WrongState`] when the guest is not running.
-    pub fn pause(&self) -> Result<(), GuestError> {
-        let _turn = self.turn();
-        match self.current() {
-            Phase::Running => {}
-            other => return Err(wrong_state("pause", other)),
-        }
-        self.pause_in_turn()
-    }
-
-    fn pause_in_turn(&self) -> Result<(), GuestError> {
-        let answers: Vec<_> = self
-            .machine
-            .vcpus()
-            .iter()
-            .map(|vcpu| vcpu.pause())
-            .collect::<Result<_, _>>()?;
-        for answer in answers {
-            answer.wait()?;
-        }
-        self.machine.tpm.iter().for_each(Tpm::pause);
-        self.machine.serial.pause();
-        if let Some(chipset) = &self.machine.optional.chipset {
-            chipset.pause();
-        }
-        if let Some(firmware) = &self.machine.firmware {
-            firmware.pause();
-        }
-        self.machine.pci.quiesce_all();
-        if let Some(flash) = &self.machine.flash {
-            flash.pause();
-        }
-        *self.phase() = Phase::Paused;
-        Ok(())
     }
 
     /// Releases the right to use its disks, which only one running guest can have, so that another process can run the

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::process::Overrides;
@@ -329,12 +329,13 @@ pub(super) fn from_capture(
 }
 
 /// Restores the state of the guest that a waiting guest replaces. The memory must be in place.
-pub(super) fn take_state(guest: &Guest, bytes: &[u8]) -> Result<(), GuestError> {
+pub(super) fn take_state(guest: &Guest, bytes: &[u8], age: Duration) -> Result<(), GuestError> {
     let mut records = RecordReader::new(bytes)?;
-    let saved = SavedGuest::take(&mut records)?;
+    let mut saved = SavedGuest::take(&mut records)?;
     records.finish()?;
     saved.check()?;
     saved.check_fits(&guest.spec())?;
+    time::pass(age, &mut saved.clock, &mut saved.vcpus);
     apply(guest, saved)
 }
 

@@ -127,6 +127,17 @@ impl<T> IoRing<T> {
         self.slots.len() - self.free.len()
     }
 
+    /// The tags of the syncs in flight.
+    pub(crate) fn syncs(&self) -> impl Iterator<Item = &T> {
+        let used = self
+            .slots
+            .iter()
+            .filter(|slot| slot.tag.is_some())
+            .take(self.in_flight());
+        used.filter(|slot| slot.operation == Operation::Sync)
+            .flat_map(|slot| &slot.tag)
+    }
+
     /// Whether requests wait for [`IoRing::submit`]. [`IoRing::next_done`] queues the rest of a short transfer.
     pub(crate) fn has_queued(&self) -> bool {
         self.queued > 0

@@ -77,6 +77,8 @@ enum Request {
     /// Stay out of the guest for this duration.
     Sleep(Duration),
     Pause(SyncSender<()>),
+    Park(SyncSender<()>),
+    Unpark,
     /// Save with the clocks of this moment.
     Save(Arc<Moment>, SyncSender<Result<VcpuState, ProcessorError>>),
     /// Restore with the clocks of this moment, if given.
@@ -120,6 +122,7 @@ impl VcpuHandle {
             inbox,
             shared,
             running: false,
+            is_parked: false,
             asleep_until: None,
         };
         let thread = thread::Builder::new()
@@ -170,8 +173,24 @@ impl VcpuHandle {
     /// # Errors
     /// [`VcpuError::NoAnswer`] when the thread is gone.
     pub(crate) fn pause(&self) -> Result<Answer<()>, VcpuError> {
+        self.interrupt(Request::Pause)
+    }
+
+    /// As [`VcpuHandle::pause`], for a light pause. The guest is not told, because that would disable its lockup detector,
+    /// and a throttled vCPU keeps the rest of its sleep.
+    pub(crate) fn park(&self) -> Result<Answer<()>, VcpuError> {
+        self.interrupt(Request::Park)
+    }
+
+    /// Ends a light pause. A vCPU that has stopped by itself stays stopped.
+    pub(crate) fn unpark(&self) {
+        // If the thread is gone, `park` has reported it, or the next one does.
+        let _ = self.requests.send(Request::Unpark);
+    }
+
+    fn interrupt(&self, request: fn(SyncSender<()>) -> Request) -> Result<Answer<()>, VcpuError> {
         let (reply, answer) = mpsc::sync_channel(1);
-        self.send(Request::Pause(reply), "pause")?;
+        self.send(request(reply), "pause")?;
         self.kick();
         Ok(Answer {
             index: self.index,
@@ -367,6 +386,7 @@ struct Runner {
     inbox: Receiver<Request>,
     shared: Arc<VcpuShared>,
     running: bool,
+    is_parked: bool,
     /// A throttled or fenced vCPU stays out of the guest until then.
     asleep_until: Option<Instant>,
 }
@@ -378,7 +398,7 @@ impl Runner {
         // KVM finishes its setup in the first run, which would otherwise add to the downtime of an incoming migration.
         self.complete_exit();
         loop {
-            let request = if self.running {
+            let request = if self.running && !self.is_parked {
                 match self.next_request() {
                     Ok(request) => request,
                     Err(RecvError) => return,
@@ -441,6 +461,14 @@ impl Runner {
                 self.asleep_until = None;
                 let _ = reply.send(());
             }
+            Request::Park(reply) => {
+                if self.running {
+                    self.complete_exit();
+                }
+                self.is_parked = true;
+                let _ = reply.send(());
+            }
+            Request::Unpark => self.is_parked = false,
             Request::Save(moment, reply) => {
                 let _ = reply.send(self.vcpu.save(Some(&moment), &self.shared.vm));
             }

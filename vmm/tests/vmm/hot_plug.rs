@@ -463,6 +463,20 @@ fn a_watchdog_without_pings_resets_the_guest_and_a_panic_is_counted() {
 }
 
 #[test]
+fn checkpoints_do_not_stop_the_watchdog() {
+    let mut vm = Running::start(&pluggable("watchdog=2,for:100"));
+    vm.expect("watchdog started ");
+    vm.guest.dirty_log().start().unwrap();
+    vm.guest.output().hold(Box::new(|| ()));
+    let event = (0..50).find_map(|_| {
+        vm.guest.checkpoint(|| ()).unwrap();
+        vm.guest
+            .wait(Some(Instant::now() + Duration::from_millis(550)))
+    });
+    assert_eq!(event, Some(GuestEvent::Reset));
+}
+
+#[test]
 fn a_held_guest_does_not_trip_its_watchdog() {
     let mut vm = Running::start(&pluggable("watchdog=2"));
     vm.expect("watchdog started ");

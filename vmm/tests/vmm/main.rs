@@ -4,6 +4,7 @@
 
 mod bios;
 mod busy;
+mod checkpoint;
 mod chipset;
 mod cloudhv;
 mod crash;

@@ -11,6 +11,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::ata::{PacketDevice, TaskFile};
 use super::registers::{BUS_ERROR, EVENTS, Registers};
 use super::worker::{AhciWorker, Port, REGISTER_AT};
+use crate::devices::Pause;
 use crate::devices::pci::{
     BarKind, ConfigSpace, Decoder, Endpoint, Identity, Msix, PciFunction, Socket, StateError, check,
 };
@@ -50,6 +51,8 @@ struct State {
     pci: Endpoint,
     disk: Block,
     is_paused: bool,
+    /// Whether it is in a light pause.
+    is_parked: bool,
 }
 
 impl AhciCdrom {
@@ -78,6 +81,7 @@ impl AhciCdrom {
                 pci,
                 disk,
                 is_paused: false,
+                is_parked: false,
             }),
         }))
     }
@@ -190,7 +194,24 @@ impl PciFunction for AhciCdrom {
     }
 
     fn resume(&self) {
-        self.reconcile(|state| state.is_paused = false);
+        self.reconcile(|state| {
+            if std::mem::take(&mut state.is_paused) {
+                state.worker = None;
+            }
+        });
+    }
+
+    fn park(&self, pause: Pause) {
+        let mut state = self.lock();
+        state.is_paused |= pause == Pause::Full;
+        state.is_parked = pause == Pause::Light;
+        drop(state.worker.as_ref().map(Worker::park));
+    }
+
+    fn unpark(&self) {
+        let mut state = self.lock();
+        state.is_parked = false;
+        state.worker.iter().for_each(Worker::unpark);
     }
 
     /// An ejected CD stays ejected, so that firmware starts what was installed.
@@ -204,7 +225,7 @@ impl PciFunction for AhciCdrom {
 
     fn save(&self) -> Result<Option<PciDeviceState>, StateError> {
         let state = self.lock();
-        if !state.is_paused {
+        if !state.is_paused && !state.is_parked {
             return Err(StateError::Running);
         }
         let device = self.port.device();

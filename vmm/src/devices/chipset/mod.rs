@@ -59,6 +59,8 @@ struct Inner {
     is_sci_raised: bool,
     /// The lines are low while the VM is paused. KVM would deliver a saved level before the local APICs are restored.
     is_running: bool,
+    /// A light pause lowers only the SCI. Repeating the RTC's edge each time would make a guest that counts ticks gain time.
+    is_parked: bool,
     has_ended: bool,
 }
 
@@ -83,6 +85,7 @@ impl Chipset {
                 is_rtc_raised: false,
                 is_sci_raised: false,
                 is_running: false,
+                is_parked: false,
                 has_ended: false,
             }),
             changed: Condvar::new(),
@@ -125,6 +128,11 @@ impl Chipset {
 
     pub(crate) fn pause(&self) {
         self.shared.access(|inner| inner.is_running = false);
+    }
+
+    /// Begins or ends a light pause.
+    pub(crate) fn set_parked(&self, is_parked: bool) {
+        self.shared.access(|inner| inner.is_parked = is_parked);
     }
 
     /// Also repeats an interrupt that may have been lost when the guest was saved.
@@ -212,7 +220,7 @@ impl Shared {
 
     fn drive_lines(&self, inner: &mut Inner) {
         let rtc = inner.is_running && inner.rtc.is_interrupting();
-        let sci = inner.is_running && inner.pm.is_interrupting();
+        let sci = inner.is_running && !inner.is_parked && inner.pm.is_interrupting();
         if !std::mem::replace(&mut inner.is_rtc_raised, rtc)
             && rtc
             && let Err(error) = self.outputs.rtc.trigger()

@@ -26,6 +26,8 @@ mod msix;
 mod root;
 mod topology;
 
+use crate::devices::Pause;
+
 pub(crate) use config::{
     BarKind, COMMAND_BUS_MASTER, COMMAND_IO, COMMAND_MEMORY, ConfigSpace, Identity,
 };
@@ -69,11 +71,15 @@ pub(crate) trait PciFunction: Send + Sync {
     /// Stops all work of the function until [`PciFunction::resume`], and waits until it has
     /// stopped.
     fn quiesce(&self) {}
-    /// Continues after [`PciFunction::quiesce`] or [`PciFunction::restore`].
+    /// As [`PciFunction::quiesce`], but keeps its threads. The vCPUs must be paused. A full pause may follow a light one.
+    fn park(&self, _pause: Pause) {}
+    /// Continues after a light pause, before the vCPUs do.
+    fn unpark(&self) {}
+    /// Starts new workers after a full pause, [`PciFunction::quiesce`] or [`PciFunction::restore`].
     fn resume(&self) {}
     /// Returns to the state after power-on. A paused function stays paused.
     fn reset(&self) {}
-    /// The function's state; `None` when it has none. Only after [`PciFunction::quiesce`].
+    /// The function's state; `None` when it has none. Only while it is quiesced or parked.
     ///
     /// # Errors
     /// [`StateError::Running`] when the function was not quiesced.

@@ -9,6 +9,7 @@ use godwit_proto::state::pci::{PciDeviceState, PciRootState};
 
 use super::{HostBridge, LpcBridge, PciFunction, Space, StateError, Topology};
 use crate::bus::{Bus, BusDevice, BusError};
+use crate::devices::Pause;
 use crate::memory::layout::{
     PCI_CONFIG_PORT, PCI_ECAM_SIZE, PCI_MMIO_SIZE, PCI_MMIO_START, Platform,
 };
@@ -205,11 +206,30 @@ impl PciRoot {
 
     /// Stops the work of all functions: first requests it from all, then waits for each.
     pub(crate) fn quiesce_all(&self) {
+        self.request_quiesce_all();
+        for (_, function) in self.functions() {
+            function.quiesce();
+        }
+    }
+
+    /// See [`PciFunction::request_quiesce`].
+    pub(crate) fn request_quiesce_all(&self) {
         for (_, function) in self.functions() {
             function.request_quiesce();
         }
+    }
+
+    /// See [`PciFunction::park`].
+    pub(crate) fn park_all(&self, pause: Pause) {
         for (_, function) in self.functions() {
-            function.quiesce();
+            function.park(pause);
+        }
+    }
+
+    /// See [`PciFunction::unpark`].
+    pub(crate) fn unpark_all(&self) {
+        for (_, function) in self.functions() {
+            function.unpark();
         }
     }
 

@@ -9,15 +9,15 @@
 //!            quiesce() -> queues
 //! ```
 //!
-//! Pausing a guest, resetting a device and saving it all use the same `quiesce`: the device
-//! completes the requests that it has begun, its workers stop and return the queues, and the caller
-//! decides what happens to them. A queue has one owner at any time, so the hot path takes no lock.
+//! A reset uses `quiesce`: the device completes the requests that it has begun, and its workers end and
+//! return the queues. A pause uses `park`, which leaves the queues with the workers and reports their positions.
 
 use std::sync::Arc;
 
-use virtio_queue::Queue;
+use virtio_queue::{Queue, QueueT};
 use vmm_sys_util::eventfd::EventFd;
 
+use crate::devices::Pause;
 use crate::interrupt::InterruptError;
 use crate::memory::GuestMemory;
 
@@ -101,6 +101,24 @@ pub(crate) struct ActiveQueue {
     pub kick: EventFd,
 }
 
+impl ActiveQueue {
+    pub(crate) fn position(&self) -> QueuePosition {
+        QueuePosition {
+            index: self.index,
+            next_avail: self.queue.next_avail(),
+            next_used: self.queue.next_used(),
+        }
+    }
+}
+
+/// Where a restored device continues in a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct QueuePosition {
+    pub index: u16,
+    pub next_avail: u16,
+    pub next_used: u16,
+}
+
 /// Everything that a device needs to run.
 pub(crate) struct Activation {
     /// Guest memory; the dirty log records writes through it.
@@ -139,10 +157,17 @@ pub(crate) trait VirtioDevice: Send {
     /// Stops the workers after they have completed every request that was taken off a ring. Returns
     /// the queues in their current state, by rising index; an empty vector when idle.
     fn quiesce(&mut self) -> Vec<ActiveQueue>;
+    /// Parks the workers of an active device. A full pause may follow a light one, and ends with [`VirtioDevice::quiesce`].
+    /// With `None`, the transport quiesces the device instead.
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        None
+    }
+    /// Continues after a light pause.
+    fn unpark(&self) {}
     /// Forgets what belongs to the driver, which resets the device (2.4); only called while idle.
     fn reset(&mut self) {}
     /// The device's own state, without configuration and rings, as an encoded record of
-    /// `godwit_proto::state`; only called while idle.
+    /// `godwit_proto::state`; only called while idle or parked.
     fn save(&self) -> Vec<u8>;
     /// Restores the state that [`VirtioDevice::save`] returned, as untrusted input; only called
     /// while idle.

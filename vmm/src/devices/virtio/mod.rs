@@ -25,6 +25,7 @@ pub(crate) mod used;
 pub(crate) mod worker;
 
 pub(crate) use device::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
+    VirtioInterrupt,
 };
 pub use tap_probe::is_multiqueue_tap;

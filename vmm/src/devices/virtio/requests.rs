@@ -9,6 +9,7 @@ use super::chain::{Chain, ChainError};
 use super::used::UsedChains;
 use super::worker::{Handler, Poller, Source, Worker};
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, VirtioInterrupt};
+use crate::devices::virtio::QueuePosition;
 use crate::memory::GuestMemory;
 
 /// What becomes of a request.
@@ -59,6 +60,10 @@ impl<S: Service> Requests<S> {
             chain: Chain::default(),
         };
         Worker::spawn(name, requests).map_err(|source| ActivateError::Worker { device, source })
+    }
+
+    pub(super) fn positions(&self) -> Vec<QueuePosition> {
+        self.queues.iter().map(ActiveQueue::position).collect()
     }
 
     pub(super) fn stop(worker: Option<Worker<Self>>) -> Vec<ActiveQueue> {

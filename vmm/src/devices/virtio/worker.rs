@@ -4,19 +4,20 @@
 //! Worker::spawn(name, handler) -> waiting <--> handler.handle(token) -> stop() gives the handler back
 //! ```
 //!
-//! The handler owns everything that the hot path uses (queues, files), so it takes no lock. Stopping
-//! wakes the thread through an eventfd, waits until the running [`Handler::handle`] returns, joins the
-//! thread, and returns the handler with its queues in their current state. The thread never spins.
+//! The handler owns everything that the hot path uses (queues, files). Stopping wakes the thread through
+//! an eventfd, joins it, and returns the handler with its queues in their current state. Parking only
+//! borrows the handler between two calls, and does not wake an idle thread. The thread never spins.
 //!
 //! A handler limits its work per call: it stops early when [`Poller::stop_requested`] is set, and
 //! requests another call with [`Poller::again`] when work is left.
 
+use std::cell::Cell;
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{Builder, JoinHandle};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::{self, Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
@@ -89,18 +90,31 @@ impl Source {
     }
 }
 
+/// What the owner of a worker wants of its thread.
+#[derive(Debug, Default)]
+struct Requested {
+    stop: AtomicBool,
+    park: AtomicBool,
+}
+
 /// The controls of a worker that its handler can use.
 pub(crate) struct Poller {
     epoll: Epoll,
     sources: Vec<Source>,
-    stop: Arc<AtomicBool>,
+    requested: Arc<Requested>,
+    /// Whether the handler was told to return early in its current call.
+    is_interrupted: Cell<bool>,
     again: Vec<u64>,
     /// The deadlines of [`Poller::again_after`], at most one per token.
     timers: Vec<(u64, Instant)>,
 }
 
 impl Poller {
-    fn new(sources: Vec<Source>, stop_event: &EventFd, stop: Arc<AtomicBool>) -> io::Result<Self> {
+    fn new(
+        sources: Vec<Source>,
+        stop_event: &EventFd,
+        requested: Arc<Requested>,
+    ) -> io::Result<Self> {
         let epoll = Epoll::new()?;
         let add = |fd, events, token| {
             epoll.ctl(ControlOperation::Add, fd, EpollEvent::new(events, token))
@@ -113,16 +127,21 @@ impl Poller {
         Ok(Self {
             epoll,
             sources,
-            stop,
+            requested,
+            is_interrupted: Cell::new(false),
             again: Vec::new(),
             timers: Vec::new(),
         })
     }
 
-    /// True once the worker is being stopped: the handler should return soon, and leave the rest in
-    /// the queue.
+    /// True once the worker is being stopped or parked: the handler should return soon, and leave the rest in
+    /// the queue. After parking, it is called with the same token again.
     pub(crate) fn stop_requested(&self) -> bool {
-        self.stop.load(Ordering::Relaxed)
+        let Requested { stop, park } = &*self.requested;
+        if stop.load(Ordering::Relaxed) || park.load(Ordering::Relaxed) {
+            self.is_interrupted.set(true);
+        }
+        self.is_interrupted.get()
     }
 
     /// Calls the handler with `token` once more, after the other ready sources have been served.
@@ -215,8 +234,21 @@ impl Poller {
         })
     }
 
+    /// Waits while the worker is parked. `None` if it is stopped.
+    fn acquire<'a, H>(&self, handler: &'a Mutex<H>) -> Option<MutexGuard<'a, H>> {
+        while !self.requested.stop.load(Ordering::Acquire) {
+            let handler = handler.lock().ok()?;
+            if !self.requested.park.load(Ordering::Acquire) {
+                return Some(handler);
+            }
+            drop(handler);
+            thread::park();
+        }
+        None
+    }
+
     /// Runs `handler` until the worker is stopped or the handler breaks.
-    fn run(&mut self, handler: &mut impl Handler) -> io::Result<()> {
+    fn run(&mut self, handler: &Mutex<impl Handler>) -> io::Result<()> {
         let mut ready = [EpollEvent::default(); BATCH];
         loop {
             let next_timer_ms = self.expire_timers();
@@ -228,11 +260,14 @@ impl Poller {
             };
             let tokens = ready.iter().take(count).map(EpollEvent::data);
             for token in tokens.chain(again) {
-                if self.stop_requested() || token == STOP {
+                let Some(mut handler) = self.acquire(handler).filter(|_| token != STOP) else {
                     return Ok(());
-                }
+                };
                 if handler.handle(token, self).is_break() {
                     return Ok(());
+                }
+                if self.is_interrupted.take() {
+                    self.again(token);
                 }
             }
         }
@@ -242,10 +277,12 @@ impl Poller {
 /// A running worker thread. Dropping it ends the thread, and the handler with it.
 #[derive(Debug)]
 pub(crate) struct Worker<H> {
-    stop: Arc<AtomicBool>,
+    requested: Arc<Requested>,
     stop_event: EventFd,
     /// `None` only after [`Worker::stop`].
-    thread: Option<JoinHandle<H>>,
+    thread: Option<JoinHandle<()>>,
+    /// The thread locks it for each call.
+    handler: Arc<Mutex<H>>,
 }
 
 impl<H: Handler> Worker<H> {
@@ -253,22 +290,24 @@ impl<H: Handler> Worker<H> {
     ///
     /// # Errors
     /// The kernel's error when no thread or descriptor can be created; `handler` is then dropped.
-    pub(crate) fn spawn(name: &str, mut handler: H) -> io::Result<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
+    pub(crate) fn spawn(name: &str, handler: H) -> io::Result<Self> {
+        let requested = Arc::new(Requested::default());
         let stop_event = EventFd::new(EFD_NONBLOCK)?;
-        let mut poller = Poller::new(handler.sources(), &stop_event, stop.clone())?;
+        let mut poller = Poller::new(handler.sources(), &stop_event, requested.clone())?;
+        let handler = Arc::new(Mutex::new(handler));
+        let shared = handler.clone();
         let shown = name.to_owned();
         let thread = Builder::new().name(shown.clone()).spawn(move || {
             confine_thread(Part::Device);
-            if let Err(error) = poller.run(&mut handler) {
+            if let Err(error) = poller.run(&shared) {
                 tracing::error!(worker = shown, %error, "device worker cannot wait for events; stopping it");
             }
-            handler
         })?;
         Ok(Self {
-            stop,
+            requested,
             stop_event,
             thread: Some(thread),
+            handler,
         })
     }
 
@@ -279,18 +318,44 @@ impl<H: Handler> Worker<H> {
     pub(crate) fn stop(mut self) -> H {
         self.request_stop();
         let thread = self.thread.take().expect("only this function takes it");
-        match thread.join() {
-            Ok(handler) => handler,
-            Err(panic) => std::panic::resume_unwind(panic),
+        if let Err(panic) = thread.join() {
+            std::panic::resume_unwind(panic);
         }
+        let handler = self.handler.clone();
+        drop(self);
+        let handler = Arc::into_inner(handler).expect("the thread has ended");
+        handler.into_inner().expect("the handler has not panicked")
     }
 }
 
 impl<H> Worker<H> {
+    /// Interrupts the handler and lends it. It is not called again before [`Worker::unpark`]; no event or timer is lost.
+    ///
+    /// # Panics
+    /// When the handler panicked.
+    pub(crate) fn park(&self) -> MutexGuard<'_, H> {
+        self.requested.park.store(true, Ordering::Release);
+        self.wake();
+        self.handler.lock().expect("the handler has not panicked")
+    }
+
+    pub(crate) fn unpark(&self) {
+        self.requested.park.store(false, Ordering::Release);
+        self.wake();
+    }
+
+    /// Also ends a handler's own [`thread::park_timeout`], such as a wait for a mirror.
+    fn wake(&self) {
+        if let Some(handle) = &self.thread {
+            handle.thread().unpark();
+        }
+    }
+
     /// Tells the thread to end without waiting for it, so that several threads can end at the same
     /// time.
     pub(crate) fn request_stop(&self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.requested.stop.store(true, Ordering::Release);
+        self.wake();
         // A write fails only when the counter is full, and then the thread is awake already.
         let _ = self.stop_event.write(1);
     }
@@ -298,8 +363,9 @@ impl<H> Worker<H> {
 
 impl<H> Drop for Worker<H> {
     fn drop(&mut self) {
+        // Waking a parked thread needs its handle.
+        self.request_stop();
         if let Some(thread) = self.thread.take() {
-            self.request_stop();
             // The thread has reported a panic of the handler itself.
             let _ = thread.join();
         }
@@ -389,6 +455,23 @@ mod tests {
         let worker = Worker::spawn("test-worker", probe).unwrap();
         assert_eq!(seen.recv_timeout(PATIENCE), Ok(1));
         worker.stop();
+    }
+
+    #[test]
+    fn a_parked_worker_keeps_its_events_and_can_be_stopped() {
+        let (probe, bell, _far, seen) = probe();
+        let worker = Worker::spawn("test-worker", probe).unwrap();
+        let kick_parked = || {
+            drop(worker.park());
+            bell.write(1).unwrap();
+            assert!(seen.recv_timeout(Duration::from_millis(20)).is_err());
+        };
+        kick_parked();
+        worker.unpark();
+        assert_eq!(seen.recv_timeout(PATIENCE), Ok(1));
+        kick_parked();
+        worker.stop();
+        assert!(seen.try_recv().is_err());
     }
 
     #[test]

@@ -124,7 +124,7 @@ impl Chip {
 
     pub(super) fn save(&self) -> VariableFlashState {
         let pages = self.content.chunks(PAGE).enumerate();
-        let written = pages.filter(|(_, page)| page.iter().any(|&byte| byte != 0xff));
+        let written = pages.filter(|(_, page)| **page != [0xff; PAGE]);
         VariableFlashState {
             command: self.command,
             status: self.status,

@@ -152,6 +152,11 @@ impl VariableFlash {
         self.write_out(&mut self.chip());
     }
 
+    /// Keeps the file unchanged until the result is dropped.
+    pub(crate) fn freeze(&self) -> impl Sized {
+        self.chip()
+    }
+
     /// Returns when the file is no longer used. The guest may have lost the right to use it.
     pub(crate) fn end(&self) {
         let Some(Saver { wake, thread }) = self.saver().take() else {

@@ -15,10 +15,11 @@ use super::reader::DiskReader;
 use super::unit::Unit;
 use super::virtio_blk::VirtioBlk;
 use super::worker::{BlockWorker, Shared};
+use crate::devices::Pause;
 use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
 use crate::fence::Fence;
 use crate::memory::GuestMemory;
@@ -237,6 +238,16 @@ impl VirtioDevice for Block {
             })?;
         self.worker = Some(worker);
         Ok(())
+    }
+
+    fn park(&mut self, pause: Pause) -> Option<Vec<QueuePosition>> {
+        let mut worker = self.worker.as_ref()?.park();
+        let (frontend, unfinished) = worker.pause::<VirtioBlk>(pause);
+        frontend.queues.positions_before(&unfinished).ok()
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

@@ -173,6 +173,11 @@ impl<T> Engine<T> {
         self.finished.len() + self.ring.as_ref().map_or(0, IoRing::in_flight)
     }
 
+    /// The requests in flight that access neither guest memory nor the disk's content.
+    pub(super) fn syncs(&self) -> impl Iterator<Item = &T> {
+        self.ring.iter().flat_map(IoRing::syncs)
+    }
+
     /// Waits until a request is finished. Returns after [`PATIENCE`] too, with a log message.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use super::frontend::Origin;
 use crate::devices::virtio::chain::Chain;
 use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::used::UsedChains;
-use crate::devices::virtio::{Activation, ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{Activation, ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 /// The most requests that are taken from one queue before the others get their turn.
@@ -153,7 +153,7 @@ impl Queues {
         }
     }
 
-    /// Puts requests back at the front of their queues, in their original order. The oldest is taken next.
+    /// The positions from which a device would take the `unfinished` requests again, which are sorted. This one keeps its own.
     ///
     /// With io_uring a later request may have succeeded, so these are not always the last that were
     /// taken, and their heads are written to the last slots. The driver cannot be using those slots:
@@ -161,18 +161,35 @@ impl Queues {
     ///
     /// # Errors
     /// A ring is not in guest memory.
-    pub(super) fn requeue(&mut self, requests: &mut Vec<Origin>) -> io::Result<()> {
-        requests.sort_unstable();
-        while let Some(origin) = requests.pop() {
-            let queue = &mut self.rings[origin.queue].active.queue;
-            let index = queue.next_avail().wrapping_sub(1);
-            let offset = RING + u64::from(index % queue.size()) * 2;
+    pub(super) fn positions_before(&self, unfinished: &[Origin]) -> io::Result<Vec<QueuePosition>> {
+        let mut positions: Vec<_> = self
+            .rings
+            .iter()
+            .map(|ring| ring.active.position())
+            .collect();
+        for origin in unfinished.iter().rev() {
+            let queue = &self.rings[origin.queue].active.queue;
+            let index = &mut positions[origin.queue].next_avail;
+            *index = index.wrapping_sub(1);
+            let offset = RING + u64::from(*index % queue.size()) * 2;
             let slot = GuestAddress(queue.avail_ring().saturating_add(offset));
             self.memory
                 .write_obj(origin.head.to_le(), slot)
                 .map_err(io::Error::other)?;
-            queue.set_next_avail(index);
-            self.begin_turn(origin.queue);
+        }
+        Ok(positions)
+    }
+
+    /// Puts requests back at the front of their queues, in their original order. The oldest is taken next.
+    pub(super) fn requeue(&mut self, requests: &mut Vec<Origin>) -> io::Result<()> {
+        let mut requests = std::mem::take(requests);
+        requests.sort_unstable();
+        let positions = self.positions_before(&requests)?;
+        for (ring, position) in self.rings.iter_mut().zip(positions) {
+            ring.active.queue.set_next_avail(position.next_avail);
+        }
+        if let Some(oldest) = requests.first() {
+            self.begin_turn(oldest.queue);
         }
         Ok(())
     }

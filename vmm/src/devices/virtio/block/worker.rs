@@ -27,6 +27,7 @@ use super::engine::{Engine, Progress};
 use super::frontend::{Frontend, Origin, Request};
 use super::request::{Action, Refusal, Status};
 use super::space_wait::{SpaceWait, is_full};
+use crate::devices::Pause;
 use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::ring::RingError;
@@ -78,6 +79,8 @@ pub(super) struct Pending {
     is_sync: bool,
     /// The destination of a read that a mirror may have to repeat.
     buffers: Vec<Segment>,
+    /// How many pieces of the change the mirror had taken when a pause interrupted it.
+    mirrored_pieces: Option<usize>,
 }
 
 /// The state that the worker shares with the device.
@@ -123,9 +126,9 @@ pub(super) struct BlockWorker {
     taken: u32,
     /// Present from a request that found no space until its retry is completed.
     space_wait: Option<SpaceWait>,
-    /// Requests that wait for the mirror. A pause puts them back into the ring.
+    /// Requests that wait for the mirror. A full pause puts them back into the ring.
     held: Vec<Pending>,
-    /// Requests that the mirror is not ready for. A pause or a wait for space puts them back too.
+    /// Requests that the mirror is not ready for. A full pause or a wait for space puts them back too.
     deferred: VecDeque<deferred::Deferred>,
 }
 
@@ -156,22 +159,75 @@ impl BlockWorker {
 
     /// Completes all requests in flight and returns the front end. Requests that wait for space stay in it.
     pub(super) fn finish<F: Frontend>(mut self) -> F {
-        if let Err(error) = self.settle().and_then(|()| self.requeue_held()) {
-            tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that are waiting for free space");
-        }
+        self.drain();
         let frontend: Box<dyn Any> = self.frontend;
         *frontend
             .downcast()
             .expect("a device knows the type of its front end")
     }
 
+    /// Prepares a parked worker for saving. Returns its front end, and the requests that it keeps, oldest first.
+    pub(super) fn pause<F: Frontend>(&mut self, pause: Pause) -> (&F, Vec<Origin>) {
+        if pause == Pause::Full {
+            self.drain();
+        } else if self.must_wait(pause) || self.lacks_space() {
+            self.await_engine(pause);
+            if self.lacks_space() {
+                let settled = self.settle();
+                self.log_requeue(settled);
+            }
+            // The thread would have been woken by these completions. A write fails only if the event is signaled already.
+            let _ = self.frontend.kicks()[0].write(1);
+        }
+        let deferred = self.deferred.iter().map(|one| &one.pending);
+        let kept = self.engine.syncs().chain(&self.held).chain(deferred);
+        let mut unfinished: Vec<_> = kept.map(|pending| pending.origin).collect();
+        unfinished.sort_unstable();
+        let frontend: &dyn Any = &*self.frontend;
+        let frontend = frontend
+            .downcast_ref()
+            .expect("a device knows the type of its front end");
+        (frontend, unfinished)
+    }
+
+    /// Completes or requeues every request. A second call accesses no guest memory, which may be another process's by then.
+    fn drain(&mut self) {
+        let drained = self.settle().and_then(|()| self.requeue_held());
+        self.log_requeue(drained);
+        self.space_wait = None;
+    }
+
+    fn log_requeue(&self, result: io::Result<()>) {
+        if let Err(error) = result {
+            tracing::error!(disk = self.shared.id, %error, "cannot requeue unfinished requests");
+        }
+    }
+
     /// Waits for all requests in flight, and requeues those that found no space.
     fn settle(&mut self) -> io::Result<()> {
-        while self.engine.in_flight() > 0 {
+        self.await_engine(Pause::Full);
+        match &mut self.space_wait {
+            Some(wait) => wait.requeue(&mut *self.frontend),
+            None => Ok(()),
+        }
+    }
+
+    fn must_wait(&self, pause: Pause) -> bool {
+        match pause {
+            Pause::Light => self.engine.in_flight() > self.engine.syncs().count(),
+            Pause::Full => self.engine.in_flight() > 0,
+        }
+    }
+
+    fn await_engine(&mut self, pause: Pause) {
+        while self.must_wait(pause) {
             let step = self.engine.submit().and_then(|()| self.answer_finished());
-            let step = step.and_then(|()| match self.engine.in_flight() {
-                0 => Ok(()),
-                _ => self.engine.wait(),
+            let step = step.and_then(|()| {
+                if self.must_wait(pause) {
+                    self.engine.wait()
+                } else {
+                    Ok(())
+                }
             });
             if let Err(error) = step {
                 // Requests in flight must end before the ring can be saved, so keep waiting.
@@ -180,10 +236,6 @@ impl BlockWorker {
             }
         }
         self.signal();
-        match &mut self.space_wait {
-            Some(wait) => wait.requeue(&mut *self.frontend),
-            None => Ok(()),
-        }
     }
 
     /// Whether a request has just found no space. No later one may be started before its retry.
@@ -196,7 +248,7 @@ impl BlockWorker {
         self.settle()?;
         let until = Instant::now() + SPACE_RETRY;
         while !poller.stop_requested() && Instant::now() < until {
-            std::thread::sleep(fence::LOOK);
+            std::thread::park_timeout(fence::LOOK);
         }
         poller.again(KICK);
         Ok(())
@@ -280,6 +332,7 @@ impl BlockWorker {
             bypass: None,
             is_sync: false,
             buffers: Vec::new(),
+            mirrored_pieces: None,
         };
         self.start_or_defer(request.action, pending, poller)
     }
@@ -292,9 +345,7 @@ impl BlockWorker {
     ) -> Result<(), ServeError> {
         self.record(&mut action);
         if let Some(mirror) = self.mirror_for(&action, &mut pending) {
-            return Ok(
-                self.begin_mirrored(&*mirror, &action, pending, &|| poller.stop_requested())?
-            );
+            return Ok(self.begin_mirrored(&*mirror, action, pending, &|| poller.stop_requested())?);
         }
         let progress = match action {
             Action::Read { offset } => {

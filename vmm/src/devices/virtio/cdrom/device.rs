@@ -5,12 +5,13 @@ use godwit_proto::state::cdrom::CdromState;
 use super::drive::Drive;
 use super::persist;
 use super::worker::CdromWorker;
+use crate::devices::Pause;
 use crate::devices::virtio::block::Block;
 use crate::devices::virtio::requests::read_config;
 use crate::devices::virtio::scsi_host::Sizes;
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
 
 /// Entries of the control, the event and the request queue.
@@ -93,6 +94,16 @@ impl VirtioDevice for Cdrom {
         })?;
         self.worker = Some(worker);
         Ok(())
+    }
+
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        let worker = self.worker.as_ref()?.park();
+        self.drive.clone_from(&worker.drive);
+        Some(worker.positions())
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

@@ -10,7 +10,7 @@ use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::scsi_host::{Exchange, Failure, Sizes, respond_to_control};
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 const CONTROL: u64 = 0;
@@ -24,7 +24,7 @@ pub(super) struct CdromWorker {
     memory: GuestMemory,
     interrupt: Arc<dyn VirtioInterrupt>,
     disk: DiskReader,
-    drive: Drive,
+    pub(super) drive: Drive,
     sizes: Sizes,
     chain: Chain,
 }
@@ -58,6 +58,11 @@ impl CdromWorker {
             sizes,
             chain: Chain::default(),
         })
+    }
+
+    pub(super) fn positions(&self) -> Vec<QueuePosition> {
+        let rings = self.control.iter().chain([&self.requests]);
+        rings.map(|ring| ring.active.position()).collect()
     }
 
     /// The queues, by rising index, and the drive as the guest has left it.

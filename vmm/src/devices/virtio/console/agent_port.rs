@@ -12,10 +12,11 @@ use virtio_queue::QueueT;
 
 use super::inbox::{CAPACITY, Inbox};
 use super::worker::{ConsoleWorker, Port, ServeError};
+use crate::devices::Pause;
 use crate::devices::terminal::Sink;
 use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
     VirtioInterrupt, chain,
 };
 use crate::memory::GuestMemory;
@@ -173,6 +174,17 @@ impl VirtioDevice for AgentPort {
                 .map_err(|source| ActivateError::Worker { device, source })?,
         );
         Ok(())
+    }
+
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        let worker = self.worker.as_ref()?.park();
+        let mut positions = worker.data.positions();
+        positions.extend([&worker.receive, &worker.transmit].map(|port| port.active.position()));
+        Some(positions)
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

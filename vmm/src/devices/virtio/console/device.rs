@@ -8,11 +8,13 @@ use vmm_sys_util::eventfd::EventFd;
 use super::inbox::Inbox;
 use super::persist;
 use super::worker::ConsoleWorker;
+use crate::devices::Pause;
 use crate::devices::output::OutputGate;
 use crate::devices::terminal::{InputPort, NullSink, Sink};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
+    VirtioInterrupt,
 };
 
 /// The configuration space has the terminal's size (5.3.3).
@@ -173,6 +175,18 @@ impl VirtioDevice for Console {
         self.shared.window().interrupt = Some(interrupt);
         self.shared.inbox.open();
         Ok(())
+    }
+
+    fn park(&mut self, pause: Pause) -> Option<Vec<QueuePosition>> {
+        if pause == Pause::Full {
+            self.shared.inbox.close();
+            self.shared.window().interrupt = None;
+        }
+        Some(self.worker.as_ref()?.park().positions())
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

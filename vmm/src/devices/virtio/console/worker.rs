@@ -10,7 +10,7 @@ use crate::devices::terminal::Sink;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 use super::inbox::{CAPACITY, Inbox};
@@ -102,6 +102,13 @@ impl ConsoleWorker {
             inbox,
             sink,
         }
+    }
+
+    pub(super) fn positions(&self) -> Vec<QueuePosition> {
+        vec![
+            self.receive.active.position(),
+            self.transmit.active.position(),
+        ]
     }
 
     pub(super) fn into_queues(self) -> [ActiveQueue; 2] {

@@ -7,9 +7,10 @@ use super::inbox::Inbox;
 use super::waiting::Pointer;
 use super::worker::InputWorker;
 use super::{config, persist};
+use crate::devices::Pause;
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
 
 /// Entries of the event and the status queue.
@@ -114,6 +115,14 @@ impl VirtioDevice for Tablet {
         self.worker = Some(worker);
         self.inbox.open();
         Ok(())
+    }
+
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        Some(self.worker.as_ref()?.park().positions())
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 use super::inbox::Inbox;
@@ -40,6 +40,10 @@ impl InputWorker {
             inbox,
             chain: Chain::default(),
         }
+    }
+
+    pub(super) fn positions(&self) -> Vec<QueuePosition> {
+        vec![self.events.active.position(), self.status.active.position()]
     }
 
     pub(super) fn into_queues(self) -> [ActiveQueue; 2] {

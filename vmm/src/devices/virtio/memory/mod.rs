@@ -14,6 +14,8 @@ use super::chain::{self, Chain};
 use super::requests::{Answer, Requests, Service, read_config};
 use super::worker::Worker;
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice};
+use crate::devices::Pause;
+use crate::devices::virtio::QueuePosition;
 use crate::memory::GuestMemory;
 use crate::memory::discard::Discarder;
 use crate::memory::layout::RamRange;
@@ -215,6 +217,14 @@ impl VirtioDevice for MemoryDevice {
             activation,
         )?);
         Ok(())
+    }
+
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        Some(self.worker.as_ref()?.park().positions())
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

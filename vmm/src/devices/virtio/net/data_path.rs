@@ -12,7 +12,7 @@ use super::tap::TapQueue;
 use super::tx::TxWorker;
 use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::worker::Worker;
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 /// The queue pairs of one activation.
@@ -59,6 +59,24 @@ impl DataPath {
     /// Whether a rate limit is set, which only the workers can enforce.
     pub(super) fn is_limited(&self) -> bool {
         self.accounts.iter().flatten().any(Account::is_limited)
+    }
+
+    /// Parks the workers. vhost-net must be stopped.
+    pub(super) fn park(&self) -> Vec<QueuePosition> {
+        let parked = self
+            .workers
+            .iter()
+            .flat_map(|(rx, tx)| [rx.park().position(), tx.park().position()]);
+        parked
+            .chain(self.pairs.iter().flatten().map(ActiveQueue::position))
+            .collect()
+    }
+
+    pub(super) fn unpark(&self) {
+        for (rx, tx) in &self.workers {
+            rx.unpark();
+            tx.unpark();
+        }
     }
 
     /// Tells the workers to stop, without waiting for them.

@@ -16,10 +16,12 @@ use super::persist;
 use super::shared::{Driver, NetHandle, Shared};
 use super::tap::{NetError, TapQueue};
 use super::vhost::{SwitchThread, VhostFiles};
+use crate::devices::Pause;
 use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
+    VirtioInterrupt,
 };
 use crate::memory::GuestMemory;
 use crate::memory::untracked::{UntrackedWriter, UntrackedWriters};
@@ -308,6 +310,24 @@ impl VirtioDevice for Net {
 
     fn irqfds_changed(&self) {
         self.shared.switch.suspend();
+    }
+
+    fn park(&mut self, pause: Pause) -> Option<Vec<QueuePosition>> {
+        if pause == Pause::Full {
+            self.shared.set_driver(None);
+        }
+        let mut positions = self.shared.switch.park()?;
+        positions.extend(
+            self.control
+                .iter()
+                .map(|worker| worker.park().queue.position()),
+        );
+        Some(positions)
+    }
+
+    fn unpark(&self) {
+        self.shared.switch.unpark();
+        self.control.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

@@ -22,7 +22,7 @@ use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 use crate::memory::iovec::{GuestIo, Segment};
 
@@ -134,20 +134,29 @@ impl RxWorker {
         }
     }
 
+    /// The position before the buffers that hold no complete frame.
+    pub(super) fn position(&self) -> QueuePosition {
+        let mut position = self.queue.position();
+        position.next_avail = position.next_avail.wrapping_sub(self.buffers.len() as u16);
+        position
+    }
+
     /// Returns the queue, with the buffers that hold no frame back on the ring.
     pub(super) fn finish(mut self) -> ActiveQueue {
         if self.partial.is_some() {
             add(&self.shared.counters.rx_dropped, 1);
         }
-        let unused = self.buffers.len() as u16;
-        let queue = &mut self.queue.queue;
-        queue.set_next_avail(queue.next_avail().wrapping_sub(unused));
+        let next = self.position().next_avail;
+        self.queue.queue.set_next_avail(next);
         self.queue
     }
 
     fn serve(&mut self, poller: &mut Poller) -> Result<(), RxError> {
         for _ in 0..FRAMES_PER_CALL {
-            if poller.stop_requested() || self.throttle(poller)? {
+            if poller.stop_requested() {
+                break;
+            }
+            if self.throttle(poller)? {
                 return Ok(());
             }
             match self.step()? {

@@ -19,7 +19,7 @@ use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 use crate::memory::iovec::GuestIo;
 
@@ -71,6 +71,10 @@ impl TxWorker {
             batching: Batching::default(),
             timer: TimerFd::new()?,
         })
+    }
+
+    pub(super) fn position(&self) -> QueuePosition {
+        self.queue.position()
     }
 
     /// Returns the queue. No frame is in flight between calls.

@@ -8,9 +8,10 @@ use std::time::Instant;
 use super::budget::Budget;
 use super::persist;
 use super::worker::RngWorker;
+use crate::devices::Pause;
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
 
 /// Number of entries of the single ring.
@@ -79,6 +80,14 @@ impl VirtioDevice for Rng {
             })?;
         self.worker = Some(worker);
         Ok(())
+    }
+
+    fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
+        Some(vec![self.worker.as_ref()?.park().position()])
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

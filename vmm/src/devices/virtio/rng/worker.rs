@@ -11,7 +11,7 @@ use vmm_sys_util::timerfd::TimerFd;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 use super::budget::Budget;
@@ -68,6 +68,10 @@ impl RngWorker {
         })
     }
 
+    pub(super) fn position(&self) -> QueuePosition {
+        self.queue.position()
+    }
+
     /// The queue, and the rest of the budget, which a reset does not refill.
     pub(super) fn into_parts(self) -> (ActiveQueue, Budget) {
         (self.queue, self.budget)
@@ -87,6 +91,7 @@ impl RngWorker {
                 }
             };
             if poller.stop_requested() {
+                self.budget.give_back(granted as u64);
                 return Ok(());
             }
             if !self.chain.pop(&mut self.queue.queue, &self.memory)? {

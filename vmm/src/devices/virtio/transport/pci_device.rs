@@ -6,11 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use godwit_proto::state::pci::PciDeviceState;
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use crate::devices::Pause;
 use crate::devices::pci::{
     BarKind, ConfigSpace, Decoder, DoorbellSet, Endpoint, Identity, Msix, PciFunction, Socket,
     StateError,
 };
-use crate::devices::virtio::{Activation, ActiveQueue, DeviceType, VirtioDevice, VirtioInterrupt};
+use crate::devices::virtio::{
+    Activation, ActiveQueue, DeviceType, QueuePosition, VirtioDevice, VirtioInterrupt,
+};
 use crate::interrupt::{Doorbells, InterruptError, MsiController};
 use crate::memory::GuestMemory;
 use crate::memory::layout::Platform;
@@ -45,6 +48,8 @@ pub(super) struct State {
     /// Whether the workers own the queues.
     active: bool,
     pub(super) paused: bool,
+    /// Whether it is in a light pause.
+    pub(super) parked: bool,
     /// The state was restored, and the device has not been active since.
     pub(super) restored: bool,
 }
@@ -105,6 +110,7 @@ impl VirtioPciDevice {
             kicks: kicks.clone(),
             active: false,
             paused: false,
+            parked: false,
             restored: false,
         };
         Ok(Arc::new(Self {
@@ -204,8 +210,33 @@ impl PciFunction for VirtioPciDevice {
 
     fn resume(&self) {
         let mut state = self.lock();
-        state.paused = false;
+        // The disk may have grown, or another process may have used the tap.
+        if std::mem::take(&mut state.paused) && state.active {
+            state.stop();
+        }
         state.reconcile();
+    }
+
+    fn park(&self, pause: Pause) {
+        let mut state = self.lock();
+        state.paused |= pause == Pause::Full;
+        state.parked = pause == Pause::Light;
+        if state.active {
+            match state.device.park(pause) {
+                Some(positions) => positions.into_iter().for_each(|at| state.record(at)),
+                None => state.stop(),
+            }
+        }
+    }
+
+    fn unpark(&self) {
+        let mut state = self.lock();
+        state.parked = false;
+        if state.active {
+            state.device.unpark();
+        } else {
+            state.reconcile();
+        }
     }
 
     fn reset(&self) {
@@ -322,13 +353,16 @@ impl State {
 
     /// Stops the workers and records the position of each queue.
     fn stop(&mut self) {
-        use virtio_queue::QueueT;
-        for ActiveQueue { index, queue, .. } in self.device.quiesce() {
-            let registers = &mut self.registers.queues[usize::from(index)];
-            registers.next_avail = queue.next_avail();
-            registers.next_used = queue.next_used();
+        for queue in self.device.quiesce() {
+            self.record(queue.position());
         }
         self.active = false;
+    }
+
+    fn record(&mut self, position: QueuePosition) {
+        let registers = &mut self.registers.queues[usize::from(position.index)];
+        registers.next_avail = position.next_avail;
+        registers.next_used = position.next_used;
     }
 
     fn read_bar(&mut self, offset: u64, data: &mut [u8]) {

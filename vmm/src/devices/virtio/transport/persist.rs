@@ -24,7 +24,7 @@ const STATUS_BITS: u8 = status::ACKNOWLEDGE
 const ISR_BITS: u8 = 3;
 
 pub(super) fn save(state: &State) -> Result<PciDeviceState, StateError> {
-    if !state.paused {
+    if !state.paused && !state.parked {
         return Err(StateError::Running);
     }
     let registers = &state.registers;

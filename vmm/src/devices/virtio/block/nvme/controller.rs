@@ -94,9 +94,16 @@ impl Controller {
     }
 
     pub(super) fn save(&self) -> Vec<u8> {
+        // In a light pause, the worker keeps its commands.
+        let unfinished = self.outstanding.values().filter_map(|one| match one {
+            Outstanding::Command(command, _) => Some(*command),
+            Outstanding::Shutdown => None,
+        });
+        let mut controller = self.state.clone();
+        controller.retries.splice(..0, unfinished);
         let state = NvmeState {
             unit: self.unit.state,
-            controller: self.state.clone(),
+            controller,
         };
         state.encode().expect("its lists are bounded")
     }

@@ -23,6 +23,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::Block;
 use super::frontend::Frontend;
 use super::worker::BlockWorker;
+use crate::devices::Pause;
 use crate::devices::pci::{
     BarKind, ConfigSpace, Decoder, Endpoint, Identity, Msix, PciFunction, Socket, StateError,
 };
@@ -66,6 +67,8 @@ struct Function {
     pci: Endpoint,
     backend: Block,
     is_paused: bool,
+    /// Whether it is in a light pause.
+    is_parked: bool,
 }
 
 impl Nvme {
@@ -106,6 +109,7 @@ impl Nvme {
                 pci,
                 backend,
                 is_paused: false,
+                is_parked: false,
             }),
         }))
     }
@@ -212,7 +216,27 @@ impl PciFunction for Nvme {
     }
 
     fn resume(&self) {
-        self.change(|function| function.is_paused = false);
+        self.change(|function| {
+            if std::mem::take(&mut function.is_paused) {
+                function.stop();
+            }
+        });
+    }
+
+    fn park(&self, pause: Pause) {
+        let mut function = self.lock();
+        function.is_paused |= pause == Pause::Full;
+        function.is_parked = pause == Pause::Light;
+        if let Some(worker) = &function.worker {
+            worker.park().pause::<SharedController>(pause);
+        }
+        self.controller.lock().is_active &= pause == Pause::Light;
+    }
+
+    fn unpark(&self) {
+        let mut function = self.lock();
+        function.is_parked = false;
+        function.worker.iter().for_each(Worker::unpark);
     }
 
     fn reset(&self) {
@@ -225,7 +249,7 @@ impl PciFunction for Nvme {
 
     fn save(&self) -> Result<Option<PciDeviceState>, StateError> {
         let function = self.lock();
-        if !function.is_paused {
+        if !function.is_paused && !function.is_parked {
             return Err(StateError::Running);
         }
         Ok(Some(function.pci.save(self.controller.lock().save())))

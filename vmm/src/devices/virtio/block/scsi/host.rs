@@ -16,7 +16,7 @@ use crate::devices::scsi::Sense;
 use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::scsi_host::{Exchange, Failure, Sizes, respond_to_control};
-use crate::devices::virtio::{Activation, ActiveQueue};
+use crate::devices::virtio::{Activation, ActiveQueue, QueuePosition};
 
 /// `struct virtio_scsi_event` (virtio 1.2, 5.6.6.3) with the reason CAPACITY DATA HAS CHANGED.
 const RESIZED: [u32; 4] = [VIRTIO_SCSI_T_PARAM_CHANGE, 1, 0, 0x092a];
@@ -30,7 +30,7 @@ struct Outstanding {
 }
 
 pub(super) struct Host {
-    unit: Unit,
+    pub(super) unit: Unit,
     sizes: Sizes,
     /// Firmware enables neither this queue nor the next.
     control: Option<Ring>,
@@ -59,6 +59,14 @@ impl Host {
             queues: Queues::new(activation),
             outstanding: BTreeMap::new(),
         })
+    }
+
+    /// See [`Queues::positions_before`].
+    pub(super) fn positions_before(&self, unfinished: &[Origin]) -> io::Result<Vec<QueuePosition>> {
+        let mut positions = self.queues.positions_before(unfinished)?;
+        let first = self.control.iter().chain(&self.events);
+        positions.extend(first.map(|ring| ring.active.position()));
+        Ok(positions)
     }
 
     /// The queues, by rising index, and the unit as the driver has left it.

@@ -13,11 +13,12 @@ use super::config::QUEUE_SIZE;
 use super::persist::BlockRestoreError;
 use super::unit::Unit;
 use super::worker::BlockWorker;
+use crate::devices::Pause;
 use crate::devices::virtio::requests::read_config;
 use crate::devices::virtio::scsi_host::Sizes;
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
-    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
 use host::Host;
 
@@ -92,6 +93,17 @@ impl VirtioDevice for ScsiDisk {
         let worker = self.backend.spawn(Box::new(host), memory);
         self.worker = Some(worker.map_err(|source| ActivateError::Worker { device, source })?);
         Ok(())
+    }
+
+    fn park(&mut self, pause: Pause) -> Option<Vec<QueuePosition>> {
+        let mut worker = self.worker.as_ref()?.park();
+        let (host, unfinished) = worker.pause::<Host>(pause);
+        self.unit.state = host.unit.state;
+        host.positions_before(&unfinished).ok()
+    }
+
+    fn unpark(&self) {
+        self.worker.iter().for_each(Worker::unpark);
     }
 
     fn request_quiesce(&self) {

@@ -96,6 +96,8 @@ pub(super) trait Driver {
     fn poll(&mut self) -> Option<u32>;
     /// Replaces the controller with a restored one.
     fn migrate(&mut self);
+    /// Takes a checkpoint, and continues with a controller that is restored from it, or with the same one.
+    fn checkpoint(&mut self, takes_over: bool);
 
     fn wait(&mut self) -> u32 {
         wait_for(|| self.poll())
@@ -203,5 +205,21 @@ fn writes_wait_for_space_in_their_order_across_a_migration() {
         assert!(!host.fence.is_stalled());
         let changes = host.remote.changes.lock().unwrap();
         assert_eq!((changes.len(), changes[0].0.start), (8, 4096));
+    });
+}
+
+#[test]
+fn a_held_flush_keeps_its_ticket_across_a_checkpoint_and_is_repeated_after_a_takeover() {
+    on_each_bus(Host::mirrored, |host, driver| {
+        for (takes_over, first, last) in [(false, 1, 1), (true, 2, 3)] {
+            driver.submit(Io::Flush, 0);
+            host.await_flush(first);
+            assert_eq!(driver.run(Io::Write, 8), 0, "it overtakes");
+            driver.checkpoint(takes_over);
+            host.await_flush(last);
+            assert_eq!(driver.poll(), None);
+            host.confirm_flush(last);
+            assert_eq!(driver.wait(), 0);
+        }
     });
 }

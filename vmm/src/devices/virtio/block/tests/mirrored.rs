@@ -17,6 +17,8 @@ pub(super) struct Remote {
     pub(super) changes: Mutex<Vec<(Range<u64>, Vec<u8>)>>,
     /// Writes past this offset have to wait.
     prepared: AtomicU64,
+    /// Writes past this offset block, as if the other replica were slow.
+    accepted: AtomicU64,
     tickets: AtomicU64,
     pub(super) synced: AtomicU64,
     pub(super) flushed: AtomicU64,
@@ -49,7 +51,15 @@ impl DiskMirror for Remote {
     fn max_write_bytes(&self) -> u64 {
         1024
     }
-    fn write(&self, offset: u64, data: Vec<u8>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+    fn write(
+        &self,
+        offset: u64,
+        data: Vec<u8>,
+        give_up: &dyn Fn() -> bool,
+    ) -> Option<io::Result<()>> {
+        let is_accepted = || offset < self.accepted.load(SeqCst);
+        eventually("the wait ends", || is_accepted() || give_up());
+        is_accepted().then_some(())?;
         if self.is_full.load(SeqCst) {
             return Some(Err(io::ErrorKind::StorageFull.into()));
         }
@@ -99,6 +109,7 @@ impl Remote {
             is_full: false.into(),
             changes: Mutex::default(),
             prepared: u64::MAX.into(),
+            accepted: u64::MAX.into(),
             tickets: 0.into(),
             synced: 0.into(),
             flushed: 0.into(),
@@ -319,4 +330,53 @@ fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
     // No replica has the second half of this.
     assert_eq!(rig.read(4, 2048).0, VIRTIO_BLK_S_IOERR);
     assert_eq!(remote.failures.load(SeqCst), 1);
+}
+
+#[test]
+fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats_them() {
+    let (mut rig, remote) = mirrored(Mode {
+        features: 0,
+        ..MODE
+    });
+    let data = [[1; 1024], [2; 1024], [3; 1024]].concat();
+    rig.memory
+        .write_slice(&data, GuestAddress(DATA + 8192))
+        .unwrap();
+    rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 0);
+    remote.accepted.store(0, SeqCst);
+    let head = rig.ring.post(&[
+        readable(HEADER + 32, 16),
+        readable(DATA + 8192, 3072),
+        writable(STATUS + 1, 1),
+    ]);
+    rig.ring.kick();
+    let written = || -> Vec<u8> {
+        remote
+            .changes
+            .lock()
+            .unwrap()
+            .iter()
+            .flat_map(|change| change.1.clone())
+            .collect()
+    };
+    for end in [1024, 2048, 3072] {
+        remote.accepted.store(end as u64, SeqCst);
+        eventually("one more piece", || written() == data[..end]);
+        assert_eq!(rig.device.park(Pause::Light).unwrap()[0].next_avail, 0);
+        rig.device.unpark();
+    }
+    assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK, "it overtakes");
+    let saved = rig.device.park(Pause::Light).unwrap()[0];
+    assert_eq!(remote.tickets.load(SeqCst), 1);
+
+    let mut standby = Rig::new(rig.mode);
+    standby.device.quiesce();
+    standby.memory = rig.memory.clone();
+    let mut active = rig.ring.active(0, false);
+    active.queue.set_next_avail(saved.next_avail);
+    active.queue.set_next_used(saved.next_used);
+    standby.activate(vec![active]);
+    rig.ring.kick();
+    assert_eq!(rig.ring.wait_used().0, head);
+    assert_eq!(std::fs::read(&standby.path).unwrap()[..3072], data);
 }

@@ -12,6 +12,7 @@ use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
+use crate::devices::Pause;
 use crate::devices::virtio::testing::*;
 use crate::devices::virtio::{Activation, ActiveQueue, VirtioDevice};
 use crate::fence::Fence;

@@ -176,8 +176,16 @@ impl Driver for NvmeDriver<'_> {
     }
 
     fn migrate(&mut self) {
-        self.nvme.quiesce();
+        self.nvme.park(Pause::Full);
+        self.checkpoint(true);
+    }
+
+    fn checkpoint(&mut self, takes_over: bool) {
+        self.nvme.park(Pause::Light);
         let saved = self.nvme.save().unwrap().unwrap();
+        if !takes_over {
+            return self.nvme.unpark();
+        }
         (self.nvme, self.line) = controller(self.host);
         self.nvme.restore(&saved).unwrap();
         self.nvme.connect();

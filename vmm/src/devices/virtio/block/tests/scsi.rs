@@ -91,6 +91,24 @@ impl Driver for ScsiDriver<'_> {
         ))
     }
 
+    fn checkpoint(&mut self, takes_over: bool) {
+        let (mut positions, saved) = (self.disk.park(Pause::Light).unwrap(), self.disk.save());
+        if !takes_over {
+            return self.disk.unpark();
+        }
+        self.disk = ScsiDisk::new(self.host.block());
+        self.disk.restore(&saved).unwrap();
+        positions.sort_by_key(|at| at.index);
+        let queues = self.rings.iter().zip(positions).map(|(ring, at)| {
+            let mut active = ring.active(at.index, false);
+            active.queue.set_next_avail(at.next_avail);
+            active.queue.set_next_used(at.next_used);
+            active
+        });
+        let queues = queues.collect();
+        self.activate(queues);
+    }
+
     fn migrate(&mut self) {
         let (queues, saved) = (self.disk.quiesce(), self.disk.save());
         self.disk = ScsiDisk::new(self.host.block());

@@ -3,7 +3,7 @@
 use super::{Action, BlockWorker, KICK, Pending, Poller, QUEUE_SIZE, ServeError, chain};
 use crate::memory::iovec::Segment;
 
-/// A request that has had no effect yet.
+/// A request that has had no effect yet, or that a pause has interrupted.
 pub(super) struct Deferred {
     action: Action,
     pub(super) pending: Pending,
@@ -34,6 +34,18 @@ impl BlockWorker {
             data: std::mem::take(&mut self.chain.readable),
         });
         Ok(())
+    }
+
+    /// Continues the request in `self.chain` after the pause that has interrupted it.
+    pub(super) fn defer_interrupted(&mut self, action: Action, pending: Pending) {
+        match &mut self.space_wait {
+            Some(wait) => wait.postpone(pending.origin),
+            None => self.deferred.push_front(Deferred {
+                action,
+                pending,
+                data: std::mem::take(&mut self.chain.readable),
+            }),
+        }
     }
 
     /// Starts the deferred requests that the mirror is ready for.

@@ -1,6 +1,7 @@
 //! Requests to a disk that has other replicas (REP-04).
 //!
 //! A pause never waits for another node. Requests that do go back into the ring, and are repeated wherever the VM resumes.
+//! After a light pause they continue instead: repeated at every checkpoint, a slow request would never complete.
 
 use std::io;
 use std::sync::Arc;
@@ -58,6 +59,7 @@ impl BlockWorker {
         if is_bypass && (matches!(action, Action::Flush) || pending.is_durable) {
             pending.begin_sync(&**mirror);
         } else if let Action::Write { offset } = *action
+            && pending.mirrored_pieces.is_none()
             && (!is_bypass || self.shared.disk.direct().is_none())
         {
             mirror.note_write(offset..offset + chain::total_len(&self.chain.readable));
@@ -68,15 +70,16 @@ impl BlockWorker {
     pub(super) fn begin_mirrored(
         &mut self,
         mirror: &dyn DiskMirror,
-        action: &Action,
+        action: Action,
         mut pending: Pending,
         give_up: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        let changed = match action {
+        let mut done = pending.mirrored_pieces.unwrap_or(0);
+        let changed = match &action {
             Action::Write { offset } => {
                 (pending.kind, pending.offset, pending.bytes) =
                     (Kind::Write, *offset, chain::total_len(&self.chain.readable));
-                self.write_mirrored(mirror, &pending, give_up)
+                self.write_mirrored(mirror, &pending, &mut done, give_up)
             }
             Action::Discard(ranges) | Action::WriteZeroes(ranges) => {
                 pending.kind = if matches!(action, Action::Discard(_)) {
@@ -84,9 +87,11 @@ impl BlockWorker {
                 } else {
                     Kind::WriteZeroes
                 };
-                let mut results = ranges
-                    .iter()
-                    .map(|range| mirror.zero(range.offset..range.offset + range.len, give_up));
+                let mut results = ranges.iter().skip(done).map(|range| {
+                    mirror
+                        .zero(range.offset..range.offset + range.len, give_up)
+                        .inspect(|_| done += 1)
+                });
                 results
                     .find(|result| !matches!(result, Some(Ok(()))))
                     .unwrap_or(Some(Ok(())))
@@ -104,10 +109,8 @@ impl BlockWorker {
             None => None,
         };
         if pending.ticket.is_none() {
-            self.held.push(Pending {
-                ticket: NEVER,
-                ..pending
-            });
+            pending.mirrored_pieces = Some(done);
+            self.defer_interrupted(action, pending);
             return Ok(());
         }
         pending.begin_sync(mirror);
@@ -119,15 +122,18 @@ impl BlockWorker {
 
     /// Copies the data once, so that all replicas get the same bytes even if the guest changes its buffer.
     fn write_mirrored(
-        &mut self,
+        &self,
         mirror: &dyn DiskMirror,
         pending: &Pending,
+        done: &mut usize,
         give_up: &dyn Fn() -> bool,
     ) -> Option<io::Result<()>> {
         let (end, limit) = (pending.offset + pending.bytes, mirror.max_write_bytes());
-        for offset in (pending.offset..end).step_by(limit as usize) {
+        let mut rest = self.chain.readable.clone();
+        chain::split_front(&mut rest, *done as u64 * limit);
+        for offset in (pending.offset..end).step_by(limit as usize).skip(*done) {
             let mut data = vec![0; (end - offset).min(limit) as usize];
-            let segments = chain::split_front(&mut self.chain.readable, data.len() as u64);
+            let segments = chain::split_front(&mut rest, data.len() as u64);
             let written = match chain::gather(&self.memory, &segments, &mut data) {
                 Ok(_) => mirror.write(offset, data, give_up)?,
                 Err(error) => Err(io::Error::other(error)),
@@ -135,6 +141,7 @@ impl BlockWorker {
             if written.is_err() {
                 return Some(written);
             }
+            *done += 1;
         }
         Some(Ok(()))
     }

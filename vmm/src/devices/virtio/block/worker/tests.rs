@@ -62,6 +62,7 @@ fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_d
             bypass: None,
             is_sync: false,
             buffers: Vec::new(),
+            mirrored_pieces: None,
             origin: Origin {
                 status,
                 ..Origin::default()
@@ -109,6 +110,7 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
             bypass: None,
             is_sync: false,
             buffers: Vec::new(),
+            mirrored_pieces: None,
             origin: origins[index],
             is_durable: true,
             kind: Kind::Write,
@@ -181,6 +183,7 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
             bypass: None,
             is_sync: false,
             buffers: Vec::new(),
+            mirrored_pieces: None,
             origin: Origin {
                 status,
                 ..Origin::default()

@@ -13,6 +13,7 @@ use super::super::data_path::DataPath;
 use super::VhostFiles;
 use super::backend::Backend;
 use crate::devices::virtio::ActiveQueue;
+use crate::devices::virtio::QueuePosition;
 use crate::jail::calls::{Part, confine_thread};
 use crate::memory::untracked::{UntrackedWriter, UntrackedWriters};
 
@@ -30,8 +31,11 @@ pub(crate) struct Switch {
 #[derive(Default)]
 struct State {
     backend: Option<Backend>,
-    /// `None` while the NIC is idle.
+    /// `None` while the NIC is idle or parked.
     path: Option<DataPath>,
+    parked: Option<DataPath>,
+    /// Whether the thread found no path the last time that it woke up.
+    has_skipped: bool,
     /// When vhost-net may start; `None` if not before the next activation.
     not_before: Option<Instant>,
 }
@@ -56,17 +60,48 @@ impl Switch {
 
     /// Tells the workers to stop, without waiting for them.
     pub(crate) fn request_quiesce(&self) {
-        self.lock().path.iter().for_each(DataPath::request_stop);
+        let state = self.lock();
+        state
+            .path
+            .iter()
+            .chain(&state.parked)
+            .for_each(DataPath::request_stop);
+    }
+
+    /// Stops serving the queues, but keeps the workers. `None` if the NIC is idle.
+    pub(crate) fn park(&self) -> Option<Vec<QueuePosition>> {
+        let path = self.take_path()?;
+        let positions = path.park();
+        self.lock().parked = Some(path);
+        Some(positions)
+    }
+
+    pub(crate) fn unpark(&self) {
+        let mut state = self.lock();
+        let Some(path) = state.parked.take() else {
+            return;
+        };
+        path.unpark();
+        let has_left_vhost = path.workers.is_empty();
+        state.path = Some(path);
+        if has_left_vhost {
+            state.not_before = state.not_before.map(|_| Instant::now() + DELAY);
+        }
+        if has_left_vhost || state.has_skipped {
+            self.wake();
+        }
+    }
+
+    /// A worker may be waiting for a missing page, which must not block readers of the counters. So it is awaited without the lock.
+    fn take_path(&self) -> Option<DataPath> {
+        let mut state = self.lock();
+        state.stop_vhost();
+        state.path.take().or_else(|| state.parked.take())
     }
 
     /// Stops serving the queues, and returns them by rising index.
     pub(crate) fn quiesce(&self) -> Vec<ActiveQueue> {
-        let mut state = self.lock();
-        state.stop_vhost();
-        let path = state.path.take();
-        // A worker may be waiting for a missing page, which must not block readers of the counters.
-        drop(state);
-        path.map_or_else(Vec::new, |mut path| {
+        self.take_path().map_or_else(Vec::new, |mut path| {
             path.stop_workers();
             path.pairs.into_iter().flatten().collect()
         })
@@ -99,6 +134,7 @@ impl Switch {
             if state.backend.is_none() {
                 return;
             }
+            state.has_skipped = state.path.is_none();
             let wait = reconcile(&mut state, ring_error, writers);
             drop(state);
             let timeout_ms = wait.map_or(-1, |wait| wait.as_millis() as i32 + 1);
