@@ -3,7 +3,7 @@
 use godwit_proto::cluster::{Rewind, SyncState};
 use godwit_proto::id::GuestId;
 
-use crate::state::{Context, State, backup};
+use crate::state::{Context, State};
 
 impl State {
     /// Makes the new owner's replicas the only ones in sync, and orders their rewind. The caller has stored that owner, which
@@ -14,11 +14,6 @@ impl State {
         guest: GuestId,
         checkpoint: u64,
     ) {
-        // No record of changed blocks has the rewind.
-        if let Some(mut guest) = self.guest(guest).cloned() {
-            backup::end_tracking(&mut guest);
-            self.guests.put(guest);
-        }
         self.change_replicas(context, guest, |replication| {
             let (term, primary) = (replication.writer.term, replication.writer.replica);
             for replica in &mut replication.replicas {

@@ -151,23 +151,16 @@ impl Volumes {
     /// The preparation for a standby. It changes no file: its disks are replicas that their servers keep in sync.
     pub(crate) fn standby_preparation(self: &Arc<Self>, revision: Revision) -> Preparation {
         let (volumes, runtime) = (self.clone(), Handle::current());
-        Box::new(move |launch, dir, check_wanted| {
+        Box::new(move |launch, _, _| {
             runtime.block_on(volumes.catch_up(revision))?;
-            let (storage, log) = (&volumes.storage, &*volumes.log);
             let mut prepared = PreparedDisks::default();
             for disk in &launch.machine.disks {
-                if disk.is_rbd() {
-                    check_wanted()?;
-                    let attachment = storage.attach_rbd(log, disk, dir, revision, true)?;
-                    prepared.attachments.push(attachment);
-                } else if !disk.shared {
-                    let local = LocalDisk {
-                        volume: disk.volume,
-                        has_replicas: true,
-                        direct_io: volumes.uses_direct_io(disk.volume),
-                    };
-                    prepared.local.insert(disk.id.clone(), local);
-                }
+                let local = LocalDisk {
+                    volume: disk.volume,
+                    has_replicas: true,
+                    direct_io: volumes.uses_direct_io(disk.volume),
+                };
+                prepared.local.insert(disk.id.clone(), local);
             }
             Ok(prepared)
         })

@@ -30,11 +30,11 @@ pub(super) const POOLS: [PoolId; 2] = [
 /// The bytes in the log that a simulated byte stands for.
 const SCALE: u64 = 512;
 
-const fn id(node: u8) -> NodeId {
+pub(super) const fn id(node: u8) -> NodeId {
     NodeId::from_bytes([node + 1; 16])
 }
 
-const fn number(node: NodeId) -> u8 {
+pub(super) const fn number(node: NodeId) -> u8 {
     node.as_bytes()[0] - 1
 }
 
@@ -94,6 +94,7 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
     (vm.id, vm.labels, vm.failover) = (VM, Labels::none(), failover);
     (vm.template.cpu, vm.template.node_selector) = (CpuChoice::Host, Labels::none());
     vm.template.networks.clear();
+    vm.tuning.wants_standby = failover != FailoverPolicy::Never;
     vm.template.volumes = vec![VolumeAttachment {
         id: "disk".into(),
         volume: VOLUME,
@@ -122,11 +123,14 @@ impl World {
     }
 
     pub(super) fn change(&mut self, change: ReplicaChange) {
-        use godwit_proto::cluster::WriterReport::{Admit, Drop, Scrubbed};
+        use godwit_proto::cluster::WriterReport::{
+            Admit, Diverged, Drop, Scrubbed, UnconfirmedFlush,
+        };
         let event = match &change {
             ReplicaChange::Report(_, Admit { .. }) => "admission",
             ReplicaChange::Report(_, Drop { .. }) => "drop",
             ReplicaChange::Report(_, Scrubbed { .. }) => "scrub",
+            ReplicaChange::Report(_, Diverged(_) | UnconfirmedFlush(_)) => "retention",
             ReplicaChange::Erased(_) => "deletion",
             ReplicaChange::Promote(_) => "promotion",
             _ => "other entry",
@@ -324,9 +328,11 @@ impl World {
     fn supervise_vm(&mut self, node: u8) {
         match self.owner() {
             Owner::Node { node: owner, epoch } if number(owner) == node => {
+                let is_rewinding = committed(&self.log).rewind.is_some();
                 let state = match self.vm_process(node, epoch, false) {
                     Some(process) if process.guest.is_some() => ObservedState::Running,
                     Some(process) if !process.is_incoming && process.closed_term == 0 => return,
+                    Some(_) if is_rewinding => return,
                     _ => ObservedState::Stopped,
                 };
                 if self.log.state.guest(VM).unwrap().observed.state != state {
@@ -393,7 +399,7 @@ impl World {
         self.processes.iter().find(|one| one.epoch == Some(epoch))
     }
 
-    fn spawn(&mut self, mut process: Process) -> [u8; 32] {
+    pub(super) fn spawn(&mut self, mut process: Process) -> [u8; 32] {
         process.certificate[..8].copy_from_slice(&self.random.number().to_le_bytes());
         self.processes.push_mut(process).certificate
     }

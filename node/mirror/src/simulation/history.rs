@@ -15,6 +15,8 @@ pub(super) struct History {
     /// The disk as a guest saw it, from the last acknowledged flush on.
     contents: BTreeMap<Point, Content>,
     flushed: Point,
+    /// With a standby: the guest's epoch and its last flush, which counts only once a checkpoint has it.
+    pinned: Option<Point>,
     /// What has passed the check since that flush.
     checked: BTreeMap<ReplicaId, Content>,
 }
@@ -24,6 +26,7 @@ impl History {
         Self {
             contents: [(Point::default(), [0; SIZE])].into(),
             flushed: Point::default(),
+            pinned: None,
             checked: BTreeMap::new(),
         }
     }
@@ -37,7 +40,21 @@ impl History {
         }
     }
 
+    /// Defers the flushes of the current guest, and returns its last one.
+    pub(super) fn pin(&mut self) -> Point {
+        let boot = (self.contents.keys().next_back().unwrap().0, 0);
+        let last = self.pinned.unwrap_or(boot).max(boot);
+        *self.pinned.insert(last)
+    }
+
     pub(super) fn acknowledge(&mut self, point: Point) {
+        match &mut self.pinned {
+            Some(last) if last.0 == point.0 => *last = point.max(*last),
+            _ => self.release(point),
+        }
+    }
+
+    pub(super) fn release(&mut self, point: Point) {
         if point > self.flushed {
             (self.contents, self.flushed) = (self.contents.split_off(&point), point);
             self.checked.clear();

@@ -16,6 +16,7 @@ mod images;
 mod load;
 mod network;
 mod process;
+mod standby;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -29,7 +29,7 @@ impl Connection {
     }
 
     /// The server notices that the writer is gone.
-    fn time_out(&mut self) {
+    pub(super) fn time_out(&mut self) {
         drop(self.replica.take().map(Replica::disconnect));
         self.close();
     }
@@ -46,6 +46,7 @@ impl Connection {
             let mut weight = Weight::default();
             weight.add(&request);
             self.events.push_back(LinkEvent::Sent(weight));
+            server.undo.borrow_mut().note(replica, &request);
             let response = replica.handle(&request)?;
             assert_eq!(response.is_some(), request.has_response());
             self.events.extend(response.map(LinkEvent::Received));

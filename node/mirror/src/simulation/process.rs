@@ -1,5 +1,6 @@
 //! A VM process or a replica's server: runs one writer after another, as `Mirror` does.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
@@ -11,7 +12,7 @@ use godwit_proto::id::Epoch;
 use super::World;
 use super::disk::Open;
 use super::guest::Guest;
-use crate::rules::{Finished, Job, MarkBatch, Replica, Request, Writer};
+use crate::rules::{Finished, Job, MarkBatch, Replica, Request, UndoLog, Writer};
 
 #[derive(Default)]
 pub(super) struct Process {
@@ -30,6 +31,7 @@ pub(super) struct Process {
     pub(super) writer: Option<Writer<Open>>,
     pub(super) closed_term: u64,
     pub(super) tickets: u64,
+    pub(super) undo: RefCell<UndoLog>,
     pub(super) unsealed: Option<Replica<Open>>,
     pub(super) job: Option<Job<Open>>,
     pub(super) finished: Option<Finished<Open>>,
