@@ -5,6 +5,7 @@
 
 mod forwarder;
 mod spoofing;
+mod takeover;
 mod world;
 
 use std::io::{Read, Write};

@@ -121,6 +121,8 @@ pub(crate) struct World {
     pub(crate) outside: Namespace,
     pub(crate) hosts: Vec<Host>,
     pub(crate) guests: Vec<Guest>,
+    /// Whether guests move by a takeover instead of a migration.
+    pub(crate) uses_standbys: bool,
 }
 
 impl World {
@@ -175,7 +177,12 @@ impl World {
             let forwarder = place.run(|| {
                 let network = NatNetwork::open(config.clone()).unwrap();
                 assert!(network.warnings().is_empty(), "{:?}", network.warnings());
-                let bind = |_| UdpSocket::bind((host_address(number), 0)).unwrap();
+                let bind = |_| {
+                    let socket = UdpSocket::bind((host_address(number), 0)).unwrap();
+                    // As the daemon does.
+                    godwit_migration::transport::enlarge_buffers(&socket, 4 << 20);
+                    socket
+                };
                 let files = Files {
                     queues: make_port_queues("godwit0-nodes", BRIDGE, LANES as u16).unwrap(),
                     sockets: (0..LANES).map(bind).collect(),
@@ -201,6 +208,7 @@ impl World {
             outside,
             hosts,
             guests: Vec::new(),
+            uses_standbys: false,
         };
         crate::forwarder::connect(&mut world.hosts);
         world.tell(None);
@@ -297,10 +305,13 @@ impl World {
             Placed {
                 mac: guest.mac,
                 address: guest.address,
-                at: [ids[*last]].into_iter().chain(next).collect(),
+                at: [ids[*last]]
+                    .into_iter()
+                    .chain(next.filter(|_| !self.uses_standbys))
+                    .collect(),
                 next,
-                is_next_standby: false,
-                left: homes.first().copied(),
+                is_next_standby: self.uses_standbys && next.is_some(),
+                left: homes.first().copied().filter(|_| !self.uses_standbys),
                 homes,
             }
         });
