@@ -8,6 +8,7 @@
 //! | [`source`], [`target`] | the two state machines: events and the time in, commands out |
 //! | [`page`] | the page codec: zero runs, deltas, compressed blocks |
 //! | [`driver`] | the drivers, which carry out the commands of the state machines |
+//! | [`checkpoint`] | the stream of checkpoints to a standby |
 //! | [`fault`] | fault injection at named steps |
 //! | [`transport`] | QUIC between source and target: control, bulk and fault streams |
 //! | [`policy`] | the decision after each round: copy on, throttle the guest, switch, or give up |
@@ -17,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod checkpoint;
 pub mod driver;
 pub mod fault;
 pub mod forecast;

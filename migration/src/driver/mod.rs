@@ -55,7 +55,7 @@ const UNHURRIED_ROUND: u32 = 1;
 /// The seed for the digests of a migration. If the offer names a retained copy, it is the seed of that
 /// copy's digests (MIG-79); else it is derived from the migration's id, which is random and unknown to
 /// guests.
-fn digest_seed(offer: &Offer) -> DigestSeed {
+pub(crate) fn digest_seed(offer: &Offer) -> DigestSeed {
     if let Some(retained) = &offer.retained {
         return DigestSeed(retained.digest_seed);
     }
