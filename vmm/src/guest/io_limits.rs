@@ -27,6 +27,12 @@ pub(super) struct Limiters {
 }
 
 impl Guest {
+    /// Keeps the vCPUs out of the guest until the result is dropped. Another thread must be in [`Guest::wait`].
+    #[must_use]
+    pub fn stall(&self) -> impl Send + use<> {
+        self.machine.shared.outside.fence.stall()
+    }
+
     /// Sets the rate limits, in any state of the VM; they take effect within about 100 ms. They survive a reset, but
     /// are not part of the saved state. NICs do not use vhost-net while there is a network limit.
     pub fn set_io_limits(&self, limits: IoLimits) {

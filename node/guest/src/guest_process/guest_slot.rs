@@ -21,6 +21,7 @@ mod limits;
 mod moving;
 mod owned;
 mod snapshot;
+mod standby;
 mod taps;
 mod watching;
 
@@ -113,6 +114,7 @@ pub struct GuestSlot {
     io_limits: Mutex<guest::IoLimits>,
     captures: capture::Captures,
     controls: control::Controls,
+    protection: standby::Protection,
     /// Raised when the end is complete.
     ended: Flag,
     /// True when the end has begun.
@@ -175,6 +177,7 @@ impl GuestSlot {
             io_limits: Mutex::default(),
             captures: capture::Captures::default(),
             controls: control::Controls::default(),
+            protection: standby::Protection::default(),
             ended,
             ending,
             options,
@@ -324,8 +327,9 @@ impl GuestSlot {
             Request::Snapshot { dir } => {
                 return respond(self.snapshot(Path::new(&dir)), Response::Snapshot);
             }
-            Request::Stats => {
-                return respond(self.with_guest(|guest| Ok(guest.stats())), Response::Stats);
+            Request::Stats => return respond(self.stats(), Response::Stats),
+            Request::Standby(request) => {
+                return self.serve_standby(*request).unwrap_or_else(Response::Error);
             }
             Request::Migrate(request) => {
                 return respond(self.migrate(&request), |receipt| Response::Migrated {
@@ -431,7 +435,13 @@ impl GuestSlot {
     /// # Errors
     /// There is no guest, or the VMM's error.
     pub fn reset(&self) -> Result<(), CodedError> {
-        self.change(Guest::reset)
+        self.change(|guest| {
+            // Output stays held if this fails, so the guest can still reboot.
+            if let Err(error) = self.drop_standby() {
+                tracing::warn!(%error, "resetting the VM while its output is held");
+            }
+            guest.reset()
+        })
     }
 
     /// Ends the guest for `reason`. Returns the reason for which it ended, which is another one if
@@ -447,6 +457,7 @@ impl GuestSlot {
         }
         let before = std::mem::replace(&mut inner.slot, Slot::Ended(reason.clone()));
         drop(inner);
+        self.protection.close(&reason);
         // Closing the mirrors can take seconds, and fails the writes that are waiting.
         if let Slot::Present(present) = &before {
             present.guest.halt();

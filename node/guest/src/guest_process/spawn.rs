@@ -27,9 +27,12 @@ const START_STEP: Duration = Duration::from_millis(1);
 /// The names of the socket and the log in the directory of the process.
 const SOCKET: &str = "guest.sock";
 const LOG: &str = "guest.log";
+/// With `1`, a debug build holds no output for its standby, to prove that the tests notice.
+pub(super) const UNHELD_OUTPUT: &str = "GODWIT_TEST_UNHELD_OUTPUT";
 /// The variables of this process's environment that a process in a jail keeps: the loader, the
 /// Rust runtime and the VMM read them.
-const KEPT: [&str; 4] = [
+const KEPT: [&str; 5] = [
+    UNHELD_OUTPUT,
     "LD_LIBRARY_PATH",
     "LD_PRELOAD",
     "RUST_BACKTRACE",

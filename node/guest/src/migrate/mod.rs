@@ -11,6 +11,7 @@ mod forecast_identities;
 mod older_target;
 mod ports;
 mod source;
+pub(crate) mod standby;
 mod target;
 mod threads;
 

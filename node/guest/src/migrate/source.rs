@@ -304,7 +304,7 @@ fn unreachable(error: &dyn std::error::Error) -> CodedError {
 }
 
 /// The addresses in `to`, separated by commas, or those of the token if `to` is empty.
-fn addresses(to: &str, token: &Token) -> Result<Addresses, CodedError> {
+pub(super) fn addresses(to: &str, token: &Token) -> Result<Addresses, CodedError> {
     let unknown = |name: &str, why: &dyn std::fmt::Display| {
         let text = format!("cannot resolve target {name:?}: {why}");
         CodedError::new(ErrorCode::Usage, text).with_fix("use --to HOST:PORT")
@@ -347,7 +347,11 @@ fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, CodedError> {
+pub(super) fn offer(
+    guest: &Guest,
+    options: &Options,
+    leaver: &Leaver,
+) -> Result<Offer, CodedError> {
     let broken = |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Other, error);
     let spec = guest.spec();
     let mandate = leaver.holder.mandate();

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use godwit_proto::process::{Control, HardwareStatus, Request, Response};
+use godwit_proto::process::{Control, HardwareStatus, Request, Response, StandbyRequest};
 
 use super::{Client, ClientError};
 
@@ -13,6 +13,17 @@ impl Client {
     /// As [`Client::request`].
     pub fn control(&mut self, control: Control) -> Result<(), ClientError> {
         self.done("control", &Request::Control(Box::new(control)))
+    }
+
+    /// Sends a request to a primary or a standby. The result shows in its status.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn standby(&mut self, request: StandbyRequest) -> Result<(), ClientError> {
+        match self.request(&Request::Standby(Box::new(request)))? {
+            Response::Ok | Response::Awaiting { .. } => Ok(()),
+            _ => Err(ClientError::WrongAnswer { request: "standby" }),
+        }
     }
 
     /// Sends a [`Control::Plug`] with its files.

@@ -77,7 +77,10 @@ impl GuestSlot {
         scratch: Vec<File>,
         memory: Option<&File>,
     ) -> Result<(Vec<PointInTime>, Captured), CodedError> {
-        let (capture, frozen) = self.change(|guest| {
+        let (capture, frozen) = self.change_as(|guest| {
+            if memory.is_some() {
+                self.drop_standby()?;
+            }
             let agent = locked(&self.captures.agent);
             let had_agent = guest.agent().is_some_and(AgentChannel::is_open);
             let (capture, frozen) = match memory {
@@ -88,7 +91,7 @@ impl GuestSlot {
             if let Some(left) = Frozen::after(&frozen, had_agent) {
                 self.ensure_thawed(left);
             }
-            Ok((capture?, frozen))
+            Ok((capture.map_err(|error| error.coded())?, frozen))
         })?;
         let guest = self.lease()?;
         let deadline = Instant::now() + FLUSH_TIMEOUT;

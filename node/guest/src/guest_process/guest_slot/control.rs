@@ -127,6 +127,7 @@ impl GuestSlot {
     /// Resets the guest for a client. A reset runs it, which only a process with the right to do so may.
     pub(super) fn reset_on_request(&self) -> Result<(), CodedError> {
         self.change_as(|guest| {
+            self.drop_standby()?;
             self.check_may_run()?;
             guest.reset().map_err(|error| error.coded())
         })
@@ -155,6 +156,7 @@ impl GuestSlot {
                 return Err(attempt.failure.clone().unwrap_or_else(outdated));
             }
             drop(attempt);
+            self.drop_standby()?;
             let changed = change(guest);
             locked(&self.controls.attempt).failure = changed.as_ref().err().cloned();
             changed

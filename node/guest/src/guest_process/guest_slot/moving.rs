@@ -217,6 +217,10 @@ impl GuestSlot {
         watch: Duration,
     ) -> Result<Forecast, CodedError> {
         let lease = self.lease()?;
+        // Both need the dirty log, and a forecast is not worth the VM's protection.
+        if !self.wait_unprotected(Duration::from_secs(1)) {
+            return Err(CodedError::new(ErrorCode::WrongState, "cannot make a forecast for a VM that has a standby").with_fix("`godwit vm show` has its measured bandwidth; for a forecast, set `--failover restart` first"));
+        }
         let controls = self.begin_move(request, None)?;
         let guest = lease.present().guest.clone();
         let dialers = &self.forecast_identities;
@@ -236,6 +240,7 @@ impl GuestSlot {
         let (progress, shown) = watch::channel(None);
         // Waits for changes under way; later ones see the migration.
         let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        self.drop_standby()?;
         let mut migration = self.migration();
         // At the target, its power-off would count as the guest's own decision to stay off.
         if self.holder().is_terminating() {
@@ -257,7 +262,7 @@ impl GuestSlot {
         })
     }
 
-    fn leaver(&self, id: Option<MigrationId>, request: &MigrateRequest) -> Leaver {
+    pub(super) fn leaver(&self, id: Option<MigrationId>, request: &MigrateRequest) -> Leaver {
         Leaver {
             id,
             holder: self.holder().clone(),

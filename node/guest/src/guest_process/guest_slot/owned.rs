@@ -132,6 +132,8 @@ impl GuestSlot {
     }
 
     pub(super) fn standing(&self) -> MandateStatus {
+        // A standby resumes the VM before it clears its status, so it never appears to have neither.
+        let standby = self.protection.status.status();
         let held = self.cluster.holder().standing();
         let (mandate, state, ran) = match held {
             Some((mandate, state, ran)) => (Some(mandate), state, ran),
@@ -147,7 +149,18 @@ impl GuestSlot {
             state,
             ran,
             departure,
+            standby,
         }
+    }
+
+    /// Reserves this process for a VM that comes from another one.
+    pub(super) fn begin_awaiting(&self) -> Result<(), CodedError> {
+        if !self.is_empty() || self.cluster.awaits.swap(true, Ordering::AcqRel) {
+            let text = "this VM process has already been used for a VM or is waiting for one";
+            return Err(CodedError::new(ErrorCode::WrongState, text)
+                .with_fix("start a separate VM process for each VM"));
+        }
+        Ok(())
     }
 
     /// Waits for a guest in a thread of its own. Returns the address and the token for the source.
@@ -161,11 +174,7 @@ impl GuestSlot {
         })?;
         let signals =
             Signals::install().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-        if !self.is_empty() || self.cluster.awaits.swap(true, Ordering::AcqRel) {
-            let text = "this VM process has already been used for a VM or is waiting for one";
-            return Err(CodedError::new(ErrorCode::WrongState, text)
-                .with_fix("start a separate VM process for each VM"));
-        }
+        self.begin_awaiting()?;
         let door = Door {
             listen: listen.into(),
             patience: Duration::from_millis(request.patience_ms),

@@ -42,6 +42,8 @@ impl GuestSlot {
                         // A thread may wait for that memory for ever, so the guest must not be
                         // dropped: that would wait for the thread.
                         std::mem::forget(lease.present().clone());
+                    } else if let Err(error) = self.drop_standby() {
+                        tracing::warn!(%error, "the VM's last output is lost");
                     }
                     break exit::reason_of(event);
                 }
