@@ -7,6 +7,8 @@ use crate::cpu::CpuBlock;
 use crate::{clock, gate};
 
 const PORT: u16 = 0x3f8;
+const LINE_STATUS: u16 = PORT + 5;
+const DATA_READY: u8 = 1;
 /// Bytes per pass through the gate; in between the clock is looked at, so that
 /// a slow port does not look like a gap.
 const CHUNK: usize = 16;
@@ -29,6 +31,11 @@ impl Write for Line {
         self.len += text.len();
         Ok(())
     }
+}
+
+/// The next byte of input, if there is one.
+pub fn read() -> Option<u8> {
+    (gate::in8(LINE_STATUS) & DATA_READY != 0).then(|| gate::in8(PORT))
 }
 
 /// Writes one line; use [`line!`](crate::line).

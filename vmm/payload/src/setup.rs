@@ -16,7 +16,7 @@ use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
     BalloonTask, BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
-    Heartbeat, HotPlugTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, TpmTask,
+    Heartbeat, HotPlugTask, LedgerTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, TpmTask,
     WatchdogTask,
 };
 use crate::virtio::Refused;
@@ -132,6 +132,11 @@ fn assign_optional(cpu: &CpuBlock, machine: &mut Machine, options: &Options, beg
     }
     if options.tpm {
         add("tpm", &|_| TpmTask::new(every).map(Task::Tpm));
+    }
+    if let Some(device) = options.ledger {
+        add("ledger", &|site| {
+            LedgerTask::new(site, device).map(Task::Ledger)
+        });
     }
     let after = |ms: u64| begin.saturating_add(ms.saturating_mul(MS));
     if let Some(watchdog) = options.watchdog {

@@ -52,6 +52,8 @@ pub(crate) struct Options {
     /// Milliseconds until a panic is reported to the host.
     pub(crate) pvpanic: Option<u64>,
     pub(crate) tpm: bool,
+    /// The disk of the ledger.
+    pub(crate) ledger: Option<u32>,
     workloads: [Option<Workload>; MAX_WORKLOADS],
 }
 
@@ -75,6 +77,7 @@ impl Options {
             watchdog: None,
             pvpanic: None,
             tpm: false,
+            ledger: None,
             workloads: [None; MAX_WORKLOADS],
         };
         if line.trim().is_empty() {
@@ -105,6 +108,8 @@ impl Options {
             "pvpanic" if value.is_empty() => self.pvpanic = Some(0),
             "pvpanic" => self.pvpanic = Some(number(value)?),
             "tpm" if value.is_empty() => self.tpm = true,
+            "ledger" if value.is_empty() => self.ledger = Some(0),
+            "ledger" => self.ledger = Some(number(value)?.try_into().ok()?),
             "end" => self.end = Some(end(value)?),
             _ => {
                 let workload = workload(name, value, refuse)?;

@@ -12,6 +12,7 @@ mod dirty;
 mod finish;
 mod heartbeat;
 mod hot_plug;
+mod ledger;
 mod marks;
 mod net;
 mod regs;
@@ -29,6 +30,7 @@ pub use dirty::DirtyTask;
 pub use finish::Finish;
 pub use heartbeat::Heartbeat;
 pub use hot_plug::HotPlugTask;
+pub use ledger::LedgerTask;
 pub use net::NetTask;
 pub use regs::RegsTask;
 pub use rng::RngTask;
@@ -68,6 +70,7 @@ pub enum Task {
     Watchdog(WatchdogTask),
     Panic(PanicTask),
     Tpm(TpmTask),
+    Ledger(LedgerTask),
     Finish(Finish),
 }
 
@@ -89,6 +92,7 @@ impl Task {
             Self::Balloon(task) => task.poll(cpu, now),
             Self::Watchdog(task) => task.poll(cpu, now),
             Self::Panic(task) => task.poll(cpu, now),
+            Self::Ledger(task) => task.poll(cpu, now),
             Self::Tpm(task) => task.poll(cpu, now),
             Self::Finish(task) => task.poll(cpu, now),
         }
@@ -111,6 +115,7 @@ impl Task {
             | Self::Watchdog(_)
             | Self::Panic(_)
             | Self::Tpm(_)
+            | Self::Ledger(_)
             | Self::Finish(_) => false,
         }
     }
