@@ -13,6 +13,7 @@ use godwit_proto::guest::DiskSpec;
 use godwit_proto::process::DeviceStats;
 
 use crate::journal::{Check, Journal};
+use crate::ledger::{Ledger, Replies};
 use crate::spare_disk::SpareDisk;
 use crate::{data_disks, lock};
 
@@ -62,6 +63,7 @@ struct Canary {
     first_epoch: u64,
     /// The disks after the first, by ID.
     spares: BTreeMap<String, SpareDisk>,
+    ledger: Option<Ledger>,
     reported: BTreeSet<Check>,
 }
 
@@ -93,6 +95,28 @@ impl Canaries {
         found
             .map(|found| found.progress.clone())
             .unwrap_or_default()
+    }
+
+    /// What the client of the VM with this id has seen.
+    #[must_use]
+    pub fn replies(&self, id: &str) -> Replies {
+        let all = lock(&self.all);
+        let ledger = all.get(&key(id)).and_then(|found| found.ledger.as_ref());
+        ledger.map(Ledger::replies).unwrap_or_default()
+    }
+
+    /// The number of replies from all canaries.
+    pub(crate) fn reply_count(&self) -> u64 {
+        let all = lock(&self.all);
+        let ledgers = all.values().filter_map(|found| found.ledger.as_ref());
+        ledgers.map(|ledger| ledger.replies().count).sum()
+    }
+
+    /// Whether a VM has shown that it answers a client.
+    pub(crate) fn has_ledger(&self, id: &str) -> bool {
+        lock(&self.all)
+            .get(&key(id))
+            .is_some_and(|found| found.ledger.is_some())
     }
 
     /// The number of flushed writes on each permanent disk.
@@ -286,6 +310,19 @@ impl Canary {
                 progress.memory_checks += 1;
                 progress.wrong_pages = progress.wrong_pages.max(wrong);
                 (wrong > 0).then(|| (Check::Memory, format!("found {wrong} corrupted pages")))
+            }
+            "ledger-verify" => self
+                .ledger
+                .get_or_insert_default()
+                .boot(instance.0, field("count")?),
+            "ledger" => {
+                let (digests, wrong) = ([field("previous")?, field("digest")?], field("wrong")?);
+                let found =
+                    self.ledger
+                        .get_or_insert_default()
+                        .reply(instance.0, field("count")?, digests);
+                let what = "has a disk that is behind or ahead of its memory";
+                found.or_else(|| (wrong > 0).then(|| (Check::DurableWrites, what.into())))
             }
             "added-memory" => {
                 let wrong = field("wrong")?;

@@ -136,6 +136,9 @@ impl Workload {
         require(!hot_plug::has_spares(&vm), || {
             "a VM with hot-plug=yes cannot be copied".into()
         })?;
+        require(kind != CopyKind::Rollback || vm.standby.is_none(), || {
+            "a rollback would contradict the replies of a VM with standby=yes".into()
+        })?;
         self.copies.requests += 1;
         self.copies.lower_floor(name, &self.canaries.flushed(&vm));
         let tpm_count = self.canaries.tpm_count(&vm.id);

@@ -10,6 +10,7 @@ use godwit_proto::guest::DiskSpec;
 use godwit_proto::pc::MachineType;
 
 use crate::scenario::DiskKind;
+use crate::standby::LEDGER_DISK;
 use crate::workload::{CANARY_LABEL, CANARY_MEMORY_BYTES, Failure, MEMORY_LOAD, Target, Workload};
 use crate::{data_disks, echo, hot_plug, project};
 
@@ -37,7 +38,7 @@ impl Workload {
         (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
         node: Option<&str>,
         (dirty_rate, is_unthrottled): (u64, bool),
-        (has_hot_plug, has_tpm): (bool, bool),
+        (has_hot_plug, has_tpm, has_standby): (bool, bool, bool),
     ) -> Result<String, Failure> {
         match target.api().show::<Guest>(vm).wait() {
             Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
@@ -52,6 +53,7 @@ impl Workload {
             labels: [(CANARY_LABEL.into(), "0".into())].into(),
             memory_bytes: CANARY_MEMORY_BYTES,
             node: node.map(Into::into),
+            standby: has_standby,
             ..CreateGuest::new(vm)
         };
         // A local disk ties its VM to one node.
@@ -84,6 +86,9 @@ impl Workload {
             guest.hardware.pc.machine = Some(MachineType::Pc);
             guest.hardware.pc.tpm = Some(true);
             cmdline += " tpm";
+        }
+        if has_standby {
+            cmdline += " ledger=1";
         }
         self.creations += 1;
         // Both page sizes, independently of the disk slot, which alternates.
@@ -126,13 +131,14 @@ impl Workload {
             target.api().create(&request).wait()?;
             guest.disks.push(NewDisk {
                 // A plugged disk would fill the gap, and be the guest's first disk after a restart.
-                slot: (has_slots && !has_hot_plug && self.creations % 2 == 1)
+                slot: (has_slots && !has_hot_plug && !has_standby && self.creations % 2 == 1)
                     .then_some(CANARY_DISK_SLOT),
                 bus,
                 ..NewDisk::new(&name)
             });
             cmdline += &format!(" {load}");
             let others = (1..=data_disks).map(|index| (data_disks::id(index), bus));
+            let others = others.chain(has_standby.then(|| (LEDGER_DISK.into(), bus)));
             for (id, bus) in others.chain(has_tpm.then(|| (DiskSpec::TPM_STATE.into(), None))) {
                 (request.name, request.size_bytes) = (format!("{name}-{id}"), SMALL_DISK_BYTES);
                 self.volumes.push(request.name.clone());

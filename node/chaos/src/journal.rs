@@ -40,6 +40,8 @@ pub enum Check {
     Operations,
     /// Every good backup restores exactly, or a verification reports the injected damage.
     Backups,
+    /// No takeover or restart contradicts a reply that a client has seen.
+    Replies,
 }
 
 impl Check {
@@ -60,6 +62,7 @@ impl Check {
             Self::Panics => "no daemon panics",
             Self::Operations => "every operation ends",
             Self::Backups => "every good backup restores",
+            Self::Replies => "no reply is contradicted",
             Self::Probe => "the probe succeeds",
         }
     }

@@ -22,6 +22,7 @@ pub mod generate;
 mod history;
 mod hot_plug;
 pub mod journal;
+pub mod ledger;
 pub mod local;
 mod maintenance;
 pub mod observer;
@@ -38,6 +39,7 @@ mod retained;
 pub mod scenario;
 pub mod shrink;
 mod spare_disk;
+mod standby;
 mod workload;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

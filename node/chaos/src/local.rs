@@ -13,7 +13,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
-use crate::generate::{AllOperations, BackupRounds, Generator, Seed};
+use crate::generate::{AllOperations, BackupRounds, Generator, Seed, standby_faults};
 use crate::history::Clients;
 use crate::journal::{Check, Journal, Kind};
 use crate::maintenance::{Binaries, Roll};
@@ -62,6 +62,8 @@ pub enum Plan {
         all_operations: bool,
         /// Concentrates on backups, and replaces `duration`: the run ends with the round in which this many have succeeded.
         backups: Option<u64>,
+        /// Replaces `duration` and `vms`: this many faults hit one VM with a standby.
+        standby: Option<u64>,
         /// How many of the VMs write as fast as they can.
         unthrottled: usize,
         /// What the nodes keep their files on.
@@ -107,6 +109,9 @@ impl Plan {
             }
             | Self::Random {
                 backups: Some(_), ..
+            }
+            | Self::Random {
+                standby: Some(_), ..
             } => Duration::from_mins(5),
             _ => Duration::ZERO,
         }
@@ -218,6 +223,11 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             run.workload.backups.counts().restores,
             "restores",
         ),
+        (
+            Check::Replies,
+            run.workload.canaries.reply_count(),
+            "replies",
+        ),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -319,24 +329,25 @@ impl Run {
                 mut faults,
                 all_operations,
                 backups,
+                standby,
                 unthrottled,
                 ..
             } => {
                 faults.retain(|kind| can_inject(lab, self.file_system, *kind));
                 wanted_backups = backups;
                 let deadline = Instant::now() + duration;
-                let mut steps: Box<dyn Iterator<Item = Step>> = match all_operations {
+                let mut steps: Box<dyn Iterator<Item = Step>> = match (standby, all_operations) {
+                    (Some(count), _) => Box::new(standby_faults(seed, count, faults)),
                     _ if backups.is_some() => Box::new(BackupRounds::new(seed, nodes, vms, faults)),
-                    true => Box::new(AllOperations::new(seed, nodes, vms, faults)),
-                    false => Box::new(Generator::new(seed, nodes, vms, faults)),
+                    (_, true) => Box::new(AllOperations::new(seed, nodes, vms, faults)),
+                    (_, false) => Box::new(Generator::new(seed, nodes, vms, faults)),
                 };
                 if self.file_system == FileSystem::PoolFile {
                     steps = Box::new(pool_files::interleave(steps));
                 }
-                Box::new(
-                    unthrottle(steps, unthrottled)
-                        .take_while(move |_| backups.is_some() || Instant::now() < deadline),
-                )
+                Box::new(unthrottle(steps, unthrottled).take_while(move |_| {
+                    backups.or(standby).is_some() || Instant::now() < deadline
+                }))
             }
         };
         let journal = self.workload.journal.clone();
@@ -398,7 +409,9 @@ impl Run {
             Action::WaitWrites { vm, node } => workload.step(target, step, Kind::Check, |w, t| {
                 w.wait_writes(t, vm, node.as_ref())
             }),
-            Action::WaitReplicas { .. } | Action::WaitFailover(_) if self.has_skipped_fault => {
+            Action::WaitReplicas { .. } | Action::WaitFailover(_) | Action::WaitTakeover(_)
+                if self.has_skipped_fault =>
+            {
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())
             }
@@ -406,6 +419,12 @@ impl Run {
                 workload.step(target, step, Kind::Check, |w, t| {
                     w.wait_replicas(t, vm, *state)
                 })
+            }
+            Action::WaitStandby(vm) => {
+                workload.step(target, step, Kind::Check, |w, t| w.wait_standby(t, vm))
+            }
+            Action::WaitTakeover(vm) => {
+                workload.step(target, step, Kind::Check, |w, t| w.wait_takeover(t, vm))
             }
             Action::WaitFailover(vm) => {
                 let fault = target.oldest_fault();

@@ -1,5 +1,5 @@
 //! Watches all VM processes of a lab without asking the cluster: reads their serial logs, and asks each whether it is
-//! running its VM.
+//! running its VM. It is also the client of those that have a [ledger].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use godwit_proto::process::GuestState;
 
 use crate::canary::{Canaries, Instance};
 use crate::journal::Check;
-use crate::lock;
+use crate::{ledger, lock};
 
 const POLL: Duration = Duration::from_millis(20);
 
@@ -145,16 +145,23 @@ fn read_log(process: &VmProcess, at: &mut (Instance, u64), canaries: &Canaries) 
     Some(())
 }
 
-fn sample(process: &VmProcess, shared: &Shared) {
+fn sample(process: &VmProcess, shared: &Arc<Shared>) {
     let Ok(mut client) = Client::connect(&process.dir.join("guest.sock")) else {
         // The process is starting, or is gone and has left its directory.
         return thread::sleep(POLL * 3);
     };
+    let mut talker: Option<JoinHandle<_>> = None;
     while !shared.stop.load(Ordering::Relaxed) {
         let asked = Instant::now();
         match client.stats() {
             Ok(stats) if stats.state == GuestState::Running => {
                 shared.ran(process, asked);
+                if shared.canaries.has_ledger(&process.vm)
+                    && talker.as_ref().is_none_or(JoinHandle::is_finished)
+                {
+                    let (process, shared) = (process.clone(), shared.clone());
+                    talker = Some(thread::spawn(move || shared.talk(&process)));
+                }
                 let place = (process.node.as_str(), process.epoch);
                 shared
                     .canaries
@@ -170,6 +177,20 @@ fn sample(process: &VmProcess, shared: &Shared) {
 }
 
 impl Shared {
+    fn talk(&self, process: &VmProcess) -> Option<()> {
+        let VmProcess {
+            vm,
+            epoch,
+            node,
+            dir,
+        } = process;
+        ledger::talk(
+            &dir.join("guest.sock"),
+            |line| self.canaries.read(vm, (*epoch, None), node, line),
+            || self.stop.load(Ordering::Relaxed),
+        )
+    }
+
     fn ran(&self, process: &VmProcess, asked: Instant) {
         let first = Span {
             from: Instant::now(),
@@ -183,6 +204,10 @@ impl Shared {
         let own = spans.entry(process.clone()).or_insert(first);
         own.until = asked;
         let own = *own;
+        // A takeover does not wait for the old primary to stop, so the replies decide.
+        if self.canaries.has_ledger(&process.vm) {
+            return;
+        }
         let mut others = spans.iter().filter(|(other, _)| *other != process);
         if let Some((other, _)) = others.find(|(_, span)| span.overlaps(own)) {
             let what = format!(

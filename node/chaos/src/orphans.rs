@@ -11,7 +11,7 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::id::VolumeId;
 
 use crate::canary::key;
-use crate::{host, replicas};
+use crate::{host, replicas, standby};
 
 /// Describes each file, process and tap that none of `vms` and `volumes` explains. No migration may be in progress.
 pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> {
@@ -22,7 +22,9 @@ pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> 
             here.retain(|volume| replicas::file(lab, volume).starts_with(pool));
             found.extend(stray_files(&dir.join(pool), Some(name), &here));
         }
-        let here = vms.iter().filter(|vm| host(vm) == *name);
+        let here = vms.iter().filter(|vm| {
+            host(vm) == *name || standby::node(vm).is_some_and(|node| node.name == *name)
+        });
         let mut expected: Vec<_> = here.clone().map(|vm| key(&vm.id)).collect();
         // Without a router the nodes share the host's network, whose taps are not theirs.
         if lab.no_router.is_none() {

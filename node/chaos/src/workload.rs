@@ -20,7 +20,7 @@ use crate::journal::{Journal, Kind};
 use crate::operations::{self, Operations};
 use crate::retained::Retained;
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{ca, data_disks, host, maintenance, replicas};
+use crate::{ca, data_disks, host, maintenance, replicas, standby};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
@@ -125,6 +125,10 @@ pub(crate) struct Workload {
     pub(crate) recoveries_ms: Vec<f64>,
     /// From a fault until the VM ran on another node, and until it reported a flush there.
     pub(crate) failovers_ms: Vec<[f64; 2]>,
+    /// By VM name, its epoch at the last `wait-standby`.
+    pub(crate) armed_epochs: BTreeMap<String, u64>,
+    /// The client's gap at each `wait-takeover`.
+    pub(crate) takeovers_ms: Vec<f64>,
     /// The cluster's resync rate from before a `resync-rate` step.
     pub(crate) usual_resync_rate: Option<u64>,
     /// The names of all volumes that were requested.
@@ -154,6 +158,8 @@ impl Workload {
             downtimes_ms: BTreeMap::new(),
             recoveries_ms: Vec::new(),
             failovers_ms: Vec::new(),
+            armed_epochs: BTreeMap::new(),
+            takeovers_ms: Vec::new(),
             usual_resync_rate: None,
             volumes: Vec::new(),
             copies: Copies::default(),
@@ -242,6 +248,7 @@ impl Workload {
                 data_disks,
                 is_unthrottled,
                 has_tpm,
+                has_standby,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
@@ -250,7 +257,7 @@ impl Workload {
                     (*disk, *data_disks, *bus),
                     node.as_deref(),
                     (*dirty_rate, *is_unthrottled),
-                    (*has_hot_plug, *has_tpm),
+                    (*has_hot_plug, *has_tpm, *has_standby),
                 )?;
                 if matches!(disk, DiskKind::Replicated(_)) {
                     self.wait_replicas(target, vm, ReplicationState::InSync)?;
@@ -350,6 +357,7 @@ impl Workload {
             NodeRef::Leader => target.api().cluster_status().wait()?.leader,
             NodeRef::Host(vm) => show(target, vm).stale(true).wait()?.node,
             NodeRef::Replica(vm) => replicas::secondary(target, vm)?,
+            NodeRef::Standby(vm) => standby::node(&show(target, vm).stale(true).wait()?).cloned(),
             NodeRef::Source(vm) => Some(self.migration(vm)?.source.clone()),
             NodeRef::Target(vm) => Some(self.migration(vm)?.target.clone()),
         };
@@ -435,6 +443,12 @@ impl Workload {
         for disk in data_disks::permanent(&found)
             .iter()
             .chain(data_disks::tpm_state(&found))
+            .chain(
+                found
+                    .disks
+                    .iter()
+                    .filter(|disk| disk.id == standby::LEDGER_DISK),
+            )
         {
             target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }

@@ -57,6 +57,11 @@ pub(super) struct Run {
     #[arg(long, value_name = "N", conflicts_with_all = ["cluster", "all_operations", "duration"])]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     backups: Option<u64>,
+    /// Aim N faults at a VM with a standby, while a client talks to it. Unless you specify --faults, they are kills,
+    /// freezes, partitions and power cuts
+    #[arg(long, value_name = "N", conflicts_with_all = ["cluster", "all_operations", "backups", "duration", "canaries"])]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
+    standby: Option<u64>,
     /// Number of nodes
     #[arg(
         long,
@@ -181,10 +186,12 @@ impl Run {
             vms: self.canaries.into(),
             all_operations: self.all_operations,
             backups: self.backups,
+            standby: self.standby,
             unthrottled: self.unthrottled.into(),
             file_system: self.file_system,
             faults: match self.faults.is_empty() {
                 true if self.all_operations => vec![FaultKind::PowerCut],
+                true if self.standby.is_some() => FaultKind::OUTAGES.into(),
                 true => FaultKind::NAMES.map(|(_, kind)| kind).into(),
                 false => self.faults.clone(),
             },

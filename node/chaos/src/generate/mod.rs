@@ -2,6 +2,7 @@
 
 mod all_operations;
 mod backups;
+mod standby;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,6 +15,7 @@ use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 pub(crate) use all_operations::AllOperations;
 pub(crate) use backups::BackupRounds;
+pub(crate) use standby::standby_faults;
 
 /// Incremented whenever a seed stops producing the steps that it did before.
 const VERSION: u32 = 9;

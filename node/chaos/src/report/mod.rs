@@ -43,6 +43,8 @@ pub struct Report {
     pub failover_ms: Option<Percentiles>,
     /// The same, until the VM had verified its disk and reported a flush.
     pub failover_flush_ms: Option<Percentiles>,
+    /// The gap between a client's replies, for each `wait-takeover` step.
+    pub takeover_ms: Option<Percentiles>,
     /// The properties that were checked.
     pub checks: Vec<Checked>,
     /// The violations, in order.
@@ -174,6 +176,7 @@ impl Report {
             recovery_ms: Percentiles::of(workload.recoveries_ms.clone()),
             failover_ms: failovers(0),
             failover_flush_ms: failovers(1),
+            takeover_ms: Percentiles::of(workload.takeovers_ms.clone()),
             checks: checks.iter().map(checked).collect(),
             violations,
             error,
@@ -212,6 +215,7 @@ impl fmt::Display for Report {
         let failovers = [
             ("failover (ms)", self.failover_ms),
             ("first flush (ms)", self.failover_flush_ms),
+            ("takeover (ms)", self.takeover_ms),
         ];
         let failovers = failovers.into_iter().filter(|(_, row)| row.is_some());
         for (name, row) in rows.into_iter().chain(failovers) {

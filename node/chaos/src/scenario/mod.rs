@@ -99,6 +99,8 @@ pub(crate) enum Action {
     WaitWrites { vm: String, node: Option<NodeRef> },
     WaitReplicas { vm: String, state: ReplicationState },
     WaitFailover(String),
+    WaitStandby(String),
+    WaitTakeover(String),
     Roll,
     UpgradeCluster,
     Heal,
@@ -123,6 +125,8 @@ pub(crate) enum Operation {
         is_unthrottled: bool,
         /// Whether the canary also increments a counter in a TPM.
         has_tpm: bool,
+        /// Whether the canary has a standby, and answers a client.
+        has_standby: bool,
     },
     Start(String),
     Stop(String),
@@ -332,6 +336,8 @@ pub(crate) enum NodeRef {
     Host(String),
     /// A node with a replica of a VM's volume, other than the primary.
     Replica(String),
+    /// The node of a VM's standby.
+    Standby(String),
     /// The ends of a VM's latest migration.
     Source(String),
     Target(String),
@@ -434,6 +440,16 @@ impl FaultKind {
         ("fail-disk", Self::FailDisk),
         ("fail-replica", Self::FailReplica),
         ("kill-replica", Self::KillReplica),
+    ];
+
+    /// The kills, freezes, partitions and power cuts.
+    pub const OUTAGES: [Self; 6] = [
+        Self::KillVm,
+        Self::KillNode,
+        Self::FreezeVm,
+        Self::FreezeNode,
+        Self::Partition,
+        Self::PowerCut,
     ];
 
     pub(crate) fn name(self) -> &'static str {

@@ -27,7 +27,7 @@ const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, r
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, \
     schedule-backups, damage-target, unmount-target, mount-target, \
-    plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
+    plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -343,6 +343,8 @@ impl Known<'_> {
                 }
             }
             "wait-failover" => Action::WaitFailover(self.vm(args.subject("a VM")?)?),
+            "wait-standby" => Action::WaitStandby(self.vm(args.subject("a VM")?)?),
+            "wait-takeover" => Action::WaitTakeover(self.vm(args.subject("a VM")?)?),
             "rot-replica" => self.replica_step(ReplicaStepKind::Rot, &mut args)?,
             "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
             "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
@@ -416,6 +418,12 @@ impl Known<'_> {
                 if has_tpm && (has_hot_plug || args.options.get("disk") == Some(&"none")) {
                     return Err("tpm=yes requires a disk, and excludes hot-plug=yes".into());
                 }
+                let has_standby = args.flag("standby")?;
+                let is_plain = !has_hot_plug && !has_tpm && data_disks == 0;
+                if has_standby && !(is_plain && args.options.get("disk") == Some(&"replicated")) {
+                    let rule = "requires disk=replicated, and excludes disks, hot-plug and tpm";
+                    return Err(format!("standby=yes {rule}"));
+                }
                 let buses = [
                     ("virtio", None),
                     ("scsi", Some(DiskBus::Scsi)),
@@ -428,6 +436,7 @@ impl Known<'_> {
                         .flatten(),
                     is_unthrottled,
                     has_tpm,
+                    has_standby,
                     data_disks,
                     disk: match args.option("disk", |name| choice("disk", name, &disks))? {
                         Some(DiskKind::Replicated(default)) => {
@@ -628,12 +637,13 @@ impl Known<'_> {
         match name.split_once(':') {
             Some(("host", vm)) => self.vm(vm).map(NodeRef::Host),
             Some(("replica", vm)) => self.vm(vm).map(NodeRef::Replica),
+            Some(("standby", vm)) => self.vm(vm).map(NodeRef::Standby),
             Some(("source", vm)) => self.vm(vm).map(NodeRef::Source),
             Some(("target", vm)) => self.vm(vm).map(NodeRef::Target),
             None if name == "leader" => Ok(NodeRef::Leader),
             None if self.nodes.contains(&name) => Ok(NodeRef::Named(name.into())),
             _ => Err(format!(
-                "unknown node {name:?}; use one of {}, leader, host:VM, replica:VM, source:VM, target:VM",
+                "unknown node {name:?}; use one of {}, leader, host:VM, replica:VM, standby:VM, source:VM, target:VM",
                 self.nodes.join(", ")
             )),
         }
