@@ -8,6 +8,7 @@
 mod cluster;
 mod crowd;
 mod report;
+mod standby;
 mod steps;
 
 use std::path::PathBuf;

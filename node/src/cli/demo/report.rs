@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use godwit_chaos::canary::Progress;
 use godwit_chaos::journal::{Check, Violation};
+use godwit_chaos::ledger::Replies;
 use godwit_proto::codes::CodedError;
 use serde_json::{Value, json};
 
@@ -17,6 +18,7 @@ pub(super) struct Report {
     /// The title of each entry of `steps`, for the summary table.
     titles: Vec<&'static str>,
     migration: Value,
+    takeover: Value,
     invariants: Value,
     ok: bool,
 }
@@ -36,6 +38,7 @@ impl Report {
             steps: Vec::new(),
             titles: Vec::new(),
             migration: Value::Null,
+            takeover: Value::Null,
             invariants: Value::Null,
             ok: true,
         }
@@ -75,6 +78,16 @@ impl Report {
     /// Adds the migration of the guest under load.
     pub(super) fn migration(&mut self, blackout_ms: Option<f64>, receipt: &Value) {
         self.migration = json!({ "blackout_ms": blackout_ms, "receipt": receipt });
+    }
+
+    /// Adds what the client of the VM with a standby has seen.
+    pub(super) fn takeover(&mut self, replies: &Replies) {
+        self.takeover = json!({
+            "gap_ms": replies.gap.as_secs_f64() * 1e3,
+            "replies": replies.count,
+            "lost_replies": replies.lost,
+            "rebooted": replies.has_booted,
+        });
     }
 
     /// Adds the results of the checks. `samples` is how often a VM process was asked whether it runs.
@@ -125,6 +138,7 @@ impl Report {
                 "seconds": seconds,
                 "steps": self.steps,
                 "migration": self.migration,
+                "takeover": self.takeover,
                 "invariants": self.invariants,
             });
             println!("{}", self.format.document(&document));

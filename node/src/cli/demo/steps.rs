@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::super::receipt;
 use super::cluster::{Cluster, NODES};
 use super::report::Report;
+use super::standby;
 
 /// The work of the VMs: write memory and numbered disk blocks, and verify both. Only the VM whose downtime is shown is
 /// busy, writing 16 MiB/s. With four busy VMs on two cores, the demo would measure the wait for a core.
@@ -119,12 +120,13 @@ fn running(cluster: &Cluster, ask: usize) -> Result<String, CodedError> {
 
 fn until_db_is_in_sync(cluster: &Cluster, ask: usize) -> Result<(), CodedError> {
     cluster.until("the replicas of db are in sync", |cluster| {
-        let volume = cluster.client(ask).show::<Volume>("db").wait()?;
-        Ok(volume
-            .replication
-            .filter(|found| found.state == ReplicationState::InSync)
-            .map(drop))
+        Ok(is_in_sync(&cluster.client(ask), "db")?.then_some(()))
     })
+}
+
+pub(super) fn is_in_sync(client: &Client, volume: &str) -> Result<bool, CodedError> {
+    let replication = client.show::<Volume>(volume).wait()?.replication;
+    Ok(replication.is_some_and(|found| found.state == ReplicationState::InSync))
 }
 
 /// Migrates a VM to the node that the scheduler chooses.
@@ -273,18 +275,21 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
         let target = migrate_away(cluster, "batch")?.target.name;
         report.say(&format!("batch migrated to {target}, away from db"));
     }
-    until_db_is_in_sync(cluster, 0)?;
     let name = NODES[victim];
     let step = report.begin(
         "lose a node",
         "Fail over from a dead node",
         &format!("Simulating a failure of node {name}, which runs db: killing all its processes with SIGKILL."),
     );
+    let ledger = standby::create(cluster, name, report)?;
+    until_db_is_in_sync(cluster, 0)?;
     let ask = cluster.other(victim);
     let lost = guests_on(&cluster.client(ask), name)?;
     let id = cluster.client(ask).show::<Guest>("db").wait()?.id;
     cluster.lab.kill_node(victim);
     let (died, before) = (Instant::now(), cluster.canaries.progress(&id));
+    let takeover = standby::outcome(cluster, &ledger, name, report)?;
+    report.say(&takeover);
     let lost_writes = cluster.until("db has read its replica", |cluster| {
         let progress = cluster.canaries.progress(&id);
         Ok((progress.boots > before.boots).then_some(progress.lost_writes))
@@ -304,10 +309,11 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
         &step,
         &format!(
             "{} failed over in {seconds:.2} s; db booted from its replica after {db_seconds:.2} s, \
-             {lost_writes} of {flushed} flushed writes lost",
+             {lost_writes} of {flushed} flushed writes lost; {takeover}",
             vms(lost)
         ),
     );
+    standby::delete(cluster, ask)?;
     let step = report.begin(
         "the node returns",
         "Restart the dead node",
