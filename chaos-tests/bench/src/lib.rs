@@ -33,6 +33,7 @@ pub mod qmp;
 pub mod row;
 mod run;
 pub mod samples;
+mod standby;
 mod wakeups;
 
 use std::io;
@@ -126,11 +127,13 @@ pub enum Subject {
     Backup,
     /// Added devices beside QEMU, the balloon, and what both cost a VM that uses neither.
     HotPlug,
+    /// A standby beside a restart and COLO: the gap of a takeover, and what checkpoints cost.
+    Standby,
 }
 
 impl Subject {
     /// All, by name.
-    pub const ALL: [(&'static str, Self); 10] = [
+    pub const ALL: [(&'static str, Self); 11] = [
         ("run", Self::Run),
         ("migrate", Self::Migrate),
         ("control", Self::Control),
@@ -141,6 +144,7 @@ impl Subject {
         ("disks", Self::Disks),
         ("backup", Self::Backup),
         ("hot-plug", Self::HotPlug),
+        ("standby", Self::Standby),
     ];
 
     /// The one called `name`.
@@ -164,6 +168,7 @@ impl Subject {
             Self::Disks => disks::parts(),
             Self::Backup => backup::parts(),
             Self::HotPlug => hot_plug::parts(),
+            Self::Standby => standby::parts(),
         }
     }
 }
@@ -218,7 +223,7 @@ impl Bench {
             turns: None,
             baseline: None,
             peer: match subject {
-                Subject::HotPlug => Peer::installed(),
+                Subject::HotPlug | Subject::Standby => Peer::installed(),
                 _ if has_guests => Peer::find(),
                 _ => None,
             },
@@ -245,6 +250,7 @@ impl Bench {
             Subject::Disks => disks::measure(self, &mut document),
             Subject::Backup => backup::measure(self, &mut document),
             Subject::HotPlug => hot_plug::measure(self, &mut document),
+            Subject::Standby => standby::measure(self, &mut document),
         }
         document
     }

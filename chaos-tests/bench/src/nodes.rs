@@ -101,6 +101,16 @@ impl Cluster {
         serde_json::from_str(&said).map_err(|error| failed("read a response")(error.into()))
     }
 
+    /// The traffic of a node so far, in both directions.
+    pub(super) fn wire_bytes(&self, node: usize) -> Result<f64, BenchError> {
+        let mut command = self.nodes[node].command("ip");
+        let line = external::run(command.args(["-s", "-j", "link", "show", "wan"]), SHORT)?;
+        let links: Value = serde_json::from_str(&line).unwrap_or_default();
+        let counts = ["rx", "tx"].map(|direction| links[0]["stats64"][direction]["bytes"].as_f64());
+        let (total, key) = (counts.into_iter().sum::<Option<f64>>(), "bytes".into());
+        total.ok_or(BenchError::Report { line, key })
+    }
+
     /// The names of all guests.
     pub(super) fn guests(&self) -> Result<Vec<String>, BenchError> {
         let listed = self.godwit(&["vm", "list"], SHORT)?;

@@ -93,6 +93,20 @@ impl Qmp {
         }
     }
 
+    /// Waits for an event, and returns its time on QEMU's clock.
+    pub(super) fn event(&mut self, name: &str) -> Result<Duration, BenchError> {
+        for _ in 0..MAX_EVENTS {
+            let message = self.receive()?;
+            let time = ["seconds", "microseconds"].map(|unit| message["timestamp"][unit].as_u64());
+            if let [Some(seconds), Some(micros)] = time
+                && message["event"] == name
+            {
+                return Ok(Duration::from_secs(seconds) + Duration::from_micros(micros));
+            }
+        }
+        Err(BenchError::Peer(format!("no {name} event")))
+    }
+
     fn receive(&mut self) -> Result<Value, BenchError> {
         let mut line = String::new();
         let count = self

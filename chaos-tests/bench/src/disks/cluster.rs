@@ -74,12 +74,7 @@ impl Nodes {
 
     /// The traffic of `b` so far, in both directions.
     pub(super) fn wire_mb(&self) -> Result<f64, BenchError> {
-        let mut command = self.0.nodes[1].command("ip");
-        let line = external::run(command.args(["-s", "-j", "link", "show", "wan"]), SHORT)?;
-        let links: Value = serde_json::from_str(&line).unwrap_or_default();
-        let counts = ["rx", "tx"].map(|direction| links[0]["stats64"][direction]["bytes"].as_f64());
-        let (total, key) = (counts.into_iter().sum::<Option<f64>>(), "bytes".into());
-        Ok(total.ok_or(BenchError::Report { line, key })? / 1e6)
+        Ok(self.0.wire_bytes(1)? / 1e6)
     }
 
     /// Limits each direction to 1 Gb/s, including Ethernet headers.
