@@ -13,6 +13,7 @@ long_steps=(
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer sealed_secret
     backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model checkpoint_pause standby_model
     emulated_host numa_host hyperv_host chaos_all_operations chaos_backups
+    debian_standby chaos_standby_faults unheld_output
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
 [[ -z ${GODWIT_KVM_UNIT_TESTS:-} ]] || long_steps+=(kvm_unit_tests kvm_unit_tests_host)
@@ -140,6 +141,25 @@ debian_database() {
     run_debian_test --test=godwit sqlite_keeps_every_commit
 }
 
+build_redis() (
+    local tree package
+    tree=$(mktemp -d)
+    trap 'rm -rf "$tree"' EXIT
+    cd "$tree" || return
+    apt-get download redis-server redis-tools libatomic1 libjemalloc2 liblzf1
+    for package in *.deb; do
+        dpkg-deb -x "$package" .
+    done
+    tar -cf "$1" usr/bin usr/lib
+)
+
+debian_standby() {
+    local redis=$PWD/target/images/redis.tar
+    apt_install e2fsprogs
+    build_once "$redis" build_redis
+    GODWIT_REDIS=$redis run_debian_test --test=godwit redis_keeps_its_memory --nocapture
+}
+
 kvm_unit_tests() {
     apt_install seabios grub-pc-bin qemu-system-x86
     rm -rf target/kvm-unit-tests
@@ -220,6 +240,8 @@ run_chaos() {
 
 chaos_all_operations() { run_chaos chaos_all_operations run --all-operations --duration 20m; }
 chaos_backups() { run_chaos chaos_backups run --backups 500; }
+chaos_standby_faults() { run_chaos chaos_standby_faults run --standby 100; }
+unheld_output() { run_ignored 10m --test=godwit a_primary_that_does_not_hold_its_output; }
 
 # replay_scenario STEP FILE
 replay_scenario() {

@@ -227,6 +227,24 @@ fn a_replica_that_differs_by_one_byte_fails_the_run() {
 }
 
 #[test]
+#[ignore = "may need several takeovers"]
+fn a_primary_that_does_not_hold_its_output_fails_the_run() {
+    claim(Load::BUSY);
+    let dir = tempfile::tempdir().unwrap();
+    let _left = Left(dir.path());
+    // A kill right after a checkpoint loses nothing.
+    let scenario = "nodes 2\ncreate db disk=replicated standby=yes\n\
+                    repeat 20\nwait-standby db\nwait 170ms\nkill-vm db\ntry wait-takeover db\nend";
+    fs::write(dir.path().join("test.chaos"), scenario).unwrap();
+    let mut command = Command::new(GODWIT);
+    command.args("chaos replay test.chaos --json --shrink 0 --dir labs".split(' '));
+    command.env("GODWIT_TEST_UNHELD_OUTPUT", "1");
+    let ended = Running::spawn(dir.path(), &mut command).end_within(WHOLE_RUN);
+    assert_eq!(ended.code, Some(1), "{}", ended.stderr);
+    assert_eq!(report(&ended)["violations"][0]["check"], "replies");
+}
+
+#[test]
 fn the_long_scenarios_are_valid() {
     let dir = Path::new(SCENARIOS).join("long");
     for file in names(&dir) {

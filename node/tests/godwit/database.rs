@@ -1,7 +1,10 @@
 //! A database in a Debian guest, on three nodes that share nothing. `cluster/cloud_image.rs` describes the environment variables.
 
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -35,6 +38,10 @@ for n, row in enumerate(rows, 1):
     assert row == (n, hashlib.shake_128(b"%d" % n).digest(6000)), n
 print(len(rows))
 '"#;
+
+const REDIS_PORT: u16 = 6379;
+const START_REDIS: &str = "mkdir redis && cd redis && tar -x && LD_LIBRARY_PATH=$PWD/usr/lib/x86_64-linux-gnu \
+                           usr/bin/redis-server --save '' --appendonly no --protected-mode no --daemonize yes";
 
 /// An SSH session that ends when this is dropped. `godwit vm ssh` replaces itself with `ssh`.
 struct Session(Child);
@@ -88,11 +95,16 @@ fn until<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     }
 }
 
-#[test]
-#[ignore = "needs an image, and minutes"]
-fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
+fn show(lab: &Lab, node: usize, line: &str) -> Result<Value, String> {
+    let text = run(godwit(lab, node, line).args(["-o", "json"]))?;
+    Ok(serde_json::from_str(&text).unwrap())
+}
+
+/// A cluster with the image and an SSH key, unless the test must be skipped.
+fn cluster() -> Option<Lab> {
     let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
-        return say_skipped("GODWIT_CLOUD_IMAGE names no image");
+        say_skipped("GODWIT_CLOUD_IMAGE names no image");
+        return None;
     };
     claim(Load::TWO_CORES);
     let processor = std::env::var("GODWIT_CLOUD_PROCESSOR").unwrap_or_else(|_| "auto".into());
@@ -104,19 +116,23 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
     };
     let mut lab = Lab::new(options).unwrap();
     if let Some(why) = lab.no_disks.as_ref().or(lab.no_router.as_ref()) {
-        return say_skipped(&format!("power cuts are unavailable: {why}"));
+        say_skipped(&format!("power cuts are unavailable: {why}"));
+        return None;
     }
     lab.form().unwrap();
     let key = ["-q", "-t", "ed25519", "-N", "", "-f", "key"];
     run(Command::new("ssh-keygen").args(key).current_dir(lab.dir())).unwrap();
     run(godwit(&lab, 0, "image import --name debian").arg(fs::canonicalize(image).unwrap()))
         .unwrap();
+    Some(lab)
+}
+
+#[test]
+#[ignore = "needs an image, and minutes"]
+fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
+    let Some(mut lab) = cluster() else { return };
     let create = "vm create db --image debian --ssh-key key.pub --failover restart";
     run(&mut godwit(&lab, 0, create)).unwrap();
-    let show = |lab: &Lab, node, line| {
-        let text = run(godwit(lab, node, line).args(["-o", "json"]))?;
-        Ok::<Value, String>(serde_json::from_str(&text).unwrap())
-    };
     let in_sync = |lab: &Lab, node| {
         let volumes = show(lab, node, "volume list")?;
         let mut all = volumes["items"].as_array().unwrap().iter();
@@ -167,4 +183,77 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
     lab.disk(host).unwrap().restore_power().unwrap();
     lab.start(host).unwrap();
     until("the old primary has resynced", || in_sync(&lab, other));
+}
+
+/// Increments a counter over one connection, and sends the time of each reply until nobody listens.
+fn increment(connection: &TcpStream, replies: &mpsc::Sender<Instant>) {
+    connection.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let (mut requests, mut lines) = (connection, BufReader::new(connection).lines());
+    for count in 1_u64.. {
+        requests.write_all(b"INCR count\r\n").unwrap();
+        let reply = lines.next().expect("the connection stays open").unwrap();
+        assert_eq!(reply, format!(":{count}"));
+        if replies.send(Instant::now()).is_err() {
+            return eprintln!("all {count} increments were kept");
+        }
+        sleep(Duration::from_millis(10));
+    }
+}
+
+/// `GODWIT_REDIS` names a tar file with the content of Debian's packages, because the guest has no route to a mirror.
+#[test]
+#[ignore = "needs an image, and minutes"]
+fn redis_keeps_its_memory_and_a_connection_through_ten_power_cuts_long_form() {
+    const CLIENT: usize = 2;
+    let Some(redis) = std::env::var_os("GODWIT_REDIS") else {
+        return say_skipped("GODWIT_REDIS names no archive");
+    };
+    let Some(mut lab) = cluster() else { return };
+    // The client's node must never be the host, and is on the NAT network only while it has a VM.
+    for line in [
+        "vm create client --memory 32M --net default --node c --cmdline heartbeat=60000",
+        "node cordon c",
+        "vm create db --image debian --memory 512M --ssh-key key.pub --failover restart",
+    ] {
+        run(&mut godwit(&lab, CLIENT, line)).unwrap();
+    }
+    let booted = "test -e /var/lib/cloud/instance/boot-finished";
+    until("the guest has booted", || {
+        run(&mut ssh(&lab, CLIENT, booted))
+    });
+    run(ssh(&lab, CLIENT, START_REDIS).stdin(File::open(redis).unwrap())).unwrap();
+    let vm = show(&lab, CLIENT, "vm show db").unwrap();
+    let address = (vm["networks"][0]["address"].as_str().unwrap(), REDIS_PORT);
+    let connection = until("Redis listens", || {
+        lab.in_network_of(CLIENT, || TcpStream::connect(address))
+            .map_err(|error| error.to_string())
+    });
+    let (sender, replies) = mpsc::channel();
+    let client = std::thread::spawn(move || increment(&connection, &sender));
+    let next_reply = || replies.recv().expect("the client has failed");
+    run(&mut godwit(&lab, CLIENT, "vm set db --failover standby")).unwrap();
+    for cut in 1..=10 {
+        let (host, mut last) = until("the standby is armed", || {
+            let last = replies.try_iter().last().unwrap_or_else(next_reply);
+            let vm = show(&lab, CLIENT, "vm show db")?;
+            let host = lab
+                .names()
+                .iter()
+                .position(|name| vm["node"]["name"] == *name);
+            let host = host.filter(|_| vm["standby"]["state"] == "armed");
+            Ok((host.ok_or_else(|| vm["standby"].to_string())?, last))
+        });
+        lab.cut_power(host).unwrap();
+        let (dead, mut gap, mut later) = (Instant::now(), Duration::ZERO, 0);
+        while later < 20 {
+            let at = next_reply();
+            (gap, last) = (gap.max(at - last), at);
+            later += u32::from(at > dead);
+        }
+        eprintln!("power cut {cut}: the longest gap was {gap:.0?}");
+        lab.disk(host).unwrap().restore_power().unwrap();
+        lab.start(host).unwrap();
+    }
+    drop(replies);
+    client.join().unwrap();
 }

@@ -41,4 +41,5 @@ mod run_cdrom;
 mod run_image;
 mod support;
 mod suspended;
+mod takeover;
 mod terminal;
