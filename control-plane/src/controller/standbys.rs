@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, Guest, GuestCommand, GuestControl, StandbyChange, StandbyCommand,
+    Command, FailoverPolicy, Guest, GuestCommand, GuestControl, StandbyChange, StandbyCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, NodeId, Timestamp};
@@ -164,6 +164,7 @@ impl Controller {
         // A dead node keeps its lease for a while. The loss has changed its desired state, which only a live one confirms.
         if let Some(loss) = &guest.controls.standby.last_loss
             && loss.streak > 0
+            && guest.ownership.hosts().all(|own| own != loss.node)
             && self
                 .heard
                 .get(&loss.node)
@@ -171,6 +172,13 @@ impl Controller {
         {
             inventory.close(loss.node);
             self.standbys.wake(now + SUSPECT_POLL);
+            // The VMs that have yet to fail over from it need the capacity more.
+            if state
+                .guests_on(loss.node)
+                .any(|other| other.failover != FailoverPolicy::Never)
+            {
+                return None;
+            }
         }
         let node = plan::standby_node(state, inventory, guest)?;
         plan::reserve_standby(inventory, guest, node);

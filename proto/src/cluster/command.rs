@@ -148,6 +148,7 @@ impl Command {
                 matches!(**control, GuestControl::Change { .. })
             }
             Self::Migration(MigrationCommand::PrepareWithSize { .. }) => true,
+            Self::Guest(GuestCommand::Tune { tuning, .. }) => tuning.wants_standby,
             Self::Guest(command) => matches!(
                 command,
                 GuestCommand::Start { .. }

@@ -7,6 +7,7 @@ mod parking;
 mod rebalances;
 mod replicas;
 mod speed;
+mod standbys;
 
 use std::time::Duration;
 

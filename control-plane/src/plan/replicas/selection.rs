@@ -262,6 +262,7 @@ impl Planner<'_> {
             .copied()
             .unwrap_or_default();
         let needed = failover
+            .filter(|guest| guest.standby().is_none_or(|own| own.node != node))
             .map(|guest| standby.plus(Amount::of_guest(&guest.template)))
             .unwrap_or_default();
         let is_paused = state

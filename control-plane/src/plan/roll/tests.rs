@@ -625,3 +625,19 @@ fn a_pause_ends_an_upgrade_only_if_no_user_has_asked_for_it() {
         assert_eq!(world.finish().is_none(), is_requested);
     }
 }
+
+#[test]
+fn a_roll_or_an_upgrade_waits_for_a_standby_that_can_be_armed() {
+    for mut world in [World::rolling(), World::upgrading()] {
+        world.cluster.want_standby();
+        world.pass(6);
+        assert!(world.waits_for().contains("is not armed yet"));
+        assert!(world.maintained.is_empty() && world.are_all_open());
+        let mut blocked = world.clone();
+        blocked.cluster.cordon(2);
+        world.cluster.arm(2).unwrap();
+        for mut world in [world, blocked] {
+            world.until(|world| world.step() > RollStep::DrainRequested);
+        }
+    }
+}

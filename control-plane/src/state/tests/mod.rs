@@ -39,6 +39,7 @@ mod retention;
 mod security_groups;
 mod seeds;
 mod slots;
+pub(crate) mod standby;
 mod target_damage;
 mod teams;
 mod typed_fields;

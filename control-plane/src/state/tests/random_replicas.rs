@@ -1,6 +1,8 @@
 //! Random commands on a VM with replicated volumes.
 
-use godwit_proto::cluster::{AbortCause, Command, GuestCommand, ObservedState, ReplicaChange};
+use godwit_proto::cluster::{
+    AbortCause, Command, GuestCommand, ObservedState, ReplicaChange, StandbyChange,
+};
 
 use super::replicated::{Cluster, VM, node, pool};
 use super::restored;
@@ -167,4 +169,32 @@ fn random_replica_commands_keep_the_invariants_and_the_planner_repairs_the_resul
         assert_heals(&mut cluster, seed);
     }
     assert!(!applied.contains(&0), "{applied:?}");
+}
+
+#[test]
+fn an_armed_standby_can_take_over_after_any_commands() {
+    let mut first = Cluster::new(4);
+    for volume in VOLUMES {
+        first.create_volume(volume, &[1, 2, 4]);
+    }
+    first.create_vm(&[1, 2]);
+    first.start(1).unwrap();
+    first.want_standby();
+    let mut takeovers = 0;
+    for seed in 0..20 {
+        let (mut cluster, mut random) = (first.clone(), Random::new(seed));
+        for _ in 0..40 {
+            cluster.arm(random.one_of(&[1, 2, 4])).ok();
+            let kind = random.below(KINDS as u64) as usize;
+            step(&mut cluster, &mut random, kind);
+            if let Some(standby) = cluster.vm().standby().filter(|_| random.one_in(5)) {
+                let on = standby.node.as_bytes()[0];
+                cluster.standby(on, StandbyChange::TakeOver(1)).unwrap();
+                assert_eq!(cluster.of(1).in_sync().count(), 1, "seed {seed}");
+                cluster.observe(ObservedState::Running).unwrap();
+                takeovers += 1;
+            }
+        }
+    }
+    assert!(takeovers >= 10, "{takeovers}");
 }

@@ -53,7 +53,10 @@ impl<'a> Placements<'a> {
         let Some(migration) = moved else {
             let start = self.state.last_start(guest.id);
             let event = start.filter(|event| event.at >= self.known_since)?;
+            let loss = guest.controls.standby.last_loss.as_ref();
+            let took_over = loss.is_some_and(|loss| loss.error.is_none() && loss.at == event.at);
             let reason = match event.kind {
+                EventKind::FailedOver if took_over => "its standby on this node took over",
                 EventKind::FailedOver => "restarted on this node after its previous node failed",
                 _ => "started on this node",
             };

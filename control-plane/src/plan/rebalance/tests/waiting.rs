@@ -110,6 +110,20 @@ fn a_node_cannot_report_for_other_nodes_or_claim_impossible_loads() {
 }
 
 #[test]
+fn vms_that_want_a_standby_stay() {
+    for wants_standby in [false, true] {
+        let mut cluster = Cluster::of(2);
+        for _ in 0..7 {
+            cluster.vm(0, 1000, |new| {
+                new.failover = FailoverPolicy::Restart { priority: 1 };
+                new.tuning.wants_standby = wants_standby;
+            });
+        }
+        assert_eq!(cluster.plan().moves.is_empty(), wants_standby);
+    }
+}
+
+#[test]
 fn pinned_vms_stay() {
     let mut cluster = Cluster::of(2);
     let vms = cluster.vms(0, 7, 1000);

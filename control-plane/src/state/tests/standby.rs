@@ -1,0 +1,426 @@
+//! The rules for standbys in the log (`docs/spec/standby.md`).
+
+use godwit_proto::api::ProblemKind;
+use godwit_proto::cluster::{
+    AccessRole, ClusterCommand, Command, FailoverPolicy, FeatureLevel, Guest, GuestCommand,
+    GuestControl, GuestTuning, MigrationCommand, ObservedState, Owner, Quota, ReplicaChange,
+    ResourceCommand, Role, StandbyChange as Change, StandbyCommand, Task,
+};
+use godwit_proto::codes::ErrorCode;
+use godwit_proto::id::{Epoch, GuestId, MigrationId};
+
+use super::replicated::{Cluster, VM, node, pool, volume};
+use super::restored;
+use super::teams::{GIB, Outcome, Teams, grant};
+use crate::controller::desired;
+use crate::scheduler::Purpose;
+use crate::{feature_level, invariants, plan, problems};
+
+fn tune(guest: GuestId, wants_standby: bool) -> Command {
+    let tuning = Box::new(GuestTuning {
+        wants_standby,
+        ..GuestTuning::default()
+    });
+    Command::Guest(GuestCommand::Tune {
+        guest,
+        tuning,
+        expected: None,
+    })
+}
+
+fn policy(vm: &Guest, failover: FailoverPolicy) -> Command {
+    Command::Guest(GuestCommand::SetPolicy {
+        guest: vm.id,
+        labels: vm.meta.labels.clone(),
+        options: vm.options.clone(),
+        failover,
+        expected: None,
+    })
+}
+
+fn control(control: GuestControl) -> Command {
+    Command::Guest(GuestCommand::Control {
+        guest: VM,
+        control: Box::new(control),
+        expected: None,
+    })
+}
+
+pub(crate) fn command(epoch: Epoch, from: u8, change: Change) -> Command {
+    control(GuestControl::Standby(Box::new(StandbyCommand {
+        epoch,
+        node: node(from),
+        change,
+    })))
+}
+
+fn snapshot(memory: bool) -> Task {
+    Task::Snapshot {
+        guest: VM,
+        name: "s".into(),
+        memory,
+    }
+}
+
+impl Cluster {
+    /// [`Cluster::running`] on three nodes, with an armed standby on node 2.
+    pub(crate) fn armed() -> Self {
+        let mut this = Self::running(3);
+        this.want_standby();
+        this.arm(2).unwrap();
+        this
+    }
+
+    pub(crate) fn want_standby(&mut self) {
+        self.apply(tune(VM, true)).unwrap();
+    }
+
+    pub(crate) fn arm(&mut self, on: u8) -> Outcome {
+        self.standby(on, Change::Assign)?;
+        self.standby(on, Change::Ready("token".into()))?;
+        self.standby(
+            self.vm().standby().unwrap().primary.as_bytes()[0],
+            Change::Arm,
+        )
+    }
+
+    pub(crate) fn standby(&mut self, from: u8, change: Change) -> Outcome {
+        let highest = self.vm().ownership.highest;
+        let epoch = if change == Change::Assign {
+            highest.next()
+        } else {
+            highest
+        };
+        self.apply(command(epoch, from, change))
+    }
+
+    /// Leaves a node with memory for exactly one VM of this size.
+    fn shrink_to_one_vm(&mut self, number: u8) {
+        let bytes = self.vm().template.memory_bytes;
+        self.join(number, |report| {
+            report.capacity.memory_bytes = report.capacity.reserved_bytes + bytes;
+        });
+    }
+}
+
+#[test]
+fn each_step_of_a_standby_needs_its_turn_and_its_node_and_wakes_both() {
+    let mut cluster = Cluster::running(3);
+    cluster.standby(2, Change::Assign).expect_err("not wanted");
+    cluster.want_standby();
+    let steps = [
+        (2, Change::Assign),
+        (2, Change::Ready("token".into())),
+        (1, Change::Arm),
+        (2, Change::TakeOver(7)),
+    ];
+    for step in &steps {
+        for (_, change) in &steps {
+            for from in (1..=3).filter(|from| (*from, change) != (step.0, &step.1)) {
+                cluster.standby(from, change.clone()).unwrap_err();
+            }
+        }
+        cluster.standby(3, Change::Drop(None)).unwrap_err();
+        cluster.standby(step.0, step.1.clone()).unwrap();
+        let state = cluster.state();
+        assert_eq!(
+            [1, 2].map(|number| state.told_at(node(number))),
+            [state.revision(); 2]
+        );
+        assert_eq!(desired(&restored(state), node(2)), desired(state, node(2)));
+    }
+    assert_eq!(
+        cluster.vm().ownership.owner,
+        Owner::Node {
+            node: node(2),
+            epoch: Epoch::new(2)
+        }
+    );
+    assert_eq!(cluster.layout(1), "1? 2*");
+    assert_eq!(cluster.vm().controls.standby.takeovers, 1);
+}
+
+#[test]
+fn of_a_drop_and_a_takeover_only_the_first_is_applied() {
+    let view = |cluster: &Cluster, number| {
+        let vm = desired(cluster.state(), node(number)).guests.pop()?;
+        Some((
+            vm.role,
+            vm.epoch.get(),
+            vm.aborted.map(Epoch::get),
+            vm.controls.standby.is_some(),
+        ))
+    };
+    let mut dropped = Cluster::armed();
+    assert_eq!(view(&dropped, 1), Some((Role::Owner, 1, None, true)));
+    assert_eq!(view(&dropped, 2), Some((Role::Standby, 2, None, true)));
+    let mut taken = dropped.clone();
+    taken.standby(2, Change::TakeOver(1)).unwrap();
+    taken.standby(1, Change::Drop(None)).unwrap_err();
+    assert_eq!(
+        [view(&taken, 1), view(&taken, 2)],
+        [None, Some((Role::Owner, 2, None, false))]
+    );
+    dropped.standby(1, Change::Drop(None)).unwrap();
+    assert_eq!(
+        [view(&dropped, 1), view(&dropped, 2)],
+        [Some((Role::Owner, 1, Some(2), false)), None]
+    );
+    dropped.arm(2).unwrap();
+    dropped
+        .apply(command(Epoch::new(2), 2, Change::TakeOver(1)))
+        .expect_err("the previous standby");
+}
+
+#[test]
+fn the_entry_that_begins_a_conflict_removes_the_standby() {
+    let conflicts: [fn(&mut Cluster) -> Outcome; 17] = [
+        |one| one.migrate(2),
+        |one| one.migrate(3),
+        |one| {
+            one.apply(Command::Migration(MigrationCommand::PrepareInPlace {
+                migration: MigrationId::from_bytes([1; 16]),
+                guest: VM,
+            }))
+        },
+        |one| {
+            one.apply(Command::Resource(ResourceCommand::GrowVolume {
+                id: volume(1),
+                size_bytes: 2 * GIB,
+            }))
+        },
+        |one| one.change(1, ReplicaChange::MovePool(pool(2))),
+        |one| one.begin(snapshot(true)).map(drop),
+        |one| {
+            one.apply(Command::Guest(GuestCommand::Stop {
+                guest: VM,
+                expected: None,
+            }))
+        },
+        |one| one.apply(control(GuestControl::Reboot)),
+        |one| one.observe(ObservedState::Stopped),
+        |one| one.lapse(1).and_then(|()| one.fail_over(2)),
+        |one| one.apply(tune(VM, false)),
+        |one| one.apply(policy(one.vm(), FailoverPolicy::Never)),
+        |one| one.lapse(2),
+        |one| one.drop_replica(1, 2),
+        |one| one.damage(1, 2, false),
+        |one| one.drain(2, false),
+        |one| one.remove(2, false),
+    ];
+    let armed = Cluster::armed();
+    for (index, begin) in conflicts.into_iter().enumerate() {
+        let mut cluster = armed.clone();
+        assert_eq!(begin(&mut cluster), Ok(()), "{index}");
+        assert_eq!(cluster.vm().controls.standby.current, None, "{index}");
+        assert!(cluster.standby(2, Change::Assign).is_err(), "{index}");
+        let state = cluster.state();
+        assert!(
+            state.node(node(2)).is_none() || state.told_at(node(2)) == state.revision(),
+            "{index}"
+        );
+    }
+}
+
+#[test]
+fn a_standby_outlasts_a_pause_a_disk_snapshot_a_cordon_and_the_primarys_lease() {
+    let mut cluster = Cluster::armed();
+    cluster.apply(control(GuestControl::Pause)).unwrap();
+    cluster.begin(snapshot(false)).unwrap();
+    cluster.cordon(2);
+    cluster.lapse(1).unwrap();
+    cluster.standby(2, Change::TakeOver(1)).unwrap();
+    assert!(cluster.vm().controls.is_paused);
+}
+
+#[test]
+fn a_recovery_removes_every_standby() {
+    for lost in 1..=3 {
+        let mut state = Cluster::armed().workload.state;
+        state
+            .recover(&[node(lost)].into(), false, state.now())
+            .unwrap();
+        assert_eq!(state.guest(VM).unwrap().controls.standby.current, None);
+        assert_eq!(invariants::check(&state), []);
+    }
+}
+
+#[test]
+fn the_capacity_of_a_standby_is_available_only_to_its_own_vm() {
+    let mut cluster = Cluster::armed();
+    cluster.shrink_to_one_vm(2);
+    let other = Guest {
+        id: GuestId::from_bytes([2; 16]),
+        ..cluster.vm().clone()
+    };
+    let refusal = cluster
+        .state()
+        .check_fits(&other, node(2), Purpose::Start)
+        .unwrap_err();
+    assert!(
+        refusal
+            .to_coded_error()
+            .to_string()
+            .contains("insufficient memory")
+    );
+    assert!(plan::survival(cluster.state()).survives());
+    cluster.clone().migrate(2).unwrap();
+    cluster.lapse(1).unwrap();
+    assert_eq!(plan::fail_over(cluster.state()).steps[0].node, node(2));
+}
+
+#[test]
+fn a_standby_must_not_take_the_failover_capacity_of_other_vms() {
+    let mut cluster = Cluster::new(3);
+    cluster.create_vm(&[]);
+    cluster.start(1).unwrap();
+    (1..=3).for_each(|number| cluster.shrink_to_one_vm(number));
+    let mut new = Box::new(cluster.workload.guest());
+    (new.template, new.failover) = (cluster.vm().template.clone(), cluster.failover);
+    new.template.networks.clear();
+    let start = GuestCommand::Start {
+        guest: new.id,
+        node: node(2),
+        expected: None,
+        use_reserve: false,
+    };
+    let mut settings = cluster.state().settings().unchanged();
+    settings.reserve_failover_capacity = Some(true);
+    cluster
+        .apply(Command::Cluster(ClusterCommand::Configure {
+            settings,
+            expected: None,
+        }))
+        .unwrap();
+    cluster
+        .apply(Command::Guest(GuestCommand::Create(new)))
+        .unwrap();
+    let turn_on = tune(VM, true);
+    assert!(turn_on.takes_room());
+    plan::check_room(cluster.state(), &turn_on).unwrap();
+    cluster.apply(Command::Guest(start)).unwrap();
+    assert_eq!(
+        plan::check_room(cluster.state(), &turn_on)
+            .unwrap_err()
+            .code(),
+        ErrorCode::NoRoomForNodeLoss
+    );
+}
+
+#[test]
+fn an_operator_may_turn_on_a_standby_within_the_quota() {
+    let mut teams = Teams::new();
+    teams
+        .set_quota(
+            "red",
+            Quota {
+                memory_bytes: Some(3 * GIB),
+                ..Quota::default()
+            },
+        )
+        .unwrap();
+    teams.create_vm("blue/db", None).unwrap();
+    teams.author = Some(
+        teams
+            .identity("ann", &[grant(AccessRole::Operator, "red")])
+            .unwrap(),
+    );
+    for name in ["red/db", "red/web"] {
+        teams.create_vm(name, None).unwrap();
+        teams.apply(tune(teams.vm(name), true)).unwrap();
+    }
+    let failover = teams.cluster.failover;
+    teams
+        .apply(policy(teams.named("red/db"), failover))
+        .unwrap();
+    assert_eq!(teams.state().used_by("red").memory_bytes, 3 * GIB);
+    let refusal = teams
+        .apply(policy(teams.named("red/web"), failover))
+        .unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::QuotaExceeded);
+    teams.apply(tune(teams.vm("red/web"), false)).unwrap();
+    let refusal = teams.apply(tune(teams.vm("red/web"), true)).unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::QuotaExceeded);
+    teams.apply(tune(teams.vm("blue/db"), true)).unwrap_err();
+    let takeover = StandbyCommand {
+        epoch: Epoch::new(1),
+        node: node(1),
+        change: Change::TakeOver(1),
+    };
+    let refusal = teams
+        .control("red/db", GuestControl::Standby(Box::new(takeover)))
+        .unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::Denied);
+}
+
+#[test]
+fn unsupported_hardware_is_rejected_before_and_after_a_standby_is_wanted() {
+    let names = |result: Outcome, what: &str| {
+        let text = result.unwrap_err().to_string();
+        assert!(text.contains(&format!("a standby and {what}")), "{text}");
+    };
+    let mut teams = Teams::new();
+    teams.create_volume("red/root", GIB).unwrap();
+    let mut new = teams.new_vm("red/db", Some("red/root"));
+    (new.failover, new.tuning.wants_standby) = (teams.cluster.failover, true);
+    names(
+        teams.apply(Command::Guest(GuestCommand::Create(new.clone()))),
+        "volume red/root",
+    );
+    let disks = std::mem::take(&mut new.template.volumes);
+    teams
+        .apply(Command::Guest(GuestCommand::Create(new.clone())))
+        .unwrap();
+    names(
+        teams.edit("red/db", |vm| vm.volumes.clone_from(&disks)),
+        "volume red/root",
+    );
+    teams.start("red/db").unwrap();
+    names(
+        teams.edit("red/db", |vm| vm.volumes = disks),
+        "volume red/root",
+    );
+    teams.create_vm("red/web", Some("red/root")).unwrap();
+    names(
+        teams.apply(tune(teams.vm("red/web"), true)),
+        "volume red/root",
+    );
+    new.template.hardware.pc.tpm = true;
+    names(
+        teams.apply(Command::Guest(GuestCommand::Create(new))),
+        "a TPM",
+    );
+}
+
+#[test]
+fn a_standby_requires_feature_level_4() {
+    let cluster = Cluster::at_level(1, FeatureLevel::COMMITTED);
+    for command in [tune(VM, true), command(Epoch::new(2), 2, Change::Assign)] {
+        let needed = feature_level::requirement(cluster.state(), &command).unwrap();
+        assert_eq!(needed.level, FeatureLevel::OPERATIONS);
+    }
+}
+
+#[test]
+fn a_missing_standby_is_a_problem_until_the_next_one_is_armed() {
+    let detail = |cluster: &Cluster| {
+        let state = cluster.state();
+        let all = problems::of_cluster(state, state.now(), &plan::Survival::default(), &[]);
+        Some(
+            all.into_iter()
+                .find(|one| one.key.kind == ProblemKind::StandbyMissing)?
+                .detail,
+        )
+    };
+    let mut cluster = Cluster::armed();
+    assert_eq!(detail(&cluster), None);
+    cluster.drop_replica(1, 2).unwrap();
+    assert!(
+        detail(&cluster)
+            .unwrap()
+            .contains("node n2: it has no in-sync replica")
+    );
+    cluster.sync();
+    cluster.standby(2, Change::Assign).unwrap();
+    assert!(detail(&cluster).unwrap().contains("no longer in sync"));
+}
