@@ -101,7 +101,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         security_groups: security_groups(state, guest),
         placement_rules: placement_rules(state, guest),
         had_pending_change: change.is_some(),
-        standby: view::wants_standby(guest),
+        standby: guest.wants_standby(),
         cpu_baseline: cpu_baseline(state, guest),
     }
 }

@@ -215,7 +215,7 @@ impl Counts {
             let is_missing =
                 guest.intent == RunIntent::Running && guest_state != GuestState::Running;
             counts.not_running += u64::from(is_missing);
-            if guest.intent == RunIntent::Running && crate::view::wants_standby(guest) {
+            if guest.intent == RunIntent::Running && guest.wants_standby() {
                 let standby = &guest.controls.standby;
                 let is_armed = standby.current.as_ref().is_some_and(|one| one.is_armed);
                 counts

@@ -206,7 +206,7 @@ async fn clone(
             .access
             .new_name_beside(&guest.meta.name, &request.name)?;
         remove_identity(&mut copy);
-        copy.standby = crate::view::wants_standby(guest);
+        copy.standby = guest.wants_standby();
         // Unlike a restore, a clone fails for a reason other than its caller's role.
         without_volumes(state, &copy, id)?;
         let (labels, mut warnings) = (api::labels(&copy.labels), Vec::new());

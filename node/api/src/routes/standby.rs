@@ -6,9 +6,9 @@ use godwit_proto::cluster::{Command, Guest, GuestCommand, GuestTuning};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Revision;
 
+use crate::find;
 use crate::idempotency::ChangeRequest;
 use crate::service::{Api, Decision};
-use crate::{find, view};
 
 /// The numbers of the commands of a request that changes the policy.
 pub(super) const SET_POLICY: u8 = 0;
@@ -43,7 +43,7 @@ pub(super) async fn set(
     let failover = request.failover.unwrap_or(before.failover.into());
     check(request.standby == Some(true), failover)?;
     // Without failover the stored setting has no effect. It is reset here when failover is turned on again.
-    let wants_standby = request.standby.unwrap_or(view::wants_standby(&before));
+    let wants_standby = request.standby.unwrap_or(before.wants_standby());
     if failover == Failover::Never || wants_standby == before.tuning.wants_standby {
         return Ok(None);
     }
@@ -72,7 +72,7 @@ pub(super) fn lost_connections(state: &State, guest: &Guest) -> Option<String> {
     let nics = guest.template.networks.iter();
     let mut networks = nics.filter_map(|nic| state.network(nic.network));
     let has_nat = networks.any(|network| network.bridge == godwit_network::BRIDGE);
-    (has_nat && view::wants_standby(guest)).then(|| {
+    (has_nat && guest.wants_standby()).then(|| {
         format!(
             "a takeover keeps the connections of VM {} to other VMs, but not those that use its node's address \
              (outbound NAT, published ports, `vm ssh` and `vm forward`); use a bridged network for external clients",

@@ -56,6 +56,10 @@ async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
         assert_eq!(shown["takeovers"], takeovers);
         assert_eq!(shown["node"]["name"] == "b", takeovers == 0);
         assert_eq!(shown["reason"].is_string(), takeovers == 1);
+        assert_eq!(
+            world.get("/v1/nodes/b").await.ok()["used_memory_bytes"],
+            512 << 20
+        );
         let metrics = world.get("/metrics").await.ok();
         for (name, value) in [
             ("armed", u8::from(state == "armed")),

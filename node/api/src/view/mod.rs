@@ -26,7 +26,6 @@ pub(super) use placement::explanation;
 pub(super) use rebalance::{rebalance, rebalance_plan};
 pub(super) use replication::{disk_copy, replication};
 pub(super) use resource::{image, network, pool, volume};
-pub(super) use standby::wants_standby;
 pub(super) use under_way::{migration, operation};
 
 macro_rules! named {

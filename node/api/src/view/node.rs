@@ -9,9 +9,9 @@ use godwit_proto::cluster::{AdmittedMachine, CpuLevel, Node};
 use super::{named_network, named_pool};
 
 pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
-    let (mut guests, mut used_vcpus, mut used_memory_bytes) = (0, 0, 0);
-    for guest in state.guests_on(node.id) {
-        guests += 1;
+    let guests = state.guests_on(node.id).count() as u64;
+    let (mut used_vcpus, mut used_memory_bytes) = (0, 0);
+    for guest in state.guests_on(node.id).chain(state.standbys_on(node.id)) {
         used_vcpus += u64::from(guest.template.vcpus);
         used_memory_bytes += guest.template.memory_bytes;
     }

@@ -2,18 +2,13 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestStandby, StandbyCondition};
-use godwit_proto::cluster::{FailoverPolicy, Guest, RunIntent};
+use godwit_proto::cluster::{Guest, RunIntent};
 
 use super::named_node;
 
-/// The stored setting has no effect without failover.
-pub(crate) fn wants_standby(guest: &Guest) -> bool {
-    guest.tuning.wants_standby && guest.failover != FailoverPolicy::Never
-}
-
 pub(super) fn standby(state: &State, guest: &Guest) -> Option<GuestStandby> {
-    let current = guest.controls.standby.current.as_deref();
-    wants_standby(guest).then(|| GuestStandby {
+    let current = guest.standby();
+    guest.wants_standby().then(|| GuestStandby {
         state: match current {
             Some(standby) if standby.is_armed => StandbyCondition::Armed,
             Some(_) => StandbyCondition::Seeding,

@@ -1,11 +1,9 @@
 //! Texts about a VM's failover policy and its standby.
 
+use godwit_control_plane::ownership::standby::MIN_INTERVAL;
 use godwit_proto::api::{Failover, Guest, Intent, StandbyUsage};
 
 use super::bytes;
-
-/// The shortest time between two checkpoints.
-const INTERVAL_MS: f64 = 5.0;
 
 /// The policy as `--failover` takes it, and the state of the standby.
 pub(super) fn failover(guest: &Guest) -> String {
@@ -81,7 +79,7 @@ pub(super) fn forecast(changed: f64, link_rate: f64) -> String {
         "needs at least {rate}/s ({:.0}% of the link), and the VM's memory on a second node\n\
          delays output by about {:.0} ms plus a round trip between the nodes",
         share * 100.0,
-        INTERVAL_MS * (1.0 + share)
+        MIN_INTERVAL.as_secs_f64() * 1e3 * (1.0 + share)
     )
 }
 
