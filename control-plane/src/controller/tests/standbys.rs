@@ -103,7 +103,7 @@ fn a_new_standby_waits_for_the_other_vms_of_a_silent_node() {
     }));
     let (first, _) = world.next_standby();
     world.arm_and_take_over(&first);
-    for _ in 0..60 {
+    while world.workload.state.holds_lease(node(1)) {
         world.pass(1, &[node(1)]);
         assert_eq!(world.standby().is_none(), world.owner(guest) == node(1));
     }

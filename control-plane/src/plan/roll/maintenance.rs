@@ -79,7 +79,8 @@ impl Round<'_> {
         let Some(&first) = nodes.first() else {
             return Ok(());
         };
-        let reasons = self.against_draining(batch);
+        let mut reasons = self.against_draining(batch);
+        reasons.extend(self.unarmed_vm(first.id));
         let is_safe = reasons.is_empty();
         let is_requested = nodes.iter().all(|node| node.step == Step::DrainRequested);
         if !is_safe {
@@ -103,7 +104,6 @@ impl Round<'_> {
     fn against_draining(&self, batch: &[NodeId]) -> Vec<String> {
         let mut reasons = self.safety.against_draining(batch);
         reasons.extend(self.pending_outage(batch));
-        reasons.extend(self.unarmed_vm());
         if !self.roll.options.force && !survival(self.state).survives() {
             reasons.push("the cluster lacks failover capacity (N+1); --force ignores this".into());
         }

@@ -91,6 +91,8 @@ enum Timer {
     /// A request, a drain or a restore makes no progress.
     Blocked(NodeId),
     Level,
+    /// A node's turn waits for standbys.
+    Arming(NodeId),
     VmBlocked(GuestId),
     VmMoving(GuestId),
     VmMoved(GuestId),
@@ -180,8 +182,12 @@ impl<'a> Round<'a> {
         Some(format!("job {} is in progress", job.meta.name))
     }
 
-    /// Names a VM that is about to be armed, which the next node's turn could prevent.
-    fn unarmed_vm(&self) -> Option<String> {
+    /// Names a VM that is about to be armed, which the turn of `node` could prevent. The wait ends before the roll's time
+    /// limit, or a guest that keeps resetting could stop the maintenance.
+    fn unarmed_vm(&mut self, node: NodeId) -> Option<String> {
+        if self.elapsed(Timer::Arming(node)) >= self.timeout() / 2 {
+            return None;
+        }
         let guest = self.state.arming_guests().next()?;
         Some(format!(
             "the standby of VM {} is not armed yet",

@@ -633,11 +633,14 @@ fn a_roll_or_an_upgrade_waits_for_a_standby_that_can_be_armed() {
         world.pass(6);
         assert!(world.waits_for().contains("is not armed yet"));
         assert!(world.maintained.is_empty() && world.are_all_open());
+        let mut never_armed = world.clone();
+        never_armed.until(|world| world.step() > RollStep::DrainRequested);
         let mut blocked = world.clone();
         blocked.cluster.cordon(2);
         world.cluster.arm(2).unwrap();
         for mut world in [world, blocked] {
             world.until(|world| world.step() > RollStep::DrainRequested);
+            assert!(world.facts.now < Duration::from_secs(14));
         }
     }
 }

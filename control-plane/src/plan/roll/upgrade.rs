@@ -143,12 +143,15 @@ impl Round<'_> {
             (!one.phase.is_finished() || one.memory_follows)
                 && [one.source, one.target].contains(&node.id)
         });
+        let unarmed = self
+            .unarmed_vm(node.id)
+            .filter(|_| node.step == Step::Pending);
         let obstacle = self
             .safety
             .against_restarting(node.id)
             .or_else(|| self.pending_outage(&[node.id]))
             .or_else(|| self.job_on(node.id))
-            .or_else(|| self.unarmed_vm().filter(|_| node.step == Step::Pending))
+            .or(unarmed)
             .or_else(|| migration.map(|one| format!("migration {} is in progress", one.meta.name)));
         let is_sent = self
             .memory

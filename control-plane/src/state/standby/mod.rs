@@ -17,7 +17,7 @@ use super::{Context, Refusal, State, backup, check, truncate_error};
 use crate::scheduler::Purpose;
 
 const FIRST_TIMEOUT_MS: u32 = 200;
-/// The timeout must stay below the time for which an agent holds back the report of a crashed primary.
+/// A longer timeout would approach the shortest leases.
 const MAX_DOUBLINGS: u32 = 3;
 /// A loss after this long without one starts a new streak.
 const STREAK_MS: u64 = 600_000;

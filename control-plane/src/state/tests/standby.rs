@@ -329,7 +329,7 @@ fn an_operator_may_turn_on_a_standby_within_the_quota() {
         teams.create_vm(name, None).unwrap();
         teams.apply(tune(teams.vm(name), true)).unwrap();
     }
-    let failover = teams.cluster.failover;
+    let failover = FailoverPolicy::Restart { priority: 0 };
     teams
         .apply(policy(teams.named("red/db"), failover))
         .unwrap();
