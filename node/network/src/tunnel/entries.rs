@@ -151,8 +151,6 @@ fn put(entry: &mut [u8], offset: i16, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
 
     #[test]
@@ -172,7 +170,7 @@ mod tests {
             let places = Places::new(
                 crate::Range::DEFAULT,
                 [me].into(),
-                BTreeMap::new(),
+                [(standby, [10, 86, 255, 3].into())].into(),
                 vec![vm],
             );
             let entry = guests(&places, &[(primary, 2), (standby, 3)].into())[&address];

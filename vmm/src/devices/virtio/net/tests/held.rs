@@ -82,3 +82,38 @@ fn a_takeover_discards_stale_frames_and_keeps_announcing() {
         assert_eq!(received(&far)[18..24], MAC);
     }
 }
+
+#[test]
+fn a_tap_is_emptied_and_its_second_queue_is_held_too() {
+    in_private_network(|| {
+        let device = Net::open(&tap_config("gw0", 2)).unwrap();
+        taps::configure_host();
+        let socket = UdpSocket::bind("10.99.0.1:9").unwrap();
+        socket.connect("10.99.0.2:7").unwrap();
+        for _ in 0..20 {
+            socket.send(&frame(1000, 0)).unwrap();
+        }
+        device.handle().discard_input();
+        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
+        let mut rig = Rig::new_idle(device, memory, MERGEABLE | 1 << VIRTIO_NET_F_MQ);
+        let gate = hold(&rig);
+        let [tx0, rx1] = [3, 4].map(|slot| TestRing::new(&rig.memory, RX + slot * 0x1_0000, 256));
+        let rings = (0..).zip([&rig.rx, &tx0, &rx1, &rig.tx, &rig.control]);
+        let queues = rings
+            .map(|(index, ring)| ring.active(index, false))
+            .collect();
+        rig.activate(queues);
+        rig.post_receive(64, 1536);
+        socket.send(&frame(1000, 1)).unwrap();
+        let first = (0..64)
+            .map(|_| rig.receive().0)
+            .find(|frame| frame.len() == 1042);
+        assert!(first.unwrap()[42..] == frame(1000, 1));
+
+        rig.send(&packet(&taps::udp_frame(taps::HOST_MAC, b"held", 9)));
+        socket.set_nonblocking(true).unwrap();
+        assert!(socket.recv(&mut [0; 9]).is_err());
+        gate.release(gate.mark());
+        eventually("the frame", || socket.recv(&mut [0; 9]).ok() == Some(4));
+    });
+}
