@@ -16,7 +16,7 @@ pub type StallGuest = Box<dyn Fn() -> Box<dyn Send> + Send>;
 pub struct DirtyPages {
     log: Arc<dyn DirtyLog>,
     pages: PageSet,
-    count: u64,
+    pub(super) count: u64,
     /// The guest stalls above this count.
     pub(super) limit: u64,
     next_poll: Instant,

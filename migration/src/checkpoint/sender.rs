@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -27,6 +27,11 @@ use crate::transport::BulkSender;
 const DUE_PAGES: u64 = 2048;
 /// With this many, the guest stalls until it is taken.
 const STALL_PAGES: u64 = 2 * DUE_PAGES;
+/// On a slow link it stalls sooner, so that a checkpoint takes about [`TRANSFER_TIME`]; but not below this count.
+const MIN_STALL_PAGES: u64 = 2 * HOT_PAGES as u64;
+const TRANSFER_TIME: Duration = Duration::from_millis(100);
+/// Fewer dirty pages than this hardly delay the checkpoint that output waits for.
+const IDLE_PAGES: u64 = 256;
 /// The pages that can be copied in a pause. Any others are sent before it ends.
 pub(super) const STAGING_PAGES: u64 = 3 * STALL_PAGES;
 /// The most pages that stay writable, because copying them costs less than another write fault.
@@ -48,6 +53,8 @@ pub struct CheckpointSender {
     /// Pages that the last checkpoint has changed.
     hot: PageSet,
     began: Instant,
+    /// The time and the number of pages of the last checkpoint.
+    captured: (Instant, u64),
     writer: Writer,
 }
 
@@ -86,6 +93,7 @@ impl CheckpointSender {
             state: Staging::new(STATE_PAGES),
             state_bytes: 0,
             began,
+            captured: (began, 0),
             writer: Writer {
                 bulk,
                 encoder: PageEncoder::new(sent, codec, Box::new(move || began.elapsed())),
@@ -104,24 +112,22 @@ impl CheckpointSender {
     /// The link or the dirty log failed, or the rounds do not converge.
     pub fn seed(&mut self) -> Result<(), CodedError> {
         let writer = &mut self.writer;
+        let mut limit = STALL_PAGES;
         for round in 0..MAX_ROUNDS {
             writer.round = round;
             // After two rounds at full speed, the guest may dirty one page for every two that are sent.
-            writer.dirty.limit = if round < 2 { u64::MAX } else { DUE_PAGES / 2 };
-            let pages = writer.dirty.take(&self.hot)?;
+            writer.dirty.limit = if round < 2 { u64::MAX } else { limit / 4 };
+            let (pages, began) = (writer.dirty.take(&self.hot)?, Instant::now());
             for runs in segments(pages.runs()) {
                 writer.dirty.limit = writer.dirty.limit.saturating_add(SEGMENT_PAGES / 2);
                 writer.encode(SEED, &*self.memory, runs)?;
             }
             writer.flush()?;
+            limit = stall_limit(pages.count(), began).unwrap_or(limit);
             // A guest that was stalled has overshot its limit by what it can write between two polls.
-            let enough = if round < 4 {
-                STALL_PAGES
-            } else {
-                STAGING_PAGES
-            };
+            let enough = if round < 10 { limit } else { STAGING_PAGES };
             if writer.dirty.collect()? <= enough {
-                writer.dirty.limit = STALL_PAGES;
+                writer.dirty.limit = limit;
                 return Ok(());
             }
         }
@@ -133,7 +139,20 @@ impl CheckpointSender {
     /// # Errors
     /// The dirty log failed.
     pub fn poll(&mut self) -> Result<bool, CodedError> {
-        Ok(self.writer.dirty.poll()? >= DUE_PAGES)
+        Ok(self.writer.dirty.poll()? >= DUE_PAGES.min(self.writer.dirty.limit))
+    }
+
+    /// Whether the last poll found hardly any dirty pages.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.writer.dirty.count < IDLE_PAGES
+    }
+
+    /// Adapts the size of checkpoints to the time that the last one took to be acknowledged.
+    pub fn acknowledged(&mut self) {
+        if let Some(limit) = stall_limit(self.captured.1, self.captured.0) {
+            self.writer.dirty.limit = limit;
+        }
     }
 
     /// Begins a checkpoint with the dirty pages. The guest must be paused.
@@ -146,7 +165,9 @@ impl CheckpointSender {
         self.writer.checkpoint_bytes = 0;
         self.pages.clear();
         let mut excess = Vec::new();
-        for run in blocks(self.writer.dirty.take(&self.hot)?.runs()) {
+        let dirty = self.writer.dirty.take(&self.hot)?;
+        self.captured = (Instant::now(), dirty.count());
+        for run in blocks(dirty.runs()) {
             match self.pages.add(run) {
                 Some(space) => self
                     .memory
@@ -248,6 +269,12 @@ impl Writer {
             }
         })
     }
+}
+
+/// The limit for a link that has taken `pages` since `began`; `None` if they are too few to tell.
+fn stall_limit(pages: u64, began: Instant) -> Option<u64> {
+    let limit = pages as f64 * TRANSFER_TIME.div_duration_f64(began.elapsed());
+    (pages >= MIN_STALL_PAGES).then(|| (limit as u64).clamp(MIN_STALL_PAGES, STALL_PAGES))
 }
 
 /// Splits long runs: the encoder reads all of a run that has a touched page, which allocates the others.

@@ -28,6 +28,9 @@ const DUE_DISK_BYTES: u64 = 8 << 20;
 /// How often dirty pages and disk writes are counted between checkpoints.
 const IDLE_POLL: Duration = Duration::from_millis(25);
 
+/// The time between checkpoints of a VM that has no output, and hardly writes to its memory.
+const IDLE_VM_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The primary of one standby.
 pub(crate) struct PrimaryEnd {
     standby: Standby,
@@ -218,6 +221,7 @@ impl PrimaryEnd {
             let thread = thread::current();
             self.unless_ended(|| guest.output().hold(Box::new(move || thread.unpark())));
         }
+        let mut rests_until = Instant::now();
         loop {
             if guest.fence().is_closed() {
                 // Otherwise the cluster would soon boot the VM on another node.
@@ -232,14 +236,20 @@ impl PrimaryEnd {
             let is_urgent = guest.output().has_unmarked()
                 || self.mirrors.bytes_since_barrier() > DUE_DISK_BYTES;
             let due_in = |is_urgent| locked(&self.rules).due_in(self.began.elapsed(), is_urgent);
-            // A checkpoint reads the dirty log anyway.
+            // Output that can leave now does not wait for a poll.
             let wait = match due_in(is_urgent) {
-                Some(wait) if !wait.is_zero() => due_in(sender.poll()? || is_urgent),
+                Some(wait) if !wait.is_zero() || !is_urgent => due_in(sender.poll()? || is_urgent),
                 other => other,
             };
             match wait {
                 None => return Ok(()),
-                Some(wait) if wait.is_zero() => self.checkpoint(guest, &mut sender)?,
+                Some(_) if !is_urgent && sender.is_idle() && Instant::now() < rests_until => {
+                    thread::park_timeout(IDLE_POLL);
+                }
+                Some(wait) if wait.is_zero() => {
+                    self.checkpoint(guest, &mut sender)?;
+                    rests_until = Instant::now() + IDLE_VM_INTERVAL;
+                }
                 Some(wait) => thread::park_timeout(wait.min(IDLE_POLL)),
             }
         }
@@ -288,6 +298,7 @@ impl PrimaryEnd {
             }
             thread::park_timeout(DirtyPages::POLL_INTERVAL);
         };
+        sender.borrow_mut().acknowledged();
         let held = guest.output().release(mark);
         self.unless_ended(|| self.mirrors.commit_barrier(number));
 
