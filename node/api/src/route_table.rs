@@ -103,7 +103,14 @@ fn of_guests(routes: Routes) -> Routes {
                 "`labels` replaces all labels of the VM, so include the labels you want to \
                  keep.",
             )
-            .fails(&[Conflict, InUse, NoRoomForNodeLoss, Unschedulable]),
+            .fails(&[
+                Conflict,
+                InUse,
+                WrongState,
+                FeatureLevel,
+                NoRoomForNodeLoss,
+                Unschedulable,
+            ]),
         )
         .get(
             "/v1/guests/{guest}/explain",

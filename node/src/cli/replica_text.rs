@@ -1,7 +1,8 @@
 //! Formats the state of replicas for people.
 
 use godwit_proto::api::{
-    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState, Volume,
+    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState,
+    StandbyCondition, Volume,
 };
 use godwit_system::size::bytes;
 
@@ -143,8 +144,12 @@ pub(super) fn kept_copies(volume: &Volume) -> String {
 
 /// Whether a VM would survive the loss of its node.
 pub(super) fn protection(guest: &Guest) -> String {
+    let standby = guest.standby.as_ref().map(|standby| standby.state);
     match guest.protection.as_ref().map(|found| &found.reason) {
         None => String::new(),
+        Some(None) if standby == Some(StandbyCondition::Armed) => {
+            "yes: it would continue on its standby if its node failed now".into()
+        }
         Some(None) => "yes: it would restart elsewhere if its node failed now".into(),
         Some(Some(reason)) => format!("no: {reason}"),
     }

@@ -148,8 +148,7 @@ async fn a_rejected_standby_changes_nothing() {
 #[tokio::test]
 async fn a_member_who_enables_a_standby_learns_which_connections_are_lost() {
     let world = World::with_teams().await.member("operator").await;
-    let vm =
-        json!({"name": "red/new", "networks": [{"network": "nat"}], "failover": {"restart": {}}});
+    let vm = json!({"name": "red/new", "start": false, "networks": [{"network": "nat"}], "failover": {"restart": {}}});
     let made = world.post("/v1/guests", vm).await.ok();
     let path = format!("/v1/guests/{}/policy", made["id"].as_str().unwrap());
     for is_on in [true, false] {

@@ -77,7 +77,7 @@ pub(super) fn forecast(changed: f64, link_rate: f64) -> String {
     }
     format!(
         "needs at least {rate}/s ({:.0}% of the link), and the VM's memory on a second node\n\
-         delays output by about {:.0} ms plus a round trip between the nodes",
+         delays output by about {:.0} ms, plus a checkpoint's pause and a round trip between the nodes",
         share * 100.0,
         MIN_INTERVAL.as_secs_f64() * 1e3 * (1.0 + share)
     )
