@@ -69,6 +69,12 @@ impl FlushRecord {
         });
     }
 
+    /// Gives up the flushes before `term` that the content lacks, so that no replica is retained for them (REP-31).
+    pub(super) const fn abandon_before(&mut self, term: u64) {
+        self.started = FlushPoint { term, changes: 0 };
+        self.completed = self.started;
+    }
+
     /// Records that the current term follows a crash, or a restore from the middle of a flush, which looks the same.
     pub(super) fn note_crash(&mut self) {
         // A server that has outlived its connection has all data that preceded its record.

@@ -167,7 +167,10 @@ pub(crate) struct Rewinder<M> {
 impl<M: Medium> Rewinder<M> {
     pub(crate) fn new(volumes: Vec<(Replica<M>, Vec<UndoEntry>)>) -> Self {
         let (mut replicas, mut entries) = (Vec::new(), Vec::new());
-        for (index, (replica, own)) in volumes.into_iter().enumerate() {
+        for (index, (mut replica, own)) in volumes.into_iter().enumerate() {
+            let mut record = replica.record().clone();
+            record.abandon_before(replica.term());
+            replica.set_record(record);
             replicas.push(replica);
             entries.extend(own.into_iter().map(|entry| (index, entry)));
         }

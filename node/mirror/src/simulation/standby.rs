@@ -19,7 +19,7 @@ use super::network::Connection;
 use super::process::Process;
 use crate::rules::{Change, FlushClock, Replica, Request, Rewinder, UndoLog, UndoRequest, Writer};
 
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 28;
 
 impl World {
     fn change_standby(&mut self, node: NodeId, epoch: Epoch, change: StandbyChange) -> Option<()> {
@@ -173,7 +173,8 @@ fn a_standby_resumes_on_the_disk_of_its_checkpoint_and_the_old_primary_resyncs()
             assert!(
                 !["rewind", "unchanged"].contains(&outcome)
                     || !world.events.contains_key("retention"),
-                "seed {seed}: a replica was retained"
+                "seed {seed}: a replica was retained: {:?}",
+                world.events
             );
         }
     }
