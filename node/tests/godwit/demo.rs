@@ -46,7 +46,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     );
     assert!(document["migration"]["blackout_ms"].as_f64().unwrap() > 0.0);
     assert_eq!(document["takeover"]["lost_replies"], 0);
-    assert!(document["takeover"]["gap_ms"].as_f64().unwrap() > 0.0);
+    assert!(document["takeover"]["replies"].as_u64().unwrap() > 0);
     let invariants = &document["invariants"];
     for broken in ["dual_run", "lost", "wrong_pages", "lost_writes"] {
         assert_eq!(invariants[broken], 0, "{invariants}");
