@@ -344,9 +344,11 @@ pub(in super::super) async fn set_policy(
 /// Responds to a committed change, with warnings about the VM.
 async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
     api.written_object_with(status, applied, |state, guest: &Guest| {
-        let mut warnings = advice::of_guest(state, guest);
-        warnings.extend(standby::lost_connections(state, guest));
-        warnings
+        // Unlike the advice, this is also for the members of a project.
+        if let Some(warning) = standby::lost_connections(state, guest) {
+            state.access.warn(warning);
+        }
+        advice::of_guest(state, guest)
     })
     .await
 }
