@@ -155,6 +155,16 @@ impl Volumes {
             runtime.block_on(volumes.catch_up(revision))?;
             let mut prepared = PreparedDisks::default();
             for disk in &launch.machine.disks {
+                let pool = volumes
+                    .log
+                    .with_state(|state| state.pool(state.volume(disk.volume)?.pool).cloned());
+                if let Some(pool) =
+                    pool.filter(|pool| volumes.storage.check_resync_space(pool).is_err())
+                {
+                    let text = format!("pool {} has no space for an undo log", pool.meta.name);
+                    return Err(CodedError::new(ErrorCode::Disk, text)
+                        .with_fix("free space on the standby's node"));
+                }
                 let local = LocalDisk {
                     volume: disk.volume,
                     has_replicas: true,

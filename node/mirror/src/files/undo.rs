@@ -47,7 +47,24 @@ impl Files {
 impl LockedFiles {
     /// Saves what `request` is about to overwrite, if there is a barrier.
     pub(crate) fn note_undo(&self, replica: &Replica<Self>, request: &Request) {
-        locked(&self.guard.files.undo).note(replica, request);
+        let mut log = locked(&self.guard.files.undo);
+        let was_active = log.is_active();
+        log.note(replica, request);
+        // The export follows the commit of a takeover, when a full pool would cost the VM its memory.
+        match (was_active, log.is_active()) {
+            (false, true) => {
+                if let Err(error) = fallocate(
+                    self.metadata(),
+                    FallocateFlags::empty(),
+                    ENTRIES_OFFSET,
+                    MAX_BYTES,
+                ) {
+                    tracing::warn!(%error, "cannot reserve space for the undo log; in a full pool, a takeover will restart the VM");
+                }
+            }
+            (true, false) => self.free_undo(u64::MAX),
+            _ => {}
+        }
     }
 
     /// Moves the server's log into the file, or states that it is lost.

@@ -50,6 +50,10 @@ impl UndoLog {
         }
     }
 
+    pub(crate) fn is_active(&self) -> bool {
+        !self.segments.is_empty()
+    }
+
     /// The entries since `checkpoint`, oldest first. `None` if they are incomplete. `term` is the one in the replica's metadata.
     pub(crate) fn into_entries(self, term: u64, checkpoint: u64) -> Option<Vec<UndoEntry>> {
         let first = self.segment_of(checkpoint).filter(|_| term == self.term)?;
