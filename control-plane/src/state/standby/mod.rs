@@ -241,7 +241,10 @@ impl State {
                 format!("removed the standby of VM {name} from {node}: {reason}")
             }
             Removal::Failed(error) => {
-                let reason = error.message.replace(char::is_control, " ");
+                let chain = std::iter::once(&error.message).chain(error.causes.first());
+                let reason = Vec::from_iter(chain.map(String::as_str))
+                    .join(": ")
+                    .replace(char::is_control, " ");
                 record_loss(&mut guest, standby.node, Some(error), context.now);
                 format!("VM {name} lost its standby on {node}: {reason}")
             }
