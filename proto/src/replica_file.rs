@@ -24,6 +24,12 @@ pub const SECTOR_BYTES: usize = 512;
 pub const DIGEST_STATE_OFFSET: u64 = 1024;
 /// The offset of the digests, after the marks of the largest volume.
 pub const DIGESTS_OFFSET: u64 = MARKS_OFFSET + MAX_VOLUME_BYTES / REGION_BYTES / 8;
+/// Where the saved blocks begin (REP-32).
+pub const SAVED_BLOCKS_OFFSET: u64 = 144 << 20;
+/// How long saved blocks are kept.
+pub const SAVED_BLOCKS_RETENTION: std::time::Duration = std::time::Duration::from_hours(30 * 24);
+/// Between the volume's ID and a number, in the name of the metadata that a removed replica leaves for its saved blocks.
+pub const SAVED_BLOCKS_INFIX: &str = ".saved.";
 
 const MAGIC: &[u8; 8] = b"GWREPL01";
 /// The size of the header in format version 3, whose processes overwrite the rest with zeros.

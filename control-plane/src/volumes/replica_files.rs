@@ -57,7 +57,7 @@ pub fn check_replica(
     {
         return problem(
             false,
-            "is another copy of the volume; mount the pool's file system, or delete the .replica file beside it if this copy is the right one",
+            "is another copy of the volume; mount the pool's file system, or move away the .replica file beside it if this copy is the right one",
         );
     }
     let recorded = recorded_size(replica, data, header);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use godwit_mirror::SavedBlocks;
 use godwit_mirror::rules::Change;
 use godwit_proto::api::{Replication, Volume};
-use godwit_proto::replica_file::{MARKS_OFFSET, REGION_BYTES};
+use godwit_proto::replica_file::{MARKS_OFFSET, REGION_BYTES, SAVED_BLOCKS_INFIX};
 
 use crate::canary_disk::BLOCK_BYTES;
 use crate::faults::{FaultyLab, disk_error};
@@ -25,8 +25,7 @@ type Block = [u8; BLOCK_BYTES];
 #[derive(Default)]
 pub(crate) struct Damage {
     saved: BTreeMap<PathBuf, SavedReplica>,
-    /// Blocks that only one replica has, by its data file and their offset.
-    unique: Vec<(PathBuf, u64, Block)>,
+    unique: Vec<UniqueBlock>,
 }
 
 impl Damage {
@@ -57,7 +56,13 @@ impl Damage {
                     metadata.sync_all()?;
                     invert_block(&path, offset)
                 })?;
-                self.unique.push((path, offset, original.map(|byte| !byte)));
+                self.unique.push(UniqueBlock {
+                    volume: volume.id,
+                    path,
+                    offset,
+                    content: original.map(|byte| !byte),
+                    was_saved: false,
+                });
             }
             ReplicaStepKind::Rot => rot(workload, target, &volume, &node, timeout)?,
             ReplicaStepKind::Save => {
@@ -84,28 +89,79 @@ impl Damage {
         while_mounted(target, node, || saved.write(path))
     }
 
-    /// A resync cannot tell which replica is damaged, so it must have saved what it has overwritten (REP-32).
-    pub(crate) fn check_saved_blocks(&mut self, workload: &Workload) {
-        // The cluster may have replaced a replica that was absent for long.
-        for (path, offset, block) in self.unique.drain(..).filter(|(path, ..)| path.exists()) {
-            let expected = Change::Write(offset, block.to_vec().into());
-            let found = File::open(path.with_extension("replica")).and_then(|file| {
-                let mut saved = SavedBlocks::new(&file)?;
-                while let Some(record) = saved.next_record()? {
-                    if record.changes.contains(&expected) {
-                        return Ok(());
-                    }
-                }
-                Err(io::ErrorKind::NotFound.into())
+    /// A resync cannot tell which replica is damaged, so it must have saved what it has overwritten (REP-32). The blocks
+    /// must stay as long as their volume.
+    pub(crate) fn check_saved_blocks(&mut self, workload: &Workload, target: &mut FaultyLab) {
+        if !self.unique.is_empty()
+            && let Ok(volumes) = target.api().list::<Volume>().wait()
+        {
+            self.unique.retain(|block| {
+                volumes
+                    .items
+                    .iter()
+                    .any(|one| one.id == block.volume && !one.deleting)
             });
-            if let Err(error) = found {
+        }
+        self.unique.retain_mut(|block| match block.is_saved() {
+            Ok(true) => {
+                block.was_saved = true;
+                true
+            }
+            // The cluster may have replaced a replica that was absent for long, without a resync.
+            Ok(false) if !block.was_saved && !block.path.exists() => false,
+            found => {
+                let cause =
+                    found.map_or_else(|error| error.to_string(), |_| "no file has it".into());
+                let (offset, path) = (block.offset, block.path.display());
                 let message = format!(
-                    "a resync did not save the block at offset {offset} of {}: {error}",
-                    path.display()
+                    "the overwritten block at offset {offset} of {path} is not saved: {cause}"
                 );
                 workload.journal.violation(Check::Replicas, message);
+                false
+            }
+        });
+    }
+}
+
+/// A block that only one replica has.
+struct UniqueBlock {
+    volume: String,
+    /// The replica's data file.
+    path: PathBuf,
+    offset: u64,
+    content: Block,
+    was_saved: bool,
+}
+
+impl UniqueBlock {
+    fn is_saved(&self) -> io::Result<bool> {
+        let expected = Change::Write(self.offset, self.content.to_vec().into());
+        let has_it = |path: &Path| -> io::Result<bool> {
+            let file = match File::open(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                opened => opened?,
+            };
+            let mut saved = SavedBlocks::new(&file)?;
+            while let Some(record) = saved.next_record()? {
+                if record.changes.contains(&expected) {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        // In this order, a concurrent rename cannot hide the file.
+        let mut is_found = has_it(&self.path.with_extension("replica"))?;
+        for entry in self.path.with_file_name("").read_dir()? {
+            let entry = entry?;
+            if entry
+                .file_name()
+                .to_string_lossy()
+                .contains(SAVED_BLOCKS_INFIX)
+            {
+                is_found |= has_it(&entry.path())?;
             }
         }
+        Ok(is_found)
     }
 }
 

@@ -368,7 +368,8 @@ impl Run {
         self.comparisons += self
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
-        self.damage.check_saved_blocks(&self.workload);
+        self.damage
+            .check_saved_blocks(&self.workload, &mut self.target);
         self.check_orphans()?;
         self.workload
             .check_spares(&mut self.target, self.timeout, true)?;
@@ -485,7 +486,8 @@ impl Run {
         self.comparisons += self
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
-        self.damage.check_saved_blocks(&self.workload);
+        self.damage
+            .check_saved_blocks(&self.workload, &mut self.target);
         self.workload
             .check_spares(&mut self.target, self.timeout, false)?;
         if recovered.is_some() && self.file_system == FileSystem::PoolFile {

@@ -97,12 +97,9 @@ fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Volume]) -> Vec<String
 }
 
 fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
-    // Saved blocks outlast the restore of their retained copy (REP-32).
-    if file
-        .strip_suffix(".replica")
-        .is_some_and(|data| data.contains(".retained."))
-    {
-        return false;
+    // Saved blocks outlast their replica, but not their volume (REP-32).
+    if let Some((id, _)) = file.split_once(godwit_proto::replica_file::SAVED_BLOCKS_INFIX) {
+        return volumes.iter().all(|volume| volume.id != id);
     }
     let stem = file.split('.').next().unwrap_or_default();
     let file = file.strip_suffix(".replica").unwrap_or(file);

@@ -13,7 +13,7 @@ use godwit_mirror::rules::Change;
 use godwit_proto::api::Time;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Timestamp;
-use godwit_proto::replica_file::{ReplicaHeader, SUFFIX};
+use godwit_proto::replica_file::{ReplicaHeader, SAVED_BLOCKS_INFIX, SUFFIX};
 use godwit_system::size::{Size, bytes};
 use serde_json::json;
 
@@ -26,7 +26,7 @@ const BATCH_BLOCKS: usize = 8192;
 /// List, recover or discard the blocks that resyncs have overwritten in a replica on this machine
 #[derive(Args, Debug)]
 pub(super) struct SavedBlocksArgs {
-    /// The replica's metadata file, ID.replica in the pool's directory
+    /// ID.replica in the pool's directory, or ID.saved.N if the replica was removed
     file: PathBuf,
     /// Select the blocks of this resync, and list their offsets
     #[arg(long, value_name = "ID")]
@@ -47,7 +47,7 @@ pub(super) struct SavedBlocksArgs {
 impl SavedBlocksArgs {
     pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
         let failed = |error| failure(&self.file, &error);
-        let (file, header) = self.open().map_err(failed)?;
+        let (file, size) = self.open().map_err(failed)?;
         let mut saved = SavedBlocks::new(&file).map_err(failed)?;
         if self.discard {
             self.confirm
@@ -72,8 +72,7 @@ impl SavedBlocksArgs {
                 .as_ref()
                 .filter(|_| selected.len() >= BATCH_BLOCKS)
             {
-                overlay(image, header.size_bytes, &selected)
-                    .map_err(|error| failure(image, &error))?;
+                overlay(image, size, &selected).map_err(|error| failure(image, &error))?;
                 selected.clear();
             }
         }
@@ -101,25 +100,32 @@ impl SavedBlocksArgs {
             items.push(json!({ "resync": id, "time": time.to_string(), "ranges": runs }));
         }
         if let Some(image) = &self.overlay {
-            overlay(image, header.size_bytes, &selected).map_err(|error| failure(image, &error))?;
+            overlay(image, size, &selected).map_err(|error| failure(image, &error))?;
             lines.push(format!("wrote these blocks to {}", image.display()));
         }
         session.done(&json!(items), &lines.join("\n"))
     }
 
-    fn open(&self) -> io::Result<(File, ReplicaHeader)> {
+    /// Also returns the volume's size, or 0 if it is unknown.
+    fn open(&self) -> io::Result<(File, u64)> {
         let file = File::options()
             .read(true)
             .write(self.discard)
             .open(&self.file)?;
         let mut start = [0; ReplicaHeader::BYTES];
         let length = file.read_at(&mut start, 0)?;
-        let header = ReplicaHeader::decode(&start[..length]).ok_or_else(|| {
+        // A damaged header may be the reason why the replica was removed.
+        let is_removed = self
+            .file
+            .file_name()
+            .is_some_and(|name| name.to_string_lossy().contains(SAVED_BLOCKS_INFIX));
+        let size = ReplicaHeader::decode(&start[..length]).map(|header| header.size_bytes);
+        let size = size.or(is_removed.then_some(0)).ok_or_else(|| {
             io::Error::other(
-                "it is not a replica's metadata; use the file ID.replica in the pool's directory",
+                "it is not a replica's metadata; use the file ID.replica or ID.saved.N in the pool's directory",
             )
         })?;
-        Ok((file, header))
+        Ok((file, size))
     }
 }
 

@@ -133,7 +133,10 @@ fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpa
 fn allocated(pool: &Directory) -> io::Result<Vec<(String, u64)>> {
     let mut newest = BTreeMap::new();
     for name in pool.names()? {
-        if name.ends_with(godwit_proto::replica_file::SUFFIX) || name.contains(".retained.") {
+        if name.ends_with(godwit_proto::replica_file::SUFFIX)
+            || name.contains(".retained.")
+            || crate::volumes::volume_of_saved_blocks(&name).is_some()
+        {
             continue;
         }
         let id = name.split('.').next().unwrap_or_default();

@@ -146,8 +146,8 @@ impl Storage {
             let volume = name
                 .to_str()
                 .and_then(|name| name.strip_suffix(godwit_proto::replica_file::SUFFIX));
-            if volume.is_some_and(|id| id.parse::<godwit_proto::id::VolumeId>().is_ok()) {
-                fs::remove_file(entry.path())?;
+            if let Some(id) = volume.and_then(|id| id.parse().ok()) {
+                crate::volumes::retire_metadata(&Directory::open(directory)?, id, id)?;
             }
         }
         match fs::remove_dir(directory) {

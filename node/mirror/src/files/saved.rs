@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::time::UNIX_EPOCH;
 
+use godwit_proto::replica_file::{SAVED_BLOCKS_OFFSET as OFFSET, SAVED_BLOCKS_RETENTION};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -16,12 +17,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{LockedFiles, undo};
 use crate::rules::{Change, Medium, SAVED_BLOCKS_FULL, UndoEntry};
 
-const OFFSET: u64 = undo::ENTRIES_OFFSET + undo::MAX_BYTES;
+const _: () = assert!(OFFSET == undo::ENTRIES_OFFSET + undo::MAX_BYTES);
 /// The records may take this much more than the volume. A retained copy would not be smaller, and needs an operator.
 const EXTRA_BYTES: u64 = 1 << 30;
 /// This much is saved even in a nearly full pool, so that an ordinary failover needs no operator.
 const GUARANTEED_BYTES: u64 = 16 << 20;
-const RETENTION_MILLIS: u64 = 30 * 24 * 3600 * 1000;
+const RETENTION_MILLIS: u64 = SAVED_BLOCKS_RETENTION.as_secs() * 1000;
 const PAGE_BYTES: u64 = 4096;
 const MAGIC: u64 = u64::from_le_bytes(*b"GWSAVE01");
 const HEADER_BYTES: u64 = 32;

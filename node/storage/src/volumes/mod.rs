@@ -11,6 +11,7 @@ mod reclaims;
 mod reconcile;
 mod replicas;
 mod retained;
+mod saved_blocks;
 mod seeding;
 
 use std::io;
@@ -32,6 +33,7 @@ pub(crate) use self::growth::Extensions;
 pub(crate) use self::image_bases::image_of_base;
 pub use self::job_files::{JobAccess, VolumeFile};
 pub(crate) use self::reclaims::Reclaims;
+pub(crate) use self::saved_blocks::{retire_metadata, volume_of_saved_blocks};
 pub use self::seeding::SeededFile;
 
 use crate::directory::Directory;

@@ -9,7 +9,8 @@ use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::{Unexplained, reconcile, retained_file};
 use godwit_proto::cluster::{Pool, PoolKind};
 
-use super::{image_bases, pool_files};
+use super::saved_blocks::Origin;
+use super::{image_bases, pool_files, volume_of_saved_blocks};
 use crate::directory::Directory;
 use crate::pools::MARKER;
 use crate::{StateReader, Storage};
@@ -63,11 +64,23 @@ impl Storage {
         let others =
             others.filter(|name| !retained.contains(name) && !is_expected(directory, name));
         let mut unexplained: Vec<_> = others
-            .map(|name| Unexplained {
-                reason: cluster
-                    .read_state(|state| describe_set_aside(state, &name))
-                    .unwrap_or_else(|| "not a volume of this node".into()),
-                name,
+            .filter_map(|name| {
+                let reason = match volume_of_saved_blocks(&name) {
+                    Some(volume) => self
+                        .reconcile_saved_blocks(
+                            pool,
+                            directory,
+                            &name,
+                            cluster.read_state(|state| Origin::of(state, volume)),
+                        )
+                        .unwrap_or_else(|error| {
+                            Some(format!("cannot check these saved blocks: {error}"))
+                        })?,
+                    None => cluster
+                        .read_state(|state| describe_set_aside(state, &name))
+                        .unwrap_or_else(|| "not a volume of this node".into()),
+                };
+                Some(Unexplained { name, reason })
             })
             .collect();
         for (id, files) in listing.volumes {
@@ -113,10 +126,7 @@ fn is_expected(directory: &Directory, name: &str) -> bool {
     // If the data file is unexpected, that is reported.
     let data = name
         .strip_suffix(godwit_proto::replica_file::SUFFIX)
-        .filter(|data| {
-            data.parse::<godwit_proto::id::VolumeId>().is_ok()
-                || data.contains(".retained.") && directory.path().join(data).exists()
-        });
+        .filter(|data| data.parse::<godwit_proto::id::VolumeId>().is_ok());
     name == MARKER
         || data.is_some()
         || name == "lost+found"

@@ -8,7 +8,7 @@ use std::time::Duration;
 use godwit_control_plane::volumes::{
     Evidence, ReplicaAction, Verdict, check_copied_replica, check_replica, judge, retained_name,
 };
-use godwit_proto::cluster::{Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
+use godwit_proto::cluster::{Object, Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
 use godwit_proto::id::VolumeId;
 use godwit_proto::replica_file::{
     DIGEST_STATE_OFFSET, DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader,
@@ -16,14 +16,13 @@ use godwit_proto::replica_file::{
 };
 
 use super::clones::seal_for_job;
+use super::saved_blocks::{retire_metadata, set_aside_saved_blocks};
 use super::{SeededFile, pool_files};
 use crate::directory::Directory;
 use crate::{StateReader, Storage, metadata_reserve};
 
 /// A check follows each extension, and the volume may have grown again by then.
 const MAX_CHECKS: usize = 4;
-/// Only a metadata file with saved blocks is longer (REP-32).
-const SAVED_BLOCKS_OFFSET: u64 = 144 << 20;
 
 pub(super) fn metadata_name(volume: VolumeId) -> String {
     format!("{volume}{SUFFIX}")
@@ -131,17 +130,7 @@ impl Storage {
             Verdict::SetAside => set_aside(&pool, volume.id, replica.id)?,
         }
         pool.sync()?;
-        let (metadata, kept) = (metadata_name(volume.id), format!("{retained}{SUFFIX}"));
-        // The resync that was stopped may have moved the only good version of a block there.
-        if replica.is_disputed
-            && pool.stat(&retained)?.is_some()
-            && pool.stat(&kept)?.is_none()
-            && pool.open_existing(&metadata)?.metadata()?.len() > SAVED_BLOCKS_OFFSET
-        {
-            pool.rename_no_replace(&metadata, &kept)?;
-        } else {
-            pool.remove(&metadata)?;
-        }
+        retire_metadata(&pool, volume.id, volume.public_id())?;
         pool.sync()
     }
 
@@ -231,6 +220,7 @@ impl Storage {
             generation: DataGeneration::default(),
             file_id: 0,
         };
+        set_aside_saved_blocks(pool, volume.id, volume.public_id())?;
         metadata_reserve::write(
             pool,
             &metadata_name(volume.id),

@@ -10,12 +10,12 @@ use godwit_control_plane::volumes::{
 };
 use godwit_proto::cluster::{Pool, PoolKind, RetainedCopy, RetentionChange, RetentionPhase};
 use godwit_proto::id::VolumeId;
-use godwit_proto::replica_file::SUFFIX;
 use godwit_system::extents::exclusive_bytes;
 
 use super::growth::locked;
 use super::pool_files;
-use super::replicas::{is_copy, metadata_name, read_header};
+use super::replicas::{is_copy, read_header};
+use super::saved_blocks::retire_metadata;
 use crate::directory::Directory;
 use crate::{StateReader, Storage};
 
@@ -261,10 +261,6 @@ impl Storage {
             }
             Place::Directory(pool) => {
                 let freed = self.retained_bytes(pool, copy);
-                let saved_blocks = retained_file(copy) + SUFFIX;
-                if pool.stat(&saved_blocks)?.is_some() {
-                    pool.remove(&saved_blocks)?;
-                }
                 let op = self
                     .find_retained(pool, copy)?
                     .map(|name| permit.remove(&name));
@@ -303,7 +299,7 @@ impl Storage {
             header.node == self.node && copy.replica.is_none_or(|replica| header.replica <= replica)
         });
         if is_own {
-            pool.remove(&metadata_name(copy.file))?;
+            retire_metadata(pool, copy.file, copy.volume)?;
         }
         // An interrupted attempt may not have synced its removals, and the log is about to forget the copy.
         pool.sync()
@@ -322,6 +318,7 @@ mod tests {
     use godwit_proto::id::RetainedCopyId;
     use godwit_proto::replica_file::{DataGeneration, ReplicaHeader};
 
+    use super::super::replicas::metadata_name;
     use super::*;
     use crate::test_node;
 

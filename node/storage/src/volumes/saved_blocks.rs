@@ -1,0 +1,302 @@
+//! Keeps the saved blocks of a replica after the replica is gone (REP-32).
+//!
+//! They are part of its metadata file, so [`retire_metadata`] is the only way to remove that file while the volume exists.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+
+use godwit_control_plane::state::State;
+use godwit_proto::api::RetentionReason;
+use godwit_proto::cluster::{Object, Pool};
+use godwit_proto::id::VolumeId;
+use godwit_proto::replica_file::{
+    MARKS_OFFSET, ReplicaHeader, SAVED_BLOCKS_INFIX, SAVED_BLOCKS_OFFSET, SAVED_BLOCKS_RETENTION,
+};
+use godwit_system::size::bytes;
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::Errno;
+
+use super::replicas::metadata_name;
+use crate::Storage;
+use crate::directory::Directory;
+
+/// Removes the metadata of the data file `file`. If it has saved blocks, it is renamed after `volume`, the public ID, instead.
+/// The caller syncs the pool.
+pub(crate) fn retire_metadata(
+    pool: &Directory,
+    file: VolumeId,
+    volume: VolumeId,
+) -> io::Result<()> {
+    match set_aside_saved_blocks(pool, file, volume)? {
+        true => Ok(()),
+        false => pool.remove(&metadata_name(file)),
+    }
+}
+
+/// The first half of [`retire_metadata`], for a file that is about to be replaced. Returns whether it was renamed.
+pub(super) fn set_aside_saved_blocks(
+    pool: &Directory,
+    file: VolumeId,
+    volume: VolumeId,
+) -> io::Result<bool> {
+    let name = metadata_name(file);
+    if pool
+        .stat(&name)?
+        .is_none_or(|found| found.st_size.unsigned_abs() <= SAVED_BLOCKS_OFFSET)
+    {
+        return Ok(false);
+    }
+    let metadata = pool.open_existing(&name)?;
+    if !has_records(&metadata)? {
+        return Ok(false);
+    }
+    let (kept, mut number) = (
+        |number| format!("{volume}{SAVED_BLOCKS_INFIX}{number}"),
+        1_u32,
+    );
+    while pool.stat(&kept(number))?.is_some() {
+        number += 1;
+    }
+    pool.rename_no_replace(&name, &kept(number))?;
+    // Without its marks, the file must never get its old name back.
+    pool.sync()?;
+    tracing::info!(file = %pool.path().join(kept(number)).display(), "keeping the saved blocks of a removed replica");
+    // This only frees the digests and the undo log early.
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let _ = fallocate(
+        &metadata,
+        flags,
+        MARKS_OFFSET,
+        SAVED_BLOCKS_OFFSET - MARKS_OFFSET,
+    );
+    Ok(true)
+}
+
+/// The volume whose saved blocks a file of this name has.
+pub(crate) fn volume_of_saved_blocks(name: &str) -> Option<VolumeId> {
+    let (volume, number) = name.split_once(SAVED_BLOCKS_INFIX)?;
+    number.parse::<u32>().ok().and(volume.parse().ok())
+}
+
+fn has_records(metadata: &File) -> io::Result<bool> {
+    match seek(metadata, SeekFrom::Data(SAVED_BLOCKS_OFFSET)) {
+        Ok(_) => Ok(true),
+        Err(Errno::NXIO) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// What the cluster state has about the volume of some saved blocks.
+pub(super) struct Origin {
+    volume: VolumeId,
+    /// `None` if there is no such volume.
+    name: Option<String>,
+    has_disputed_copy: bool,
+}
+
+impl Origin {
+    pub(super) fn of(state: &State, volume: VolumeId) -> Self {
+        let found = state
+            .volume(volume)
+            .or_else(|| state.volumes().find(|one| one.public_id() == volume));
+        Self {
+            volume,
+            name: found.map(|one| one.meta.name.clone()),
+            has_disputed_copy: state
+                .retained_copies()
+                .any(|copy| copy.volume == volume && copy.reason == RetentionReason::Disputed),
+        }
+    }
+}
+
+impl Storage {
+    /// Deletes the file `name` once its blocks are discarded or expired, or their volume is deleted. Returns what the operator
+    /// should know about a file that stays.
+    pub(super) fn reconcile_saved_blocks(
+        &self,
+        pool: &Pool,
+        directory: &Directory,
+        name: &str,
+        origin: Origin,
+    ) -> io::Result<Option<String>> {
+        let file = directory.open_existing(name)?;
+        let found = file.metadata()?;
+        let has_expired = found
+            .modified()?
+            .elapsed()
+            .is_ok_and(|age| age > SAVED_BLOCKS_RETENTION);
+        let is_over = match origin.name {
+            Some(_) => has_expired,
+            // The state says nothing about the files of another cluster, or about a data file that was kept.
+            None => {
+                self.has_written(directory, name)?
+                    && directory.stat(&origin.volume.to_string())?.is_none()
+            }
+        };
+        if is_over && !origin.has_disputed_copy || !has_records(&file)? {
+            return directory.remove(name).map(|()| None);
+        }
+        let Some(owner) = origin.name else {
+            return Ok(Some("the saved blocks of an unknown volume".into()));
+        };
+        let is_short = self
+            .free_and_minimum(pool)
+            .is_some_and(|(free, minimum)| free < minimum);
+        Ok(is_short.then(|| {
+            let size = bytes(found.blocks() * 512);
+            format!("{size} of saved blocks of volume {owner}, in a nearly full pool; delete the file if that volume's data is intact")
+        }))
+    }
+
+    fn has_written(&self, directory: &Directory, name: &str) -> io::Result<bool> {
+        let start = directory.read_start(name, ReplicaHeader::BYTES as u64)?;
+        let header = start.and_then(|(start, _)| ReplicaHeader::decode(&start));
+        Ok(header.is_some_and(|header| header.node == self.node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::FileExt;
+    use std::time::{Duration, SystemTime};
+
+    use godwit_proto::cluster::{
+        Meta, PoolKind, Replication, RetainedCopy, RetentionPhase, Volume, VolumeReplica,
+    };
+    use godwit_proto::id::{NodeId, RetainedCopyId, Timestamp};
+
+    use super::*;
+    use crate::test_node;
+
+    const FILE: VolumeId = VolumeId::from_bytes([1; 16]);
+    const PUBLIC: VolumeId = VolumeId::from_bytes([2; 16]);
+    const EPOCH: Timestamp = Timestamp::from_millis(0);
+
+    /// Calls `test` with a volume whose second replica is on this node, and has saved a block.
+    fn with_saved_block(test: impl FnOnce(&Storage, &Pool, &Directory, Volume)) {
+        let (_dir, path, layout) = test_node::layout();
+        let (storage, path) = (test_node::open(&layout, b"ca"), path.join("pool"));
+        fs::create_dir(&path).unwrap();
+        let pool = test_node::pool(&path, PoolKind::Local);
+        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let (other, own) = (
+            NodeId::from_bytes([9; 16]),
+            VolumeReplica::new(2, storage.node, pool.id, EPOCH),
+        );
+        let mut replication = Replication::new(other, pool.id, 2, EPOCH);
+        replication.last_replica = 2;
+        replication.replicas[0].is_created = true;
+        replication.replicas.push(own.clone());
+        let volume = Volume {
+            id: FILE,
+            meta: Meta::default(),
+            pool: pool.id,
+            node: Some(other),
+            size_bytes: 4096,
+            attached: None,
+            growth: None,
+            erasing: false,
+            content: None,
+            replication: Some(Box::new(replication)),
+            holder: None,
+            inherited_id: Some(PUBLIC),
+            restored_from: None,
+        };
+        storage.check_replica(&pool, &volume, &own).unwrap();
+        let directory = Directory::open(&path).unwrap();
+        let metadata = directory.open_existing(&metadata_name(FILE)).unwrap();
+        metadata.write_all_at(b"good", SAVED_BLOCKS_OFFSET).unwrap();
+        test(&storage, &pool, &directory, volume);
+    }
+
+    #[test]
+    fn saved_blocks_outlast_their_replica() {
+        for end in ["removed", "replaced", "rolled back"] {
+            with_saved_block(|storage, pool, directory, mut volume| {
+                let earlier = directory.path().join(format!("{PUBLIC}.saved.1"));
+                fs::write(&earlier, "earlier").unwrap();
+                let replication = volume.replication.as_mut().unwrap();
+                let mut own = replication.replicas.pop().unwrap();
+                match end {
+                    "removed" => {
+                        replication.removed.push(own.clone());
+                        storage.erase_replica(pool, &volume, &own).unwrap();
+                    }
+                    "replaced" => {
+                        own.id += 1;
+                        replication.replicas.push(own.clone());
+                        storage.check_replica(pool, &volume, &own).unwrap();
+                    }
+                    _ => {
+                        let copy = RetainedCopy {
+                            id: RetainedCopyId::from_bytes([4; 16]),
+                            meta: Meta::default(),
+                            volume: PUBLIC,
+                            file: FILE,
+                            replica: Some(own.id),
+                            pool: pool.id,
+                            node: Some(storage.node),
+                            size_bytes: 4096,
+                            reason: RetentionReason::Rollback,
+                            phase: RetentionPhase::Deleting,
+                            damage: None,
+                        };
+                        storage.settle_retained(pool, &[copy]).unwrap();
+                    }
+                }
+                let kept = directory
+                    .open_existing(&format!("{PUBLIC}.saved.2"))
+                    .expect(end);
+                let mut block = [0; 4];
+                kept.read_exact_at(&mut block, SAVED_BLOCKS_OFFSET).unwrap();
+                assert_eq!(&block, b"good", "{end}");
+                assert_eq!(fs::read(earlier).unwrap(), b"earlier");
+            });
+        }
+    }
+
+    #[test]
+    fn the_saved_blocks_of_a_removed_replica_stay_for_30_days() {
+        for (case, days, stays) in [
+            ("in use", 29, true),
+            ("in use", 31, false),
+            ("disputed", 31, true),
+            ("discarded", 0, false),
+            ("deleted", 0, false),
+            ("deleted, with its file kept", 0, true),
+            ("deleted, of unknown origin", 31, true),
+        ] {
+            with_saved_block(|storage, pool, directory, _| {
+                retire_metadata(directory, FILE, PUBLIC).unwrap();
+                let name = format!("{PUBLIC}.saved.1");
+                let file = directory.open_existing(&name).unwrap();
+                match case {
+                    "discarded" => file.set_len(MARKS_OFFSET),
+                    "deleted, with its file kept" => {
+                        directory.replace(&PUBLIC.to_string(), b"data")
+                    }
+                    "deleted, of unknown origin" => file.write_all_at(&[0; 8], 0),
+                    _ => Ok(()),
+                }
+                .unwrap();
+                file.set_modified(SystemTime::now() - Duration::from_hours(24 * days))
+                    .unwrap();
+                let origin = Origin {
+                    volume: volume_of_saved_blocks(&name).unwrap(),
+                    name: (!case.starts_with("deleted")).then(|| "db".into()),
+                    has_disputed_copy: case == "disputed",
+                };
+                storage
+                    .reconcile_saved_blocks(pool, directory, &name, origin)
+                    .unwrap();
+                assert_eq!(
+                    directory.stat(&name).unwrap().is_some(),
+                    stays,
+                    "{case} after {days} days"
+                );
+            });
+        }
+    }
+}
