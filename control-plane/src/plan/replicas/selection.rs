@@ -4,12 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    FailoverPolicy, Node, ObjectRef, OperationState, Replication, SyncState, VmSnapshot, Volume,
+    FailoverPolicy, Guest, Node, ObjectRef, OperationState, Owner, Replication, SyncState,
+    VmSnapshot, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 
 use super::{Group, Member, Planner, replica_fault, replica_on};
+use crate::plan::standby::standby_demand;
 use crate::scheduler::{Amount, Demand, LocalVolume, Purpose, Rejection, check, check_node};
 use crate::state::{State, as_restarted};
 use crate::volumes::{relatives, replicas_of, shares_blocks};
@@ -47,6 +49,8 @@ struct Rank {
     is_overdue: bool,
     is_apart_from_group: bool,
     prevents_failover: bool,
+    /// Whether the VM needs a node for its standby, and this is none. A standby must be where the replicas are.
+    prevents_standby: bool,
     holding: Holding,
     volumes_of_group: Reverse<usize>,
     cannot_run_vm: bool,
@@ -148,18 +152,24 @@ impl Planner<'_> {
             })
         };
 
+        let prevents_standby = rejects_standby(state, group.guest, member);
+
         let existing = replication
             .replicas
             .iter()
             .filter(|one| one.pool == replication.pool && !self.is_vacated(group, one.node));
         let mut ranks: Vec<Rank> = existing
             .filter_map(|replica| state.node(replica.node))
-            .map(|node| self.rank(group, member, shared, node, &against_vm(node)))
+            .map(|node| Rank {
+                prevents_standby: prevents_standby(node),
+                ..self.rank(group, member, shared, node, &against_vm(node))
+            })
             .collect();
-        let good = ranks
+        let mut good = ranks
             .iter()
             .filter(|rank| !rank.is_overdue && !rank.prevents_failover);
-        let is_complete = good.count() >= wanted
+        let is_complete = good.clone().count() >= wanted
+            && good.any(|rank| !rank.prevents_standby)
             && shared
                 .iter()
                 .chain(&volume.node)
@@ -176,6 +186,7 @@ impl Planner<'_> {
                 let against_vm = against_vm(node);
                 let mut copies = relatives.iter().copied().flat_map(replicas_of);
                 let rank = Rank {
+                    prevents_standby: prevents_standby(node),
                     lacks_relative: !shares_blocks(state, node.id, replication.pool)
                         || copies.all(|one| one.node != node.id),
                     ..self.rank(group, member, shared, node, &against_vm)
@@ -191,23 +202,9 @@ impl Planner<'_> {
             }
         }
 
-        let domain = |node| {
-            state
-                .node(node)
-                .map(|node| &node.failure_domain)
-                .filter(|name| !name.is_empty())
-        };
-        let mut nodes = Vec::new();
-        while nodes.len() < wanted {
-            let Some(best) = ranks.iter().min().map(|rank| rank.node) else {
-                self.record_no_node(group, member, &rejected);
-                break;
-            };
-            nodes.push(best);
-            ranks.retain(|rank| rank.node != best);
-            for rank in &mut ranks {
-                rank.shares_domain |= domain(best).is_some() && domain(rank.node) == domain(best);
-            }
+        let nodes = choose(state, ranks, wanted);
+        if nodes.len() < wanted {
+            self.record_no_node(group, member, &rejected);
         }
         nodes
     }
@@ -280,6 +277,7 @@ impl Planner<'_> {
                 && against_vm
                     .iter()
                     .any(|one| group.is_stranded || is_permanent(one)),
+            prevents_standby: false,
             holding: match replica_on(replication, node) {
                 None => Holding::Nothing,
                 Some(replica) if replica.is_retiring || is_paused => Holding::Leaving,
@@ -334,6 +332,64 @@ impl Planner<'_> {
         }));
         rejections.extend(self.space.rejections(self.state, &copied, node.id));
         rejections
+    }
+}
+
+/// The best `wanted` nodes. Each choice changes what the next one needs.
+fn choose(state: &State, mut ranks: Vec<Rank>, wanted: usize) -> Vec<NodeId> {
+    let domain = |node| {
+        state
+            .node(node)
+            .map(|node| &node.failure_domain)
+            .filter(|name| !name.is_empty())
+    };
+    let mut nodes = Vec::new();
+    while nodes.len() < wanted
+        && let Some(best) = ranks.iter().min().copied()
+    {
+        nodes.push(best.node);
+        ranks.retain(|rank| rank.node != best.node);
+        for rank in &mut ranks {
+            rank.shares_domain |=
+                domain(best.node).is_some() && domain(rank.node) == domain(best.node);
+            rank.prevents_standby &= best.prevents_standby;
+        }
+    }
+    nodes
+}
+
+/// Tells whether a replica on a node would leave `guest` without the standby that it wants. Outages and maintenance do not
+/// count, because they have their own waits before a disk is copied.
+fn rejects_standby<'a>(
+    state: &'a State,
+    guest: Option<&'a Guest>,
+    (volume, replication): Member<'a>,
+) -> impl Fn(&Node) -> bool {
+    let guest =
+        guest.filter(|guest| guest.wants_standby() && guest.ownership.owner != Owner::Nobody);
+    let demand = guest.map(|guest| standby_demand(state, state.inventory(), guest).unbound());
+    move |node| {
+        let Some((guest, demand)) = guest.zip(demand.as_ref()) else {
+            return false;
+        };
+        if let Some(standby) = guest.standby() {
+            return standby.node != node.id;
+        }
+        let is_behind = replica_on(replication, node.id)
+            .is_some_and(|one| one.sync != SyncState::New && !state.is_replica_working(one));
+        volume.node == Some(node.id)
+            || !is_behind
+                && check(state, state.inventory(), demand, node)
+                    .iter()
+                    .any(|one| {
+                        !matches!(
+                            one,
+                            Rejection::NotReady { .. }
+                                | Rejection::Cordoned { .. }
+                                | Rejection::Draining
+                                | Rejection::MigrationLimit { .. }
+                        )
+                    })
     }
 }
 

@@ -448,3 +448,49 @@ fn a_missing_standby_is_a_problem_until_the_next_one_is_armed() {
     cluster.standby(2, Change::Assign).unwrap();
     assert!(detail(&cluster).unwrap().contains("no longer in sync"));
 }
+
+#[test]
+fn one_replica_moves_to_a_node_that_can_take_the_standby() {
+    // The replicas' nodes, the nodes without enough memory, and the result.
+    let cases: [(&[u8], &[u8], &str); 5] = [
+        (&[1, 2], &[], "1* 2"),
+        (&[1, 2], &[2, 3, 5], "1* 4"),
+        (&[1, 2], &[2, 3, 4, 5], "1* 2"),
+        (&[1, 2, 3], &[2], "1* 2 3"),
+        (&[1, 2, 3], &[2, 3], "1* 2 4"),
+    ];
+    for (replicas, full, expected) in cases {
+        let mut cluster = Cluster::new(5);
+        cluster.create_volume(1, replicas);
+        cluster.create_volume(2, replicas);
+        cluster.create_vm(&[1, 2]);
+        cluster.start(1).unwrap();
+        for number in full {
+            cluster.join(*number, |report| {
+                report.capacity.memory_bytes = report.capacity.reserved_bytes + 1
+            });
+        }
+        let before = cluster.layout(1);
+        cluster.settle();
+        assert_eq!(cluster.layout(1), before, "without a standby");
+        cluster.want_standby();
+        cluster.settle();
+        assert_eq!([1, 2].map(|one| cluster.layout(one)), [expected; 2]);
+        assert_eq!(
+            plan::standby_obstacle(cluster.state(), cluster.vm()).is_some(),
+            full.len() == 4
+        );
+    }
+}
+
+#[test]
+fn no_replica_leaves_a_node_that_its_standby_fills_or_that_is_in_maintenance() {
+    let (mut filled, mut cordoned) = (Cluster::armed(), Cluster::running(3));
+    filled.shrink_to_one_vm(2);
+    cordoned.want_standby();
+    cordoned.cordon(2);
+    for mut cluster in [filled, cordoned] {
+        cluster.settle();
+        assert_eq!(cluster.layout(1), "1* 2");
+    }
+}
