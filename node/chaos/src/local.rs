@@ -81,6 +81,15 @@ impl Plan {
         matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
     }
 
+    fn may_inject(&self, kind: FaultKind) -> bool {
+        let is_it =
+            |step: &Step| matches!(&step.action, Action::Fault(fault) if fault.kind == kind);
+        match self {
+            Self::Random { .. } => true,
+            Self::Scenario(scenario) => scenario.steps.iter().any(is_it),
+        }
+    }
+
     /// Plans without TCP migrations keep the default jail.
     fn needs_tcp(&self) -> bool {
         match self {
@@ -306,7 +315,9 @@ impl Run {
         })?;
         self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
         self.left_out = left_out(lab, self.workload.with_nics);
-        if !self.file_system.supports(FaultKind::FailReplica) {
+        if plan.may_inject(FaultKind::FailReplica)
+            && !self.file_system.supports(FaultKind::FailReplica)
+        {
             self.left_out.push("fail-replica (requires ext4)".into());
         }
         for what in &self.left_out {
