@@ -57,7 +57,6 @@ impl Damage {
                     invert_block(&path, offset)
                 })?;
                 self.unique.push(UniqueBlock {
-                    volume: volume.id,
                     path,
                     offset,
                     content: original.map(|byte| !byte),
@@ -90,18 +89,8 @@ impl Damage {
     }
 
     /// A resync cannot tell which replica is damaged, so it must have saved what it has overwritten (REP-32). The blocks
-    /// must stay as long as their volume.
-    pub(crate) fn check_saved_blocks(&mut self, workload: &Workload, target: &mut FaultyLab) {
-        if !self.unique.is_empty()
-            && let Ok(volumes) = target.api().list::<Volume>().wait()
-        {
-            self.unique.retain(|block| {
-                volumes
-                    .items
-                    .iter()
-                    .any(|one| one.id == block.volume && !one.deleting)
-            });
-        }
+    /// must outlast their replica.
+    pub(crate) fn check_saved_blocks(&mut self, workload: &Workload) {
         self.unique.retain_mut(|block| match block.is_saved() {
             Ok(true) => {
                 block.was_saved = true;
@@ -125,7 +114,6 @@ impl Damage {
 
 /// A block that only one replica has.
 struct UniqueBlock {
-    volume: String,
     /// The replica's data file.
     path: PathBuf,
     offset: u64,

@@ -379,8 +379,7 @@ impl Run {
         self.comparisons += self
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
-        self.damage
-            .check_saved_blocks(&self.workload, &mut self.target);
+        self.damage.check_saved_blocks(&self.workload);
         self.check_orphans()?;
         self.workload
             .check_spares(&mut self.target, self.timeout, true)?;
@@ -497,8 +496,7 @@ impl Run {
         self.comparisons += self
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
-        self.damage
-            .check_saved_blocks(&self.workload, &mut self.target);
+        self.damage.check_saved_blocks(&self.workload);
         self.workload
             .check_spares(&mut self.target, self.timeout, false)?;
         if recovered.is_some() && self.file_system == FileSystem::PoolFile {

@@ -97,9 +97,9 @@ fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Volume]) -> Vec<String
 }
 
 fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
-    // Saved blocks outlast their replica, but not their volume (REP-32).
-    if let Some((id, _)) = file.split_once(godwit_proto::replica_file::SAVED_BLOCKS_INFIX) {
-        return volumes.iter().all(|volume| volume.id != id);
+    // Saved blocks outlast their volume (REP-32).
+    if file.contains(godwit_proto::replica_file::SAVED_BLOCKS_INFIX) {
+        return false;
     }
     let stem = file.split('.').next().unwrap_or_default();
     let file = file.strip_suffix(".replica").unwrap_or(file);

@@ -26,7 +26,7 @@ const BATCH_BLOCKS: usize = 8192;
 /// List, recover or discard the blocks that resyncs have overwritten in a replica on this machine
 #[derive(Args, Debug)]
 pub(super) struct SavedBlocksArgs {
-    /// ID.replica in the pool's directory, or ID.saved.N if the replica was removed
+    /// A pool's directory, to list its files with saved blocks, or one of those files
     file: PathBuf,
     /// Select the blocks of this resync, and list their offsets
     #[arg(long, value_name = "ID")]
@@ -47,7 +47,17 @@ pub(super) struct SavedBlocksArgs {
 impl SavedBlocksArgs {
     pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
         let failed = |error| failure(&self.file, &error);
-        let (file, size) = self.open().map_err(failed)?;
+        let is_listing = !self.discard && self.resync.is_none();
+        if is_listing && self.offset.is_none() && self.file.is_dir() {
+            return list_pool(&self.file, session);
+        }
+        let file = self.open().map_err(|error| {
+            failed(error)
+                .with_fix("use a file that `godwit volume saved-blocks POOL_DIRECTORY` lists")
+        })?;
+        if is_listing {
+            self.mention_other_files(session).map_err(failed)?;
+        }
         let mut saved = SavedBlocks::new(&file).map_err(failed)?;
         if self.discard {
             self.confirm
@@ -72,7 +82,7 @@ impl SavedBlocksArgs {
                 .as_ref()
                 .filter(|_| selected.len() >= BATCH_BLOCKS)
             {
-                overlay(image, size, &selected).map_err(|error| failure(image, &error))?;
+                overlay(image, &selected).map_err(|error| failure(image, &error))?;
                 selected.clear();
             }
         }
@@ -100,14 +110,13 @@ impl SavedBlocksArgs {
             items.push(json!({ "resync": id, "time": time.to_string(), "ranges": runs }));
         }
         if let Some(image) = &self.overlay {
-            overlay(image, size, &selected).map_err(|error| failure(image, &error))?;
+            overlay(image, &selected).map_err(|error| failure(image, &error))?;
             lines.push(format!("wrote these blocks to {}", image.display()));
         }
         session.done(&json!(items), &lines.join("\n"))
     }
 
-    /// Also returns the volume's size, or 0 if it is unknown.
-    fn open(&self) -> io::Result<(File, u64)> {
+    fn open(&self) -> io::Result<File> {
         let file = File::options()
             .read(true)
             .write(self.discard)
@@ -115,27 +124,70 @@ impl SavedBlocksArgs {
         let mut start = [0; ReplicaHeader::BYTES];
         let length = file.read_at(&mut start, 0)?;
         // A damaged header may be the reason why the replica was removed.
-        let is_removed = self
-            .file
-            .file_name()
-            .is_some_and(|name| name.to_string_lossy().contains(SAVED_BLOCKS_INFIX));
-        let size = ReplicaHeader::decode(&start[..length]).map(|header| header.size_bytes);
-        let size = size.or(is_removed.then_some(0)).ok_or_else(|| {
-            io::Error::other(
-                "it is not a replica's metadata; use the file ID.replica or ID.saved.N in the pool's directory",
-            )
-        })?;
-        Ok((file, size))
+        if !has_metadata_name(&self.file) && ReplicaHeader::decode(&start[..length]).is_none() {
+            return Err(io::Error::other("it is not a replica's metadata"));
+        }
+        Ok(file)
+    }
+
+    /// Earlier replicas have their own files, and a rollback changes the ID in their names.
+    fn mention_other_files(&self, session: &Session) -> io::Result<()> {
+        let own = self.file.canonicalize()?;
+        let pool = own.with_file_name("");
+        if files_with_blocks(&pool)?.keys().any(|path| *path != own) {
+            session.warn(&[format!("other files in this pool have saved blocks; list them with `godwit volume saved-blocks {}`", pool.display())]);
+        }
+        Ok(())
     }
 }
 
-fn overlay(path: &Path, size: u64, changes: &[Change]) -> io::Result<()> {
+fn has_metadata_name(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.ends_with(SUFFIX) || name.contains(SAVED_BLOCKS_INFIX)
+}
+
+/// The files in a pool that have saved blocks, with the size of those.
+fn files_with_blocks(pool: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
+    let mut found = BTreeMap::new();
+    for entry in pool.read_dir()? {
+        let entry = entry?;
+        if has_metadata_name(&entry.path()) && entry.file_type()?.is_file() {
+            let size = SavedBlocks::new(&File::open(entry.path())?)?.remaining_bytes();
+            found.extend((size > 0).then(|| (entry.path(), size)));
+        }
+    }
+    Ok(found)
+}
+
+fn list_pool(pool: &Path, session: &Session) -> Result<(), CodedError> {
+    let files = files_with_blocks(pool).map_err(|error| failure(pool, &error))?;
+    let describe = |(path, size): (&PathBuf, &u64)| {
+        (
+            json!({ "file": path.to_string_lossy(), "size_bytes": size }),
+            format!("{}: {}", path.display(), bytes(*size)),
+        )
+    };
+    let (items, mut lines): (Vec<_>, Vec<_>) = files.iter().map(describe).unzip();
+    lines.extend(
+        files
+            .is_empty()
+            .then(|| "no saved blocks in this directory".into()),
+    );
+    session.done(&json!(items), &lines.join("\n"))
+}
+
+fn overlay(path: &Path, changes: &[Change]) -> io::Result<()> {
     let mut metadata = path.canonicalize()?.into_os_string();
     metadata.push(SUFFIX);
-    let image = File::options().write(true).open(path)?;
-    if Path::new(&metadata).exists() || image.metadata()?.len() < size {
+    let image = File::options().read(true).write(true).open(path)?;
+    let (size, mut magic) = (image.metadata()?.len(), [0; 4]);
+    image.read_exact_at(&mut magic, 0)?;
+    if Path::new(&metadata).exists()
+        || magic == *b"QFI\xfb"
+        || changes.iter().any(|change| change.range().end > size)
+    {
         return Err(io::Error::other(
-            "it is a replica, or smaller than the volume; use a raw image from `godwit volume export`",
+            "it is a replica, is not raw, or ends before a selected block; use a raw image from `godwit volume export`",
         ));
     }
     for change in changes {
@@ -154,4 +206,36 @@ fn failure(path: &Path, error: &io::Error) -> CodedError {
         ErrorCode::Other,
         format!("cannot use {}: {error}", path.display()),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::replica_file::SAVED_BLOCKS_OFFSET;
+
+    use super::*;
+
+    #[test]
+    fn a_pool_lists_the_blocks_of_current_and_removed_replicas() {
+        let pool = tempfile::tempdir().unwrap();
+        for name in ["a", "a.replica", "a.saved.1"] {
+            let file = File::create(pool.path().join(name)).unwrap();
+            file.write_all_at(&[1; 4096], SAVED_BLOCKS_OFFSET).unwrap();
+        }
+        std::fs::write(pool.path().join("b.replica"), "no blocks").unwrap();
+        let expected = ["a.replica", "a.saved.1"].map(|name| (pool.path().join(name), 4096));
+        assert_eq!(files_with_blocks(pool.path()).unwrap(), expected.into());
+    }
+
+    #[test]
+    fn an_image_needs_room_only_for_the_selected_blocks() {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(1024).unwrap();
+        let write = |offset| overlay(image.path(), &[Change::Write(offset, vec![7; 512].into())]);
+        write(512).unwrap();
+        write(1024).unwrap_err();
+        assert_eq!(
+            std::fs::read(image.path()).unwrap(),
+            [[0; 512], [7; 512]].concat()
+        );
+    }
 }

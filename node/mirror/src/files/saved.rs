@@ -61,6 +61,12 @@ impl<'a> SavedBlocks<'a> {
         })
     }
 
+    /// About how many bytes of records are left.
+    #[must_use]
+    pub const fn remaining_bytes(&self) -> u64 {
+        self.left.end.saturating_sub(self.left.start)
+    }
+
     /// The next intact record.
     pub fn next_record(&mut self) -> io::Result<Option<SavedRecord>> {
         while self.left.start + HEADER_BYTES <= self.left.end {

@@ -21,7 +21,7 @@ use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::{
     self as rules, Evidence, FileOp, Handover, Verdict, VolumeFiles, judge,
 };
-use godwit_proto::cluster::{Pool, Volume};
+use godwit_proto::cluster::{Object, Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 
@@ -152,7 +152,7 @@ impl Storage {
         handover
     }
 
-    /// Deletes the files of a volume that is being deleted, except the copies that were set aside.
+    /// Deletes the files of a volume that is being deleted, except its saved blocks and the copies that were set aside.
     ///
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
@@ -174,6 +174,8 @@ impl Storage {
             None => pool_files::of_shared(&pool, id),
         };
         let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        saved_blocks::set_aside_saved_blocks(&pool, id, volume.public_id())
+            .map_err(|error| unusable(&volume, &pool, &error))?;
         let names = files.transit.iter().map(|(name, _)| name.to_string());
         let ops = names
             .chain([id.to_string(), replicas::metadata_name(id)])

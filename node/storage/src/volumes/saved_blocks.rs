@@ -1,6 +1,6 @@
 //! Keeps the saved blocks of a replica after the replica is gone (REP-32).
 //!
-//! They are part of its metadata file, so [`retire_metadata`] is the only way to remove that file while the volume exists.
+//! They are part of its metadata file, so [`retire_metadata`] is the only way to remove that file.
 
 use std::fs::File;
 use std::io;
@@ -89,7 +89,6 @@ fn has_records(metadata: &File) -> io::Result<bool> {
 
 /// What the cluster state has about the volume of some saved blocks.
 pub(super) struct Origin {
-    volume: VolumeId,
     /// `None` if there is no such volume.
     name: Option<String>,
     has_disputed_copy: bool,
@@ -101,7 +100,6 @@ impl Origin {
             .volume(volume)
             .or_else(|| state.volumes().find(|one| one.public_id() == volume));
         Self {
-            volume,
             name: found.map(|one| one.meta.name.clone()),
             has_disputed_copy: state
                 .retained_copies()
@@ -111,8 +109,8 @@ impl Origin {
 }
 
 impl Storage {
-    /// Deletes the file `name` once its blocks are discarded or expired, or their volume is deleted. Returns what the operator
-    /// should know about a file that stays.
+    /// Deletes the file `name` once its blocks are discarded or expired, or their volume is deleted and the pool is short of space.
+    /// Returns what the operator should know about a file that stays.
     pub(super) fn reconcile_saved_blocks(
         &self,
         pool: &Pool,
@@ -126,27 +124,24 @@ impl Storage {
             .modified()?
             .elapsed()
             .is_ok_and(|age| age > SAVED_BLOCKS_RETENTION);
-        let is_over = match origin.name {
-            Some(_) => has_expired,
-            // The state says nothing about the files of another cluster, or about a data file that was kept.
-            None => {
-                self.has_written(directory, name)?
-                    && directory.stat(&origin.volume.to_string())?.is_none()
-            }
-        };
-        if is_over && !origin.has_disputed_copy || !has_records(&file)? {
-            return directory.remove(name).map(|()| None);
-        }
-        let Some(owner) = origin.name else {
-            return Ok(Some("the saved blocks of an unknown volume".into()));
-        };
         let is_short = self
             .free_and_minimum(pool)
             .is_some_and(|(free, minimum)| free < minimum);
-        Ok(is_short.then(|| {
-            let size = bytes(found.blocks() * 512);
-            format!("{size} of saved blocks of volume {owner}, in a nearly full pool; delete the file if that volume's data is intact")
-        }))
+        // The state says nothing about the files of another cluster.
+        let is_foreign = origin.name.is_none() && !self.has_written(directory, name)?;
+        // A clone, a restored copy or a kept file may still have the damage of a deleted volume.
+        let is_due = has_expired || origin.name.is_none() && is_short;
+        if is_due && !is_foreign && !origin.has_disputed_copy || !has_records(&file)? {
+            tracing::info!(file = name, "deleting saved blocks");
+            return directory.remove(name).map(|()| None);
+        }
+        Ok(match origin.name {
+            None => is_foreign.then(|| "the saved blocks of an unknown volume".into()),
+            Some(volume) => is_short.then(|| {
+                let size = bytes(found.blocks() * 512);
+                format!("{size} of saved blocks of volume {volume}, in a nearly full pool; delete the file if that volume's data is intact")
+            }),
+        })
     }
 
     fn has_written(&self, directory: &Directory, name: &str) -> io::Result<bool> {
@@ -264,8 +259,8 @@ mod tests {
             ("in use", 31, false),
             ("disputed", 31, true),
             ("discarded", 0, false),
-            ("deleted", 0, false),
-            ("deleted, with its file kept", 0, true),
+            ("deleted", 29, true),
+            ("deleted", 31, false),
             ("deleted, of unknown origin", 31, true),
         ] {
             with_saved_block(|storage, pool, directory, _| {
@@ -274,9 +269,6 @@ mod tests {
                 let file = directory.open_existing(&name).unwrap();
                 match case {
                     "discarded" => file.set_len(MARKS_OFFSET),
-                    "deleted, with its file kept" => {
-                        directory.replace(&PUBLIC.to_string(), b"data")
-                    }
                     "deleted, of unknown origin" => file.write_all_at(&[0; 8], 0),
                     _ => Ok(()),
                 }
@@ -284,7 +276,6 @@ mod tests {
                 file.set_modified(SystemTime::now() - Duration::from_hours(24 * days))
                     .unwrap();
                 let origin = Origin {
-                    volume: volume_of_saved_blocks(&name).unwrap(),
                     name: (!case.starts_with("deleted")).then(|| "db".into()),
                     has_disputed_copy: case == "disputed",
                 };
