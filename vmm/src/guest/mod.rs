@@ -505,7 +505,10 @@ impl Guest {
         GuestStats {
             state: match phase {
                 Phase::Waiting | Phase::Created => GuestState::Created,
-                Phase::Running if locked(&self.hold).is_some() => GuestState::Paused,
+                // A process that was frozen past its lease may be asked before it has paused the guest.
+                Phase::Running if locked(&self.hold).is_some() || self.fence().is_closed() => {
+                    GuestState::Paused
+                }
                 Phase::Running => GuestState::Running,
                 Phase::Paused => GuestState::Paused,
                 Phase::Lost => GuestState::Stopped,

@@ -53,6 +53,10 @@ fn a_guest_behind_its_fence_does_nothing_until_it_is_set_anew() {
     let mut guest = Running::start(&spec("heartbeat=20"));
     let before = guest.line("heartbeat ");
     guest.guest.fence().set(Some(Duration::ZERO));
+    assert_eq!(
+        guest.guest.stats().state,
+        godwit_proto::process::GuestState::Paused
+    );
     // Output that the guest started before the fence was closed.
     std::thread::sleep(Duration::from_millis(200));
     guest.drain();
