@@ -1,6 +1,6 @@
 //! Chooses the nodes of standbys.
 
-use godwit_proto::cluster::{Guest, Owner, Standby, limits};
+use godwit_proto::cluster::{Guest, Owner, Standby, SyncState, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
@@ -96,14 +96,18 @@ pub(crate) fn standby_obstacle(state: &State, guest: &Guest) -> Option<CodedErro
             .causes
             .push(format!("node {}: {}", node.meta.name, reasons.join(", ")));
     }
-    let fix = rejected
-        .first()
-        .and_then(|(node, reasons)| match demand.has_volumes_on(node.id) {
+    let mut replicas = state
+        .replicated_volumes(guest)
+        .flat_map(|(_, found)| &found.replicas);
+    let is_copying = replicas.any(|one| one.sync == SyncState::New);
+    let fix = rejected.first().and_then(|(node, reasons)| {
+        match demand.has_volumes_on(node.id) && !is_copying {
             true => reasons.first()?.remedy(&node.meta.name),
             false => Some(
                 "wait until another node has in-sync replicas; see `godwit volume list`".into(),
             ),
-        });
+        }
+    });
     Some(truncate_error(
         error.with_fix(fix.unwrap_or_else(|| "add a node".into())),
     ))

@@ -467,13 +467,21 @@ fn one_replica_moves_to_a_node_that_can_take_the_standby() {
         cluster.start(1).unwrap();
         for number in full {
             cluster.join(*number, |report| {
-                report.capacity.memory_bytes = report.capacity.reserved_bytes + 1
+                report.capacity.memory_bytes = report.capacity.reserved_bytes + 1;
             });
         }
         let before = cluster.layout(1);
         cluster.settle();
         assert_eq!(cluster.layout(1), before, "without a standby");
         cluster.want_standby();
+        cluster.lead();
+        if before != expected {
+            let obstacle = plan::standby_obstacle(cluster.state(), cluster.vm());
+            assert!(
+                format!("{obstacle:?}").contains("wait until"),
+                "{obstacle:?}"
+            );
+        }
         cluster.settle();
         assert_eq!([1, 2].map(|one| cluster.layout(one)), [expected; 2]);
         assert_eq!(
