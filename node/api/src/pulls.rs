@@ -52,6 +52,11 @@ impl Pull {
         }
     }
 
+    /// The name of the new image, with its project.
+    pub fn name(&self) -> String {
+        lock(&self.status).name.clone()
+    }
+
     /// Records the progress, and breaks if the pull is canceled.
     pub fn report(
         &self,
@@ -109,10 +114,9 @@ impl Pulls {
 
     /// Adds a pull, unless the same one is running, which is then returned.
     pub(crate) fn add(&self, new: &Arc<Pull>) -> Result<Option<Arc<Pull>>, CodedError> {
-        let (mut pulls, name) = (lock(&self.0), new.status().name);
+        let (mut pulls, name) = (lock(&self.0), new.name());
         let running = || pulls.iter().filter(|pull| pull.status().phase.is_running());
-        if let Some(same) = running().find(|pull| pull.status().name == name && !pull.is_canceled())
-        {
+        if let Some(same) = running().find(|pull| pull.name() == name && !pull.is_canceled()) {
             if same.url == new.url && same.checksum == new.checksum {
                 return Ok(Some(same.clone()));
             }

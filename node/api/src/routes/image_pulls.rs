@@ -126,7 +126,7 @@ async fn start(
     api.refresh(false).await?;
     let pull = Arc::new(resolve(&api, &request)?);
     // The size is checked against the quota when it is known.
-    check_new(&api, &pull.status().name, 1)?;
+    check_new(&api, &pull.name(), 1)?;
     if let Some(running) = api.pulls.add(&pull)? {
         return Ok(json(StatusCode::ACCEPTED, &view(&api, &running)));
     }
@@ -224,14 +224,6 @@ async fn run(
         );
         stored.provisioning = Provisioning::default();
     }
-    create(
-        api,
-        asked,
-        pull.image,
-        &pull.status().name,
-        &stored,
-        &mut warnings,
-    )
-    .await?;
+    create(api, asked, pull.image, &pull.name(), &stored, &mut warnings).await?;
     Ok(warnings)
 }

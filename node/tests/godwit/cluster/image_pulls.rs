@@ -115,4 +115,17 @@ fn a_pull_resumes_and_creates_an_image_only_from_verified_content() {
         &format!("image pull {mirror}/bad.img"),
         "needs a checksum",
     );
+
+    // A VHD header without a disk cannot be converted, so only an earlier check reports the quota.
+    let mut vhd = [0_u8; 1024];
+    vhd[..8].copy_from_slice(b"conectix");
+    vhd[48..56].copy_from_slice(&(1_u64 << 30).to_be_bytes());
+    let (url, _) = serve(vec![ok(&vhd)]);
+    let checksum = hex(&SHA256, &vhd);
+    cluster.run(0, "project create red --disk 2M");
+    cluster.fails(
+        0,
+        &format!("image pull {url}/big.vhd --name red/big --checksum {checksum}"),
+        "needs 1024 more",
+    );
 }

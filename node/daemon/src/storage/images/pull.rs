@@ -10,6 +10,7 @@ use godwit_api::{Pull, StoredImage};
 use godwit_image::checksum::{Checksum, published_digest};
 use godwit_image::{ImageError, Limits, Source, inspect, inspect_system, to_raw_without_qemu};
 use godwit_proto::api::{Provisioning, PullPhase};
+use godwit_proto::cluster::Resources;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_storage::DownloadFile;
 use godwit_system::size::bytes;
@@ -29,9 +30,16 @@ impl Images {
     /// Must be called in a blocking task.
     pub(super) fn pull(&self, pull: &Pull) -> Result<StoredImage, CodedError> {
         let download = self.download(pull)?;
+        // The conversion reports an unreadable file. A compressed raw disk has no known size until then.
+        if let Ok(info) = inspect(&source(download.file())?)
+            && let Some(size_bytes) = info.virtual_size
+        {
+            self.check_quota(pull, size_bytes)?;
+        }
         let (image, _) = self.storage.create_image_for_job(pull.image)?;
         let size_bytes = self.convert(pull, &download, image.file())?;
         drop(download);
+        self.check_quota(pull, size_bytes)?;
         let disk = source(image.file())?;
         let (startup, provisioning) = match inspect(&disk).ok().and_then(|info| info.cd_startup()) {
             None => inspect_system(image.file()),
@@ -131,6 +139,14 @@ impl Images {
             ),
             other => other.into(),
         })
+    }
+
+    /// Only saves work: the quota is enforced when the image is committed.
+    fn check_quota(&self, pull: &Pull, size_bytes: u64) -> Result<(), CodedError> {
+        let name = pull.name();
+        self.log
+            .with_state(|state| state.check_quota(&name, Resources::disk(size_bytes)))
+            .map_err(|refusal| refusal.to_coded_error())
     }
 
     /// Keeps a pull out of the reserve. Retained copies yield their space (RET-04).
