@@ -5,11 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_proto::api::{ImagePull, PullPhase};
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::ImageId;
 
 /// They all write to the same disk.
 const MAX_RUNNING: usize = 4;
+/// Leaves room for other projects. It does not apply to cluster administrators.
+const MAX_RUNNING_PER_PROJECT: usize = 2;
 const MAX_LISTED: usize = 64;
 
 /// A download that the daemon carries out.
@@ -113,7 +116,11 @@ impl Pulls {
     }
 
     /// Adds a pull, unless the same one is running, which is then returned.
-    pub(crate) fn add(&self, new: &Arc<Pull>) -> Result<Option<Arc<Pull>>, CodedError> {
+    pub(crate) fn add(
+        &self,
+        new: &Arc<Pull>,
+        is_admin: bool,
+    ) -> Result<Option<Arc<Pull>>, CodedError> {
         let (mut pulls, name) = (lock(&self.0), new.name());
         let running = || pulls.iter().filter(|pull| pull.status().phase.is_running());
         if let Some(same) = running().find(|pull| pull.name() == name && !pull.is_canceled()) {
@@ -123,6 +130,16 @@ impl Pulls {
             let text = format!("image {name} is already being pulled from another source");
             let fix = format!("choose another name, or run `godwit image pull --cancel {name}`");
             return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix(fix));
+        }
+        let project = project_name::project(&name);
+        let in_project = running()
+            .filter(|pull| project_name::project(&pull.name()) == project)
+            .count();
+        if !is_admin && in_project >= MAX_RUNNING_PER_PROJECT {
+            let text =
+                format!("project {project} is already pulling {in_project} images on this node");
+            return Err(CodedError::new(ErrorCode::Busy, text)
+                .with_fix("wait for one to finish, or cancel one"));
         }
         if running().count() >= MAX_RUNNING {
             let text = format!("this node is already pulling {MAX_RUNNING} images");

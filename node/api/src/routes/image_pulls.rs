@@ -127,7 +127,8 @@ async fn start(
     let pull = Arc::new(resolve(&api, &request)?);
     // The size is checked against the quota when it is known.
     check_new(&api, &pull.name(), 1)?;
-    if let Some(running) = api.pulls.add(&pull)? {
+    let is_admin = api.access.role_in(None) >= Some(AccessRole::Admin);
+    if let Some(running) = api.pulls.add(&pull, is_admin)? {
         return Ok(json(StatusCode::ACCEPTED, &view(&api, &running)));
     }
     let (status, asked) = (pull.status(), requester.request(&request));

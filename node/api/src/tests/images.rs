@@ -300,3 +300,19 @@ async fn a_member_pulls_only_catalog_names_and_sees_only_the_pulls_of_its_projec
     member.delete(&path(&foreign)).await.refused(404, 60);
     member.delete(&path(&own)).await.ok();
 }
+
+#[tokio::test]
+async fn the_members_of_one_project_cannot_take_all_pull_slots() {
+    const PULLS: &str = "/v1/image-pulls";
+    let world = World::with_teams().await;
+    let member = world.member("admin").await;
+    let pull = |name: &str| json!({"source": "debian-13", "name": name});
+    world.post(PULLS, pull("other")).await.ok();
+    // Following a running pull takes no slot.
+    for name in ["red/a", "red/b", "red/a"] {
+        member.post(PULLS, pull(name)).await.ok();
+    }
+    assert_eq!(member.post(PULLS, pull("red/c")).await.code(), 75);
+    world.post(PULLS, pull("red/c")).await.ok();
+    assert_eq!(world.post(PULLS, pull("fifth")).await.code(), 75);
+}
