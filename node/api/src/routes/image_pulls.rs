@@ -125,8 +125,12 @@ async fn start(
 ) -> Result<Response, ApiError> {
     api.refresh(false).await?;
     let pull = Arc::new(resolve(&api, &request)?);
+    let name = pull.name();
     // The size is checked against the quota when it is known.
-    check_new(&api, &pull.name(), 1)?;
+    check_new(&api, &name, 1).map_err(|error| match error.code() {
+        ErrorCode::AlreadyExists => already_exists(&name),
+        _ => error,
+    })?;
     let is_admin = api.access.role_in(None) >= Some(AccessRole::Admin);
     if let Some(running) = api.pulls.add(&pull, is_admin)? {
         return Ok(json(StatusCode::ACCEPTED, &view(&api, &running)));
@@ -134,6 +138,15 @@ async fn start(
     let (status, asked) = (pull.status(), requester.request(&request));
     tokio::spawn(async move { pull.finish(run(&api, &asked, &pull).await) });
     Ok(json(StatusCode::ACCEPTED, &status))
+}
+
+/// Users repeat a pull to follow it, and it may have finished by then.
+fn already_exists(name: &str) -> CodedError {
+    let text = format!("image {name} already exists");
+    let fix = format!(
+        "use it as it is; to get a newer one, pull with another --name, or first run `godwit image delete {name}`"
+    );
+    CodedError::new(ErrorCode::AlreadyExists, text).with_fix(fix)
 }
 
 /// Checks a request, and finds its locations.

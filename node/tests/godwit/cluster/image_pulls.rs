@@ -86,7 +86,7 @@ fn a_pull_resumes_and_creates_an_image_only_from_verified_content() {
         requests[4].starts_with("GET /moved ") && requests[4].contains("bytes=2000-"),
         "{requests:?}"
     );
-    cluster.fails(0, "image pull debian-13", "already used");
+    cluster.fails(0, "image pull debian-13", "to get a newer one");
 
     let checksum = hex(&SHA256, &disk);
     for (responses, reason) in [
