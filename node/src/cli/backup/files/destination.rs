@@ -62,11 +62,19 @@ impl Destination {
     pub(super) fn add(&mut self, entry: FileEntry) -> io::Result<()> {
         self.close(entry.depth)?;
         let name = entry.name.as_bytes();
+        let wants_directory = self.path.as_os_str().as_bytes().ends_with(b"/");
         let path = match entry
             .depth
             .checked_sub(1)
             .map(|depth| self.directories.get(depth))
         {
+            // The final rename would fail, but only after the download.
+            None if wants_directory && entry.kind == FileKind::File => {
+                return Err(io::Error::new(
+                    io::ErrorKind::NotFound,
+                    "no such directory; create it first, or omit the final slash",
+                ));
+            }
             None if matches!(entry.kind, FileKind::File | FileKind::Directory) => {
                 self.staging().join(INCOMPLETE)
             }
@@ -184,6 +192,18 @@ mod tests {
                 assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
             }
         }
+    }
+
+    #[test]
+    fn a_new_name_with_a_final_slash_is_only_for_a_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/");
+        let mut to = Destination::new(&path).unwrap();
+        let error = to.add(entry(0, "x", FileKind::File)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
+        to.add(entry(0, "x", FileKind::Directory)).unwrap();
+        to.finish().unwrap();
+        assert!(path.is_dir());
     }
 
     #[test]
