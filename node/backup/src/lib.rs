@@ -3,7 +3,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `store` | files in a directory or an S3 bucket |
+//! | `store`, `tls` | files in a directory or an S3 bucket; TLS for HTTP clients |
 //! | `crypto`, `pack`, `index`, `tree`, `snapshot`, `lock` | the parts of the format |
 //! | `repository`, `keys` | create and open a repository |
 //! | `catalog` | copies of the snapshot files, which tell a lost backup from a deleted one |
@@ -35,6 +35,7 @@ mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod tree;
 mod verify;
 mod writer;
@@ -49,6 +50,7 @@ pub use reader::Reader;
 pub use repository::Repository;
 pub use snapshot::Snapshot;
 pub use store::{Location, Retries, S3Credentials};
+pub use tls::http_tls_config;
 pub use tree::StoredFile;
 pub use verify::Verified;
 pub use writer::{Chunk, DiskPlan, Parent, Source, Writer, WrittenDisk, chunk_bytes};

@@ -1,13 +1,12 @@
 //! Notifications over HTTP: generic JSON, Slack and ntfy.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use data_encoding::BASE64;
+use godwit_backup::http_tls_config;
 use godwit_proto::api::{Notification, ReceiverType, Severity};
 use serde_json::json;
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::endpoint::{Endpoint, IO_TIMEOUT};
 
@@ -94,21 +93,12 @@ fn slack_text(text: &str) -> String {
 }
 
 fn agent(endpoint: &Endpoint) -> Agent {
-    let roots = match endpoint.roots.is_empty() && endpoint.url.scheme() == "https" {
-        true => rustls_native_certs::load_native_certs().certs,
-        false => endpoint.roots.clone(),
-    };
-    let roots: Vec<_> = roots
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect();
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .root_certs(RootCerts::new_with_certs(&roots));
+    let uses_host_roots = endpoint.roots.is_empty() && endpoint.url.scheme() == "https";
+    let roots = (!uses_host_roots).then(|| endpoint.roots.clone());
     let host = endpoint.host();
     let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     Agent::config_builder()
-        .tls_config(tls.build())
+        .tls_config(http_tls_config(roots))
         .proxy(ureq::Proxy::try_from_env().filter(|_| !is_local))
         .user_agent("godwit")
         .http_status_as_error(false)

@@ -6,21 +6,19 @@ mod retry;
 use std::cell::Cell;
 use std::io::Read;
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use md5::{Digest, Md5};
 use rusty_s3::{Bucket, S3Action, UrlStyle};
 use ureq::http::Response;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
 use self::response::{Page, interpret};
 pub use self::retry::Retries;
 use self::retry::{Attempt, Session};
 use super::{Folder, Location, MAX_FILE_BYTES, Store};
-use crate::{Error, Id};
+use crate::{Error, Id, http_tls_config};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
@@ -122,20 +120,9 @@ impl S3 {
 }
 
 fn agent(uses_tls: bool) -> Agent {
-    let found = if uses_tls {
-        rustls_native_certs::load_native_certs().certs
-    } else {
-        Vec::new()
-    };
-    let roots: Vec<_> = found
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect();
-    let tls = TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .root_certs(RootCerts::new_with_certs(&roots));
+    let roots = (!uses_tls).then(Vec::new);
     Agent::config_builder()
-        .tls_config(tls.build())
+        .tls_config(http_tls_config(roots))
         .http_status_as_error(false)
         // A redirect could lead the node to any address.
         .max_redirects(0)
