@@ -86,7 +86,7 @@ impl Migrate {
     fn run(&self, output: Output) -> Result<(), CodedError> {
         let format = output.format;
         let token = self.token.read()?;
-        let connect = || Client::connect(&self.from).map_err(|error| error.coded());
+        let connect = || super::vmm_ctl::connect(&self.from);
         let (mut client, mut watcher) = (connect()?, connect()?);
         let request = MigrateRequest {
             to: self.to.join(","),

@@ -99,7 +99,7 @@ impl VmmCtl {
     }
 
     fn run(&self, output: Output) -> Result<(), CodedError> {
-        let mut client = Client::connect(&self.socket).map_err(|error| error.coded())?;
+        let mut client = connect(&self.socket)?;
         let done = match &self.request {
             Request::Hello => {
                 return print(&format!("protocol version {}", client.version()));
@@ -277,4 +277,29 @@ fn stats_text(stats: &GuestStats) -> String {
         ));
     }
     lines.join("\n")
+}
+
+/// Connects to a VM process that a user started. The advice would be wrong for a VM in a cluster.
+pub(super) fn connect(socket: &Path) -> Result<Client, CodedError> {
+    Client::connect(socket).map_err(|error| match &error {
+        ClientError::Connect { .. } => error
+            .coded()
+            .with_fix("start one with `godwit vmm`, or `godwit run --socket`"),
+        _ => error.coded(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Client, connect};
+
+    #[test]
+    fn only_standalone_commands_advise_starting_a_vm_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("guest.sock");
+        let standalone = connect(&socket).unwrap_err();
+        assert!(standalone.fix.unwrap().contains("godwit vmm"));
+        let general = Client::connect(&socket).unwrap_err().coded();
+        assert!(!general.fix.unwrap().contains("godwit vmm"));
+    }
 }

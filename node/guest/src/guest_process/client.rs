@@ -67,7 +67,7 @@ impl ClientError {
     pub fn coded(&self) -> CodedError {
         match self {
             Self::Connect { .. } => CodedError::from_error(ErrorCode::Other, self)
-                .with_fix("start one with `godwit vmm`, or `godwit run --socket`"),
+                .with_fix("check that the VM is running, and try again"),
             Self::Connection(error) => error.coded(),
             Self::Refused(error) => error.clone(),
             Self::Exited(_) => CodedError::from_error(ErrorCode::WrongState, self),
