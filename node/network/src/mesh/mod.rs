@@ -15,6 +15,7 @@ mod flow;
 mod forwarding;
 mod frame;
 mod holds;
+mod places;
 #[cfg(test)]
 mod tests;
 mod update;
@@ -32,10 +33,10 @@ use crate::nat::host_mac;
 use flow::Flow;
 pub(crate) use forwarding::HOME;
 use forwarding::{Outgoing, is_multicast6};
-pub use forwarding::{Placed, Places};
 use frame::{Frame, Mac, lesson};
 pub(crate) use frame::{HEADER, ndp};
 pub use holds::{Changed, Holds};
+pub use places::{Placed, Places};
 pub use update::PlacesUpdate;
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.
