@@ -66,8 +66,13 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         self.status().quorum
     }
 
-    /// Issues a token with which one host can join through this node.
-    fn issue_join_token(&self, worker: bool) -> BoxFuture<'_, Result<JoinToken, CodedError>>;
+    /// Issues a token with which one host can join through this node. If there is a `creator`, the host is admitted
+    /// only if [`crate::check_token_creator`] accepts it then.
+    fn issue_join_token(
+        &self,
+        worker: bool,
+        creator: Option<String>,
+    ) -> BoxFuture<'_, Result<JoinToken, CodedError>>;
 
     /// Begins to take this node out of the cluster, and returns when that has begun.
     fn leave(&self) -> BoxFuture<'_, Result<(), CodedError>>;

@@ -74,6 +74,7 @@ mod view;
 mod watch;
 mod write_timeout;
 
+pub use access::creator::check_token_creator;
 pub use access::dashboard::{LoginRoute, authenticate};
 pub use axum::Router;
 pub use backups::Backups;

@@ -118,6 +118,7 @@ pub(super) async fn log_in(
                 id: identity.id,
                 revision: identity.meta.revision,
                 expires: identity.expires,
+                user: user.cloned(),
             };
             Ok(Login {
                 name,

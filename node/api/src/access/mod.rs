@@ -7,6 +7,7 @@
 //! The state checks the roles again when it applies a command.
 
 mod audit_details;
+pub(super) mod creator;
 pub(super) mod dashboard;
 mod exposure;
 mod gate;
@@ -48,6 +49,8 @@ enum Basis {
         id: IdentityId,
         revision: Revision,
         expires: Timestamp,
+        /// The user of a provider who has logged in as this identity.
+        user: Option<Arc<OidcClaims>>,
     },
     /// The identities of a user's groups at a provider, as they were.
     Groups(Arc<OidcClaims>, Vec<Identity>),
@@ -178,6 +181,7 @@ impl Access {
                 id,
                 revision,
                 expires,
+                ..
             } => {
                 let current = look(&self.cluster, |state| {
                     state

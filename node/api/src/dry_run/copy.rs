@@ -171,7 +171,7 @@ impl Cluster for ClusterCopy {
     }
 
     unsupported! {
-        issue_join_token(bool) -> api::JoinToken;
+        issue_join_token(bool, Option<String>) -> api::JoinToken;
         leave() -> ();
         progress(MigrationId) -> Option<String>;
         readings(MigrationId) -> Box<dyn Stream>;

@@ -50,7 +50,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .note("A node that is down does so when it returns.")
         .post("/v1/cluster/join-tokens", create_join_token,
             answers::<JoinToken>(201, "createJoinToken", "Creates a token with which one host can join.").reads().fails(&[WrongState]))
-        .note("The token is valid for one hour. The responding node must be a voter, and must be running when the host joins.")
+        .note("The token is valid for one hour, while its creator is a cluster administrator. The responding node must be a voter, and must be running when the host joins.")
 }
 
 async fn create_join_token(
@@ -60,7 +60,11 @@ async fn create_join_token(
 ) -> Result<Response, ApiError> {
     // A node that is cut off may not know that the caller was revoked.
     api.refresh(false).await?;
-    let token = api.cluster.issue_join_token(request.worker).await?;
+    let creator = api.access.token_creator();
+    let token = api
+        .cluster
+        .issue_join_token(request.worker, creator)
+        .await?;
     Ok(json(StatusCode::CREATED, &token))
 }
 

@@ -416,9 +416,11 @@ impl Cluster for Fake {
     fn issue_join_token(
         &self,
         _: bool,
+        creator: Option<String>,
     ) -> BoxFuture<'_, Result<godwit_proto::api::JoinToken, CodedError>> {
         let token = godwit_proto::api::JoinToken {
-            token: "godwit-join1_x".into(),
+            // Lets tests see what a node would store.
+            token: creator.unwrap_or_else(|| "godwit-join1_x".into()),
             expires: godwit_proto::id::Timestamp::from_millis(0).into(),
         };
         Box::pin(async { Ok(token) })

@@ -6,7 +6,7 @@ use axum::Extension;
 use serde_json::json;
 
 use super::World;
-use crate::{Caller, Connection, OidcClaims, Proof};
+use crate::{Caller, Connection, OidcClaims, Proof, check_token_creator};
 
 const ISSUER: &str = "https://login.example";
 
@@ -105,6 +105,55 @@ async fn a_user_has_the_roles_of_a_personal_identity_or_else_of_all_groups() {
             ),
         }
     }
+}
+
+#[tokio::test]
+async fn a_join_token_is_valid_only_while_its_creator_is_a_cluster_administrator() {
+    async fn creator(caller: World) -> String {
+        let created = caller
+            .post("/v1/cluster/join-tokens", json!({"worker": false}))
+            .await
+            .ok();
+        created["token"].as_str().unwrap().to_owned()
+    }
+    let world = world().await;
+    let roles = |role: &str| json!({"roles": [{"role": role}]});
+    world
+        .put("/v1/identities/ann/roles", roles("admin"))
+        .await
+        .ok();
+    let token = world.token("joiner", json!([{"role": "admin"}])).await;
+    let ann = creator(logged_in(&world, claims("ann", ""))).await;
+    let bob = creator(logged_in(&world, claims("bob", "admins"))).await;
+    let joe = creator(logged_in(&world, claims("joe", "admins reds"))).await;
+    let script = creator(world.with_token(&token)).await;
+    let is_valid = |text: &str| check_token_creator(&world.fake.state(), text).is_ok();
+
+    // An identity for the subject takes precedence over an email address and over groups.
+    for (subject, text) in [("ann", &ann), ("bob", &bob)] {
+        assert!(is_valid(text));
+        let (name, oidc) = (
+            format!("only-{subject}"),
+            json!({"issuer": ISSUER, "subject": subject}),
+        );
+        let request = json!({"name": name, "credential": "oidc", "oidc": oidc, "roles": [{"role": "viewer"}]});
+        world.post("/v1/identities", request).await.ok();
+        assert!(!is_valid(text));
+    }
+    assert!(is_valid(&joe));
+    world
+        .put("/v1/identities/admins/roles", roles("operator"))
+        .await
+        .ok();
+    assert!(!is_valid(&joe));
+
+    assert!(is_valid(&script));
+    world.revoke("joiner").await;
+    assert!(!is_valid(&script));
+    world.delete("/v1/identities/joiner").await.ok();
+    world.token("joiner", json!([{"role": "admin"}])).await;
+    assert!(!is_valid(&script));
+    assert!(!is_valid(""));
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_api::check_token_creator;
 use godwit_control_plane::feature_level::{check_new_node, check_new_role};
 use godwit_control_plane::state::State;
 use godwit_proto::api::JoinToken;
@@ -62,7 +63,11 @@ impl Admission {
     }
 
     /// Issues a token as `godwit cluster token` does. Blocks while it writes the token's file.
-    pub(crate) fn issue_token(&self, worker: bool) -> Result<JoinToken, CodedError> {
+    pub(crate) fn issue_token(
+        &self,
+        worker: bool,
+        creator: Option<&str>,
+    ) -> Result<JoinToken, CodedError> {
         let authority = self.key.authority().ok_or_else(|| {
             let text = "this node cannot admit hosts, because it does not have the CA key";
             CodedError::new(ErrorCode::WrongState, text)
@@ -76,6 +81,9 @@ impl Admission {
             .map_err(coded)?;
         if worker {
             self.tokens.limit_to_worker(&token).map_err(coded)?;
+        }
+        if let Some(creator) = creator {
+            self.tokens.bind(&token, creator).map_err(coded)?;
         }
         Ok(JoinToken {
             token: token.to_text(),
@@ -100,6 +108,8 @@ impl Admission {
         let coded = |error: IdentityError| error.coded();
         // Nothing is written for a machine without a token, and no token is used up while the log cannot be written.
         let node = self.tokens.look_up(secret).map_err(coded)?;
+        let creator = self.tokens.creator(secret).map_err(coded)?;
+        self.check_creator(creator.as_deref()).await?;
         self.log.with_state(|state| {
             check_new_node(state, request.level.unwrap_or(FeatureLevel::IMAGES))
         })?;
@@ -116,6 +126,8 @@ impl Admission {
             self.log.with_state(|state| check_new_role(state, role))?;
         }
         self.note(node, &request.name).await?;
+        // A revocation may have reached the log first.
+        self.check_creator(creator.as_deref()).await?;
         // Only now: a new CA does not take over while the log has a host that has yet to join.
         let authority = issuer()?;
         self.tokens.redeem(secret).map_err(coded)?;
@@ -143,6 +155,16 @@ impl Admission {
             witness: request.witness,
             issuer: Some(authority.certificate().to_vec()).filter(|ca| *ca != self.certificate),
         })
+    }
+
+    /// Rejects a token from the API whose creator has lost the right to create it.
+    async fn check_creator(&self, creator: Option<&str>) -> Result<(), CodedError> {
+        let Some(creator) = creator else {
+            return Ok(());
+        };
+        self.log.linearize().await.map_err(unnoted)?;
+        self.log
+            .with_state(|state| check_token_creator(state, creator))
     }
 
     /// Commits to the log that a machine is admitted.

@@ -109,10 +109,17 @@ impl Cluster for ApiBackend {
         has_leader && self.0.log.sees_majority()
     }
 
-    fn issue_join_token(&self, worker: bool) -> BoxFuture<'_, Result<JoinToken, CodedError>> {
+    fn issue_join_token(
+        &self,
+        worker: bool,
+        creator: Option<String>,
+    ) -> BoxFuture<'_, Result<JoinToken, CodedError>> {
         let admission = self.0.admission.clone();
         Box::pin(async move {
-            let issued = tokio::task::spawn_blocking(move || admission.issue_token(worker)).await;
+            let issued = tokio::task::spawn_blocking(move || {
+                admission.issue_token(worker, creator.as_deref())
+            })
+            .await;
             issued.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
         })
     }

@@ -8,7 +8,7 @@
 //! that entry only after the real addresses have failed.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
@@ -24,6 +24,8 @@ const PREFIX: &str = "godwit-join1_";
 const ISSUER: &str = "node=";
 /// Precedes the expiry in the file of a worker's token. To a version without workers, such a token has expired.
 const WORKER: &str = "worker ";
+/// Follows the expiry in the file of a bound token. To a version that cannot check the creator, such a token has expired.
+const CREATOR: &str = " creator ";
 const MAX_TEXT_BYTES: usize = 2048;
 /// The most unused tokens.
 const MAX_TOKENS: usize = 1024;
@@ -171,6 +173,33 @@ impl IssuedTokens {
         written.map_err(|source| IdentityError::File { path, source })
     }
 
+    /// Stores who has created a token. This must be the last change before the token is handed out.
+    ///
+    /// # Errors
+    /// The token cannot be written.
+    pub fn bind(&self, token: &JoinToken, creator: &str) -> Result<(), IdentityError> {
+        let path = self.path(&token.secret);
+        let file = fs::OpenOptions::new().append(true).open(&path);
+        let written = file.and_then(|mut file| {
+            write!(file, "{CREATOR}{creator}")?;
+            // After a power cut, the earlier content would be valid without a creator.
+            file.sync_all()
+        });
+        written.map_err(|source| IdentityError::File { path, source })
+    }
+
+    /// Returns the creator to which the token with this secret is bound.
+    ///
+    /// # Errors
+    /// As [`IssuedTokens::look_up`].
+    pub fn creator(&self, secret: &[u8; 16]) -> Result<Option<String>, IdentityError> {
+        let text = read(&self.path(secret)).map_err(|_| UNKNOWN)?;
+        check_end(&text)?;
+        Ok(text
+            .split_once(CREATOR)
+            .map(|(_, creator)| creator.to_owned()))
+    }
+
     /// Returns the id for the machine that has the token with this secret. The id is derived from the secret, so a
     /// machine that asks again because an answer was lost gets the same id.
     ///
@@ -241,6 +270,7 @@ fn read(path: &Path) -> io::Result<String> {
 
 /// Checks that a token is still valid, by the content of its file.
 fn check_end(text: &str) -> Result<(), IdentityError> {
+    let text = text.split_once(CREATOR).map_or(text, |(before, _)| before);
     match text.strip_prefix(WORKER).unwrap_or(text).parse::<u64>() {
         Ok(expires) if expires > now() => Ok(()),
         _ => Err(IdentityError::Token("the join token has expired")),
@@ -326,7 +356,13 @@ mod tests {
         };
         let worker = issue();
         tokens.limit_to_worker(&worker).unwrap();
+        tokens.bind(&worker, "a creator b").unwrap();
         let member = issue();
+        assert_eq!(
+            tokens.creator(&worker.secret).unwrap().unwrap(),
+            "a creator b"
+        );
+        assert_eq!(tokens.creator(&member.secret).unwrap(), None);
         assert!(tokens.look_up(&worker.secret).unwrap().is_worker());
         assert!(!tokens.look_up(&member.secret).unwrap().is_worker());
         tokens.redeem(&worker.secret).unwrap();

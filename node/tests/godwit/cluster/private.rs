@@ -9,7 +9,7 @@ use super::{CHECKS_MEMORY, Cluster};
 use crate::private::{core_limit, open_to_others};
 use crate::support::{GODWIT, free_address};
 
-fn join(data: &Path, token: &[&str], stdin: Stdio) -> Output {
+pub(super) fn join(data: &Path, token: &[&str], stdin: Stdio) -> Output {
     let mut command = Command::new(GODWIT);
     command.args(["cluster", "join"]).args(token);
     command.args(["--name", "new", "--listen", &free_address(), "--data-dir"]);

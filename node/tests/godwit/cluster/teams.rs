@@ -3,14 +3,16 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use godwit_client::{Client, Endpoint};
-use godwit_peers::identity::ApiToken;
+use godwit_peers::identity::{ApiToken, ClientIdentity};
+use godwit_proto::api::CreateJoinToken;
 use serde_json::{Value, json};
 
+use super::private::join;
 use super::remote::{client, serve_api};
 use super::{Cluster, NAMES};
 use crate::run_image;
@@ -18,6 +20,7 @@ use crate::support::{GODWIT, Running, free_address};
 
 const NOT_FOUND: i32 = 60;
 const IN_USE: i32 = 66;
+const TOKEN_INVALID: i32 = 72;
 const UNAUTHENTICATED: i32 = 81;
 const DENIED: i32 = 82;
 const QUOTA_EXCEEDED: i32 = 83;
@@ -252,6 +255,29 @@ fn a_revocation_ends_open_sessions_on_another_node_and_everything_is_audited() {
     let denied = admin.column("audit --since 1h --outcome denied", "outcome");
     let denied = denied.as_array().unwrap();
     assert!(!denied.is_empty() && denied.iter().all(|outcome| outcome == "denied"));
+}
+
+#[test]
+fn a_join_token_from_the_api_is_rejected_once_its_creator_is_revoked() {
+    let (cluster, api) = Cluster::with_teams(1);
+    let file = client(&cluster.nodes[0].dir, "laptop");
+    let tls = ClientIdentity::load(&file).unwrap().to_tls().unwrap();
+    let laptop = Client::new(Endpoint::tls(api.parse().unwrap(), tls));
+    let [first, second] = [true, false].map(|worker| {
+        cluster.until("a token is created", |_| {
+            laptop
+                .create_join_token(CreateJoinToken { worker })
+                .wait()
+                .ok()
+        })
+    });
+    let dir = cluster.lab.dir();
+    let joined = join(&dir.join("first"), &[first.token.as_str()], Stdio::null());
+    assert!(joined.status.success(), "{joined:?}");
+    cluster.run(0, "identity revoke laptop --client-name");
+    let rejected = join(&dir.join("second"), &[second.token.as_str()], Stdio::null());
+    assert_eq!(rejected.status.code(), Some(TOKEN_INVALID), "{rejected:?}");
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("creator"));
 }
 
 #[test]
