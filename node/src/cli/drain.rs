@@ -86,7 +86,7 @@ pub(super) struct Drain {
     #[arg(long, value_name = "PROTOCOL", conflicts_with = "what")]
     transport: Option<TransportArg>,
     /// How long the node retains the memory of migrated VMs, so that `godwit node restore` transfers only changed pages.
-    /// The memory is released earlier if the node runs low. VMs with local disks are not retained
+    /// The memory is released earlier if the node runs low. VMs with unreplicated local disks are not retained
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     retain: u64,
 }

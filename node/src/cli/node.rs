@@ -65,7 +65,7 @@ enum Command {
     },
     /// Cordon a node and migrate all its VMs to other nodes
     ///
-    /// A drain never stops a VM. VMs that cannot migrate keep running on the node; once all others have left, the
+    /// Only --stop-blocked stops VMs. VMs that cannot migrate keep running on the node; once all others have left, the
     /// command exits and lists the reasons. Ctrl-C exits the command, but the drain continues. Use `godwit node restore`
     /// to migrate the VMs back.
     Drain(Drain),

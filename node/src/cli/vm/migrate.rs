@@ -21,8 +21,8 @@ use godwit_system::size::bytes;
 
 /// Migrate VMs to another node and show the progress
 ///
-/// Local disks are copied first, unless the target has in-sync replicas of them. --timeout applies separately to that
-/// copy, with a default of one day. A running VM is then live-migrated. A stopped VM stays stopped.
+/// Local disks are copied first, unless the target has in-sync replicas of them. --timeout includes that
+/// copy, which otherwise may take a day. A running VM is then live-migrated. A stopped VM stays stopped.
 ///
 /// Interrupting this command does not cancel the migration; use `godwit migration cancel` for that. Exit code 0 means
 /// that the VM is on the target.
