@@ -102,7 +102,8 @@ fn failures<'a>(
                     at
                 });
             }
-            (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) => {
+            // A failover does not end a run: the VM was well, and with a standby it has not even booted again.
+            (EventKind::Started, ObjectRef::Guest(guest)) => {
                 let failed = failed_at.remove(&guest);
                 stable.extend(failed.filter(|end| *end >= at + STABLE_MS).map(|_| guest));
             }
@@ -118,10 +119,10 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn failed_backups_do_not_delay_a_restart() {
+    /// The failures that count after these events, each with its second.
+    fn count(events: impl IntoIterator<Item = (u64, EventKind)>) -> u32 {
         let guest = GuestId::from_bytes([1; 16]);
-        let event = |second: u64, kind| Event {
+        let event = |(second, kind): (u64, _)| Event {
             revision: Revision::default(),
             at: Timestamp::from_millis(second * 1000),
             object: ObjectRef::Guest(guest),
@@ -129,11 +130,29 @@ mod tests {
             actor: String::new(),
             message: String::new(),
         };
-        let mut events = vec![event(0, EventKind::Failed), event(1, EventKind::Started)];
-        events.extend((2..20).map(|second| event(second, EventKind::Failed)));
-        assert_eq!(
-            failures(events.iter(), Timestamp::from_millis(20_000))[&guest],
-            1
-        );
+        let events: Vec<_> = events.into_iter().map(event).collect();
+        failures(events.iter(), events.last().unwrap().at)[&guest]
+    }
+
+    #[test]
+    fn failed_backups_do_not_delay_a_restart() {
+        let mut events = vec![(0, EventKind::Failed), (1, EventKind::Started)];
+        events.extend((2..20).map(|second| (second, EventKind::Failed)));
+        assert_eq!(count(events), 1);
+    }
+
+    #[test]
+    fn a_takeover_does_not_make_a_long_run_a_crash_loop() {
+        let runs = |seconds: u64| {
+            count((1..=8).flat_map(|run| {
+                let end = run * seconds;
+                [
+                    (end - seconds, EventKind::Started),
+                    (end - 1, EventKind::FailedOver),
+                    (end, EventKind::Failed),
+                ]
+            }))
+        };
+        assert_eq!((runs(30), runs(3)), (1, 8));
     }
 }
