@@ -95,12 +95,7 @@ fn lives_through_everything(options: &[&str]) {
     }
     make_bridge();
     let mut cluster = Cluster::at(Site::apart(3));
-    if let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") {
-        for node in 0..3 {
-            cluster.kill(node);
-            cluster.start_as(node, &["--processor", &processor], &[]);
-        }
-    }
+    cluster.use_accelerator_for_linux();
     let dir = cluster.lab.dir().to_owned();
     create_key(&dir);
     let [pool, key] = ["pool", "key.pub"].map(|file| dir.join(file).to_str().unwrap().to_owned());
@@ -224,12 +219,7 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
     create_key(kept.path());
     let new_cluster = || {
         let mut cluster = Cluster::formed(false, Site::apart(2));
-        if let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") {
-            for node in 0..2 {
-                cluster.kill(node);
-                cluster.start_as(node, &["--processor", &processor], &[]);
-            }
-        }
+        cluster.use_accelerator_for_linux();
         cluster.reached_by("default", 2);
         cluster.create_target(&kept.path().join("backups"));
         std::fs::copy(kept.path().join("key"), cluster.lab.dir().join("key")).unwrap();

@@ -254,12 +254,7 @@ pub(super) fn two_nodes() -> Cluster {
         site.shell(&format!("test ! -e {setting} || echo 0 > {setting}"));
     }
     let mut cluster = Cluster::formed(false, sites);
-    if let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") {
-        for node in 0..2 {
-            cluster.kill(node);
-            cluster.start_as(node, &["--processor", &processor], &[]);
-        }
-    }
+    cluster.use_accelerator_for_linux();
     cluster.reached_by("default", 2);
     create_network(&cluster, "lan", "br0", 2);
     cluster.until("both nodes have the NAT network", |cluster| {

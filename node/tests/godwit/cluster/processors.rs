@@ -2,6 +2,27 @@
 
 use super::Cluster;
 
+impl Cluster {
+    /// Restarts the nodes with the accelerator in `GODWIT_CLOUD_PROCESSOR`, if that is set.
+    pub(super) fn use_accelerator_for_linux(&mut self) {
+        let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") else {
+            return;
+        };
+        for node in 0..self.nodes.len() {
+            self.kill(node);
+            self.start_as(node, &["--processor", &processor], &[]);
+        }
+        // Until then, a new VM would get the CPU features of KVM.
+        self.until("all nodes report their accelerator", |cluster| {
+            let is_emulated = |name: &&str| {
+                cluster.ask(0, &["node", "show", name]).document["processor"] == "software"
+            };
+            (processor != "software" || super::NAMES[..cluster.nodes.len()].iter().all(is_emulated))
+                .then_some(())
+        });
+    }
+}
+
 #[test]
 fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     let mut cluster = Cluster::of(1);

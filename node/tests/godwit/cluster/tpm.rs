@@ -51,12 +51,7 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     let firmware = env::var("GODWIT_TPM_FIRMWARE").unwrap();
     let repository = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with_long_leases(3);
-    if let Ok(processor) = env::var("GODWIT_CLOUD_PROCESSOR") {
-        for node in 0..3 {
-            cluster.kill(node);
-            cluster.start_as(node, &["--processor", &processor], &[]);
-        }
-    }
+    cluster.use_accelerator_for_linux();
     cluster.reached_by("default", 3);
     cluster.create_target(repository.path());
     cluster.run(0, "network delete default");
