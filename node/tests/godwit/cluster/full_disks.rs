@@ -111,3 +111,31 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     assert_eq!(cluster.process_ids(home), guest, "the guest ran on");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
 }
+
+#[test]
+fn an_image_import_stops_at_the_reserve() {
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::of(1);
+    let (images, file) = (
+        cluster.nodes[0].dir.join("disk-images"),
+        cluster.lab.dir().join("large.raw"),
+    );
+    shell(&format!(
+        "mkdir -p {0}; mount -t tmpfs -o size=8m,mode=700 none {0}",
+        images.display()
+    ));
+    // It would fit, but leave less than a twentieth.
+    std::fs::write(&file, vec![1; (8 << 20) - (128 << 10)]).unwrap();
+    let said = cluster.refused(
+        0,
+        &["image", "import", file.to_str().unwrap()],
+        ErrorCode::Disk.exit_code().into(),
+    );
+    let left = std::fs::read_dir(&images).unwrap().count();
+    shell(&format!("umount -l {}", images.display()));
+    assert!(said.contains("reserved"), "{said}");
+    assert_eq!(left, 0);
+}

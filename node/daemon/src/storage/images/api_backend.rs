@@ -30,6 +30,7 @@ impl Images for ApiBackend {
                 let mut new = images.create_image(image, size_bytes)?;
                 while let Some(part) = content.blocking_recv() {
                     new.write(&part)?;
+                    new.check_reserve()?;
                 }
                 // Until then the file is not taken for that of a deleted image.
                 locked(&images.imported).insert(image, Instant::now() + UNDECIDED);
