@@ -44,6 +44,8 @@ use super::session::{Reach, print};
 const PATIENCE: Duration = Duration::from_secs(8);
 /// How long the daemon may take for each answer. It waits half a second for a dead member.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
+/// How long a daemon that has just started may take to find a leader.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Each line starts with `ok`, `note` (works, but could be improved) or `problem`
@@ -201,9 +203,16 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     let client = reach
         .client()
         .map(|client| client.with_timeout(ANSWER_TIME));
-    let status = client
-        .clone()
-        .and_then(|client| Ok(client.cluster_status().wait()?));
+    let status = client.clone().and_then(|client| {
+        let deadline = Instant::now() + ELECTION_TIME;
+        loop {
+            let status = client.cluster_status().wait()?;
+            if status.quorum || Instant::now() >= deadline {
+                return Ok(status);
+            }
+            thread::sleep(ELECTION_TIME / 30);
+        }
+    });
     found.add(setup.look(host, &status));
     let daemon = status.as_ref().ok().and_then(|_| daemon(&reach.path()));
     found.add(limits::look(host, daemon));
