@@ -331,7 +331,7 @@ Self::OnlyStaleReplicas { volume } => format!("accept the loss of newer writes w
 Self::ReplicaFailed { volume, .. } => format!("restore the files of volume {volume} on node {node}"),
 Self::NoNetwork { network } => {
                 format!(
-                    "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices"
+                    "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices; for a NAT network, see that node's log"
                 )
             }
             Self::Port { port, .. } => {
