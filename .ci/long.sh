@@ -8,15 +8,49 @@
 
 released_commit=2aef8829adc00d947b1531118e80a8733d882633
 
-long_steps=(
-    rolling_upgrade in_place_upgrade
-    debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer sealed_secret
-    backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model checkpoint_pause cluster_model standby_model
-    emulated_host numa_host hyperv_host chaos_all_operations chaos_backups
-    debian_standby chaos_standby_faults unheld_output
+# These have deadlines that a busy machine misses.
+exclusive_steps=(checkpoint_pause large_drain migration_faults)
+# From those that mostly compute to those that mostly wait, so that `long` pairs one of each kind.
+concurrent_steps=(
+    rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
+    debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
+    debian_standby sealed_secret emulated_host numa_host hyperv_host migration_modes
+    chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
 )
-[[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
-[[ -z ${GODWIT_KVM_UNIT_TESTS:-} ]] || long_steps+=(kvm_unit_tests kvm_unit_tests_host)
+[[ -z ${GODWIT_CLOUDHV:-} ]] || concurrent_steps+=(debian_cloudhv)
+# The second uses the files of the first.
+[[ -z ${GODWIT_KVM_UNIT_TESTS:-} ]] || exclusive_steps+=(kvm_unit_tests kvm_unit_tests_host)
+
+# run_unclaimed STEP...: runs the steps that have no log yet. Creating the log claims the step.
+run_unclaimed() {
+    local name start result
+    for name; do
+        (set -o noclobber && : >"target/long/$name.log") 2>/dev/null || continue
+        start=$SECONDS result=passed
+        bash .ci/run "$name" </dev/null >>"target/long/$name.log" 2>&1 || result=FAILED
+        printf '%s %s in %d s\n' "$result" "$name" $((SECONDS - start)) | tee -a target/long/results.txt
+    done
+}
+
+# Runs every long step, two at a time. A failure does not stop the others, since a second run costs hours.
+long() {
+    local reversed name failed=0
+    rm -rf target/long
+    mkdir -p target/long
+    cargo test --locked --workspace --no-run --quiet
+    run_unclaimed "${exclusive_steps[@]}"
+    mapfile -t reversed < <(printf '%s\n' "${concurrent_steps[@]}" | tac)
+    # A pipeline, because a background job would ignore Ctrl-C.
+    run_unclaimed "${concurrent_steps[@]}" >&2 | run_unclaimed "${reversed[@]}"
+    grep -ahoE 'SKIPPED[: ].*' target/long/*.log | sort -u || true
+    for name in "${exclusive_steps[@]}" "${concurrent_steps[@]}"; do
+        grep -q "^passed $name " target/long/results.txt && continue
+        note "$name failed; the end of target/long/$name.log"
+        tail -n 40 "target/long/$name.log"
+        failed=1
+    done
+    return "$failed"
+}
 
 # run_ignored TIMEOUT TARGETS FILTER [OPTION...]: runs ignored tests. The timeout excludes the build.
 run_ignored() {
@@ -265,7 +299,7 @@ define_chaos_steps() {
         name=$(basename "$file" .chaos)
         name=chaos_${name//[^a-zA-Z0-9]/_}
         eval "$name() { replay_scenario $name ${file@Q}; }"
-        long_steps+=("$name")
+        concurrent_steps+=("$name")
     done
 }
 define_chaos_steps
