@@ -257,7 +257,10 @@ fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         )?;
         let server = S3Server::start(&setup.lab.dir().join("s3"))?;
         let proxy = throttle(server.address()).map_err(failed("start the proxy"))?;
-        setup.run(&format!("backup target create slow s3://{}/vms --endpoint http://{proxy} --password-file password", S3Server::BUCKET))?;
+        setup.run(&format!(
+            "backup target create slow s3://{}/vms --endpoint http://{proxy} --password-file password",
+            S3Server::BUCKET
+        ))?;
         let mut rates = [Samples::new(), Samples::new()];
         for round in 0..2 * bench.repeats(1, 5) {
             // The guest writes one pattern, which a backup would deduplicate instead of waiting for its target.

@@ -124,6 +124,30 @@ fn check_borrows(path: &str, text: &str) -> Violations {
         .collect()
 }
 
+/// rustfmt silently skips macros, and any expression with a string that does not fit on a line.
+fn check_indentation(path: &str, text: &str) -> Violations {
+    let code = code_only(text);
+    let (mut blocks, mut violations) = (Vec::new(), Vec::new());
+    for (line, (text, code)) in text.lines().zip(code.lines()).enumerate() {
+        let indent = text.bytes().take_while(|byte| *byte == b' ').count();
+        let starts_with_code = code
+            .as_bytes()
+            .get(indent)
+            .is_some_and(u8::is_ascii_alphabetic);
+        if starts_with_code && blocks.last().is_some_and(|outer| indent < *outer) {
+            violations.push(format!("{path}:{}: indent this by hand", line + 1));
+        }
+        for brace in code.matches(['{', '}']) {
+            if brace == "{" {
+                blocks.push(indent);
+            } else {
+                blocks.pop();
+            }
+        }
+    }
+    violations
+}
+
 fn check_places(path: &str, text: &str) -> Violations {
     let named = |(line, text): (usize, &str)| {
         let place = PLACES.iter().find(|place| text.contains(**place))?;
@@ -190,6 +214,16 @@ fn nothing_unfinished_is_left_outside_tests() {
 #[test]
 fn no_borrow_of_a_watch_is_kept() {
     assert_none(&each(check_borrows, &tree::sources(&["rs"])));
+}
+
+#[test]
+fn code_that_rustfmt_skips_is_indented() {
+    assert_none(&each(check_indentation, &tree::sources(&["rs"])));
+    let text = "fn f() {\n    match a {\nA => \"\ntext\",\n    }\n}\n";
+    assert_eq!(
+        check_indentation("a.rs", text),
+        ["a.rs:3: indent this by hand"]
+    );
 }
 
 #[test]

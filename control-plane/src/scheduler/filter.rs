@@ -301,7 +301,9 @@ impl Rejection {
             }
             Self::BootCpu { .. } => format!("stop the VM and start it on node {node}"),
             Self::NoTpm => format!("install the package swtpm on node {node}"),
-            Self::NoSecureBoot => format!("install OVMF with Secure Boot on node {node}, or use --secure-boot off"),
+            Self::NoSecureBoot => {
+                format!("install OVMF with Secure Boot on node {node}, or use --secure-boot off")
+            }
             Self::NoHyperv => "use --hyperv off".into(),
             Self::SoftwareVcpus { most, .. } => {
                 format!("reduce the VM's vCPUs to {most}, or make /dev/kvm usable on node {node}")
@@ -321,18 +323,23 @@ impl Rejection {
                 )
             }
             Self::VolumeElsewhere { node: home, .. } => {
-                format!(
-                    "start the VM on node {home}, or move its volumes first with `godwit vm migrate`"
-                )
+                format!("start the VM on node {home}, or move its volumes first with `godwit vm migrate`")
             }
-            Self::NoReplica { is_available: false, .. } => return None,
-Self::NoReplica { .. } => "start the VM on a node with an in-sync replica, or move its volumes first with `godwit vm migrate`".into(),
-Self::OnlyStaleReplicas { volume } => format!("accept the loss of newer writes with `godwit volume recover {volume} --node {node}`"),
-Self::ReplicaFailed { volume, .. } => format!("restore the files of volume {volume} on node {node}"),
-Self::NoNetwork { network } => {
-                format!(
-                    "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices; for a NAT network, see that node's log"
-                )
+            Self::NoReplica {
+                is_available: false,
+                ..
+            } => return None,
+            Self::NoReplica { .. } => {
+                "start the VM on a node with an in-sync replica, or move its volumes first with `godwit vm migrate`".into()
+            }
+            Self::OnlyStaleReplicas { volume } => {
+                format!("accept the loss of newer writes with `godwit volume recover {volume} --node {node}`")
+            }
+            Self::ReplicaFailed { volume, .. } => {
+                format!("restore the files of volume {volume} on node {node}")
+            }
+            Self::NoNetwork { network } => {
+                format!("add the bridge for network {network} to node {node}, and allow its daemon to create tap devices; for a NAT network, see that node's log")
             }
             Self::Port { port, .. } => {
                 format!("publish another port than {port}, or migrate the other VM off node {node}")

@@ -337,7 +337,11 @@ impl Refusal {
         Some(match self {
             Self::Conflict { .. } => "fetch the latest version and try again".into(),
             Self::NameTaken { .. } => "choose another name".into(),
-            Self::GuestState { fix, .. } | Self::VolumeState { fix, .. } | Self::NodeState { fix, .. } if !fix.is_empty() => {
+            Self::GuestState { fix, .. }
+            | Self::VolumeState { fix, .. }
+            | Self::NodeState { fix, .. }
+                if !fix.is_empty() =>
+            {
                 (*fix).into()
             }
             Self::StaleEpoch { .. } => "destroy this copy".into(),
@@ -362,21 +366,31 @@ impl Refusal {
             Self::BelowBaseline {
                 can_lower: false, ..
             } => "create a separate cluster for each CPU vendor".into(),
-            Self::TooManyMigrations { .. } => "wait for a migration to finish, or raise the limit".into(),
+            Self::TooManyMigrations { .. } => {
+                "wait for a migration to finish, or raise the limit".into()
+            }
             Self::Former { .. } | Self::NeverJoined => JOIN_ANEW.into(),
             Self::LastNode { .. } => "to shut down the cluster, stop the daemon".into(),
             Self::LastCopy { node, .. } => {
                 format!("move it with `godwit node drain {node} --move-replicas`, or use --force to accept the loss")
             }
             Self::LastHost { .. } => "start or add another host first".into(),
-            Self::Witness { .. } => "choose another node, or run the command on one; see `godwit node list`".into(),
+            Self::Witness { .. } => {
+                "choose another node, or run the command on one; see `godwit node list`".into()
+            }
             Self::Access { fix, .. } => (*fix).into(),
             Self::Busy { fix, .. } => fix.clone(),
-            Self::Irreversible { .. } => "wait for it to finish, or stop its VM with `godwit vm stop --force`".into(),
+            Self::Irreversible { .. } => {
+                "wait for it to finish, or stop its VM with `godwit vm stop --force`".into()
+            }
             Self::NoProject { .. } => "`godwit project list` shows the projects".into(),
-            Self::Unauthenticated(_) => "ask an administrator for a new one (`godwit identity create`)".into(),
+            Self::Unauthenticated(_) => {
+                "ask an administrator for a new one (`godwit identity create`)".into()
+            }
             Self::Denied { .. } => "`godwit whoami` shows your roles".into(),
-            Self::Quota { .. } => "delete or shrink something, or ask an administrator to raise the quota with `godwit project set`".into(),
+            Self::Quota { .. } => {
+                "delete or shrink something, or ask an administrator to raise the quota with `godwit project set`".into()
+            }
             Self::KeyReused => "use a new key for each request".into(),
             _ => return None,
         })

@@ -86,8 +86,14 @@ pub(crate) fn delete(
         Err(failure) if failure.code == ErrorCode::InUse => {
             let name = text(&object["name"]);
             cluster.warnings.add(Failure::new(
-                format!("{} is in use, so it is deleted when this apply removes it from its VM", kind.title(name)),
-                &format!("none is needed if that happens. Otherwise it is kept: run `godwit {} delete {name}`", kind.command()),
+                format!(
+                    "{} is in use, so it is deleted when this apply removes it from its VM",
+                    kind.title(name)
+                ),
+                &format!(
+                    "none is needed if that happens. Otherwise it is kept: run `godwit {} delete {name}`",
+                    kind.command()
+                ),
             ));
             deferred.push((kind, object));
             Ok(())

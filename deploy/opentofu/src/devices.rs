@@ -42,7 +42,9 @@ pub(crate) fn remove(
     let pending = items(&vm["pending"]["remove"]);
     if pending.iter().any(|device| kept.contains(device)) {
         cluster.client.cancel_guest_change(id).raw().wait()?;
-        cluster.warnings.say(&format!("VM {name} keeps a device that was being removed, which cancels pending settings that are not configured"));
+        cluster.warnings.say(&format!(
+            "VM {name} keeps a device that was being removed, which cancels pending settings that are not configured"
+        ));
         recorded.retain(|device| !pending.contains(device));
         recorded.extend_from_slice(pending);
     }

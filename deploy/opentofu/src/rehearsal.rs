@@ -105,8 +105,11 @@ impl Rehearsal {
                 real.warnings.add(failure.with_note(LATER));
                 Ok(())
             }
-            Err(failure) if PLACEMENT.contains(&failure.code) && failure.code != ErrorCode::Denied => {
-                Err(failure.with_note("What other resources release in this plan does not count; apply those changes first."))
+            Err(failure)
+                if PLACEMENT.contains(&failure.code) && failure.code != ErrorCode::Denied =>
+            {
+                Err(failure
+                    .with_note("What other resources release in this plan does not count; apply those changes first."))
             }
             result => result,
         }?;

@@ -258,7 +258,9 @@ impl Api {
                             .propose(confirm, asked.actor.clone(), identity, None)
                             .await
                     {
-                        self.access.warn(format!("the open VMs were not confirmed: {error}; run `godwit vm set NAME --allow-open`"));
+                        self.access.warn(format!(
+                            "the open VMs were not confirmed: {error}; run `godwit vm set NAME --allow-open`"
+                        ));
                     }
                     return Ok(applied);
                 }

@@ -116,7 +116,10 @@ pub(crate) fn warnings(objects: &[Object], current: &Current) -> Vec<String> {
     }
     let copies: Vec<_> = membership.needed_copies().collect();
     warnings.extend(copies.iter().map(|copy| {
-        format!("security group {} is left from an interrupted apply, and is kept because a VM has no other group", copy.name)
+        format!(
+            "security group {} is left from an interrupted apply, and is kept because a VM has no other group",
+            copy.name
+        )
     }));
     let filtered = current
         .vms

@@ -171,8 +171,14 @@ impl ClusterBackup {
         // No daemon can have used the store of a restore that has not written its configuration.
         let was_interrupted = staging.exists() && !data.config().exists();
         if data.replica().exists() && !was_interrupted || is_other_node {
-            return Err(CodedError::new(ErrorCode::AlreadyExists, format!("{} has a cluster state, or belongs to another node", data.path().display()))
-                .with_fix("if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory"));
+            return Err(CodedError::new(
+                ErrorCode::AlreadyExists,
+                format!(
+                    "{} has a cluster state, or belongs to another node",
+                    data.path().display()
+                ),
+            )
+            .with_fix("if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory"));
         }
         if data.replica().exists() {
             // From here on, any failure leaves a directory that the next attempt accepts.
@@ -216,7 +222,14 @@ impl ClusterBackup {
             .filter(|id| *id != credentials.node)
             .collect();
         let responses = probe(&config, &credentials, &state).await;
-        let checked = responses.and_then(|responses| check_off(&state, &lost, &responses, "the cluster still exists: join this host to it as a new node, or use `godwit cluster recover` there"));
+        let checked = responses.and_then(|responses| {
+            check_off(
+                &state,
+                &lost,
+                &responses,
+                "the cluster still exists: join this host to it as a new node, or use `godwit cluster recover` there",
+            )
+        });
         // It has the CA key.
         checked.inspect_err(|_| drop(fs::remove_dir_all(&staging)))?;
         let mut summary = remove(&mut state, &lost, true)?;

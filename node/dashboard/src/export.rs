@@ -158,10 +158,19 @@ async fn export(
             let _ = progress.try_send((offset, volume.size_bytes));
         }
     }
-    let file = written.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-        CodedError::new(ErrorCode::Disk, format!("cannot write a temporary file in {}: {error}", scratch_dir().display()))
+    let file = written
+        .await
+        .unwrap_or_else(|error| Err(error.into()))
+        .map_err(|error| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!(
+                    "cannot write a temporary file in {}: {error}",
+                    scratch_dir().display()
+                ),
+            )
             .with_fix("set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`")
-    })?;
+        })?;
     // The name goes into a header.
     let stem = volume
         .name

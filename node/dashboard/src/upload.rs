@@ -189,9 +189,13 @@ fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
         });
         room.map_err(unwritable)?;
         size.map_err(|error| match error {
- godwit_image::ImageError::Outside { .. } => CodedError::new(ErrorCode::RequestInvalid, "an image with a backing file cannot be uploaded").with_fix("merge the files with `qemu-img convert`, or use `godwit image import --follow-backing`"),
- other => other.into(),
-})?
+            godwit_image::ImageError::Outside { .. } => CodedError::new(
+                ErrorCode::RequestInvalid,
+                "an image with a backing file cannot be uploaded",
+            )
+            .with_fix("merge the files with `qemu-img convert`, or use `godwit image import --follow-backing`"),
+            other => other.into(),
+        })?
     };
     let (startup, provisioning) = match info.cd_startup() {
         None => inspect_system(&file),

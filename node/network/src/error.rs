@@ -114,10 +114,12 @@ impl NetworkError {
             Self::Program {
                 program, package, ..
             } => format!("install the package {package}, or add {program} to PATH"),
-            Self::Overlap { interface, .. } => format!(
-                "delete the network and create it with a subnet that {interface} does not use: `godwit network create default --nat --subnet 172.29.0.0/16`; or use an existing bridge with --bridge"
-            ),
-            Self::Taken { .. } => "only one cluster per host can have a NAT network; use an existing bridge for the other".into(),
+            Self::Overlap { interface, .. } => {
+                format!("delete the network and create it with a subnet that {interface} does not use: `godwit network create default --nat --subnet 172.29.0.0/16`; or use an existing bridge with --bridge")
+            }
+            Self::Taken { .. } => {
+                "only one cluster per host can have a NAT network; use an existing bridge for the other".into()
+            }
             Self::Refused { .. } | Self::Setting { .. } => {
                 "run this as root, or with CAP_NET_ADMIN".into()
             }

@@ -257,9 +257,17 @@ impl Restore {
             backup.cluster_name()?,
             latest.time.strftime("%Y-%m-%d %H:%M:%S UTC"),
         );
-        self.confirm.ask(&format!("Are all nodes of cluster {name} and their VMs off, and should it return to its state of {time}?"))?;
+        self.confirm.ask(&format!(
+            "Are all nodes of cluster {name} and their VMs off, and should it return to its state of {time}?"
+        ))?;
         let summary = block_on(backup.restore(&DataDir::open(&self.data_dir)?))?;
-        Output::default().say(format!("{}\nrestored cluster {name} as of {time}; start this node's daemon, then join the other hosts as new nodes", summary.join("\n")).trim_start());
+        Output::default().say(
+            format!(
+                "{}\nrestored cluster {name} as of {time}; start this node's daemon, then join the other hosts as new nodes",
+                summary.join("\n")
+            )
+            .trim_start(),
+        );
         Ok(())
     }
 }
@@ -272,9 +280,15 @@ impl Recover {
             if self.dry_run {
                 return Ok(());
             }
-            self.confirm.ask(&format!("Are {} powered off? If one still runs, its VMs can run twice and corrupt their disks.", self.lost.join(" and ")))?;
+            self.confirm.ask(&format!(
+                "Are {} powered off? If one still runs, its VMs can run twice and corrupt their disks.",
+                self.lost.join(" and ")
+            ))?;
             let previous = recovery.apply().await?;
-            Output::default().say(&format!("recovered the cluster; the previous state is kept in {}\nstart this node's daemon; the other surviving nodes will follow it", previous.display()));
+            Output::default().say(&format!(
+                "recovered the cluster; the previous state is kept in {}\nstart this node's daemon; the other surviving nodes will follow it",
+                previous.display()
+            ));
             Ok(())
         })
     }

@@ -175,7 +175,9 @@ impl Drain {
                         || self.bandwidth.is_some()
                         || self.skip_stopped
                     {
-                        session.output.say("--parallel, --bandwidth, --skip-stopped, --urgent and --transport do not change a drain in progress; use --abort, then drain again");
+                        session
+                            .output
+                            .say("--parallel, --bandwidth, --skip-stopped, --urgent and --transport do not change a drain in progress; use --abort, then drain again");
                     }
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }

@@ -56,11 +56,11 @@ pub(super) fn stalled(name: &str, drain: &Operation, left: u64) -> CodedError {
     let mut error = CodedError::new(code.unwrap_or(ErrorCode::WrongState), text);
     error.causes = held_up_by(Some(drain)).collect();
     error.with_fix(match drain.state {
-        OperationState::Paused => format!("the drain is paused; resume it with `godwit node drain {name} --resume`"),
-        _ => format!(
-            "resolve the blockers; the drain then continues automatically. To leave the replicas in place, run \
-             `godwit node drain {name} --abort`"
-        ),
+        OperationState::Paused => {
+            format!("the drain is paused; resume it with `godwit node drain {name} --resume`")
+        }
+        _ => format!("resolve the blockers; the drain then continues automatically. To leave the replicas in place, run \
+             `godwit node drain {name} --abort`"),
     })
 }
 

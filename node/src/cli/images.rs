@@ -261,10 +261,14 @@ fn upload(
         None => inspect_system(&disk),
     };
     if provisioning.provisioner == Some(Provisioner::Ignition) {
-        session.output.say(&format!("{from}: uses Ignition; --ssh-key and --user-data require the distribution's `proxmoxve` image"));
+        session.output.say(&format!(
+            "{from}: uses Ignition; --ssh-key and --user-data require the distribution's `proxmoxve` image"
+        ));
     }
     if !provisioning.is_empty() && session.feature_level()? < FeatureLevel::COMMITTED {
-        session.output.say("warning: the image's provisioner and default user are not recorded below feature level 3");
+        session
+            .output
+            .say("warning: the image's provisioner and default user are not recorded below feature level 3");
         provisioning = Provisioning::default();
     }
     disk.rewind().map_err(|error| unwritable(&error))?;

@@ -135,7 +135,10 @@ impl SavedBlocksArgs {
         let own = self.file.canonicalize()?;
         let pool = own.with_file_name("");
         if files_with_blocks(&pool)?.keys().any(|path| *path != own) {
-            session.warn(&[format!("other files in this pool have saved blocks; list them with `godwit volume saved-blocks {}`", pool.display())]);
+            session.warn(&[format!(
+                "other files in this pool have saved blocks; list them with `godwit volume saved-blocks {}`",
+                pool.display()
+            )]);
         }
         Ok(())
     }

@@ -93,7 +93,9 @@ impl<'a> Used<'a> {
                 let name = option
                     .get_long()
                     .map_or_else(|| "size".into(), |long| format!("--{long}"));
-                warnings.push(format!("{name} {number} means {number} bytes; for more, add a unit, as in {number}M or {number}G"));
+                warnings.push(format!(
+                    "{name} {number} means {number} bytes; for more, add a unit, as in {number}M or {number}G"
+                ));
             }
             if let (Some(long), Some(key)) = (option.get_long(), self.repeated_key(option)) {
                 warnings.push(format!(

@@ -583,7 +583,13 @@ pub(super) fn tell_started(
 
 fn port_conflicts(guest: &Guest) -> Option<String> {
     let ports = &guest.usage.as_ref()?.port_conflicts;
-    (!ports.is_empty()).then(|| format!("a process on node {} already uses port {}; stop it, publish another port, or migrate the VM", place(guest), ports.join(", ")))
+    (!ports.is_empty()).then(|| {
+        format!(
+            "a process on node {} already uses port {}; stop it, publish another port, or migrate the VM",
+            place(guest),
+            ports.join(", ")
+        )
+    })
 }
 
 fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {

@@ -160,7 +160,9 @@ impl World {
                     if all
                         .any(|(key, process)| key.0 == guest && key.1 <= highest && process.runs())
                     {
-                        self.fail(format!("one moment: {guest} still runs on the disks that a rollback has discarded"));
+                        self.fail(format!(
+                            "one moment: {guest} still runs on the disks that a rollback has discarded"
+                        ));
                     }
                     self.count("rollbacks");
                 }

@@ -71,7 +71,9 @@ pub(super) fn failover_capacity(board: &mut Board<'_>) {
         });
         if !is_better {
             board.truncate(len);
-            board.notes.push(format!("if {name} fails, some of its VMs cannot restart, and no migration changes that; add capacity"));
+            board.notes.push(format!(
+                "if {name} fails, some of its VMs cannot restart, and no migration changes that; add capacity"
+            ));
             return;
         }
     }

@@ -349,7 +349,7 @@ proptest! {
             }
         }
         // A few seeds never reach the reserve. They do not count as cases, and too many of them fail the test.
-prop_assume!(refused > 0);
+        prop_assume!(refused > 0);
     }
 }
 

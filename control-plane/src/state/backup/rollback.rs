@@ -267,7 +267,9 @@ impl State {
             .retained_copies()
             .any(|copy| copy.meta.revision == context.revision)
         {
-            result.notes.push("the old disks are deleted after a day, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
+            result
+                .notes
+                .push("the old disks are deleted after a day, or at once if their pool is low on space; `godwit volume retained list` shows whether they are still recoverable".into());
         }
         self.release_volumes(context, job, sizes, names, None);
         for (volume, wanted) in job.volumes.iter().zip(counts) {
@@ -280,7 +282,9 @@ impl State {
         let resumes = self.restore_configuration(&mut guest, &snapshot, template, start);
         let headroom = snapshot.template.hardware.headroom.filter(|_| resumes);
         if start && snapshot.memory.is_some() && !resumes {
-            result.notes.push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
+            result
+                .notes
+                .push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
         }
         (guest.intent, guest.meta.generation) = (RunIntent::Stopped, guest.meta.generation.next());
         if let Some(parked) = &mut guest.controls.parked

@@ -14,7 +14,8 @@ impl Edit<'_> {
         }
         let warning = match check.is_unsaved {
             true => Some("the scrub could not store its digests; check the pool's free space, and scrub again"),
-            false => (had_digests && check == DigestCheck::default()).then_some("the scrub could verify nothing, because writes, a restore or a crash have erased the last one's digests"),
+            false => (had_digests && check == DigestCheck::default())
+                .then_some("the scrub could verify nothing, because writes, a restore or a crash have erased the last one's digests"),
         };
         if let Some(text) = warning {
             self.event = Some(

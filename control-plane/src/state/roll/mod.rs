@@ -269,8 +269,14 @@ impl State {
         self.active_roll().map_or(Ok(()), |roll| {
             Err(Refusal::Busy {
                 code: ErrorCode::InUse,
-                message: format!("another roll or upgrade is unfinished (operation {})", roll.meta.name),
-                fix: format!("wait for it, or run `godwit operation cancel {}` with the cluster's version of godwit", roll.id),
+                message: format!(
+                    "another roll or upgrade is unfinished (operation {})",
+                    roll.meta.name
+                ),
+                fix: format!(
+                    "wait for it, or run `godwit operation cancel {}` with the cluster's version of godwit",
+                    roll.id
+                ),
             })
         })
     }

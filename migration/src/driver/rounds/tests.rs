@@ -111,8 +111,8 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     set(1);
     let round = loop {
         tokio::select! {
-        sent = &mut round => break sent.unwrap().unwrap(),
-        () = arrive(&mut batches) => {}
+            sent = &mut round => break sent.unwrap().unwrap(),
+            () = arrive(&mut batches) => {}
         }
     };
     while batches.iter().sum::<u64>() < round.batches.iter().sum() {

@@ -83,7 +83,9 @@ async fn connect_all(
     let mut writers = Vec::new();
     for (index, address, made) in all {
         let (stream, mut tls) = made.map_err(|error| {
-            io::Error::other(format!("cannot connect to {address}: {error}; check firewalls and, in a cluster, that the VM process started under --allow-tcp-migration"))
+            io::Error::other(format!(
+                "cannot connect to {address}: {error}; check firewalls and, in a cluster, that the VM process started under --allow-tcp-migration"
+            ))
         })?;
         tls.set_buffer_limit(Some(WRITE_BYTES));
         writers.push(Writer {

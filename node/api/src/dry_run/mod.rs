@@ -83,7 +83,12 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .post(
             "/v1/dry-runs",
             create,
-            answers::<DryRun>(201, "createDryRun", "Copies the cluster's state, so that requests can be tried on it.").reads(),
+            answers::<DryRun>(
+                201,
+                "createDryRun",
+                "Copies the cluster's state, so that requests can be tried on it.",
+            )
+            .reads(),
         )
         .note("The copy exists only on this node. It expires after 60 seconds without a request.")
         .post(
@@ -93,7 +98,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         )
         .note("The body, the status and the response are those of that request. Starts, stops and migrations finish instantly.")
         .fails(&[ErrorCode::TimedOut])
-        .delete("/v1/dry-runs/{dry-run}", delete, answers::<DryRun>(200, "deleteDryRun", "Discards a dry run."))
+        .delete(
+            "/v1/dry-runs/{dry-run}",
+            delete,
+            answers::<DryRun>(200, "deleteDryRun", "Discards a dry run."),
+        )
         .fails(&[ErrorCode::TimedOut])
 }
 

@@ -57,7 +57,12 @@ pub(crate) async fn replace_forbidden_files(
         vm.boot.kernel = vm.disks.first().map(|_| Kernel::FIRST_DISK.into());
     }
     placing::boot(api, vm).await?;
-    Ok((!files.is_empty()).then(|| format!("the VM boots without {}, because a host file needs an operator of the cluster and an allowed path", files.join(" and "))))
+    Ok((!files.is_empty()).then(|| {
+        format!(
+            "the VM boots without {}, because a host file needs an operator of the cluster and an allowed path",
+            files.join(" and ")
+        )
+    }))
 }
 
 /// Plans the restore of `definition` as the VM `id`, and adds to the `warnings`.

@@ -13,7 +13,15 @@ use crate::service::Api;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     routes
-        .get("/v1/audit", list, answers::<AuditPage>(200, "listAudit", "Lists changes, denied requests and sessions."))
+        .get(
+            "/v1/audit",
+            list,
+            answers::<AuditPage>(
+                200,
+                "listAudit",
+                "Lists changes, denied requests and sessions.",
+            ),
+        )
         .note("Each node keeps the records of the requests that it has received. The administrator of a project sees that project's.")
 }
 

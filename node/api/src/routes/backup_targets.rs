@@ -116,19 +116,36 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .list_objects::<BackupTarget>("Lists backup targets.")
         .show_object::<BackupTarget>("Shows a backup target.")
-        .delete_object::<BackupTarget>("Deletes a backup target. Its repository and backups are kept.")
+        .delete_object::<BackupTarget>(
+            "Deletes a backup target. Its repository and backups are kept.",
+        )
         .fails(&[InUse, FeatureLevel])
-        .post("/v1/backup-targets", create_target, creates::<api::BackupTarget>("createBackupTarget", "Creates a backup target."))
+        .post(
+            "/v1/backup-targets",
+            create_target,
+            creates::<api::BackupTarget>("createBackupTarget", "Creates a backup target."),
+        )
         .note("If a target with this name and the same repository exists, its location and credentials are replaced.")
         .fails(&[Disk, Busy, TimedOut, FeatureLevel])
-        .put("/v1/backup-targets/{backup-target}/credentials", set_credentials, changes::<api::BackupTarget>("setBackupTargetCredentials", "Replaces the S3 credentials of a backup target."))
+        .put(
+            "/v1/backup-targets/{backup-target}/credentials",
+            set_credentials,
+            changes::<api::BackupTarget>(
+                "setBackupTargetCredentials",
+                "Replaces the S3 credentials of a backup target.",
+            ),
+        )
         .note("They must be able to read the repository. A running job switches to them when the server rejects its own.")
         .fails(&[Disk, Busy, TimedOut, FeatureLevel])
         .list_objects::<BackupSchedule>("Lists backup schedules.")
         .show_object::<BackupSchedule>("Shows a backup schedule.")
         .delete_object::<BackupSchedule>("Deletes a backup schedule. Its backups are kept.")
         .fails(&[FeatureLevel])
-        .post("/v1/backup-schedules", create_schedule, creates::<api::BackupSchedule>("createBackupSchedule", "Creates a backup schedule."))
+        .post(
+            "/v1/backup-schedules",
+            create_schedule,
+            creates::<api::BackupSchedule>("createBackupSchedule", "Creates a backup schedule."),
+        )
         .note("If a schedule with this name exists, its settings are replaced.")
         .fails(&[NotFound, FeatureLevel])
 }

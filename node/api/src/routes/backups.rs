@@ -44,27 +44,90 @@ const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInval
 pub(super) fn routes(routes: Routes) -> Routes {
     let path = |action: &str| format!("/v1/backup-targets/{{backup-target}}/{action}");
     routes
-        .post("/v1/guests/{guest}/backups", create, queues("createBackup", "Backs up a VM."))
-        .get(&path("backups"), list, answers::<BackupList>(200, "listBackups", "Lists the backups in a target.").reads())
+        .post(
+            "/v1/guests/{guest}/backups",
+            create,
+            queues("createBackup", "Backs up a VM."),
+        )
+        .get(
+            &path("backups"),
+            list,
+            answers::<BackupList>(200, "listBackups", "Lists the backups in a target.").reads(),
+        )
         .fails(TARGET_ERRORS)
-        .get(&path("files"), files, About::new("readBackupFiles", "Lists or reads files on the disks in a backup.").upgrades(CONSOLE_PROTOCOL).reads())
+        .get(
+            &path("files"),
+            files,
+            About::new(
+                "readBackupFiles",
+                "Lists or reads files on the disks in a backup.",
+            )
+            .upgrades(CONSOLE_PROTOCOL)
+            .reads(),
+        )
         .note("The stream is framed like that of `exportVolume`. A part whose offset has all bits set is a JSON record: `source`, `warning` or `entry`. Other parts are data of the last entry. If the source is `unreplayed`, files may be outdated or wrong. Names and links come from the guest, and must be checked.")
         .fails(TARGET_ERRORS)
         .fails(&[SnapshotNewer])
-        .post(&path("forget"), forget, answers::<BackupId>(200, "deleteBackup", "Deletes a backup. A prune frees its space.").reads())
+        .post(
+            &path("forget"),
+            forget,
+            answers::<BackupId>(
+                200,
+                "deleteBackup",
+                "Deletes a backup. A prune frees its space.",
+            )
+            .reads(),
+        )
         .fails(TARGET_ERRORS)
-        .post(&path("restore"), restore, queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS))
+        .post(
+            &path("restore"),
+            restore,
+            queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS),
+        )
         .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and its UUID unless it gets another name or they are in use. The notes of the job name everything that differs.")
         .fails(&[SnapshotNewer, Unschedulable])
-        .post(&path("verify"), verify, queues("verifyBackups", "Reads the data of backups back."))
+        .post(
+            &path("verify"),
+            verify,
+            queues("verifyBackups", "Reads the data of backups back."),
+        )
         .note("The job fails if data is missing or damaged, and names the backups that need it.")
-        .post(&path("boot-test"), boot_test, queues("bootBackup", "Boots a backup as a temporary VM without a network.").fails(TARGET_ERRORS))
+        .post(
+            &path("boot-test"),
+            boot_test,
+            queues(
+                "bootBackup",
+                "Boots a backup as a temporary VM without a network.",
+            )
+            .fails(TARGET_ERRORS),
+        )
         .note("The job succeeds when the guest agent responds or the serial console shows the expected text. The VM is deleted when the job has ended.")
         .fails(&[SnapshotNewer, Unschedulable])
-        .post(&path("repair"), repair, queues("repairBackups", "Verifies a target, and rebuilds its missing or damaged files.").fails(TARGET_ERRORS))
+        .post(
+            &path("repair"),
+            repair,
+            queues(
+                "repairBackups",
+                "Verifies a target, and rebuilds its missing or damaged files.",
+            )
+            .fails(TARGET_ERRORS),
+        )
         .note("Key files are repaired before the job is queued, and only with `password`. The job fails if damage remains.")
-        .post(&path("prune"), prune, queues("pruneBackups", "Frees the space of deleted backups."))
-        .get("/v1/cluster/state", dump, answers::<ClusterDump>(200, "dumpCluster", "Dumps the cluster state, for `godwit cluster backup`.").reads())
+        .post(
+            &path("prune"),
+            prune,
+            queues("pruneBackups", "Frees the space of deleted backups."),
+        )
+        .get(
+            "/v1/cluster/state",
+            dump,
+            answers::<ClusterDump>(
+                200,
+                "dumpCluster",
+                "Dumps the cluster state, for `godwit cluster backup`.",
+            )
+            .reads(),
+        )
         .note("This is available only on the local socket.")
         .fails(&[ErrorCode::CertificateInvalid])
 }

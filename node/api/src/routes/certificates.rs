@@ -48,8 +48,17 @@ pub(super) fn routes(routes: Routes) -> Routes {
             ),
         )
         .note("A node that is down does so when it returns.")
-        .post("/v1/cluster/join-tokens", create_join_token,
-            answers::<JoinToken>(201, "createJoinToken", "Creates a token with which one host can join.").reads().fails(&[WrongState]))
+        .post(
+            "/v1/cluster/join-tokens",
+            create_join_token,
+            answers::<JoinToken>(
+                201,
+                "createJoinToken",
+                "Creates a token with which one host can join.",
+            )
+            .reads()
+            .fails(&[WrongState]),
+        )
         .note("The token is valid for one hour, while its creator is a cluster administrator. The responding node must be a voter, and must be running when the host joins.")
 }
 

@@ -39,21 +39,66 @@ pub(super) fn routes(routes: Routes) -> Routes {
         changes::<api::Guest>(id, summary).fails(&[Conflict, WrongState, FeatureLevel, InUse])
     };
     routes
-        .post("/v1/guests/{guest}/reboot", reboot, about("rebootGuest", "Shuts a VM down gracefully, and starts it again."))
+        .post(
+            "/v1/guests/{guest}/reboot",
+            reboot,
+            about(
+                "rebootGuest",
+                "Shuts a VM down gracefully, and starts it again.",
+            ),
+        )
         .note("The VM has `rebooting` until it has shut down. It starts with its pending change applied.")
-        .post("/v1/guests/{guest}/reset", reset, about("resetGuest", "Resets a running VM immediately, like a reset button."))
+        .post(
+            "/v1/guests/{guest}/reset",
+            reset,
+            about(
+                "resetGuest",
+                "Resets a running VM immediately, like a reset button.",
+            ),
+        )
         .note("The VM keeps its process, and its pending change stays pending. Each request resets it, also with the same `Idempotency-Key`.")
         .fails(&[NodeNotReady, PeerProtocol])
-        .post("/v1/guests/{guest}/pause", pause, about("pauseGuest", "Stops the vCPUs of a running VM."))
+        .post(
+            "/v1/guests/{guest}/pause",
+            pause,
+            about("pauseGuest", "Stops the vCPUs of a running VM."),
+        )
         .note("The VM's `state` shows when it is paused. It stays paused when it migrates, but not when it restarts.")
-        .post("/v1/guests/{guest}/resume", resume, about("resumeGuest", "Resumes a paused VM."))
-        .put("/v1/guests/{guest}/name", rename, about("renameGuest", "Renames a VM."))
+        .post(
+            "/v1/guests/{guest}/resume",
+            resume,
+            about("resumeGuest", "Resumes a paused VM."),
+        )
+        .put(
+            "/v1/guests/{guest}/name",
+            rename,
+            about("renameGuest", "Renames a VM."),
+        )
         .note("Its volumes and its existing backups keep their names.")
         .fails(&[AlreadyExists])
-        .put("/v1/guests/{guest}/delete-protection", protect, about("setDeleteProtection", "Sets whether a VM can be deleted."))
-        .get("/v1/guests/{guest}/serial-log", serial_log, answers::<SerialLog>(200, "showSerialLog", "Reads the serial output of a running VM.").reads())
+        .put(
+            "/v1/guests/{guest}/delete-protection",
+            protect,
+            about("setDeleteProtection", "Sets whether a VM can be deleted."),
+        )
+        .get(
+            "/v1/guests/{guest}/serial-log",
+            serial_log,
+            answers::<SerialLog>(
+                200,
+                "showSerialLog",
+                "Reads the serial output of a running VM.",
+            )
+            .reads(),
+        )
         .note("A response has at most 256 KiB of output. The log begins again when the VM starts or migrates.")
-        .fails(&[WrongState, Console, FeatureLevel, NodeNotReady, PeerProtocol])
+        .fails(&[
+            WrongState,
+            Console,
+            FeatureLevel,
+            NodeNotReady,
+            PeerProtocol,
+        ])
 }
 
 fn control(guest: &Guest, control: GuestControl) -> Decision {

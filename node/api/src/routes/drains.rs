@@ -122,7 +122,9 @@ pub(in super::super) async fn begin(
             return Err(error.with_fix("review the new plan"));
         }
         if request.stop_blocked_seconds.is_some() && state.drain_of(node).is_some() {
-            state.access.warn(format!("node {name} was already being drained; that drain now shuts down blocked VMs, and keeps its other options"));
+            state.access.warn(format!(
+                "node {name} was already being drained; that drain now shuts down blocked VMs, and keeps its other options"
+            ));
         }
         let stopped_vms =
             (request.stopped_vms || request.move_replicas) && state.supports_offline_migration();

@@ -87,12 +87,31 @@ pub(super) fn routes(routes: Routes) -> Routes {
     use ErrorCode::{Conflict, FeatureLevel, WrongState};
     type Document = api::OperationRecord;
     routes
-        .get("/v1/operation-records", list, lists::<Document>("listOperationRecords", "Lists current and recent operations of all kinds.").without("node"))
+        .get(
+            "/v1/operation-records",
+            list,
+            lists::<Document>(
+                "listOperationRecords",
+                "Lists current and recent operations of all kinds.",
+            )
+            .without("node"),
+        )
         .fails(&[FeatureLevel])
-        .get("/v1/operation-records/{operation-record}", show, shows::<Document>("showOperationRecord", "Shows an operation and its progress."))
+        .get(
+            "/v1/operation-records/{operation-record}",
+            show,
+            shows::<Document>(
+                "showOperationRecord",
+                "Shows an operation and its progress.",
+            ),
+        )
         .note("A name selects the latest operation with that name.")
         .fails(&[FeatureLevel])
-        .post("/v1/operation-records/{operation-record}/cancel", cancel, commits::<Document>(202, "cancelOperationRecord", "Cancels an operation."))
+        .post(
+            "/v1/operation-records/{operation-record}/cancel",
+            cancel,
+            commits::<Document>(202, "cancelOperationRecord", "Cancels an operation."),
+        )
         .note("It needs the same role as the route for that kind of operation. A name must match only one running operation. The `state` of a migration shows later whether it was canceled in time.")
         .fails(&[Conflict, WrongState, FeatureLevel])
 }

@@ -65,9 +65,17 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .delete_object::<Project>("Deletes a project that has no VMs, volumes, images, security groups or members.")
         .note("Its backups are kept.")
         .fails(&[InUse, WrongState, FeatureLevel])
-        .post("/v1/projects", create, creates::<api::Project>("createProject", "Creates a project."))
+        .post(
+            "/v1/projects",
+            create,
+            creates::<api::Project>("createProject", "Creates a project."),
+        )
         .fails(&[FeatureLevel])
-        .put("/v1/projects/{project}/quota", set_quota, changes::<api::Project>("setQuota", "Replaces the quota of a project."))
+        .put(
+            "/v1/projects/{project}/quota",
+            set_quota,
+            changes::<api::Project>("setQuota", "Replaces the quota of a project."),
+        )
         .note("A limit that is omitted is removed. A limit below the current use stops nothing, but prevents growth.")
         .fails(&[FeatureLevel])
 }
@@ -120,7 +128,14 @@ async fn set_quota(
         let exceeded = limits
             .into_iter()
             .filter(|(_, limit, used)| limit.is_some_and(|limit| *used > limit));
-        exceeded.map(|(what, ..)| format!("project {} is above its quota for {what}; nothing is stopped, but it cannot get more", project.meta.name)).collect()
+        exceeded
+            .map(|(what, ..)| {
+                format!(
+                    "project {} is above its quota for {what}; nothing is stopped, but it cannot get more",
+                    project.meta.name
+                )
+            })
+            .collect()
     };
     Ok(api.written_object_with(StatusCode::OK, applied, warn).await)
 }

@@ -34,20 +34,59 @@ pub(super) fn routes(routes: Routes) -> Routes {
     let about =
         |id, summary| changes::<api::Volume>(id, summary).fails(&[WrongState, FeatureLevel]);
     routes
-        .put("/v1/volumes/{volume}/replicas", set, about("setVolumeReplicas", "Sets the number of replicas of a local volume."))
+        .put(
+            "/v1/volumes/{volume}/replicas",
+            set,
+            about(
+                "setVolumeReplicas",
+                "Sets the number of replicas of a local volume.",
+            ),
+        )
         .note("Replicas are added or removed in the background. The volume's `replication` shows the progress.")
         .fails(&[Unschedulable])
-        .post("/v1/volumes/{volume}/move", move_to_pool, about("moveVolume", "Moves a volume to another local pool."))
+        .post(
+            "/v1/volumes/{volume}/move",
+            move_to_pool,
+            about("moveVolume", "Moves a volume to another local pool."),
+        )
         .note("The move is complete when `replication.moving_to` is absent. To cancel it, move the volume to its previous pool.")
         .fails(&[Unschedulable])
-        .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Checks a volume for damage, and repairs it from an intact replica."))
+        .post(
+            "/v1/volumes/{volume}/scrub",
+            scrub,
+            about(
+                "scrubVolume",
+                "Checks a volume for damage, and repairs it from an intact replica.",
+            ),
+        )
         .note("The scrub is complete when `replication.scrubbing` is false and `replication.scrubs` has increased.")
-        .post("/v1/volumes/{volume}/clear-damage", clear_damage, about("clearVolumeDamage", "Stops reporting the damage that scrubs have found."))
+        .post(
+            "/v1/volumes/{volume}/clear-damage",
+            clear_damage,
+            about(
+                "clearVolumeDamage",
+                "Stops reporting the damage that scrubs have found.",
+            ),
+        )
         .note("This changes no data. The next scrub reports a damaged region again unless it has been written since.")
-        .post("/v1/volumes/{volume}/discard-replica", discard, about("discardReplica", "Deletes a replica other than the primary."))
+        .post(
+            "/v1/volumes/{volume}/discard-replica",
+            discard,
+            about(
+                "discardReplica",
+                "Deletes a replica other than the primary.",
+            ),
+        )
         .note("The nodes of the other replicas must confirm their copies first. If the volume then has too few replicas, a new one is added.")
         .fails(&[NodeNotReady])
-        .post("/v1/volumes/{volume}/recover", recover, about("recoverVolume", "Makes a stale replica the current one, and loses newer writes."))
+        .post(
+            "/v1/volumes/{volume}/recover",
+            recover,
+            about(
+                "recoverVolume",
+                "Makes a stale replica the current one, and loses newer writes.",
+            ),
+        )
         .note("Without `force`, the request changes nothing, and its error reports the age of the data.")
 }
 
@@ -150,8 +189,12 @@ async fn discard(
         }
     });
     removed.await.map_err(|_| {
-        let text = format!("the replica on node {} is kept, because the other copies of volume {name} are not confirmed", request.node);
-        CodedError::new(NodeNotReady, text).with_fix("check their nodes; it is deleted when they respond, unless it has become the primary")
+        let text = format!(
+            "the replica on node {} is kept, because the other copies of volume {name} are not confirmed",
+            request.node
+        );
+        CodedError::new(NodeNotReady, text)
+            .with_fix("check their nodes; it is deleted when they respond, unless it has become the primary")
     })?;
     Ok(api.written_object::<Volume>(StatusCode::OK, applied).await)
 }

@@ -63,15 +63,34 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .list_objects::<Roll>("Lists rolls and upgrades.")
         .note("The cluster keeps the last 8.")
         .show_object::<Roll>("Shows a roll or an upgrade.")
-        .post("/v1/rolls", start, creates::<api::Roll>("startRoll", "Starts a roll or an upgrade."))
+        .post(
+            "/v1/rolls",
+            start,
+            creates::<api::Roll>("startRoll", "Starts a roll or an upgrade."),
+        )
         .note("Only one can be unfinished at a time. A roll needs the reports of its driver; an upgrade runs by itself.")
         .fails(&[NotFound, InUse, FeatureLevel])
-        .post("/v1/rolls/{roll}/resume", resume, changes::<api::Roll>("resumeRoll", "Continues a roll with a new driver."))
+        .post(
+            "/v1/rolls/{roll}/resume",
+            resume,
+            changes::<api::Roll>("resumeRoll", "Continues a roll with a new driver."),
+        )
         .note("The batches must have all pending nodes.")
         .fails(&[WrongState, FeatureLevel])
-        .post("/v1/rolls/{roll}/report", report, changes::<api::Roll>("reportRoll", "Requests a step of a roll, or reports its result."))
+        .post(
+            "/v1/rolls/{roll}/report",
+            report,
+            changes::<api::Roll>(
+                "reportRoll",
+                "Requests a step of a roll, or reports its result.",
+            ),
+        )
         .fails(&[Conflict, FeatureLevel])
-        .post("/v1/rolls/{roll}/abort", abort, changes::<api::Roll>("abortRoll", "Aborts a roll or an upgrade."))
+        .post(
+            "/v1/rolls/{roll}/abort",
+            abort,
+            changes::<api::Roll>("abortRoll", "Aborts a roll or an upgrade."),
+        )
         .note("Drains and migrations in progress continue, and drained nodes stay drained.")
         .fails(&[WrongState, FeatureLevel])
 }

@@ -112,7 +112,9 @@ async fn written(api: &Api, status: StatusCode, applied: Applied) -> Response {
                      to protect a service on a high port, name at most {MAX_SERVICE_PORTS} such ports in a rule"
                 ));
             } else if service_ports(first, last).is_some() && !state.has_level_4() {
-                state.access.warn(format!("nodes that have not been upgraded do not enforce rule {rule} on ports 32768 and above"));
+                state.access.warn(format!(
+                    "nodes that have not been upgraded do not enforce rule {rule} on ports 32768 and above"
+                ));
             }
         }
         Vec::new()

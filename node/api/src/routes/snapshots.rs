@@ -84,23 +84,53 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .show_object::<VmSnapshot>("Shows a snapshot.")
         .delete_object::<VmSnapshot>("Deletes a snapshot and its volumes.")
         .fails(&[InUse, FeatureLevel])
-        .post("/v1/guests/{guest}/snapshots", create, queues("createSnapshot", "Takes a snapshot of a VM."))
+        .post(
+            "/v1/guests/{guest}/snapshots",
+            create,
+            queues("createSnapshot", "Takes a snapshot of a VM."),
+        )
         .note("The snapshot exists once the job has succeeded.")
-        .post("/v1/snapshots/{snapshot}/rollback", roll_back, queues("rollBack", "Returns a VM to a snapshot."))
+        .post(
+            "/v1/snapshots/{snapshot}/rollback",
+            roll_back,
+            queues("rollBack", "Returns a VM to a snapshot."),
+        )
         .note("The VM is forced off once its new disks are complete. Its volumes keep their IDs, and their old files become retained copies.")
         .fails(&[ErrorCode::NoRoomForNodeLoss])
-        .post("/v1/guests/{guest}/clone", clone, queues("cloneGuest", "Creates a copy of a VM or of one of its snapshots."))
-        .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
-        .post("/v1/guests/{guest}/template", template, queues("createTemplate", "Creates a disk image from a disk of a VM."))
-        .note("The image exists once the job has succeeded, and has the job's ID.")
-        .get("/v1/guests/{guest}/agent", show_agent, answers::<GuestAgent>(200, "showGuestAgent", "Queries a VM's guest agent.").reads())
-        .fails(&[NodeNotReady, PeerProtocol, Busy])
-        .get("/v1/volumes/{volume}/export", export, About::new("exportVolume", "Reads a volume as it is at one moment.").upgrades(CONSOLE_PROTOCOL).reads())
-        .note(
-            "The stream consists of parts: an offset (8 bytes), a length (4 bytes, at most 1 MiB), both little-endian, and the data. What no \
-             part covers is zero. The last part has the length 0, and the volume's size as its offset. Without it the data is invalid: \
-             the length 0xffffffff is followed by an error in JSON.",
+        .post(
+            "/v1/guests/{guest}/clone",
+            clone,
+            queues(
+                "cloneGuest",
+                "Creates a copy of a VM or of one of its snapshots.",
+            ),
         )
+        .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
+        .post(
+            "/v1/guests/{guest}/template",
+            template,
+            queues(
+                "createTemplate",
+                "Creates a disk image from a disk of a VM.",
+            ),
+        )
+        .note("The image exists once the job has succeeded, and has the job's ID.")
+        .get(
+            "/v1/guests/{guest}/agent",
+            show_agent,
+            answers::<GuestAgent>(200, "showGuestAgent", "Queries a VM's guest agent.").reads(),
+        )
+        .fails(&[NodeNotReady, PeerProtocol, Busy])
+        .get(
+            "/v1/volumes/{volume}/export",
+            export,
+            About::new("exportVolume", "Reads a volume as it is at one moment.")
+                .upgrades(CONSOLE_PROTOCOL)
+                .reads(),
+        )
+        .note("The stream consists of parts: an offset (8 bytes), a length (4 bytes, at most 1 MiB), both little-endian, and the data. What no \
+             part covers is zero. The last part has the length 0, and the volume's size as its offset. Without it the data is invalid: \
+             the length 0xffffffff is followed by an error in JSON.")
         .fails(&[WrongState, Disk, Busy, PeerProtocol])
 }
 

@@ -232,7 +232,10 @@ impl Workload {
         let lost = self.restore_all(target, unrestorable, timeout)?;
         for (id, why) in &lost {
             if !may_lose {
-                self.journal.violation(Check::Backups, format!("backup {id:.8} cannot be restored after a repair, although its data is intact: {why}"));
+                self.journal.violation(
+                    Check::Backups,
+                    format!("backup {id:.8} cannot be restored after a repair, although its data is intact: {why}"),
+                );
                 return Ok(());
             }
             self.backups.known.entry(id.clone()).or_default().end = Some(End::Lost);

@@ -66,9 +66,9 @@ impl Jobs {
         tokio::spawn(async move {
             let ((mut from_client, mut own), mut ignored) = (split(own), sink());
             let passed = tokio::select! {
-            passed = jobs.pass_on(worker, &mut own, volume, &source) => passed,
-            // A worker that reads zeros or hangs writes nothing, and so would not notice that the client has left.
-            _ = copy(&mut from_client, &mut ignored) => return,
+                passed = jobs.pass_on(worker, &mut own, volume, &source) => passed,
+                // A worker that reads zeros or hangs writes nothing, and so would not notice that the client has left.
+                _ = copy(&mut from_client, &mut ignored) => return,
             };
             // The client may have left.
             let _ = own.write_all(&last_part(passed)).await;

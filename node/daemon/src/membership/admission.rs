@@ -195,7 +195,10 @@ impl Admission {
             if state.admitted_machine(id).is_some() {
                 Ok(())
             } else if state.former_node(id).is_some() {
-                Err(IdentityError::Token("the host that used this token was removed from the cluster").coded())
+                Err(IdentityError::Token(
+                    "the host that used this token was removed from the cluster",
+                )
+                .coded())
             } else if state.admitted().len() >= limits::MAX_ADMITTED {
                 Err(too_many())
             } else {

@@ -185,8 +185,8 @@ impl KernelTunnel {
         );
         self.open.send_replace(Some(tunnel.clone()));
         tokio::select! {
-        ended = follow(&tunnel, placement.clone()) => ended,
-        ended = self.monitor(kind, &tunnel, placement) => ended,
+            ended = follow(&tunnel, placement.clone()) => ended,
+            ended = self.monitor(kind, &tunnel, placement) => ended,
         }
     }
 

@@ -160,7 +160,10 @@ impl Notifications for ApiBackend {
         Box::pin(async move {
             let sent = self.0.notifier.send(&receiver, &Batch::default()).await;
             sent.map_err(|reason| {
-                let text = format!("node {} cannot notify receiver {}: {reason}", self.0.name, receiver.meta.name);
+                let text = format!(
+                    "node {} cannot notify receiver {}: {reason}",
+                    self.0.name, receiver.meta.name
+                );
                 CodedError::new(ErrorCode::Other, text)
                     .with_fix("check the server; to change its settings, delete the receiver and add it again")
             })

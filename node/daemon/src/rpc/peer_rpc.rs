@@ -131,19 +131,28 @@ impl PeerRpc {
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::ReadVolume { .. } => {
-                let reserved = CodedError::new(ErrorCode::NotFound, "volumes are copied as replicas");
-                PeerResponse::Error(self.trust.check_member(from).await.err().unwrap_or(reserved))
+                let reserved =
+                    CodedError::new(ErrorCode::NotFound, "volumes are copied as replicas");
+                PeerResponse::Error(
+                    self.trust
+                        .check_member(from)
+                        .await
+                        .err()
+                        .unwrap_or(reserved),
+                )
             }
             PeerRequest::ReadDiskLease { guest } => match self.trust.check_member(from).await {
                 Ok(()) => self.disk_leases.respond(guest).await,
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::Data(request) => match self.trust.check_member(from).await {
-Ok(()) => return self.jobs.answer(from, *request).await,
-Err(error) => PeerResponse::Error(error),
-},
-PeerRequest::WasRecovered => self.replica.with_state(|state| crate::membership::lockout::respond(state, self.me, from)),
-PeerRequest::TakeFrames => match self.trust.check_member(from).await {
+                Ok(()) => return self.jobs.answer(from, *request).await,
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::WasRecovered => self
+                .replica
+                .with_state(|state| crate::membership::lockout::respond(state, self.me, from)),
+            PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Ok(()) => return Reply::Stream(self.mesh.links.receive(from)),
                 Err(error) => PeerResponse::Error(error),
             },

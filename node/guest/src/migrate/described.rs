@@ -48,7 +48,8 @@ impl Described {
             Kernel::Firmware(_) if own.may_fall_back() => {
                 let firmware = own.fallback_firmware.clone().ok_or_else(|| {
                     let text = "the VM was booted with UEFI firmware, but none is installed on the target node";
-                    CodedError::new(ErrorCode::KernelImage, text).with_fix(format!("install {}", Firmware::PACKAGE))
+                    CodedError::new(ErrorCode::KernelImage, text)
+                        .with_fix(format!("install {}", Firmware::PACKAGE))
                 })?;
                 Some(Kernel::Firmware(firmware))
             }

@@ -7,7 +7,10 @@ use super::{PASSTHROUGH, PROXMOX, VIRTUALBOX, VMWARE, parse};
 
 fn domain(machine: &str, devices: &str) -> Vm {
     let os = format!("<os><type machine='{machine}'>hvm</type><boot dev='hd'/></os>");
-    parse(format!("<domain><memory>1</memory>{os}<features><acpi/></features><devices>{devices}</devices></domain>")).unwrap()
+    parse(format!(
+        "<domain><memory>1</memory>{os}<features><acpi/></features><devices>{devices}</devices></domain>"
+    ))
+    .unwrap()
 }
 
 fn address(bus: u8, slot: u8) -> String {

@@ -126,7 +126,9 @@ impl Command {
             Self::List => list(session, session.client.list::<BackupTarget>()),
             Self::Delete { target, confirm } => {
                 let target = session.find::<BackupTarget>(target, Purpose::End)?;
-                confirm.ask(&format!("Delete backup target {target}? Its backups can then be read only with its password."))?;
+                confirm.ask(&format!(
+                    "Delete backup target {target}? Its backups can then be read only with its password."
+                ))?;
                 let deleted = session.change(session.client.delete::<BackupTarget>(&target))?;
                 session.done(
                     &deleted,

@@ -222,7 +222,9 @@ impl Run<'_> {
                 }
             }
         };
-        self.session.output.say(&format!("the upgrade continues if this command is interrupted; `godwit operation cancel {id}` ends it"));
+        self.session.output.say(&format!(
+            "the upgrade continues if this command is interrupted; `godwit operation cancel {id}` ends it"
+        ));
         self.follow(&id)
     }
 

@@ -16,9 +16,15 @@ pub(super) fn look(own: &str, pools: &[Pool]) -> Vec<Finding> {
         );
         Some(match status.failure.clone() {
             Some(failure) => Finding::error(SUBJECT, CodedError::from(failure).causing(name)),
-            None if status.shares_blocks => Finding::ok(SUBJECT, format!("{name} shares blocks between volumes, snapshots and clones")),
-            None => Finding::note(SUBJECT, format!("{name} does not share blocks: each snapshot and clone is a full copy"))
-                .with_fix("use XFS or Btrfs, or create a file-backed pool: godwit pool create NAME --size SIZE"),
+            None if status.shares_blocks => Finding::ok(
+                SUBJECT,
+                format!("{name} shares blocks between volumes, snapshots and clones"),
+            ),
+            None => Finding::note(
+                SUBJECT,
+                format!("{name} does not share blocks: each snapshot and clone is a full copy"),
+            )
+            .with_fix("use XFS or Btrfs, or create a file-backed pool: godwit pool create NAME --size SIZE"),
         })
     };
     pools.iter().filter_map(finding).collect()

@@ -82,7 +82,9 @@ impl ControlCommand {
                 if guest.backup.is_some()
                     && project_name::local(old) != project_name::local(new_name)
                 {
-                    session.output.say(&format!("the VM's existing backups keep the name {old}; see `godwit backup list {old}`"));
+                    session.output.say(&format!(
+                        "the VM's existing backups keep the name {old}; see `godwit backup list {old}`"
+                    ));
                 }
                 session.done(&renamed, &format!("renamed VM {old} to {new_name}"))
             }

@@ -459,7 +459,8 @@ fn default_network(
         session.output.say(&format!(
             "VM {guest} has no NIC, because no node provides the network {DEFAULT}, which requires \
              `godwit node` to run as root with nftables installed, and a host that does not use {} otherwise; `godwit doctor` on a node gives the reason. `godwit vm console \
-             {guest}` works without a NIC, if the VM has a --password", network.subnet.as_deref().unwrap_or("its subnet")
+             {guest}` works without a NIC, if the VM has a --password",
+            network.subnet.as_deref().unwrap_or("its subnet")
         ));
         return Ok(None);
     }

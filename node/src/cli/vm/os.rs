@@ -62,7 +62,8 @@ impl OsArgs {
             }
         }
         if self.is_windows() {
-            session.warn(&["--os windows is experimental, not tested with Windows; NICs need the virtio-win drivers".to_owned()]);
+            session
+                .warn(&["--os windows is experimental, not tested with Windows; NICs need the virtio-win drivers".to_owned()]);
             let defaults = PcOptions {
                 secure_boot: guest.firmware.as_deref().map(Firmware::from) != Some(Firmware::Bios),
                 ..Pc::WINDOWS

@@ -59,7 +59,9 @@ impl ResizeArgs {
             memory.unwrap_or_default().max(guest.memory_bytes),
         );
         let Some(target) = explain.wait()?.chosen else {
-            return Err(rejected.with_fix("choose a smaller size, or free capacity; no other node can take the VM with that size"));
+            return Err(
+                rejected.with_fix("choose a smaller size, or free capacity; no other node can take the VM with that size")
+            );
         };
         let (name, from, to) = (&guest.name, &node.name, &target.name);
         let question =

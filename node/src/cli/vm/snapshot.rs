@@ -133,7 +133,9 @@ impl SnapshotCommand {
             } => {
                 let found = find(session, guest, snapshot)?;
                 let (vm, since) = (&found.guest.name, age(found.created));
-                confirm.ask(&format!("Discard everything that VM {vm} has written since snapshot {snapshot} was taken, {since} ago?"))?;
+                confirm.ask(&format!(
+                    "Discard everything that VM {vm} has written since snapshot {snapshot} was taken, {since} ago?"
+                ))?;
                 let request = Rollback {
                     discard_changes: true,
                     start: (*start || *no_start).then_some(*start),

@@ -129,7 +129,9 @@ impl Moment {
                 result
                     .notes
                     .extend(reason.map(|reason| format!("crash-consistent, because {reason}")));
-                result.notes.extend(captured.may_be_frozen.then(|| "warning: the guest agent has not confirmed the thaw, which is repeated until it does; if the VM hangs, restart the agent or run `fsfreeze --unfreeze` in it".into()));
+                result.notes.extend(captured.may_be_frozen.then(|| {
+                    "warning: the guest agent has not confirmed the thaw, which is repeated until it does; if the VM hangs, restart the agent or run `fsfreeze --unfreeze` in it".into()
+                }));
                 // The process's word is only a claim, and a size determines how much memory this process needs.
                 let sizes = captured
                     .disks

@@ -154,9 +154,14 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
     )];
     notes.extend(damage::describe_absent(&pruned.absent).map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
-let reason: String = super::coded(&error).to_string().chars().filter(|c| !c.is_control()).take(300).collect();
-format!("warning: some unused data remains, so free up space on the target and prune again: {reason}")
-}));
+        let reason: String = super::coded(&error)
+            .to_string()
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(300)
+            .collect();
+        format!("warning: some unused data remains, so free up space on the target and prune again: {reason}")
+    }));
     Ok(Outcome {
         result: JobResult {
             stored_bytes: pruned.freed_bytes,

@@ -157,7 +157,8 @@ impl Download {
     }
 
     fn interrupted(&self, why: &str) -> CodedError {
-        self.failure(TRANSIENT, why).with_fix("check the node's network access, CA certificates and HTTPS_PROXY; then pull again to resume")
+        self.failure(TRANSIENT, why)
+            .with_fix("check the node's network access, CA certificates and HTTPS_PROXY; then pull again to resume")
     }
 
     fn failure(&self, code: ErrorCode, why: &str) -> CodedError {

@@ -167,8 +167,13 @@ impl Images {
             .dev();
         Handle::current().block_on(reclaim_on(&self.log, &self.storage, device, needed_bytes));
         shortage().map_or(Ok(()), |available| {
-            let text = format!("not enough free space: the image needs at least {} more, but the node's data directory has {} available", bytes(needed_bytes), bytes(available));
-            Err(CodedError::new(ErrorCode::Disk, text).with_fix("free up space on the node, or use another one"))
+            let text = format!(
+                "not enough free space: the image needs at least {} more, but the node's data directory has {} available",
+                bytes(needed_bytes),
+                bytes(available)
+            );
+            Err(CodedError::new(ErrorCode::Disk, text)
+                .with_fix("free up space on the node, or use another one"))
         })
     }
 }

@@ -29,9 +29,13 @@ impl Images {
             .replica
             .with_state(|state| state.node(node).map(|found| found.meta.name.clone()));
         let name = name.unwrap_or_else(|| node.to_string());
-        error.causing(format!("node {name} does not respond, and may have just gone down")).with_fix(format!(
-            "check that node {name} is running and reachable over UDP, or try again once `godwit node list` shows that it is down"
-        ))
+        error
+            .causing(format!(
+                "node {name} does not respond, and may have just gone down"
+            ))
+            .with_fix(format!(
+                "check that node {name} is running and reachable over UDP, or try again once `godwit node list` shows that it is down"
+            ))
     }
 
     /// Has `node` make the file of a volume. Returns the size of the file.

@@ -222,12 +222,12 @@ impl Guests {
             (Jobs::default(), self.controls.0.subscribe(), Instant::now());
         loop {
             tokio::select! {
-            _ = next_poll(INTERVAL) => {}
-            _ = wanted.changed() => {}
-            Some(Ok((key, generation, result))) = jobs.running.join_next() => {
-                jobs.end(&key, generation, &result);
-                self.refresh(&key.0);
-            }
+                _ = next_poll(INTERVAL) => {}
+                _ = wanted.changed() => {}
+                Some(Ok((key, generation, result))) = jobs.running.join_next() => {
+                    jobs.end(&key, generation, &result);
+                    self.refresh(&key.0);
+                }
             }
             let subjects = self.subjects();
             jobs.done.retain(|(dir, _), done| {

@@ -71,8 +71,12 @@ impl TapOwner<'_> {
             .is_none()
             .then(Policy::default);
         policy.apply(tap, net.mac, old.as_ref()).map_err(|error| {
-            let text = format!("NIC {}: cannot apply its isolation, security groups or VLAN: {error}", net.id);
-            CodedError::new(ErrorCode::Tap, text).with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN also needs the bpf system call")
+            let text = format!(
+                "NIC {}: cannot apply its isolation, security groups or VLAN: {error}",
+                net.id
+            );
+            CodedError::new(ErrorCode::Tap, text)
+                .with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN also needs the bpf system call")
         })?;
         taps.applied.insert(tap.into(), Some(policy));
         Ok(is_restricted)

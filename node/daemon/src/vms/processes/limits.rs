@@ -177,15 +177,21 @@ impl Guests {
         } != ResourceLimits::default();
         let name = dir.file_name().unwrap_or_default().to_string_lossy();
         let cpu = match &self.groups {
-            Some(groups) => groups.limit_cpu(&name, pid, limits).map_err(|error| format!("cannot set the CPU weight or limit: {error}")),
-            None if has_cpu => Err("a CPU weight or limit needs cgroups, which the node cannot use; see `godwit node show`".into()),
+            Some(groups) => groups
+                .limit_cpu(&name, pid, limits)
+                .map_err(|error| format!("cannot set the CPU weight or limit: {error}")),
+            None if has_cpu => {
+                Err("a CPU weight or limit needs cgroups, which the node cannot use; see `godwit node show`".into())
+            }
             None => Ok(()),
         };
         let io = match binary::recorded(dir) {
             Some(_) => Client::connect(&dir.join("guest.sock"))
                 .and_then(|mut client| client.set_limits(limits))
                 .map_err(|error| format!("cannot set the disk and network limits: {error}")),
-            None if has_io => Err("the VM was started by a version without disk and network limits; migrate or restart it".into()),
+            None if has_io => {
+                Err("the VM was started by a version without disk and network limits; migrate or restart it".into())
+            }
             None => Ok(()),
         };
         cpu.and(io)

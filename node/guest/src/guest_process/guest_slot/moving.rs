@@ -219,7 +219,11 @@ impl GuestSlot {
         let lease = self.lease()?;
         // Both need the dirty log, and a forecast is not worth the VM's protection.
         if !self.wait_unprotected(Duration::from_secs(1)) {
-            return Err(CodedError::new(ErrorCode::WrongState, "cannot make a forecast for a VM that has a standby").with_fix("`godwit vm show` has its measured bandwidth; for a forecast, set `--failover restart` first"));
+            return Err(CodedError::new(
+                ErrorCode::WrongState,
+                "cannot make a forecast for a VM that has a standby",
+            )
+            .with_fix("`godwit vm show` has its measured bandwidth; for a forecast, set `--failover restart` first"));
         }
         let controls = self.begin_move(request, None)?;
         let guest = lease.present().guest.clone();

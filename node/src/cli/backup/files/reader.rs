@@ -30,13 +30,21 @@ impl ReadAt for Disk<'_> {
 
 pub(in crate::cli) fn read_files(mut socket: &File) -> ExitCode {
     let failure = read(socket).err().map(|error| {
-let (code, fix) = match error {
-Error::NotFound(_) => (ErrorCode::NotFound, "see `godwit backup ls`, or choose a file system with --disk and --partition".into()),
-Error::Choose(_) => (ErrorCode::RequestInvalid, format!("give --disk, --partition and a path within that file system, or {RESTORE_INSTEAD}")),
-Error::Unreadable(_) | Error::Output(_) => (ErrorCode::Disk, RESTORE_INSTEAD.into()),
-};
-Failure::from(&CodedError::new(code, super::escape(error.to_string().as_bytes())).with_fix(fix))
-});
+        let (code, fix) = match error {
+            Error::NotFound(_) => (
+                ErrorCode::NotFound,
+                "see `godwit backup ls`, or choose a file system with --disk and --partition".into(),
+            ),
+            Error::Choose(_) => (
+                ErrorCode::RequestInvalid,
+                format!("give --disk, --partition and a path within that file system, or {RESTORE_INSTEAD}"),
+            ),
+            Error::Unreadable(_) | Error::Output(_) => (ErrorCode::Disk, RESTORE_INSTEAD.into()),
+        };
+        Failure::from(
+            &CodedError::new(code, super::escape(error.to_string().as_bytes())).with_fix(fix),
+        )
+    });
     let result = serde_json::json!(failure).to_string();
     socket
         .write_all(&[&FINISHED.to_le_bytes()[..], result.as_bytes()].concat())
