@@ -4,7 +4,7 @@ import './own-network.mjs';
 import { createHash, randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
-import { createServer } from 'node:http';
+import { createServer, request as httpRequest } from 'node:http';
 import { basename, join } from 'node:path';
 import { gzipSync } from 'node:zlib';
 
@@ -26,6 +26,14 @@ ISO.write('CD001', 0x8001);
 const digest = (data, kind = 'sha256') => createHash(kind).update(data).digest('hex');
 /** @type {(page: Page, name: string | RegExp) => Promise<void>} */
 const follow = (page, name) => page.getByRole('link', { name, exact: true }).first().click();
+
+/** An empty qcow2 image of version 2. @type {(backingFile: string) => Buffer} */
+function overlayOf(backingFile) {
+  const image = Buffer.alloc(2 ** 17);
+  const header = [0x514649fb, 2, 0, 512, image.write(backingFile, 512), 16, 0, 2 ** 20, 0, 1, 0, 2 ** 16];
+  header.forEach((word, index) => image.writeUInt32BE(word, 4 * index));
+  return image;
+}
 
 /** Fills in a form, in the order of `fields`, and submits it. @type {(page: Page, fields: Record<string, any>) => Promise<void>} */
 async function submit(page, fields) {
@@ -59,18 +67,33 @@ async function hasImage(page, name, content) {
   check(`image ${name} has the right content`, (await ask('GET', `/v1/images/${name}`)).sha256 === digest(content));
 }
 
+/** Occupies the user's only import on the node. @type {() => Promise<import('node:http').ClientRequest>} */
+async function stalledImport() {
+  const request = httpRequest({
+    socketPath: sharedPath('alpha/api.sock'), method: 'POST', path: '/v1/images?name=stalled&size_bytes=512',
+    headers: { 'content-type': 'application/octet-stream', 'content-length': 512, expect: '100-continue' },
+  });
+  await once(request, 'continue');
+  return request.on('error', () => {});
+}
+
 /** @type {(page: Page) => Promise<void>} */
 async function uploads(page) {
   await upload(page, 'My Disk-1.0.raw.gz', gzipSync(DISK));
   await hasImage(page, 'my-disk-1.0', DISK);
   writeFileSync(sharedPath('setup.iso'), ISO);
+  const stalled = await stalledImport();
   await addImage(page, { from: 'file', file: sharedPath('setup.iso') });
+  await shows(page, '.jobs li', 'Waiting for another import');
+  stalled.destroy();
   await hasImage(page, 'setup', ISO);
 
   const other = await open(page.context(), page.url().split('#')[0], '#/images');
   await upload(other, HOSTILE, gzipSync(DISK).subarray(0, 500));
   await shows(other, '.jobs li', /onerror.*Failed.*Suggested fix/);
   check('a truncated file is rejected, and its name stays text', !await other.locator('img').count());
+  await upload(other, 'overlay.qcow2', overlayOf(sharedPath('setup.iso')));
+  await shows(other, '.jobs li', 'an image with a backing file cannot be uploaded');
   const huge = sharedPath('huge.raw'), temporary = () => openFiles().filter((path) => path.startsWith(sharedPath('tmp/')));
   writeFileSync(huge, '');
   truncateSync(huge, 2 ** 37);

@@ -4,8 +4,9 @@
 //! so nothing is left of them however the upload ends.
 
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Read};
 use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{interval, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::auth::Authenticated;
@@ -34,6 +35,10 @@ use crate::websocket::{WebSocket, fail, send, upgrade};
 const MAX_DISK_BYTES: u64 = 16 << 40;
 /// A browser that has lost its network closes nothing.
 const MAX_SILENCE: Duration = Duration::from_mins(2);
+/// How long a received file waits for other imports on the node.
+const MAX_WAIT: Duration = Duration::from_hours(1);
+/// Each rejected attempt is an audit record.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The latest line for the page. It is closed when the page has gone.
 type Progress = watch::Sender<Value>;
@@ -146,17 +151,48 @@ async fn import(
 ) -> Result<Value, CodedError> {
     let converting = progress.clone();
     let disk = blocking(move || convert(file, &converting)).await?;
-    let size_bytes = disk.size_bytes;
-    let image = NewImage {
-        name,
-        size_bytes,
-        startup: disk.startup,
-        provisioning: &disk.provisioning,
-    };
-    let written = client.import_image(image, disk.file, move |done| {
-        progress.send_replace(line("storing", done, size_bytes));
-    });
-    Ok(written.await?.raw().clone())
+    let (file, size_bytes) = (Arc::new(disk.file), disk.size_bytes);
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut pause = Duration::from_secs(1);
+    loop {
+        let image = NewImage {
+            name,
+            size_bytes,
+            startup: disk.startup,
+            provisioning: &disk.provisioning,
+        };
+        let content = FileReader {
+            file: file.clone(),
+            offset: 0,
+        };
+        let storing = progress.clone();
+        let written = client.import_image(image, content, move |done| {
+            storing.send_replace(line("storing", done, size_bytes));
+        });
+        match written.await {
+            // A node imports one image per user at a time (API-22). Failing would discard a complete upload.
+            Err(error) if error.code() == ErrorCode::Busy && Instant::now() < deadline => {
+                progress.send_replace(line("waiting", 0, size_bytes));
+                sleep(pause).await;
+                pause = MAX_RETRY_INTERVAL.min(pause * 2);
+            }
+            written => return Ok(written?.raw().clone()),
+        }
+    }
+}
+
+/// Has its own offset, because the thread of a rejected attempt may still be reading the file.
+struct FileReader {
+    file: Arc<File>,
+    offset: u64,
+}
+
+impl Read for FileReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(buffer, self.offset)?;
+        self.offset += length as u64;
+        Ok(length)
+    }
 }
 
 struct RawDisk {
@@ -201,7 +237,6 @@ fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
         None => inspect_system(&file),
         cd => (cd, Provisioning::default()),
     };
-    file.rewind().map_err(unwritable)?;
     Ok(RawDisk {
         file,
         size_bytes,

@@ -8,7 +8,10 @@ import { act, ask, bar, button, byName, failed, icon, pageButton, table } from '
 import { uploads } from '../upload.js';
 
 const PULLS_MS = 1000;
-const PHASES = { uploading: 'Uploading', downloading: 'Downloading', verifying: 'Verifying', converting: 'Converting', storing: 'Storing', done: 'Done', failed: 'Failed' };
+const PHASES = {
+  uploading: 'Uploading', downloading: 'Downloading', verifying: 'Verifying', converting: 'Converting',
+  waiting: 'Waiting for another import', storing: 'Storing', done: 'Done', failed: 'Failed',
+};
 const BOOTS = { kernel: 'Linux kernel', firmware: 'UEFI', nothing: 'BIOS, or not bootable' };
 
 /** @type {(image: {id: string, name: string}) => Promise<void>} */

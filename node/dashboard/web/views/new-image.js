@@ -27,7 +27,7 @@ export default function newImage() {
     const name = storedName({ ...values, name: values.name || suggested() });
     // The node would say so only after the whole file has been uploaded.
     if ([...db.images.values(), ...uploads.values()].some((one) => one.name === name && !one.error)) {
-      throw new Failure({ message: `image ${name} already exists`, fix: 'choose another name' });
+      throw new Failure({ message: `image ${name} already exists`, fix: 'use the existing image, delete it first, or choose another name' });
     }
     if (values.from === 'file') startUpload(name, values.file);
     else await send('POST', '/v1/image-pulls', values.from === 'url' ? { name, source: values.url, checksum: values.checksum.trim() } : { name, source: values.distribution });
