@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -69,6 +70,22 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
         silent["fix"].as_str().unwrap().contains("127.0.0.2:7400"),
         "{silent}"
     );
+}
+
+#[test]
+fn a_missing_quorum_is_a_problem_only_if_it_outlasts_an_election() {
+    let daemon = Daemon::start();
+    let lacks_quorum = || examine(&daemon, &[]).iter().any(|one| one["code"] == 71);
+    let quorum = &daemon.fake.quorum;
+    quorum.store(false, Ordering::SeqCst);
+    assert!(lacks_quorum());
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            thread::sleep(Duration::from_secs(1));
+            quorum.store(true, Ordering::SeqCst);
+        });
+        assert!(!lacks_quorum());
+    });
 }
 
 #[test]
