@@ -46,6 +46,9 @@ async function node(name, cluster, input, options = []) {
 /** Runs `godwit cluster ARGS` for a new node, and starts it. @type {(name: string, args: string[], token: string) => Promise<string>} */
 export const joinNode = node;
 
+/** The process IDs of the daemons and then `godwit ui`. @type {() => number[]} */
+export const processIds = () => running.map(({ pid }) => pid);
+
 /** The files that the daemons and `godwit ui` have open. @type {() => string[]} */
 export const openFiles = () => running.flatMap(({ pid }) => readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
   try {
