@@ -68,10 +68,11 @@ impl Storage {
                 let reason = match volume_of_saved_blocks(&name) {
                     Some(volume) => self
                         .reconcile_saved_blocks(
-                            pool,
                             directory,
                             &name,
                             cluster.read_state(|state| Origin::of(state, volume)),
+                            self.free_and_minimum(pool)
+                                .is_some_and(|(free, minimum)| free < minimum),
                         )
                         .unwrap_or_else(|error| {
                             Some(format!("cannot check these saved blocks: {error}"))

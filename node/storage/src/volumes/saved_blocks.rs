@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::RetentionReason;
-use godwit_proto::cluster::{Object, Pool};
+use godwit_proto::cluster::Object;
 use godwit_proto::id::VolumeId;
 use godwit_proto::replica_file::{
     MARKS_OFFSET, ReplicaHeader, SAVED_BLOCKS_INFIX, SAVED_BLOCKS_OFFSET, SAVED_BLOCKS_RETENTION,
@@ -113,10 +113,10 @@ impl Storage {
     /// Returns what the operator should know about a file that stays.
     pub(super) fn reconcile_saved_blocks(
         &self,
-        pool: &Pool,
         directory: &Directory,
         name: &str,
         origin: Origin,
+        is_short: bool,
     ) -> io::Result<Option<String>> {
         let file = directory.open_existing(name)?;
         let found = file.metadata()?;
@@ -124,9 +124,6 @@ impl Storage {
             .modified()?
             .elapsed()
             .is_ok_and(|age| age > SAVED_BLOCKS_RETENTION);
-        let is_short = self
-            .free_and_minimum(pool)
-            .is_some_and(|(free, minimum)| free < minimum);
         // The state says nothing about the files of another cluster.
         let is_foreign = origin.name.is_none() && !self.has_written(directory, name)?;
         // A clone, a restored copy or a kept file may still have the damage of a deleted volume.
@@ -158,7 +155,7 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use godwit_proto::cluster::{
-        Meta, PoolKind, Replication, RetainedCopy, RetentionPhase, Volume, VolumeReplica,
+        Meta, Pool, PoolKind, Replication, RetainedCopy, RetentionPhase, Volume, VolumeReplica,
     };
     use godwit_proto::id::{NodeId, RetainedCopyId, Timestamp};
 
@@ -262,8 +259,10 @@ mod tests {
             ("deleted", 29, true),
             ("deleted", 31, false),
             ("deleted, of unknown origin", 31, true),
+            ("in use, in a full pool", 29, true),
+            ("deleted, in a full pool", 0, false),
         ] {
-            with_saved_block(|storage, pool, directory, _| {
+            with_saved_block(|storage, _, directory, _| {
                 retire_metadata(directory, FILE, PUBLIC).unwrap();
                 let name = format!("{PUBLIC}.saved.1");
                 let file = directory.open_existing(&name).unwrap();
@@ -280,7 +279,7 @@ mod tests {
                     has_disputed_copy: case == "disputed",
                 };
                 storage
-                    .reconcile_saved_blocks(pool, directory, &name, origin)
+                    .reconcile_saved_blocks(directory, &name, origin, case.ends_with("full pool"))
                     .unwrap();
                 assert_eq!(
                     directory.stat(&name).unwrap().is_some(),
