@@ -9,7 +9,7 @@ use godwit_proto::api::{Image, Provisioner, Provisioning, Resource, Startup, Wri
 use hyper::Method;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::call::decode;
 use crate::transport::collect;
@@ -90,7 +90,9 @@ impl Client {
         let binary = HeaderValue::from_static("application/octet-stream");
         request.headers_mut().insert(CONTENT_TYPE, binary);
         let (sender, parts) = mpsc::channel(QUEUED);
-        thread::spawn(move || read(content.take(size), &sender, progress));
+        // A daemon keeps reading a rejected body for a while, so the thread must notice that this call has ended.
+        let (call, _running) = oneshot::channel();
+        thread::spawn(move || read(content.take(size), &sender, &call, progress));
         let request = request.map(|_| Content { parts, left: size });
         let mut connection = self.open().await?;
         let (status, body) = collect(connection.send(request).await?).await?;
@@ -101,7 +103,12 @@ impl Client {
     }
 }
 
-fn read(mut from: impl Read, to: &mpsc::Sender<io::Result<Bytes>>, mut progress: impl FnMut(u64)) {
+fn read(
+    mut from: impl Read,
+    to: &mpsc::Sender<io::Result<Bytes>>,
+    call: &oneshot::Sender<()>,
+    mut progress: impl FnMut(u64),
+) {
     let mut done = 0;
     loop {
         let mut part = vec![0; PART];
@@ -115,7 +122,7 @@ fn read(mut from: impl Read, to: &mpsc::Sender<io::Result<Bytes>>, mut progress:
         done += part.as_ref().map_or(0, |part| part.len() as u64);
         let failed = part.is_err();
         // The server may have rejected the rest.
-        if to.blocking_send(part).is_err() || failed {
+        if to.blocking_send(part).is_err() || failed || call.is_closed() {
             return;
         }
         progress(done);
