@@ -3,6 +3,14 @@
 use super::Cluster;
 
 impl Cluster {
+    /// Starts a node with the accelerator in `GODWIT_CLOUD_PROCESSOR`. With `start`, it would return to KVM.
+    pub(super) fn start_for_linux(&mut self, node: usize) {
+        match std::env::var("GODWIT_CLOUD_PROCESSOR") {
+            Ok(processor) => self.start_as(node, &["--processor", &processor], &[]),
+            Err(_) => self.start(node),
+        }
+    }
+
     /// Restarts the nodes with the accelerator in `GODWIT_CLOUD_PROCESSOR`, if that is set.
     pub(super) fn use_accelerator_for_linux(&mut self) {
         let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") else {
@@ -10,7 +18,7 @@ impl Cluster {
         };
         for node in 0..self.nodes.len() {
             self.kill(node);
-            self.start_as(node, &["--processor", &processor], &[]);
+            self.start_for_linux(node);
         }
         // Until then, a new VM would get the CPU features of KVM.
         self.until("all nodes report their accelerator", |cluster| {

@@ -94,7 +94,7 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     let after = unsealed(&cluster, node);
     assert!(after.0 == secret && after.1 != boot);
 
-    cluster.start(home);
+    cluster.start_for_linux(home);
     cluster.run(node, "vm stop g --force");
     cluster.run(node, "backup restore g --name restored");
     cluster.run(node, "vm start restored");
