@@ -31,12 +31,13 @@ const imageRow = (image) => h('tr', { key: image.id },
 /** @type {(transfer: import('../upload.js').Transfer & {id?: string, warnings?: string[], stop?: () => void}) => Node} */
 function transferRow({ id, name, source, phase, done_bytes: done, total_bytes: total, error, warnings = [], stop }) {
   const isRunning = phase !== 'done' && phase !== 'failed';
+  const hasProgress = isRunning && phase !== 'waiting';
   const amount = total ? `${bytes(done)} of ${bytes(total)}` : bytes(done);
   const verb = isRunning ? 'Cancel' : 'Dismiss';
   const end = stop ?? (isRunning && mayOperate({ name }) && (() => act('DELETE', `/v1/image-pulls/${id}`)));
   return h('li', { key: id ?? name }, icon(isRunning ? 'move' : error ? 'bad' : 'warn'),
-    h('div', {}, h('b', {}, name), ` from ${source}`, h('small', {}, PHASES[phase] ?? phase, isRunning && `: ${amount}`),
-      isRunning && total ? bar(done / total, amount) : null,
+    h('div', {}, h('b', {}, name), ` from ${source}`, h('small', {}, PHASES[phase] ?? phase, hasProgress && `: ${amount}`),
+      hasProgress && total ? bar(done / total, amount) : null,
       error && h('p', { class: 'bad' }, [error.message, ...error.causes ?? []].join(': ')), error?.fix && h('p', {}, 'Suggested fix: ', error.fix),
       warnings.map((warning) => h('p', {}, warning))),
     end && button(verb, end, { 'aria-label': `${verb}: ${name}` }));
