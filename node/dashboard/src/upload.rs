@@ -18,7 +18,8 @@ use godwit_api::{ApiError, Connection};
 use godwit_client::{Client, NewImage};
 use godwit_image::inspect::ImageFormat;
 use godwit_image::{
-    Limits, Source, inspect, inspect_system, scratch_dir, to_raw_without_qemu, write_sparse,
+    ImageError, Limits, Source, inspect, inspect_system, scratch_dir, to_raw_without_qemu,
+    write_sparse,
 };
 use godwit_proto::api::{Provisioning, Startup};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -204,7 +205,7 @@ struct RawDisk {
 
 fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
     let source = Source::from_file(file.try_clone().map_err(unwritable)?)?;
-    let info = inspect(&source)?;
+    let info = inspect(&source).map_err(unusable)?;
     let is_raw =
         matches!(info.format, ImageFormat::Raw | ImageFormat::Iso) && info.packed.is_empty();
     let size_bytes = if let Some(size) = info.virtual_size.filter(|_| is_raw) {
@@ -224,14 +225,7 @@ fn convert(mut file: File, progress: &Progress) -> Result<RawDisk, CodedError> {
             }
         });
         room.map_err(unwritable)?;
-        size.map_err(|error| match error {
-            godwit_image::ImageError::Outside { .. } => CodedError::new(
-                ErrorCode::RequestInvalid,
-                "an image with a backing file cannot be uploaded",
-            )
-            .with_fix("merge the files with `qemu-img convert`, or use `godwit image import --follow-backing`"),
-            other => other.into(),
-        })?
+        size.map_err(unusable)?
     };
     let (startup, provisioning) = match info.cd_startup() {
         None => inspect_system(&file),
@@ -260,6 +254,18 @@ fn line(phase: &str, done: u64, total: u64) -> Value {
 fn interrupted() -> CodedError {
     CodedError::new(ErrorCode::RequestInvalid, "the upload was interrupted")
         .with_fix("upload the file again")
+}
+
+fn unusable(error: ImageError) -> CodedError {
+    match error {
+        // An upload has no directory in which to put that file.
+        ImageError::Outside { .. } => CodedError::new(
+            ErrorCode::RequestInvalid,
+            "an image with a backing file cannot be uploaded",
+        )
+        .with_fix("merge the files with `qemu-img convert`, or use `godwit image import --follow-backing`"),
+        other => other.into(),
+    }
 }
 
 fn unwritable(error: impl Into<io::Error>) -> CodedError {
