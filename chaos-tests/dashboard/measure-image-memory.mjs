@@ -7,6 +7,7 @@ import { createHash, randomBytes } from 'node:crypto';
 import { once } from 'node:events';
 import { closeSync, createReadStream, ftruncateSync, openSync, readFileSync, writeSync } from 'node:fs';
 import { createServer } from 'node:http';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
 import { browse, tools } from './browser.mjs';
@@ -15,6 +16,8 @@ import { go, live, tab } from './page.mjs';
 
 const MIB = 2 ** 20;
 const TIMEOUT_MS = 30 * 60_000;
+/** Even an idle daemon grows by about 10 MiB in this time, which would count against the larger image. */
+const WARM_UP_MS = 60_000;
 
 /** @type {(pid: number) => number} */
 const peakMib = (pid) => Number(/VmHWM:\s*(\d+)/.exec(readFileSync(`/proc/${pid}/status`, 'utf8'))[1]) / 1024;
@@ -72,7 +75,9 @@ try {
   if (!/^(pull|upload) [1-9]\d*$/.test(`${method} ${gib}`)) throw new Error('expected pull or upload, and a size in GiB');
   Object.assign(process.env, { NO_PROXY: '127.0.0.1', no_proxy: '127.0.0.1' });
   const digest = createImage(path, Number(gib) * 1024);
-  const address = await start({ others: [] }), began = Date.now();
+  const address = await start({ others: [] });
+  await sleep(WARM_UP_MS);
+  const began = Date.now();
   const peaks = await (method === 'pull' ? pull(path, digest) : upload(path, address));
   if ((await ask('GET', '/v1/images/disk')).sha256 !== digest) throw new Error('the image differs from the file');
   const figures = Object.entries(peaks).map(([name, mib]) => `${name} ${mib.toFixed(1)} MiB`).join(', ');
