@@ -10,7 +10,7 @@ released_commit=2aef8829adc00d947b1531118e80a8733d882633
 
 # These have deadlines that a busy machine misses.
 exclusive_steps=(checkpoint_pause large_drain migration_faults)
-# From those that mostly compute to those that mostly wait, so that `long` pairs one of each kind.
+# `long` works from both ends, so builds, models and guests run beside the chaos scenarios.
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
