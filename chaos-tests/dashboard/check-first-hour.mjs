@@ -64,6 +64,8 @@ const upload = (page, name, buffer) => addImage(page, { from: 'file', file: { na
 /** @type {(page: Page, name: string, content: Buffer) => Promise<void>} */
 async function hasImage(page, name, content) {
   await shows(page, 'tbody th', name);
+  // An image is listed before its transfer has ended.
+  await page.getByRole('button', { name: `Cancel: ${name}`, exact: true }).waitFor({ state: 'detached' });
   check(`image ${name} has the right content`, (await ask('GET', `/v1/images/${name}`)).sha256 === digest(content));
 }
 
@@ -73,6 +75,7 @@ async function stalledImport() {
     socketPath: sharedPath('alpha/api.sock'), method: 'POST', path: '/v1/images?name=stalled&size_bytes=512',
     headers: { 'content-type': 'application/octet-stream', 'content-length': 512, expect: '100-continue' },
   });
+  request.on('response', ({ statusCode }) => request.destroy(new Error(`the stalled import was rejected with status ${statusCode}`)));
   await once(request, 'continue');
   return request.on('error', () => {});
 }
