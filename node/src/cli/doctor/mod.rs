@@ -7,6 +7,7 @@ mod clock;
 mod disk;
 mod finding;
 mod firewall;
+mod firmware;
 mod host;
 mod identity;
 mod limits;
@@ -129,6 +130,7 @@ impl Doctor {
         let groups = [
             self.for_vms("processors", move |found| found.add(processor::look(&host))),
             self.for_vms("memory", move |found| found.add(memory::look(&for_memory))),
+            self.for_vms(firmware::SUBJECT, |found| found.add(firmware::check())),
             self.for_vms(tpm::SUBJECT, |found| found.add(tpm::look())),
             Group::new("disk", move |found| found.add(disk::look(&disk))),
             Group::new("clock", |found| found.add(clock::look())),

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::{Daemon, Ran, fake};
+use crate::reach::{in_own_namespaces, shell};
 
 /// Runs the command, and checks that its exit code is that of the first problem. The findings by subject.
 fn examine(daemon: &Daemon, args: &[&str]) -> Vec<Value> {
@@ -41,6 +42,7 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
         "kvm",
         "processors",
         "memory",
+        "firmware",
         "tpm",
         "writes",
         "clock",
@@ -70,6 +72,24 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
         silent["fix"].as_str().unwrap().contains("127.0.0.2:7400"),
         "{silent}"
     );
+}
+
+#[test]
+fn missing_firmware_is_reported_with_its_package() {
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up && mount -t tmpfs none /usr/share");
+    let daemon = Daemon::start();
+    let suggested = || {
+        let findings = examine(&daemon, &[]);
+        let notes = findings.iter().filter(|one| one["state"] == "note");
+        let fixes = String::from_iter(notes.filter_map(|one| one["fix"].as_str()));
+        ["ovmf", "seabios"].map(|package| fixes.contains(package))
+    };
+    assert_eq!(suggested(), [true, true]);
+    shell("mkdir /usr/share/seabios && touch /usr/share/seabios/bios-256k.bin");
+    assert_eq!(suggested(), [true, false]);
 }
 
 #[test]
