@@ -42,6 +42,8 @@ pub enum Check {
     Backups,
     /// No takeover or restart contradicts a reply that a client has seen.
     Replies,
+    /// Every image is intact on two nodes, and no partial file remains.
+    Images,
 }
 
 impl Check {
@@ -63,6 +65,7 @@ impl Check {
             Self::Operations => "every operation ends",
             Self::Backups => "every good backup restores",
             Self::Replies => "no reply is contradicted",
+            Self::Images => "every image is intact",
             Self::Probe => "the probe succeeds",
         }
     }

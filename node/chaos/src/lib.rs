@@ -21,6 +21,7 @@ mod faults;
 pub mod generate;
 mod history;
 mod hot_plug;
+mod images;
 pub mod journal;
 pub mod ledger;
 pub mod local;

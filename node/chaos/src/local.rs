@@ -15,6 +15,7 @@ use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
 use crate::generate::{AllOperations, BackupRounds, Generator, Seed, standby_faults};
 use crate::history::Clients;
+use crate::images::Images;
 use crate::journal::{Check, Journal, Kind};
 use crate::maintenance::{Binaries, Roll};
 use crate::observer::Observer;
@@ -188,6 +189,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         timeout: options.recovery_timeout + plan.restart_backoff(),
         file_system,
         damage: Damage::default(),
+        images: Images::default(),
         binaries: Binaries::new(&options.program),
         executed: Vec::new(),
         api_calls: 0,
@@ -237,6 +239,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             run.workload.canaries.reply_count(),
             "replies",
         ),
+        (Check::Images, run.images.verified_files, "files"),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -279,6 +282,7 @@ struct Run {
     timeout: Duration,
     file_system: FileSystem,
     damage: Damage,
+    images: Images,
     binaries: Binaries,
     executed: Vec<Step>,
     api_calls: u64,
@@ -407,6 +411,12 @@ impl Run {
                 let node = w.resolve(t, node)?;
                 pool_files::perform(t, *change, &node)
             }),
+            Action::Image(method, node, until) => {
+                workload.step(target, step, Kind::Operation, |w, t| {
+                    let node = w.resolve(t, node)?;
+                    self.images.add(t, &node, *method, *until, w.timeout)
+                })
+            }
             Action::Target(change) => workload.step(target, step, change.event_kind(), |w, t| {
                 w.change_target(&t.api(), *change, &step.text)
             }),
@@ -499,6 +509,8 @@ impl Run {
         self.damage.check_saved_blocks(&self.workload);
         self.workload
             .check_spares(&mut self.target, self.timeout, false)?;
+        self.images
+            .check(&self.workload, &mut self.target, self.timeout)?;
         if recovered.is_some() && self.file_system == FileSystem::PoolFile {
             let complete = retry(&mut self.target, self.timeout, |target| {
                 pool_files::check(target)

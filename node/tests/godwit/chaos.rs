@@ -99,16 +99,13 @@ fn check_scenario(file: &str) {
     }
     let report = report(&ended);
     let checks = report["checks"].as_array().unwrap();
-    let replicas = checks.iter().find(|check| check["check"] == "replicas");
-    for check in checks[..3]
-        .iter()
-        .chain(file.starts_with("replica-").then(|| replicas.unwrap()))
-        .chain(
-            checks
-                .iter()
-                .filter(|check| file == "backups.chaos" && check["check"] == "copies"),
-        )
-    {
+    let subject = match file {
+        "backups.chaos" => Some("copies"),
+        "images.chaos" => Some("images"),
+        _ => file.starts_with("replica-").then_some("replicas"),
+    };
+    let subject = subject.map(|name| checks.iter().find(|check| check["check"] == name).unwrap());
+    for check in checks[..3].iter().chain(subject) {
         assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
     }
     if file == "backup-damage.chaos" {

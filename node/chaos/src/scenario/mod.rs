@@ -16,6 +16,7 @@ use godwit_proto::device::DiskBus;
 use godwit_proto::migrate::{Mode, Transport};
 
 use crate::backups::TargetStep;
+use crate::images::{ImageStage, Method};
 
 pub use file_system::FileSystem;
 pub use parse::{ParseError, parse_duration};
@@ -95,6 +96,7 @@ pub(crate) enum Action {
     Replica(ReplicaStep),
     Target(TargetStep),
     Pool(PoolStep, NodeRef),
+    Image(Method, NodeRef, ImageStage),
     Wait(Duration),
     WaitWrites { vm: String, node: Option<NodeRef> },
     WaitReplicas { vm: String, state: ReplicationState },

@@ -20,12 +20,13 @@ use super::{
 };
 use crate::backups::TargetStep;
 use crate::backups::faults::{FileKind, Harm};
+use crate::images::{ImageStage, Method};
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
-    upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, \
+    upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, heal, check";
 /// Bounds the memory that `repeat` can take.
@@ -352,6 +353,8 @@ impl Known<'_> {
             "create-pool" => Action::Pool(PoolStep::Create, self.node(args.subject("a node")?)?),
             "grow-pool" => Action::Pool(PoolStep::Grow, self.node(args.subject("a node")?)?),
             "delete-pool" => Action::Pool(PoolStep::Delete, self.node(args.subject("a node")?)?),
+            "pull-image" => self.image_step(Method::Pull, &mut args)?,
+            "import-image" => self.image_step(Method::Import, &mut args)?,
             "schedule-backups" => {
                 Action::Target(TargetStep::Schedule(args.number("keep", 1..=99)? as u32))
             }
@@ -618,6 +621,13 @@ impl Known<'_> {
         let node = args.option("node", |name| self.node(name))?;
         let node = node.unwrap_or_else(|| NodeRef::Replica(vm.clone()));
         Ok(Action::Replica(ReplicaStep { kind, vm, node }))
+    }
+
+    fn image_step(&self, method: Method, args: &mut Arguments<'_>) -> Result<Action, String> {
+        let node = self.node(args.subject("a node")?)?;
+        let until = args.option("until", |name| choice("step", name, &ImageStage::NAMES))?;
+        let until = until.unwrap_or(ImageStage::Finished);
+        Ok(Action::Image(method, node, until))
     }
 
     fn replicas(&self, text: &str, least: u8) -> Result<u8, String> {
