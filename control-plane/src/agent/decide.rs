@@ -57,7 +57,7 @@ impl Agent {
             actions: Vec::new(),
         };
         for guest in &desired.guests {
-            look.guest(guest, found);
+            look.guest(guest, &desired.serves, found);
         }
         let listed: BTreeSet<GuestId> = desired.guests.iter().map(|guest| guest.id).collect();
         for process in found
@@ -111,7 +111,7 @@ impl Agent {
 }
 
 impl Look<'_> {
-    fn guest(&mut self, desired: &DesiredGuest, found: &[Found]) {
+    fn guest(&mut self, desired: &DesiredGuest, serves: &[MigrationId], found: &[Found]) {
         // The other end of an in-place migration has its own entry in the desired state.
         let peer = match &desired.role {
             Role::Source(moving) | Role::Target(moving) if moving.peer == self.agent.node => {
@@ -135,9 +135,17 @@ impl Look<'_> {
                 && own.is_none()
                 && !matches!(process.doing, Doing::Ended(_))
                 && !matches!(desired.role, Role::Target(_) | Role::Standby);
-            in_the_way |= revivable || !process.is_serving();
+            // The VM is to boot here, so this source's target is gone. Waiting for it would take the VM's memory twice.
+            let is_obsolete = matches!((&desired.role, own), (Role::Owner, None))
+                && process.is_serving()
+                && process
+                    .sending
+                    .as_ref()
+                    .is_some_and(|sending| !serves.contains(&sending.migration));
+            in_the_way |= revivable || is_obsolete || !process.is_serving();
             match revivable {
                 true => self.revive(desired, process),
+                false if is_obsolete => self.destroy(process.guest, process.epoch),
                 false => self.unwanted(process),
             }
         }

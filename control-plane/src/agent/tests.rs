@@ -606,9 +606,9 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
 
 #[test]
 fn only_the_copy_that_never_ran_elsewhere_is_revived() {
-    let relinquished = || {
+    let relinquished = |serving| {
         let stage = Stage::Relinquished {
-            serving: false,
+            serving,
             lost: None,
         };
         [sending(2, stage)]
@@ -619,8 +619,9 @@ fn only_the_copy_that_never_ran_elsewhere_is_revived() {
     };
     let mut first = agent(&Ledger::default());
     let desired = state(5, vec![revived(Some(2))]);
-    let actions = decide(&mut first, &desired, &relinquished());
+    let actions = decide(&mut first, &desired, &relinquished(false));
     assert!(matches!(actions.as_slice(), [Action::Revive { .. }]));
+    assert_eq!(again(&mut first, &relinquished(true)), actions);
     assert!(
         matches!(
             reported(&again(&mut first, &[])),
@@ -628,10 +629,11 @@ fn only_the_copy_that_never_ran_elsewhere_is_revived() {
         ),
         "it died on the way"
     );
-    for revives in [None, Some(1)] {
+    // No target needs the memory of a VM that boots again.
+    for (revives, serving) in [(None, false), (Some(1), false), (None, true)] {
         let mut agent = agent(&Ledger::default());
         let desired = state(5, vec![revived(revives)]);
-        let actions = decide(&mut agent, &desired, &relinquished());
+        let actions = decide(&mut agent, &desired, &relinquished(serving));
         assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
     }
     let mut without = agent(&Ledger::default());
