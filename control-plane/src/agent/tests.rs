@@ -588,7 +588,9 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
         serving,
         lost: None,
     };
-    for desired in [state(5, Vec::new()), state(5, vec![guest(4, Role::Owner)])] {
+    let mut in_post_copy = state(5, vec![guest(4, Role::Owner)]);
+    in_post_copy.serves.push(MIGRATION);
+    for desired in [state(5, Vec::new()), in_post_copy] {
         let mut agent = agent(&Ledger::default());
         decide(&mut agent, &desired, &[sending(2, Stage::MaySwitch)]);
         for stage in [Stage::WantsWindow, Stage::MaySwitch] {
