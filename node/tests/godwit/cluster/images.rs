@@ -131,4 +131,9 @@ fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile
     let wanted = format!("godwit image pull '{url}' --name ubuntu-24.04");
     assert!(refused.contains(&wanted), "{refused}");
     assert_eq!(cluster.images_on(0).len(), 1);
+
+    let store = cluster.nodes[0].dir.join("disk-images");
+    fs::remove_file(store.join(&cluster.images_on(0)[0])).unwrap();
+    let fix = format!("start node {},", cluster.lab.names()[0]);
+    cluster.fails(0, "volume create v --image disk", &fix);
 }

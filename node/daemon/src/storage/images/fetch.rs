@@ -40,7 +40,7 @@ impl Images {
                     let found = self.storage.open_image(image.id)?;
                     return found.ok_or_else(|| absent(image.id));
                 }
-                Err(error) => causes.push(format!("node {}: {error}", peer.id)),
+                Err(error) => causes.push(format!("node {}: {error}", self.node_name(peer.id))),
             }
         }
         let text = format!("no reachable node has image {}", image.meta.name);
@@ -48,7 +48,7 @@ impl Images {
         error.causes = causes;
         Err(error.with_fix(format!(
             "start node {}, or delete the image and import it again",
-            image.home
+            self.node_name(image.home)
         )))
     }
 

@@ -111,6 +111,14 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Images {
+    /// The ID stands in for the name of a removed node.
+    fn node_name(&self, node: NodeId) -> String {
+        let name = self
+            .replica
+            .with_state(|state| state.node(node).map(|found| found.meta.name.clone()));
+        name.unwrap_or_else(|| node.to_string())
+    }
+
     /// An image in the state of this node.
     fn image(&self, id: ImageId) -> Result<Image, CodedError> {
         let found = self.replica.with_state(|state| state.image(id).cloned());

@@ -25,10 +25,7 @@ const GROW_TIME: Duration = Duration::from_secs(600);
 impl Images {
     /// Names the node of a failed request. A node that has just gone down counts as ready until its lease expires.
     fn no_response(&self, node: NodeId, error: CodedError) -> CodedError {
-        let name = self
-            .replica
-            .with_state(|state| state.node(node).map(|found| found.meta.name.clone()));
-        let name = name.unwrap_or_else(|| node.to_string());
+        let name = self.node_name(node);
         error
             .causing(format!(
                 "node {name} does not respond, and may have just gone down"
