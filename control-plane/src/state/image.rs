@@ -76,6 +76,7 @@ impl State {
                 digest,
                 home,
                 provisioning,
+                startup,
             } => {
                 check_name(name)?;
                 let user = provisioning.default_user.as_deref();
@@ -100,7 +101,7 @@ impl State {
                     size_bytes: *size_bytes,
                     digest: *digest,
                     home: *home,
-                    startup: None,
+                    startup: *startup,
                     provisioning: provisioning.clone(),
                 };
                 self.create_object(context, image)

@@ -52,6 +52,9 @@ pub enum ImageCommand {
         /// How it configures itself at first boot.
         #[rkyv(with = Required<{ field::name("import.provision") }, 3>)]
         provisioning: Provisioning,
+        /// How VMs boot from it. Below level 4, [`Self::SetStartup`] follows instead.
+        #[rkyv(with = Required<{ field::name("import.startup") }, 4>)]
+        startup: Option<Startup>,
     },
     /// Remove an image from the cluster's state. The nodes then remove their copies; volumes that were made from it stay.
     Delete {

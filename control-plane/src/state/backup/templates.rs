@@ -54,6 +54,7 @@ impl State {
             size_bytes: content.size_bytes,
             digest: content.digest,
             home: job.node.ok_or(Refusal::OperationEnded)?,
+            startup: None,
             provisioning: content.provisioning.clone(),
         };
         self.apply_image(context, &create)?;

@@ -28,6 +28,7 @@ fn create(number: u8, name: &str, size_bytes: u64, home: NodeId) -> Command {
         size_bytes,
         digest: [7; 32],
         home,
+        startup: None,
         provisioning: Default::default(),
     })
 }

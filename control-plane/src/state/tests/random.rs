@@ -335,6 +335,7 @@ impl Commands {
                 size_bytes: self.random.below(1 << 30),
                 digest: [7; 32],
                 home: self.node(state),
+                startup: None,
                 provisioning: Default::default(),
             },
             false => ImageCommand::Delete {

@@ -292,6 +292,7 @@ fn the_disk_of_a_vm_starts_only_from_its_image() {
             size_bytes: 512,
             digest: [0; 32],
             home: node(1),
+            startup: None,
             provisioning: Default::default(),
         }))
         .unwrap();

@@ -135,6 +135,7 @@ impl Teams {
             size_bytes,
             digest: [7; 32],
             home: node(1),
+            startup: None,
             provisioning: Default::default(),
         }))
     }

@@ -119,6 +119,7 @@ fn a_witness_gets_no_vm_volume_or_image() {
         size_bytes: 512,
         digest: [0; 32],
         home: witness,
+        startup: None,
         provisioning: Default::default(),
     };
     for command in [Command::Resource(volume), Command::Image(image)] {

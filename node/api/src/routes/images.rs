@@ -194,6 +194,8 @@ pub(super) async fn create(
     warnings: &mut Vec<String>,
 ) -> Result<Applied, CodedError> {
     let home = api.cluster.status().node;
+    // Older versions need a second command for the boot method.
+    let is_atomic = api.look(|state| state.has_level_4());
     let applied = api.commit(asked, 0, |_| {
         let create = ImageCommand::Create {
             id,
@@ -202,6 +204,7 @@ pub(super) async fn create(
             digest: stored.digest,
             home,
             provisioning: stored.provisioning.clone(),
+            startup: stored.startup.filter(|_| is_atomic),
         };
         Ok(Decision::again(Command::Image(create)))
     });
@@ -210,7 +213,7 @@ pub(super) async fn create(
         api.cluster.settle_image(id, created).await;
     }
     let applied = applied?;
-    if let (Some(startup), ObjectRef::Image(id)) = (stored.startup, applied.object) {
+    if !is_atomic && let (Some(startup), ObjectRef::Image(id)) = (stored.startup, applied.object) {
         let set = api.commit(asked, 1, |_| {
             let set = ImageCommand::SetStartup { id, startup };
             Ok(Decision::again(Command::Image(set)))

@@ -93,6 +93,17 @@ async fn an_image_is_imported_listed_shown_and_deleted() {
 }
 
 #[tokio::test]
+async fn an_image_never_exists_without_its_boot_method() {
+    let world = World::new();
+    world.fake.raise_level();
+    let before = world.fake.state().revision();
+    let query = "name=freebsd&size_bytes=5&startup=firmware";
+    let created = import(&world, query, Body::from("image")).await.ok();
+    assert_eq!(created["object"]["startup"], "firmware");
+    assert_eq!(world.fake.state().revision(), before.next());
+}
+
+#[tokio::test]
 async fn an_image_that_does_not_arrive_whole_is_none() {
     let world = World::new();
     let query = "name=i&size_bytes=5";

@@ -72,6 +72,7 @@ impl World {
             size_bytes: 1 << 20,
             digest: [7; 32],
             home: node_id(0),
+            startup: None,
             provisioning: Default::default(),
         };
         self.fake.apply(Command::Image(image)).unwrap();

@@ -101,6 +101,10 @@ impl Requested {
     /// Returns the number of copies.
     fn verify(&self, target: &FaultyLab) -> Result<usize, Failure> {
         let image: Image = target.api().show(&name(self.number)).wait()?;
+        require(
+            self.method == Method::Pull || image.startup.is_some(),
+            || format!("{} has lost its boot method", image.name),
+        )?;
         let mut copies = stored_files(&target.lab);
         copies.retain(|path| path.ends_with(&image.id));
         let (expected, count) = (content(self.number), copies.len());

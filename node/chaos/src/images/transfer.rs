@@ -11,7 +11,7 @@ use data_encoding::HEXLOWER;
 use godwit_client::{Client, NewImage};
 use godwit_control_plane::workload::Random;
 use godwit_lab::Lab;
-use godwit_proto::api::{Image, Provisioning, PullImage, PullPhase};
+use godwit_proto::api::{Image, Provisioning, PullImage, PullPhase, Startup};
 use ring::digest::{SHA256, digest};
 
 use super::Method;
@@ -97,7 +97,7 @@ fn import(api: &Client, name: &str, source: SlowReader) -> Result<(), Failure> {
     let image = NewImage {
         name,
         size_bytes: IMAGE_BYTES,
-        startup: None,
+        startup: Some(Startup::Firmware),
         provisioning: &Provisioning::default(),
     };
     api.block_on(api.import_image(image, source, |_| ()))?;

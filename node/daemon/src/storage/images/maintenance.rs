@@ -239,6 +239,7 @@ mod tests {
                 size_bytes: 512,
                 digest: [0; 32],
                 home: *home,
+                startup: None,
                 provisioning: Default::default(),
             };
             workload.apply(Command::Image(create)).unwrap();

@@ -3,8 +3,8 @@
 use godwit_proto::api::{Provisioner, Provisioning, Startup};
 use godwit_proto::cluster::{
     ArchCapabilities, BootCpu, ClusterCommand, CpuDetails, Desired, GuestCommand, GuestNote,
-    GuestOptions, GuestReport, HeartbeatAnswer, HostTsc, NewGuest, Protocol, PublishedPort,
-    RbdPool, Released, ResourceCommand,
+    GuestOptions, GuestReport, HeartbeatAnswer, HostTsc, ImageCommand, NewGuest, Protocol,
+    PublishedPort, RbdPool, Released, ResourceCommand,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordReader};
@@ -37,6 +37,18 @@ pub(super) fn records() -> Vec<Sample> {
             Settings {
                 image_mirror: "https://mirror.example".into(),
                 ..Settings::default()
+            },
+        ),
+        record::<ImageCommand>(
+            "image-command-create-with-startup",
+            ImageCommand::Create {
+                id: ImageId::from_bytes([1; 16]),
+                name: "freebsd".into(),
+                size_bytes: 1 << 30,
+                digest: [7; 32],
+                home: NodeId::from_bytes([2; 16]),
+                provisioning: Provisioning::default(),
+                startup: Some(Startup::Firmware),
             },
         ),
         record("volume-with-fields", volume()),

@@ -318,6 +318,7 @@ fn image_commands() -> impl Iterator<Item = (&'static str, ImageCommand)> {
         size_bytes: 3 << 30,
         digest: [0xcd; 32],
         home: NODE,
+        startup: None,
         provisioning: Default::default(),
     };
     let set_startup = ImageCommand::SetStartup {
