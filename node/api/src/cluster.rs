@@ -89,7 +89,7 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
         migration: MigrationId,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>>;
 
-    /// Asks the source of a migration to cancel it, if it still can.
+    /// Asks for a migration to be canceled. Only its record shows whether it was.
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>>;
 
     /// Ends a guest at once; does nothing if it does not run.

@@ -209,14 +209,10 @@ fn of_migrations(routes: Routes) -> Routes {
         .post(
             "/v1/migrations/{migration}/cancel",
             migrations::cancel,
-            answers::<Option<Migration>>(
-                202,
-                "cancelMigration",
-                "Requests that the source node cancel a migration.",
-            )
-            .note("The migration's `phase` shows whether it was canceled in time.")
-            .reads()
-            .fails(&[WrongState]),
+            answers::<Option<Migration>>(202, "cancelMigration", "Cancels a migration.")
+                .note("Responds once it is canceled. After the handover, it is too late.")
+                .reads()
+                .fails(&[WrongState, TimedOut]),
         )
         .list_objects::<stored::Operation>("Lists operations (node drains).")
         .show_object::<stored::Operation>("Shows an operation.")

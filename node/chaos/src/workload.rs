@@ -16,7 +16,7 @@ use crate::backups::Backups;
 use crate::canary::Canaries;
 use crate::copies::Copies;
 use crate::hot_plug::Spare;
-use crate::journal::{Journal, Kind};
+use crate::journal::{Check, Journal, Kind};
 use crate::operations::{self, Operations};
 use crate::retained::Retained;
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
@@ -288,10 +288,16 @@ impl Workload {
             Operation::Cancel(vm) => {
                 let id = &self.migration(vm)?.id;
                 // A rejection means that the migration is past the point where it can be cancelled.
-                if let Err(error) = target.api().cancel_migration(id).wait()
-                    && error.outcome() != Outcome::Rejected
-                {
-                    return Err(error.into());
+                match target.api().cancel_migration(id).wait() {
+                    Err(error) if error.outcome() != Outcome::Rejected => return Err(error.into()),
+                    Ok(Some(found)) if found.phase != MigrationPhase::Aborted => {
+                        let text = format!(
+                            "migration {} continues although it was canceled",
+                            found.name
+                        );
+                        self.journal.violation(Check::Operations, text);
+                    }
+                    _ => {}
                 }
                 retry(target, self.timeout, |target| {
                     let migration: Migration = target.api().show(id).wait()?;

@@ -245,7 +245,7 @@ impl Client {
         self.action::<Migration, _>(Method::GET, migration, "receipt")
     }
 
-    /// Requests that the source cancel a migration. Its `phase` shows whether that was in time.
+    /// Cancels a migration, or fails if it is too late. With an older daemon, only its `phase` shows that.
     pub fn cancel_migration(&self, migration: &str) -> Call<Option<Migration>> {
         self.action::<Migration, _>(Method::POST, migration, "cancel")
     }
@@ -253,7 +253,7 @@ impl Client {
 
 /// Operations of all kinds, which [`Client::list`] and [`Client::show`] return as [`OperationRecord`].
 impl Client {
-    /// Cancels an operation. A migration may still be running in the response, and may complete anyway.
+    /// Cancels an operation.
     pub fn cancel_operation_record(&self, operation: &str) -> Call<Written<OperationRecord>> {
         self.action::<OperationRecord, _>(Method::POST, operation, "cancel")
     }

@@ -92,7 +92,11 @@ impl MigrationArgs {
                 let which = found.as_ref().map_or_else(String::new, |found| {
                     format!(" {} of VM {}", found.name, found.guest.name)
                 });
-                let line = format!("requested cancellation of migration{which}");
+                // A daemon of an older release responds before it knows the outcome.
+                let line = match found.as_ref().is_some_and(|found| found.failure.is_some()) {
+                    true => format!("canceled migration{which}"),
+                    false => format!("requested cancellation of migration{which}"),
+                };
                 session.done(found.raw(), &line)
             }
             Command::Receipt(migration) => {

@@ -1,12 +1,15 @@
 //! Migrations: begin, show, watch, cancel, forecast.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::VmAction;
 use godwit_migration::options::Options;
 use godwit_proto::api::{self, MigrateAndResize};
 use godwit_proto::cluster::{
-    Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationReason, NewSize, Owner,
+    Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationPhase, MigrationReason,
+    NewSize, Owner,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::Queues;
@@ -16,6 +19,7 @@ use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tokio::time::{Instant, timeout};
 
 use super::super::collection::Collection;
 use super::super::connection::Connection;
@@ -29,6 +33,9 @@ use super::super::service::{Api, Decision, ForceQuery, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
 use crate::access::Scoped;
 use godwit_system::random;
+
+/// How often a cancellation is repeated until it is confirmed.
+const CANCEL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Collection for Migration {
     fn view(&self, state: &Scoped<'_>) -> api::Migration {
@@ -160,13 +167,52 @@ pub(in super::super) async fn cancel(
         let error = CodedError::new(ErrorCode::WrongState, "the migration has already finished");
         return Err(error.into());
     }
-    api.cluster.cancel_migration(id).await?;
+    cancel_and_confirm(&api, id).await?;
     let found = api.look(|state| {
         let one = state.migration(id);
         one.map(|one| view::migration(state, one))
     });
-    // The source was asked to cancel. The migration itself shows the outcome.
     Ok(json(StatusCode::ACCEPTED, &found))
+}
+
+/// Succeeds only once the log shows the migration as canceled.
+pub(super) async fn cancel_and_confirm(api: &Api, id: MigrationId) -> Result<(), CodedError> {
+    let mut changes = api.cluster.changes();
+    let deadline = Instant::now() + api.options.request_time / 3;
+    while Instant::now() < deadline {
+        // Repeated, because a source whose daemon has just restarted does not know its migrations yet.
+        let asked = api.cluster.cancel_migration(id).await;
+        changes.mark_unchanged();
+        api.cluster.linearize().await?;
+        if let Some(outcome) = api.look(|state| cancel_outcome(state.migration(id)?)) {
+            return outcome;
+        }
+        asked?;
+        if let Ok(Err(_)) = timeout(CANCEL_INTERVAL, changes.changed()).await {
+            break;
+        }
+    }
+    let text = "the handover has begun, and the source has not confirmed the cancellation";
+    let fix = "the migration may still complete; follow it with `godwit migration watch`";
+    Err(CodedError::new(ErrorCode::TimedOut, text).with_fix(fix))
+}
+
+/// `None` while the migration is in progress.
+fn cancel_outcome(migration: &Migration) -> Option<Result<(), CodedError>> {
+    let ended = match &migration.phase {
+        MigrationPhase::Prepared | MigrationPhase::WindowOpen => return None,
+        MigrationPhase::Aborted { error, .. } if error.code() == ErrorCode::Cancelled => {
+            return Some(Ok(()));
+        }
+        MigrationPhase::Aborted { .. } => "failed",
+        MigrationPhase::Completed { .. } => "completed",
+    };
+    let name = &migration.meta.name;
+    let text = format!("migration {name} {ended} before it could be canceled");
+    let fix = format!("`godwit migration show {name}` has the details");
+    Some(Err(
+        CodedError::new(ErrorCode::WrongState, text).with_fix(fix)
+    ))
 }
 
 /// The progress of a migration.

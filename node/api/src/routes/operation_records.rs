@@ -112,8 +112,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
             cancel,
             commits::<Document>(202, "cancelOperationRecord", "Cancels an operation."),
         )
-        .note("It needs the same role as the route for that kind of operation. A name must match only one running operation. The `state` of a migration shows later whether it was canceled in time.")
-        .fails(&[Conflict, WrongState, FeatureLevel])
+        .note("It needs the same role as the route for that kind of operation. A name must match only one running operation.")
+        .fails(&[Conflict, WrongState, FeatureLevel, ErrorCode::TimedOut])
 }
 
 async fn list(api: Api, Query(query): Query<ListQuery>) -> Result<Response, ApiError> {
@@ -158,7 +158,7 @@ async fn cancel(
         find_running(state, &name).map(|record| (record.id, cancellation(state, record)))
     })?;
     let revision = if let Ok(Cancellation::Migration(migration)) = found {
-        api.cluster.cancel_migration(migration).await?;
+        super::migrations::cancel_and_confirm(&api, migration).await?;
         api.look(|state| state.revision())
     } else {
         // Errors are reported only here, so that a repeated request gets its first response.

@@ -14,9 +14,9 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::{
     AbortCause, Applied, Command, Entry, EntryHeader, FeatureLevel, Guest, GuestCommand,
-    GuestReport, Labels, MigrationCommand, NodeCommand, NodeProcessor, ObservedState, Owner,
-    RaiseLevel, RbdPool, ReplicaChange, ReplicaCommand, Replication, ResourceCommand, Volume,
-    WriterReport,
+    GuestReport, Labels, MigrationCommand, MigrationPhase, NodeCommand, NodeProcessor,
+    ObservedState, Owner, RaiseLevel, RbdPool, ReplicaChange, ReplicaCommand, Replication,
+    ResourceCommand, Volume, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
@@ -546,6 +546,10 @@ impl Cluster for Fake {
 
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(async move {
+            // Tests play the source of an open handover themselves.
+            if self.state().migration(migration).unwrap().phase != MigrationPhase::Prepared {
+                return Ok(());
+            }
             let abort = MigrationCommand::Abort {
                 migration,
                 cause: AbortCause::SourceKept,

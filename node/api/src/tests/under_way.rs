@@ -1,6 +1,9 @@
 //! Migrations and operations.
 
-use godwit_proto::cluster::{Command, NodeCommand, ObservedState};
+use std::time::Duration;
+
+use godwit_proto::cluster::{AbortCause, Command, MigrationCommand, NodeCommand, ObservedState};
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, OperationId};
 use serde_json::{Value, json};
 
@@ -128,6 +131,45 @@ async fn a_migration_is_cancelled_once() {
         .with_body("POST", "/v1/migrations/x/cancel", "", None)
         .await
         .refused(404, 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_during_the_handover_reports_its_outcome() {
+    for collection in ["migrations", "operation-records"] {
+        for outcome in ["canceled", "completed", "failed", "not confirmed"] {
+            let world = World::new();
+            world.fake.raise_level();
+            running(&world, "web").await;
+            let migration = id_of(&world.post("/v1/guests/web/migrate", json!({})).await.ok());
+            let epoch = world.fake.state().migration(migration).unwrap().successor;
+            let apply = |command| world.fake.apply(Command::Migration(command)).unwrap();
+            apply(MigrationCommand::OpenWindow { migration });
+            let abort = |cause, code| MigrationCommand::Abort {
+                migration,
+                cause,
+                error: CodedError::new(code, "ended"),
+            };
+            let source = async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                apply(match outcome {
+                    "canceled" => abort(AbortCause::SourceKept, ErrorCode::Cancelled),
+                    "failed" => abort(AbortCause::SourceGone, ErrorCode::Unconfirmed),
+                    "completed" => MigrationCommand::Complete {
+                        migration,
+                        epoch,
+                        receipt: None,
+                    },
+                    _ => return,
+                });
+            };
+            let listed = world.get(&format!("/v1/{collection}")).await.ok();
+            let id = listed["items"][0]["id"].as_str().unwrap();
+            let path = format!("/v1/{collection}/{id}/cancel");
+            let (response, ()) = tokio::join!(world.with_body("POST", &path, "", None), source);
+            assert_eq!(response.status == 202, outcome == "canceled", "{outcome}");
+            assert!(outcome == "canceled" || response.error().contains(outcome));
+        }
+    }
 }
 
 #[tokio::test]

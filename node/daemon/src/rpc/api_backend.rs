@@ -8,7 +8,7 @@ use godwit_proto::api::{
     AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostUsage, JoinToken,
     SerialLog,
 };
-use godwit_proto::cluster::{Applied, Command, RbdPool};
+use godwit_proto::cluster::{Applied, Command, MigrationPhase, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
     Epoch, GuestId, IdentityId, MigrationId, NodeId, PoolId, RequestId, Revision,
@@ -147,20 +147,26 @@ impl Cluster for ApiBackend {
 
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
         let log = &self.0.log;
-        let has_sender = log.with_state(|state| {
+        let is_prepared = log.with_state(|state| {
             let found = state.migration(migration);
-            found.is_none_or(|found| !found.offline && !state.is_copying_disks(found))
+            found.is_some_and(|found| found.phase == MigrationPhase::Prepared)
         });
-        if has_sender {
-            return Box::pin(self.0.vm_requests.cancel(migration));
-        }
-        // Only the log decides a migration that is copying disks, so this works while its source or target is down.
-        let error = CodedError::new(
-            godwit_proto::codes::ErrorCode::Cancelled,
-            "the migration was canceled",
-        );
-        let abort = crate::storage::space_guard::abort(migration, error);
-        Box::pin(async move { log.propose_as_node(abort).await.map(drop) })
+        Box::pin(async move {
+            // Until the window opens, the log decides. That works before the source sends, and while either node is down.
+            if is_prepared {
+                let error = CodedError::new(ErrorCode::Cancelled, "the migration was canceled");
+                let abort = crate::storage::space_guard::abort(migration, error);
+                match log.propose_as_node(abort).await {
+                    Err(error) if error.code() == ErrorCode::WrongState => {}
+                    result => return result.map(drop),
+                }
+            }
+            let asked = self.0.vm_requests.cancel(migration).await;
+            asked.map_err(|error| match error.code() {
+                ErrorCode::WrongState => error,
+                _ => error.causing("only the source node can cancel during the handover"),
+            })
+        })
     }
 
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {

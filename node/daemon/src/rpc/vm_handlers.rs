@@ -76,8 +76,7 @@ impl VmHandlers {
                 };
             }
             PeerRequest::Cancel { migration } => {
-                self.cancel(migration);
-                Ok(PeerResponse::Done)
+                self.cancel(migration).map(|()| PeerResponse::Done)
             }
             PeerRequest::EndGuest { guest } => {
                 self.guests.end(guest);
@@ -169,11 +168,21 @@ impl VmHandlers {
         })
     }
 
-    fn cancel(&self, migration: MigrationId) {
-        let guest = |state: &State| state.migration(migration).map(|found| found.guest);
-        if let Some(guest) = self.replica.with_state(guest) {
-            self.guests.cancel_send(guest, migration);
+    fn cancel(&self, migration: MigrationId) -> Result<(), CodedError> {
+        let source = self.guests.found().into_iter().find(|process| {
+            let sending = process.sending.as_ref();
+            sending.is_some_and(|sending| sending.migration == migration)
+        });
+        match source {
+            Some(process) if process.is_relinquished() => {
+                let text = "it is too late to cancel: the source has handed the VM over";
+                let fix = "`godwit operation list` shows what the migration is waiting for";
+                return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix));
+            }
+            Some(process) => self.guests.cancel_send(process.guest, migration),
+            None => {}
         }
+        Ok(())
     }
 
     async fn restart(&self) -> Result<(), CodedError> {

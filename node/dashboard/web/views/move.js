@@ -223,7 +223,7 @@ export default function move([id]) {
           h('p', {}, one.phase === 'completed' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
             : one.phase === 'aborted' ? `The migration was aborted after ${span(took)}.` : telling(now, one)),
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
-        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceling the migration of ${one.guest.name}`)))),
+        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceled the migration of ${one.guest.name}`)))),
         inPlace ? null : way(one, now),
         one.failure ? failed(one.failure) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)
