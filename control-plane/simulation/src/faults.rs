@@ -280,7 +280,7 @@ impl World {
 
     /// Sometimes injects a fault within the few milliseconds in which a guest is handed over.
     pub(super) fn strike_handover(&mut self, source: (usize, Key), target: (usize, Key)) {
-        if self.local_volume(source.1.0).is_some() && self.random.one_in(6) {
+        if self.local_volume(source.1.0).is_some() && self.random.one_in(3) {
             let (moment, length) = (self.between(0, 6), self.between(500, 5_000));
             self.after(moment, Event::Fault(Fault::FillPool(target.0, length)));
         }
@@ -344,7 +344,7 @@ impl World {
     }
 
     /// A user sends a request to a random node.
-    fn user(&mut self, command: Command) {
+    pub(super) fn user(&mut self, command: Command) {
         self.requests += 1;
         let mut bytes = [0xaa; 16];
         bytes[..8].copy_from_slice(&self.requests.to_le_bytes());

@@ -18,7 +18,7 @@ use super::world::{Message, Signal, World};
 /// How long the target may take to become ready.
 const SWITCH: Duration = Duration::from_secs(1);
 /// The range of times for which the source repeats that it gave the guest up, in milliseconds.
-const RECOVERY_MS: (u64, u64) = (8_000, 25_000);
+const RECOVERY_MS: (u64, u64) = (2_000, 20_000);
 const RESEND: Duration = Duration::from_millis(400);
 
 /// A migration, as seen by the source process.

@@ -20,6 +20,7 @@
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
+//! | `lost_peer_tests` | a node that dies during a handover and stays down |
 //! | `operations` | a second, coarser simulation: every kind of operation on replicated VMs |
 //!
 //! The log models the guarantees of Raft, not openraft itself: that runs simulated in
@@ -42,6 +43,7 @@ mod host;
 mod hot_plug;
 mod jobs;
 mod log;
+mod lost_peer_tests;
 mod offline;
 mod operations;
 mod pool;

@@ -371,7 +371,7 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
 
 #[test]
 fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
-    let usual = SEEDS / 8;
+    let usual = SEEDS / 5;
     let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
     let count = variable("GODWIT_SIM_SEEDS").unwrap_or(usual);
     let seen = seeds_with(first, count, |seed| Setup {
@@ -403,11 +403,12 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
 fn found(broken: Broken) -> String {
     // These only save time: seeds that are likely to detect the rarer rules.
     let first = match broken {
-        Broken::ForwardedLapse => 37,
+        Broken::ForwardedLapse => 175,
         Broken::StaleCopy => 34,
         Broken::NoSourceCheck => 17,
         Broken::SingleReport => 13,
-        Broken::NoSeal | Broken::NoHandoverMark => 10,
+        Broken::NoHandoverMark => 93,
+        Broken::NoSeal => 10,
         _ => 0,
     };
     for seed in first..10 * SEEDS {
@@ -447,7 +448,8 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
-            Broken::NoLedger => &["begun once"],
+            // A target that has forgotten its process also claims that it never ran the VM.
+            Broken::NoLedger => &["begun once", "memory fits the disks"],
             Broken::NoSourceCheck => &["one moment"],
             Broken::NoAdoptionWait => &["pages kept"],
             Broken::NoLevelGate => &["readable log"],

@@ -144,8 +144,8 @@ pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) random: Random,
     pub(super) now: Duration,
-    queue: BinaryHeap<Reverse<(Duration, u64)>>,
-    events: BTreeMap<u64, Event>,
+    pub(super) queue: BinaryHeap<Reverse<(Duration, u64)>>,
+    pub(super) events: BTreeMap<u64, Event>,
     next_event: u64,
     pub(super) hosts: Vec<Host>,
     /// Cut links, in both directions.

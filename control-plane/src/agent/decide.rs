@@ -135,8 +135,10 @@ impl Look<'_> {
                 && own.is_none()
                 && !matches!(process.doing, Doing::Ended(_))
                 && !matches!(desired.role, Role::Target(_) | Role::Standby);
-            // The VM is to boot here, so this source's target is gone. Waiting for it would take the VM's memory twice.
+            // The VM is to boot here, so this source's target is gone, unless it runs under a disk lease. Waiting for it would
+            // take the VM's memory twice.
             let is_obsolete = matches!((&desired.role, own), (Role::Owner, None))
+                && desired.lease_pool.is_none()
                 && process.is_serving()
                 && process
                     .sending
@@ -187,7 +189,9 @@ impl Look<'_> {
 
     /// Handles a process whose epoch does not belong to this node.
     fn unwanted(&mut self, process: &Found) {
-        if process.is_serving() || self.awaits_adoption && process.is_unread {
+        let sending = process.sending.as_ref();
+        let has_target = sending.is_some_and(|it| !self.agent.peers.ended.contains(&it.migration));
+        if process.is_serving() && has_target || self.awaits_adoption && process.is_unread {
             // The process cannot run the guest any more, but the target needs its memory. It ends
             // by itself.
         } else if let Some(migration) = process.may_have_switched() {

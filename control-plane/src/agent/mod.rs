@@ -25,6 +25,7 @@ mod handoff;
 pub mod hardware;
 mod host_shutdown;
 mod moves;
+mod peers;
 mod proposals;
 mod standby;
 #[cfg(test)]
@@ -44,6 +45,7 @@ use standby::GracePeriods;
 
 pub use action::{Action, Launch};
 pub use facts::{Doing, End, Found, Sending, Stage};
+pub use peers::Peers;
 
 /// The state of a node's agent.
 #[derive(Clone, Debug)]
@@ -65,6 +67,7 @@ pub struct Agent {
     served: BTreeMap<MigrationId, Duration>,
     /// When the first desired state was acted on.
     first_decision: Option<Duration>,
+    peers: Peers,
     proposals: Proposals,
     grace: GracePeriods,
     /// Whether the host is shutting down its guests.
@@ -120,6 +123,7 @@ impl Agent {
             prepared: BTreeSet::new(),
             served: BTreeMap::new(),
             first_decision: None,
+            peers: Peers::default(),
             proposals: Proposals::default(),
             grace: GracePeriods::default(),
             shutting_down: false,
@@ -228,6 +232,11 @@ impl Agent {
                 until: until?,
             })
         })
+    }
+
+    /// Updates what the agent knows about the other ends of migrations. Call this before each decision.
+    pub fn set_peers(&mut self, peers: Peers) {
+        self.peers = peers;
     }
 
     /// Tells the agent that this ledger is on disk.

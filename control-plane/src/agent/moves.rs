@@ -6,12 +6,14 @@
 //! | the process asks to switch | have the window opened; permit the switch once the target knows of it |
 //! | the process kept the guest | report `SourceKept` |
 //! | the process gave the guest up and lost contact to it, or has ended with the window open | report `SourceGone` |
+//! | the process gave an HA VM up, and the target node is lost | report `SourceGone` |
 //!
 //! | state of the target | action |
 //! |---|---|
 //! | no process yet | create one and report how to reach it |
 //! | the process runs the guest | complete the migration |
 //! | the process never ran the guest and never will | report `TargetNeverRan`, or `NotOpened` if the window is closed |
+//! | the process awaits the handover of an HA VM, and the source node is lost | destroy the process |
 //! | the process is gone or has failed | report `TargetGone`, or `NotOpened` if the window is closed |
 
 use godwit_proto::cluster::{
@@ -45,7 +47,12 @@ impl Look<'_> {
                 self.end_open(moving, AbortCause::SourceGone, process_gone());
                 return;
             }
-            Some(Stage::Relinquished { lost: None, .. }) => return,
+            Some(Stage::Relinquished { lost: None, .. }) => {
+                if let Some(error) = self.peer_loss(moving) {
+                    self.abort(moving, AbortCause::SourceGone, error);
+                }
+                return;
+            }
             Some(Stage::Kept(error)) => {
                 self.abort(moving, AbortCause::SourceKept, error.clone());
                 return;
@@ -175,6 +182,10 @@ impl Look<'_> {
                 );
                 self.abort(moving, AbortCause::NotOpened, at_target(error));
             }
+            // A handover message may still arrive, so this is reported only once the process is gone.
+            Doing::Receiving { .. } if self.peer_loss(moving).is_some() => {
+                self.destroy(desired.id, desired.epoch);
+            }
             Doing::Receiving { token, .. } => {
                 if let (Some(token), None, Window::Closed) = (token, &moving.token, moving.window) {
                     let ready = MigrationCommand::TargetReady {
@@ -220,7 +231,9 @@ impl Look<'_> {
     }
 
     pub(super) fn target_missing(&mut self, desired: &DesiredGuest, moving: &Move) {
-        let gone = at_target(process_gone());
+        let gone = self
+            .peer_loss(moving)
+            .unwrap_or_else(|| at_target(process_gone()));
         match (self.was_begun(desired), moving.window) {
             (true, Window::Closed) => self.abort(moving, AbortCause::NotOpened, gone),
             // The process may have run the guest before it died.
@@ -245,6 +258,12 @@ impl Look<'_> {
                 }
             }
         }
+    }
+
+    /// The error with which to drop out of an open handover, so that its VM can fail over.
+    fn peer_loss(&self, moving: &Move) -> Option<CodedError> {
+        let error = self.agent.peers.lost.get(&moving.migration);
+        error.filter(|_| moving.window == Window::Open).cloned()
     }
 
     /// Aborts a migration for a reason that only applies while the window is open.

@@ -27,9 +27,6 @@ use crate::scenario::{
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, orphans, pool_files, preflight};
 
-/// How long a source that has lost its target after the handover keeps its process (MIG-38).
-const DEFAULT_RECOVERY_WINDOW: Duration = Duration::from_mins(5);
-
 /// How to run a throwaway cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -537,10 +534,7 @@ impl Run {
         if self.workload.journal.has_violations() {
             return Ok(());
         }
-        let timeout = match self.executed.iter().any(Step::uses_default_terms) {
-            true => self.timeout + DEFAULT_RECOVERY_WINDOW,
-            false => self.timeout,
-        };
+        let timeout = self.timeout;
         let clean = retry(&mut self.target, timeout, |target| {
             let api = target.api();
             let vms = api.list::<Guest>().wait()?.items;

@@ -297,19 +297,6 @@ impl Step {
         })
     }
 
-    /// Whether the step causes migrations whose recovery window the run does not shorten.
-    pub(crate) fn uses_default_terms(&self) -> bool {
-        use OperationType::{Rebalance, Roll, Upgrade, VmUpgrade};
-        match &self.action {
-            Action::Operation(Operation::AutoRebalance(is_on)) => *is_on,
-            Action::Fault(fault) => fault.kind == FaultKind::Reboot,
-            _ => matches!(
-                self.operation_type(),
-                Some(Rebalance | Roll | Upgrade | VmUpgrade)
-            ),
-        }
-    }
-
     pub(crate) fn uses_tcp(&self) -> bool {
         match &self.action {
             Action::Operation(

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::agent::{Action, Agent};
+use godwit_control_plane::agent::{Action, Agent, Peers};
 use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
@@ -55,6 +55,7 @@ const LEARN_TIME: Duration = Duration::from_secs(2);
 
 /// This node's agent.
 pub(crate) struct AgentLoop {
+    me: NodeId,
     agent: Mutex<Agent>,
     ledger: LedgerFile,
     guests: Arc<Guests>,
@@ -82,6 +83,7 @@ impl AgentLoop {
     ) -> Result<Arc<Self>, CodedError> {
         let agent = Agent::new(me, ClockBound::DEFAULT, &ledger.load()?);
         Ok(Arc::new(Self {
+            me,
             agent: Mutex::new(agent),
             ledger,
             guests,
@@ -254,8 +256,10 @@ impl AgentLoop {
         // Checked after the processes: a guest that was found shut down with the host implies that this is true.
         let shutting_down = self.guests.host_is_shutting_down();
         self.agent().set_shutting_down(shutting_down);
+        let peers = log.with_state(|state| Peers::read(state, self.me, &found));
         let (actions, revision) = {
             let mut agent = self.agent();
+            agent.set_peers(peers);
             let revision = agent.desired().map(|desired| desired.revision);
             (
                 agent.decide(boot_time(), &found),
