@@ -366,7 +366,10 @@ impl Controller {
     /// Proposes leases for members that send heartbeats but hold none.
     fn grant(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
         let alive = |heard: &Heard, profile: LeaseProfile| {
-            now < heard.at + Duration::from_millis(profile.duration_ms.into())
+            // A lease counts from the last quorum round, so it can expire less than its duration after a dead node's last
+            // heartbeat. A new one would double the time to failover.
+            let silence_ms = profile.renew_ms.midpoint(profile.duration_ms);
+            now < heard.at + Duration::from_millis(silence_ms.into())
         };
         let without: Vec<NodeId> = state
             .leases()

@@ -413,6 +413,20 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
 }
 
 #[test]
+fn a_dead_node_gets_no_new_lease_for_its_last_heartbeat() {
+    let mut world = World::new(3, 0);
+    let dead = world.nodes()[1];
+    world.pass(20, &[]);
+    // The quorum is slow, so this heartbeat extends nothing.
+    world.now += s(3);
+    world.heartbeat(dead, world.workload.state.revision());
+    world.pass(12, &[dead]);
+    assert!(!world.workload.state.holds_lease(dead));
+    world.pass(1, &[]);
+    assert!(world.workload.state.holds_lease(dead));
+}
+
+#[test]
 fn a_migration_that_can_never_finish_is_given_up() {
     // The migration's target is lost.
     let mut world = World::new(6, 6);
