@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use godwit_client::{Call, Client, Document};
 use godwit_proto::api::{
-    DrainEffect, DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, Restore,
-    ReturnState, Scheduling, StartDrain, StartRestore, Survival, Written,
+    DrainEffect, DrainPlan, DrainStep, Migration, Node, NodeState, Operation, OperationState,
+    Reason, Restore, ReturnState, Scheduling, StartDrain, StartRestore, Survival, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -224,6 +224,9 @@ pub(super) fn follow(
     loop {
         let mut now: Node = session.poll(&session.client.show(name), || {})?;
         let Scheduling::Draining { operation } = &now.scheduling else {
+            if let Some(id) = &followed {
+                warn_of_lost_handovers(session, id);
+            }
             let drain =
                 followed.map(|id| session.poll(&session.client.show::<Operation>(&id), || {}));
             let is_done = drain
@@ -279,6 +282,20 @@ pub(super) fn follow(
             return Err(held_up(name, &now, running, &operation));
         }
         std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+/// A VM whose target died in the handover has left the node too, but has probably restarted.
+fn warn_of_lost_handovers(session: &Session, drain: &str) {
+    let page = session.client.list::<Migration>().stale(true).wait();
+    for migration in page.into_iter().flat_map(|page| page.items) {
+        if matches!(&migration.reason, Reason::Drain { operation } if operation == drain)
+            && let Some(failure) = migration.failure
+            && failure.code == ErrorCode::Unconfirmed.exit_code()
+        {
+            let (vm, cause) = (migration.guest.name, failure.message);
+            session.warn(&[format!("VM {vm} may have restarted: {cause}")]);
+        }
     }
 }
 
