@@ -161,12 +161,15 @@ pub(in super::super) async fn cancel(
     _: NoBody,
 ) -> Result<Response, ApiError> {
     api.refresh(false).await?;
-    let (id, phase) =
-        api.look(|state| find::migration(state, &name).map(|one| (one.id, one.phase.clone())))?;
-    if phase.is_finished() {
-        let error = CodedError::new(ErrorCode::WrongState, "the migration has already finished");
-        return Err(error.into());
-    }
+    let id = api.look(|state| {
+        let found = find::migration(state, &name)?;
+        let text = match (found.phase.is_finished(), found.memory_follows) {
+            (false, _) => return Ok(found.id),
+            (true, true) => "it is too late to cancel: the source has handed the VM over",
+            (true, false) => "the migration has already finished",
+        };
+        Err(CodedError::new(ErrorCode::WrongState, text))
+    })?;
     cancel_and_confirm(&api, id).await?;
     let found = api.look(|state| {
         let one = state.migration(id);

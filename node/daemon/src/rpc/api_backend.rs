@@ -164,7 +164,9 @@ impl Cluster for ApiBackend {
             let asked = self.0.vm_requests.cancel(migration).await;
             asked.map_err(|error| match error.code() {
                 ErrorCode::WrongState => error,
-                _ => error.causing("only the source node can cancel during the handover"),
+                _ => error
+                    .causing("only the source node can cancel during the handover")
+                    .with_fix("the migration may still complete; see `godwit migration list`"),
             })
         })
     }
