@@ -26,6 +26,8 @@ enum Death {
     Target,
     /// The source has finished, but the target's daemon never told the log.
     TargetAfterResume,
+    /// Only the daemon dies, and post-copy continues.
+    TargetDaemon,
 }
 
 impl World {
@@ -96,6 +98,20 @@ fn after(death: Death, guest: GuestId, seed: u64) -> World {
             reach_stage(&mut world, true);
             world.cut_power(target);
         }
+        Death::TargetDaemon => {
+            world.kill_daemon(target);
+            world.reach(guest, |world, _| {
+                world.events.values().any(|event| {
+                    matches!(
+                        event,
+                        Event::Process {
+                            timer: Timer::Served,
+                            ..
+                        }
+                    )
+                })
+            });
+        }
         Death::TargetAfterResume => {
             world.kill_daemon(target);
             reach_stage(&mut world, true);
@@ -109,22 +125,24 @@ fn after(death: Death, guest: GuestId, seed: u64) -> World {
             world.cut_power(target);
         }
     }
-    // The real recovery window is much longer than the simulated one.
-    world.queue.retain(|Reverse((_, number))| {
-        !matches!(
-            world.events[number],
-            Event::Process {
-                timer: Timer::RecoveryOver | Timer::PatienceOver,
-                ..
-            }
-        )
-    });
+    // The real recovery window is much longer than the simulated one, and so is a slow post-copy.
+    world
+        .queue
+        .retain(|Reverse((_, number))| match &world.events[number] {
+            Event::Process { timer, .. } => !matches!(
+                (timer, death),
+                (Timer::RecoveryOver | Timer::PatienceOver, _)
+                    | (Timer::Served, Death::TargetDaemon)
+            ),
+            _ => true,
+        });
     world.advance(Duration::from_secs(30));
     world
 }
 
 fn assert_failover(death: Death) {
-    for seed in 0..6 {
+    // The other seeds start below feature level 4.
+    for seed in (0..8).filter(|seed| !Setup::of_seed(*seed).upgrades()) {
         for guest in HA_VMS {
             let copies = after(death, guest, seed).copies(guest);
             assert_eq!(copies, [true], "seed {seed}, VM {guest}");
@@ -154,5 +172,23 @@ fn a_vm_without_failover_keeps_its_memory_while_the_other_node_is_lost() {
         let owner = world.truth.guest(WITHOUT_FAILOVER).unwrap().ownership.owner;
         assert!(matches!(owner, Owner::Moving(_)), "{death:?}: {owner:?}");
         assert_eq!(world.copies(WITHOUT_FAILOVER), [false], "{death:?}");
+    }
+}
+
+#[test]
+fn a_source_is_not_empty_while_it_serves_a_lost_target() {
+    for seed in 0..6 {
+        let guest = HA_VMS[1];
+        let mut world = after(Death::TargetDaemon, guest, seed);
+        let migration = world.truth.migrations().next().unwrap().clone();
+        assert!(
+            migration.memory_follows || !migration.phase.is_finished(),
+            "seed {seed}"
+        );
+        let source = world.host_of(migration.source);
+        assert!(
+            world.process(source, (guest, migration.epoch)).is_some(),
+            "seed {seed}"
+        );
     }
 }

@@ -57,7 +57,7 @@ impl Agent {
             actions: Vec::new(),
         };
         for guest in &desired.guests {
-            look.guest(guest, &desired.serves, found);
+            look.guest(guest, found);
         }
         let listed: BTreeSet<GuestId> = desired.guests.iter().map(|guest| guest.id).collect();
         for process in found
@@ -111,7 +111,7 @@ impl Agent {
 }
 
 impl Look<'_> {
-    fn guest(&mut self, desired: &DesiredGuest, serves: &[MigrationId], found: &[Found]) {
+    fn guest(&mut self, desired: &DesiredGuest, found: &[Found]) {
         // The other end of an in-place migration has its own entry in the desired state.
         let peer = match &desired.role {
             Role::Source(moving) | Role::Target(moving) if moving.peer == self.agent.node => {
@@ -139,11 +139,7 @@ impl Look<'_> {
             // take the VM's memory twice.
             let is_obsolete = matches!((&desired.role, own), (Role::Owner, None))
                 && desired.lease_pool.is_none()
-                && process.is_serving()
-                && process
-                    .sending
-                    .as_ref()
-                    .is_some_and(|sending| !serves.contains(&sending.migration));
+                && process.is_serving();
             in_the_way |= revivable || is_obsolete || !process.is_serving();
             match revivable {
                 true => self.revive(desired, process),

@@ -25,14 +25,27 @@ impl Peers {
     /// Reads the facts for `node`, which has the processes `found`.
     #[must_use]
     pub fn read(state: &State, node: NodeId, found: &[Found]) -> Self {
-        let serving = found.iter().filter(|process| process.is_serving());
+        let serving: BTreeSet<_> = found
+            .iter()
+            .filter(|process| process.is_serving())
+            .filter_map(|process| Some(process.sending.as_ref()?.migration))
+            .collect();
+        // Below level 4, an aborted migration cannot record that its target still needs this node.
+        let must_wait = |id: MigrationId| {
+            !state.has_level_4()
+                && serving.contains(&id)
+                && state
+                    .migration(id)
+                    .is_some_and(|it| it.terms.may_leave_memory())
+        };
         Self {
             lost: state
                 .guests_on(node)
                 .filter_map(|guest| lost_peer(state, node, guest))
+                .filter(|(migration, _)| !must_wait(*migration))
                 .collect(),
             ended: serving
-                .filter_map(|process| Some(process.sending.as_ref()?.migration))
+                .into_iter()
                 .filter(|migration| has_target_ended(state, *migration))
                 .collect(),
         }
@@ -72,7 +85,8 @@ fn has_target_ended(state: &State, migration: MigrationId) -> bool {
     // A target that was failed over may still run under its disk lease, and would then hang without its pages.
     let may_run = |guest: &Guest| {
         let mut runners = guest.ownership.runners();
-        guest.ownership.lingers || runners.any(|(_, epoch)| epoch == migration.successor)
+        guest.ownership.lingers && state.has_disk_lease(guest)
+            || runners.any(|(_, epoch)| epoch == migration.successor)
     };
     migration.phase.is_finished() && !state.guest(migration.guest).is_some_and(may_run)
 }

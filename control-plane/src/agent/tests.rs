@@ -589,7 +589,7 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
         lost: None,
     };
     let mut in_post_copy = state(5, vec![guest(4, Role::Owner)]);
-    in_post_copy.serves.push(MIGRATION);
+    in_post_copy.guests[0].lease_pool = Some("/shared".into());
     for desired in [state(5, Vec::new()), in_post_copy] {
         let mut agent = agent(&Ledger::default());
         decide(&mut agent, &desired, &[sending(2, Stage::MaySwitch)]);

@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     MigrationPhase, MigrationReason, MigrationResize, NodeState, ObjectRef, ObservedState, Owner,
     RunIntent, Window, limits,
 };
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, Revision};
 use godwit_proto::migrate::{Terms, Transport};
 
@@ -453,6 +453,15 @@ impl State {
         }
         check_error(error)?;
         let mut guest = self.guests.want(migration.guest)?.clone();
+        // A target whose daemon is down may still be fetching pages. This comes first, so that no drain of the source ends.
+        if self.has_level_4()
+            && (cause, error.code()) == (AbortCause::SourceGone, ErrorCode::Unconfirmed)
+            && migration.terms.may_leave_memory()
+        {
+            let mut migration = migration.clone();
+            migration.memory_follows = true;
+            self.put_migration(context, migration);
+        }
         match cause {
             AbortCause::NotOpened | AbortCause::SourceKept => take_back(&mut guest, handoff),
             AbortCause::TargetNeverRan => revive(&mut guest, handoff),

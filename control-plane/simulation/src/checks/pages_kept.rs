@@ -23,7 +23,7 @@ impl World {
             .any(|(_, epoch)| epoch == migration.successor);
         let target = self.process(self.host_of(migration.target), (key.0, migration.successor));
         let is_running = target.is_some_and(|process| process.runs());
-        // An aborted migration does not record that memory follows.
+        // An aborted migration does not always record that memory follows.
         let may_lack_pages = migration.memory_follows
             || matches!(migration.phase, MigrationPhase::Aborted { .. }) && is_running;
         if may_lack_pages && (is_owner || is_running) {

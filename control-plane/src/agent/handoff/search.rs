@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::FailoverPolicy;
+use godwit_proto::cluster::{Command, FailoverPolicy, FeatureLevel, RaiseLevel};
 use godwit_proto::id::Epoch;
 
 use super::{Broken, Faults, Process, World};
@@ -23,7 +23,13 @@ struct Reached {
 fn explore(failover: FailoverPolicy, faults: Faults, broken: Broken) -> Reached {
     let mut reached = Reached::default();
     let mut seen = BTreeSet::new();
-    let mut open = vec![World::new(failover, faults, broken)];
+    let mut first = World::new(failover, faults, broken);
+    let raise = RaiseLevel {
+        level: FeatureLevel::SUPPORTED,
+        supporters: first.hosts.iter().map(|host| host.id).collect(),
+    };
+    first.cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    let mut open = vec![first];
     while let Some(world) = open.pop() {
         if !seen.insert(world.digest()) {
             continue;

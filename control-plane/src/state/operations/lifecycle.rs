@@ -262,7 +262,9 @@ fn migration_outcome(migration: &Migration) -> Outcome {
             Some(MigrationResize::Planned(_) | MigrationResize::Applying) => None,
             Some(MigrationResize::Failed(error)) => Some(Err(error.clone())),
         },
-        MigrationPhase::Aborted { error, .. } => Some(Err(error.clone())),
+        MigrationPhase::Aborted { error, .. } => {
+            (!migration.memory_follows).then(|| Err(error.clone()))
+        }
     }
 }
 
