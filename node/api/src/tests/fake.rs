@@ -26,7 +26,7 @@ use godwit_proto::id::{
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use self::node_report::report;
 use super::api::{BoxFuture, Cluster, ClusterStatus, Options, Stream};
@@ -75,6 +75,8 @@ pub(super) struct Fake {
     pub(super) keeps_readings: AtomicBool,
     /// How often nodes were asked for their usage.
     pub(super) asked_for_usage: AtomicU32,
+    /// The source of an open handover was asked to cancel.
+    pub(super) asked_to_cancel: Notify,
     /// Whether committed commands are applied on this node.
     pub(super) applies: AtomicBool,
     /// The ids of images and volumes that have a file, and its size.
@@ -157,6 +159,7 @@ impl Fake {
             after_refusal: Mutex::default(),
             proposed: AtomicU32::new(0),
             keeps_readings: AtomicBool::new(true),
+            asked_to_cancel: Notify::new(),
             asked_for_usage: AtomicU32::new(0),
             applies: AtomicBool::new(true),
             files: Mutex::default(),
@@ -548,6 +551,7 @@ impl Cluster for Fake {
         Box::pin(async move {
             // Tests play the source of an open handover themselves.
             if self.state().migration(migration).unwrap().phase != MigrationPhase::Prepared {
+                self.asked_to_cancel.notify_one();
                 return Ok(());
             }
             let abort = MigrationCommand::Abort {

@@ -8,7 +8,7 @@ use godwit_proto::id::{MigrationId, OperationId};
 use serde_json::{Value, json};
 
 use super::World;
-use super::fake::node_id;
+use super::fake::{node_id, options};
 
 async fn running(world: &World, name: &str) {
     world
@@ -133,11 +133,14 @@ async fn a_migration_is_cancelled_once() {
         .refused(404, 60);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_cancellation_during_the_handover_reports_its_outcome() {
     for collection in ["migrations", "operation-records"] {
         for outcome in ["canceled", "completed", "failed", "not confirmed"] {
-            let world = World::new();
+            let mut world = World::new();
+            let mut options = options();
+            options.request_time = Duration::from_secs(6);
+            world.router = super::super::router(world.fake.clone(), options);
             world.fake.raise_level();
             running(&world, "web").await;
             let migration = id_of(&world.post("/v1/guests/web/migrate", json!({})).await.ok());
@@ -150,7 +153,7 @@ async fn a_cancellation_during_the_handover_reports_its_outcome() {
                 error: CodedError::new(code, "ended"),
             };
             let source = async {
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                world.fake.asked_to_cancel.notified().await;
                 apply(match outcome {
                     "canceled" => abort(AbortCause::SourceKept, ErrorCode::Cancelled),
                     "failed" => abort(AbortCause::SourceGone, ErrorCode::Unconfirmed),
