@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::process::Leaving;
+use godwit_proto::replica_file::SAVED_BLOCKS_INFIX;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
@@ -29,12 +30,14 @@ impl Cluster {
         self.nodes[node].dir.join("guest-volumes")
     }
 
-    /// The names of a node's files of a volume, without retained ones: a slow replica may go stale before it is removed.
+    /// The names of a node's files of a volume, without those that depend on timing. A slow replica may go stale before it is
+    /// removed, and is then retained. A resync saves the blocks of writes that were in flight (REP-32).
     pub(super) fn copies(&self, node: usize, volume: &str) -> Vec<String> {
         let files = fs::read_dir(self.default_pool(node)).unwrap().flatten();
         let names = files.map(|file| file.file_name().into_string().unwrap());
         names
             .filter(|name| name.starts_with(volume) && !name.contains(".retained."))
+            .filter(|name| !name.contains(SAVED_BLOCKS_INFIX))
             .collect()
     }
 
