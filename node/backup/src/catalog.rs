@@ -129,16 +129,43 @@ impl Repository {
         }
     }
 
-    pub(crate) fn add_to_catalog(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    /// Adds a new backup to the catalog. Returns a warning if the backup is intact, but the target rejects that.
+    pub(crate) fn record_backup(&self, snapshot: &Snapshot) -> Result<Option<String>, Error> {
+        let copied = match self.add_to_catalog(snapshot) {
+            // No verification could report this loss later.
+            Err(error) if error.is_damage() && !error.is_denied() => {
+                // A damaged file that stays is reported, and so is the first error.
+                let _ = self.forget(snapshot.id);
+                return Err(error);
+            }
+            copied => copied,
+        };
+        // If it stayed, a prune would take the loss of all snapshots for a deletion.
+        let cleared = self.remove_if_exists(EMPTIED);
+        Ok(copied.and(cleared).err().map(|error| {
+            let cause = match &error {
+                Error::Io { source, .. } => format!("{error}: {source}"),
+                _ => error.to_string(),
+            };
+            format!(
+                "the backup is complete, but its loss would go unnoticed: {cause:.300}; make the target's `catalog` folder writable, and run `godwit backup verify`"
+            )
+        }))
+    }
+
+    fn add_to_catalog(&self, snapshot: &Snapshot) -> Result<(), Error> {
         // The snapshots of restic are deleted only by restic.
         if !self.writes_catalog || !snapshot.tags.iter().any(|tag| tag.starts_with("godwit-")) {
             return Ok(());
         }
         self.copy_snapshot(snapshot.id, Folder::Snapshots, Folder::Catalog)?;
-        match self.exists(&Folder::Snapshots.path(snapshot.id))? {
-            true => Ok(()),
-            false => self.store.remove(&Folder::Catalog.path(snapshot.id)),
+        let path = Folder::Snapshots.path(snapshot.id);
+        if self.exists(&path)? {
+            return Ok(());
         }
+        // It may have been deleted on purpose. A copy that stays is reported as absent.
+        let _ = self.store.remove(&Folder::Catalog.path(snapshot.id));
+        Err(Error::Missing(path))
     }
 
     /// Writes the copies that are missing or damaged, as far as the target allows.

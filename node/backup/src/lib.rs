@@ -53,7 +53,7 @@ pub use store::{Location, Retries, S3Credentials};
 pub use tls::http_tls_config;
 pub use tree::StoredFile;
 pub use verify::Verified;
-pub use writer::{Chunk, DiskPlan, Parent, Source, Writer, WrittenDisk, chunk_bytes};
+pub use writer::{Chunk, Committed, DiskPlan, Parent, Source, Writer, WrittenDisk, chunk_bytes};
 
 /// Receives the bytes that are done, and the total.
 pub type Progress<'a> = &'a (dyn Fn(u64, u64) + Sync);

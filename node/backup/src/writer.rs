@@ -108,6 +108,15 @@ impl DiskPlan {
     }
 }
 
+/// A backup that is durable and visible.
+#[derive(Debug)]
+pub struct Committed {
+    /// Its snapshot.
+    pub snapshot: Snapshot,
+    /// What to tell the user if the catalog could not be updated.
+    pub warning: Option<String>,
+}
+
 /// A backup in progress. It holds a shared lock.
 pub struct Writer {
     repository: Repository,
@@ -302,14 +311,14 @@ impl Writer {
     /// Makes the backup durable, and then visible (BAK-11).
     ///
     /// # Errors
-    /// The lock was lost, or the target fails.
+    /// The lock or the new snapshot file was lost, or the target fails.
     pub fn commit(
         &self,
         vm: &str,
         time: Timestamp,
         tags: Vec<String>,
         files: &[StoredFile],
-    ) -> Result<Snapshot, Error> {
+    ) -> Result<Committed, Error> {
         let blob = tree::encode(files, time);
         let tree = Id::of(&blob);
         self.packer
@@ -330,10 +339,7 @@ impl Writer {
             return self.repository.forget(id).and(Err(error));
         }
         let snapshot = Snapshot { id, ..snapshot };
-        // The backup is complete without the copy, which the next verification or prune adds.
-        let _ = self.repository.add_to_catalog(&snapshot);
-        // If it stayed, a prune would take the loss of all snapshots for a deletion.
-        let _ = self.repository.remove_if_exists(crate::catalog::EMPTIED);
+        let warning = self.repository.record_backup(&snapshot)?;
         if !self.index.missing.is_empty() && self.repository.check_deletable().is_ok() {
             // Otherwise restic would keep reporting a pack whose data is all stored again. The next backup tries again.
             let _ = self.index.drop_packs(&self.repository, |pack| {
@@ -343,7 +349,7 @@ impl Writer {
                     && pack.blobs.iter().all(|blob| is_replaced(blob.id))
             });
         }
-        Ok(snapshot)
+        Ok(Committed { snapshot, warning })
     }
 
     /// Lets the next attempt reuse the packs of a backup that has failed.

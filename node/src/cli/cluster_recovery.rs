@@ -8,7 +8,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use clap::Args;
-use godwit_backup::{Chunk, Error, Reader, Repository, Snapshot, Source, StoredFile, Writer};
+use godwit_backup::{
+    Chunk, Committed, Error, Reader, Repository, Snapshot, Source, StoredFile, Writer,
+};
 use godwit_daemon::config::DataDir;
 use godwit_daemon::jobs::worker::coded;
 use godwit_daemon::recovery::{ClusterBackup, Recovery};
@@ -107,7 +109,7 @@ fn store(
     repository: &Repository,
     (cluster, id): (&str, ClusterId),
     content: &[u8],
-) -> Result<Snapshot, Error> {
+) -> Result<Committed, Error> {
     let (writer, size_bytes) = (Writer::begin(repository)?, content.len() as u64);
     let chunks = writer
         .write_disk(
@@ -195,13 +197,14 @@ impl Backup {
                     target.name
                 )
             })));
-            let id = store(
+            let committed = store(
                 &repository,
                 (&cluster, credentials.cluster()),
                 json!(backup).to_string().as_bytes(),
             )
-            .map_err(|error| coded(&error))?
-            .id;
+            .map_err(|error| coded(&error))?;
+            session.warn(committed.warning.as_slice());
+            let id = committed.snapshot.id;
             session.done(
                 &json!({"backup": id, "cluster": cluster}),
                 &format!("created backup {} of cluster {cluster}", id.short()),

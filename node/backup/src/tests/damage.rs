@@ -401,6 +401,28 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
 }
 
 #[test]
+fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
+    use Fault::{Altered, Missing, Truncated, Unreadable};
+    for fault in [Missing, Truncated, Altered, Unreadable] {
+        for kind in [Kind::Tree, Kind::Data] {
+            let (_dir, store, repository) = Faulty::repository();
+            back_up_small(&repository, 1);
+            let lost = repository.snapshot(back_up_small(&repository, 2)).unwrap();
+            let blob = match kind {
+                Kind::Tree => lost.tree,
+                Kind::Data => Id::of(&small_disk(2)),
+            };
+            store.inject(&pack_of(&repository, kind, blob), fault, |_| 20);
+            store.inject(&Folder::Snapshots.path(lost.id), Missing, |_| 0);
+            for _ in 0..2 {
+                assert_eq!(verify(&repository).absent, [lost.id], "{fault:?} {kind:?}");
+            }
+            assert!(repository.prune(&|_, _| {}).is_err(), "{fault:?} {kind:?}");
+        }
+    }
+}
+
+#[test]
 fn an_earlier_deletion_of_all_backups_does_not_explain_a_later_loss() {
     let (dir, repository) = repository();
     let repository = repository.with_catalog(false);

@@ -1,5 +1,6 @@
 //! Tests on real directories, with stock restic as the independent reader.
 
+mod catalog;
 mod damage;
 mod locks;
 mod prune;
@@ -96,6 +97,7 @@ fn try_back_up(
                 vec!["godwit-vm=1".into()],
                 &files,
             )?
+            .snapshot
             .id,
         written,
     ))

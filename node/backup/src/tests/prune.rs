@@ -90,6 +90,7 @@ fn back_up_twice(repository: &Repository, disk: &[u8]) -> Id {
         writer
             .commit("web", jiff::Timestamp::now(), Vec::new(), &[file])
             .unwrap()
+            .snapshot
             .id
     });
     ids[0]

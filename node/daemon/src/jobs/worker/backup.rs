@@ -162,7 +162,9 @@ fn write(
         .chain(super::provenance::tags(&order))
         .filter_map(|(key, value)| Some(format!("{key}={}", value?)))
         .collect();
-    let snapshot = writer.commit(&definition.guest.name, time, tags, &files)?;
+    let committed = writer.commit(&definition.guest.name, time, tags, &files)?;
+    let snapshot = committed.snapshot;
+    result.notes.extend(committed.warning);
     (result.backup, result.stored_bytes) = (Some(snapshot.id.to_string()), writer.stored_bytes());
     if untracked_bytes > 0 {
         result.notes.push(format!(
