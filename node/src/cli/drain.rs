@@ -287,7 +287,13 @@ pub(super) fn follow(
 
 /// A VM whose target died in the handover has left the node too, but has probably restarted.
 fn warn_of_lost_handovers(session: &Session, drain: &str) {
-    let page = session.client.list::<Migration>().stale(true).wait();
+    let page = session.poll(&session.client.list::<Migration>().stale(true), || {});
+    if let Err(error) = &page {
+        session.warn(&[format!(
+            "cannot tell whether every VM migrated live: {}; check with `godwit migration list`",
+            error.message
+        )]);
+    }
     for migration in page.into_iter().flat_map(|page| page.items) {
         if matches!(&migration.reason, Reason::Drain { operation } if operation == drain)
             && let Some(failure) = migration.failure
