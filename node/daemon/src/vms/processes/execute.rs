@@ -30,6 +30,8 @@ impl GuestSupervisor {
                 self.shared.update(|known| known.found.leased = leased);
                 Ok(())
             }
+            // The agent repeats the order until it sees the result.
+            Order::Revive(epoch) if self.shared.known().found.epoch == epoch => Ok(()),
             Order::Revive(epoch) => {
                 client.cancel_migration()?;
                 if let Err(error) = revived::write(&self.dir, epoch) {
