@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use godwit_control_plane::agent::{Action, Agent, Found, Peers};
+use godwit_control_plane::agent::{Action, Agent, Found, MigrationPeers};
 use godwit_proto::cluster::{DesiredState, Heartbeat, HeartbeatAnswer, Ledger};
 use godwit_proto::id::{JobId, MigrationId, Revision};
 
@@ -318,7 +318,7 @@ impl World {
     pub(super) fn act(&mut self, host: usize) {
         let clock = self.clock(host);
         let found = self.found(host);
-        let peers = Peers::read(&self.hosts[host].view.0, self.hosts[host].id, &found);
+        let peers = MigrationPeers::read(&self.hosts[host].view.0, self.hosts[host].id, &found);
         let Some(daemon) = &mut self.hosts[host].daemon else {
             return;
         };

@@ -28,7 +28,7 @@ use godwit_proto::migrate::Terms;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::proposals::Proposals;
-use super::{Action, Agent, Doing, End, Found, Launch, Peers, Sending, Stage};
+use super::{Action, Agent, Doing, End, Found, Launch, MigrationPeers, Sending, Stage};
 use crate::controller::desired;
 use crate::lease::ClockBound;
 use crate::ownership::{Origin, RunCommand, RunEvent, Runner};
@@ -350,7 +350,11 @@ impl World {
             let found: Vec<_> = found.collect();
             // Forget past proposals, because each may have been lost.
             agent.proposals = Proposals::default();
-            agent.set_peers(Peers::read(&self.cluster.state, agent.node, &found));
+            agent.set_peers(MigrationPeers::read(
+                &self.cluster.state,
+                agent.node,
+                &found,
+            ));
             let actions = agent.decide(*now, &found);
             let mut again = false;
             for action in actions {

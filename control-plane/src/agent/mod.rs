@@ -45,7 +45,7 @@ use standby::GracePeriods;
 
 pub use action::{Action, Launch};
 pub use facts::{Doing, End, Found, Sending, Stage};
-pub use peers::Peers;
+pub use peers::MigrationPeers;
 
 /// The state of a node's agent.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ pub struct Agent {
     served: BTreeMap<MigrationId, Duration>,
     /// When the first desired state was acted on.
     first_decision: Option<Duration>,
-    peers: Peers,
+    peers: MigrationPeers,
     proposals: Proposals,
     grace: GracePeriods,
     /// Whether the host is shutting down its guests.
@@ -123,7 +123,7 @@ impl Agent {
             prepared: BTreeSet::new(),
             served: BTreeMap::new(),
             first_decision: None,
-            peers: Peers::default(),
+            peers: MigrationPeers::default(),
             proposals: Proposals::default(),
             grace: GracePeriods::default(),
             shutting_down: false,
@@ -235,7 +235,7 @@ impl Agent {
     }
 
     /// Updates what the agent knows about the other ends of migrations. Call this before each decision.
-    pub fn set_peers(&mut self, peers: Peers) {
+    pub fn set_peers(&mut self, peers: MigrationPeers) {
         self.peers = peers;
     }
 

@@ -14,14 +14,14 @@ use crate::state::State;
 
 /// What the log says about the other ends of a node's migrations.
 #[derive(Clone, Debug, Default)]
-pub struct Peers {
+pub struct MigrationPeers {
     /// Open handovers that keep an HA VM from failing over, each with the error to report (CLU-21).
     pub(super) lost: BTreeMap<MigrationId, CodedError>,
     /// Outgoing migrations whose target no longer has the VM (CLU-12).
     pub(super) ended: BTreeSet<MigrationId>,
 }
 
-impl Peers {
+impl MigrationPeers {
     /// Reads the facts for `node`, which has the processes `found`.
     #[must_use]
     pub fn read(state: &State, node: NodeId, found: &[Found]) -> Self {

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::agent::{Action, Agent, Peers};
+use godwit_control_plane::agent::{Action, Agent, MigrationPeers};
 use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
@@ -256,7 +256,7 @@ impl AgentLoop {
         // Checked after the processes: a guest that was found shut down with the host implies that this is true.
         let shutting_down = self.guests.host_is_shutting_down();
         self.agent().set_shutting_down(shutting_down);
-        let peers = log.with_state(|state| Peers::read(state, self.me, &found));
+        let peers = log.with_state(|state| MigrationPeers::read(state, self.me, &found));
         let (actions, revision) = {
             let mut agent = self.agent();
             agent.set_peers(peers);
