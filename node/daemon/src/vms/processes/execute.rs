@@ -38,13 +38,17 @@ impl GuestSupervisor {
                     let error = CodedError::from_error(ErrorCode::Other, &error);
                     return Err(ClientError::Refused(error));
                 }
-                let Some(before) = client.standing()?.mandate else {
+                let status = client.standing()?;
+                let is_canceling = status
+                    .departure
+                    .is_some_and(|it| !matches!(it.stage, process::Leaving::Ended { .. }));
+                let Some(before) = status.mandate else {
                     return Err(ClientError::WrongAnswer {
                         request: "standing",
                     });
                 };
                 let was = before.epoch;
-                client.mandate(Mandate {
+                let taken = client.mandate(Mandate {
                     epoch,
                     origin: process::Origin::Fresh,
                     disk: before.disk.map(|terms| DiskTerms {
@@ -55,7 +59,16 @@ impl GuestSupervisor {
                         ..terms
                     }),
                     ..before
-                })?;
+                });
+                match taken {
+                    // The process accepts a repeated order once the cancellation has taken effect.
+                    Err(ClientError::Refused(error))
+                        if is_canceling && error.code() == ErrorCode::WrongState =>
+                    {
+                        return Ok(());
+                    }
+                    taken => taken?,
+                }
                 self.shared.update(|known| {
                     known.found.epoch = epoch;
                     known.found.sending = None;
