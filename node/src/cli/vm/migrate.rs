@@ -188,10 +188,11 @@ fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Resu
         (MigrationPhase::Completed, _) => Ok(()),
         (_, Some(failure)) => {
             let mut error = CodedError::from(failure.clone());
-            error.message = format!(
-                "VM {} was not migrated: {}",
-                migration.guest.name, error.message
-            );
+            let outcome = match error.code() {
+                ErrorCode::Unconfirmed => "may not have been migrated",
+                _ => "was not migrated",
+            };
+            error.message = format!("VM {} {outcome}: {}", migration.guest.name, error.message);
             Err(error)
         }
         (_, None) => {
