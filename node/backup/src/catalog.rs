@@ -52,6 +52,18 @@ impl Inventory {
     }
 }
 
+/// What to tell the user if the catalog cannot be updated.
+fn warning(error: &Error) -> String {
+    let cause = match error {
+        Error::Io { source, .. } => format!("{error}: {source}"),
+        _ => error.to_string(),
+    };
+    format!(
+        "the loss of a backup could go unnoticed: {}; make the target's `catalog` folder writable, and run `godwit backup verify`",
+        cause[..cause.floor_char_boundary(500)].replace(char::is_control, " ")
+    )
+}
+
 impl Repository {
     /// Deletes a snapshot. [`Repository::prune`] frees its space. This needs no lock, so it works on a full target.
     ///
@@ -129,28 +141,29 @@ impl Repository {
         }
     }
 
+    /// Removes the snapshot of a backup that has failed. Unlike a deletion, this explains no loss of the other snapshots.
+    pub(crate) fn withdraw(&self, id: Id) -> Result<(), Error> {
+        self.store.remove(&Folder::Snapshots.path(id))?;
+        // A verification may have copied it.
+        self.remove_if_exists(&Folder::Catalog.path(id))
+    }
+
     /// Adds a new backup to the catalog. Returns a warning if the backup is intact, but the target rejects that.
     pub(crate) fn record_backup(&self, snapshot: &Snapshot) -> Result<Option<String>, Error> {
-        let copied = match self.add_to_catalog(snapshot) {
-            // No verification could report this loss later.
-            Err(error) if error.is_damage() && !error.is_denied() => {
-                // A damaged file that stays is reported, and so is the first error.
-                let _ = self.forget(snapshot.id);
-                return Err(error);
+        let copied = self.add_to_catalog(snapshot);
+        // Without the copy, no verification could report this loss later.
+        if copied.is_err()
+            && let Err(error) = self.snapshot(snapshot.id)
+        {
+            if error.is_damage() && !error.is_denied() {
+                // The next verification reports a damaged file that stays.
+                let _ = self.withdraw(snapshot.id);
             }
-            copied => copied,
-        };
+            return Err(Error::NotReadBack(error.into()));
+        }
         // If it stayed, a prune would take the loss of all snapshots for a deletion.
         let cleared = self.remove_if_exists(EMPTIED);
-        Ok(copied.and(cleared).err().map(|error| {
-            let cause = match &error {
-                Error::Io { source, .. } => format!("{error}: {source}"),
-                _ => error.to_string(),
-            };
-            format!(
-                "the backup is complete, but its loss would go unnoticed: {cause:.300}; make the target's `catalog` folder writable, and run `godwit backup verify`"
-            )
-        }))
+        Ok(copied.and(cleared).as_ref().err().map(warning))
     }
 
     fn add_to_catalog(&self, snapshot: &Snapshot) -> Result<(), Error> {
@@ -168,8 +181,8 @@ impl Repository {
         Err(Error::Missing(path))
     }
 
-    /// Writes the copies that are missing or damaged, as far as the target allows.
-    pub(crate) fn complete_catalog(&self, snapshots: &[Snapshot]) -> Result<(), Error> {
+    /// Writes the copies that are missing or damaged. Returns a warning if the target does not allow that.
+    pub(crate) fn complete_catalog(&self, snapshots: &[Snapshot]) -> Result<Option<String>, Error> {
         let completed = for_each(snapshots, |snapshot| {
             match if_intact(self.snapshot_in(Folder::Catalog, snapshot.id))? {
                 Some(_) => Ok(()),
@@ -177,8 +190,8 @@ impl Repository {
             }
         });
         match completed {
-            Err(error) if error.is_unwritable() => Ok(()),
-            completed => completed,
+            Err(error) if error.is_unwritable() => Ok(Some(warning(&error))),
+            completed => completed.map(|()| None),
         }
     }
 

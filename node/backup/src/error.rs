@@ -34,6 +34,9 @@ pub enum Error {
     /// One file cannot be read, although the target responds.
     #[error(transparent)]
     Unreadable(Box<Self>),
+    /// The snapshot file of a new backup was lost, or cannot be checked.
+    #[error("the new backup cannot be read back from the target")]
+    NotReadBack(#[source] Box<Self>),
     /// The password opens no key file, and one may be lost.
     #[error(
         "a key file of the repository at {0} is missing or damaged, and the password opens no other"
@@ -109,6 +112,9 @@ impl Error {
             Self::Version(_) => "upgrade it with `restic migrate upgrade_repo_v2`",
             Self::Missing(_) | Self::Damaged(_) | Self::Unreadable(_) | Self::Lost(_) => {
                 "check that the target's files are all there and readable, and run `godwit backup repair`"
+            }
+            Self::NotReadBack(_) => {
+                "check that the target is available and that no other program changes its files, then repeat the backup"
             }
             Self::KeyLost(_) => {
                 "copy the key file from a copy of the repository, or run `godwit backup repair --password-file FILE` in a cluster that has this target"

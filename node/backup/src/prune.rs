@@ -32,6 +32,8 @@ pub struct Pruned {
     pub unfinished: Option<Error>,
     /// The backups whose snapshot files are gone, and whose data is still kept.
     pub absent: Vec<Id>,
+    /// What to tell the user if the catalog lacks copies that cannot be written.
+    pub catalog_warning: Option<String>,
 }
 
 type Key = (Kind, Id);
@@ -100,13 +102,14 @@ impl Repository {
         {
             self.store.remove(EMPTIED)?;
         }
-        self.complete_catalog(&self.snapshots()?.0)?;
+        let catalog_warning = self.complete_catalog(&self.snapshots()?.0)?;
         let stored_bytes = total()?;
         Ok(Pruned {
             freed_bytes: before.saturating_sub(stored_bytes),
             stored_bytes,
             unfinished,
             absent,
+            catalog_warning,
         })
     }
 

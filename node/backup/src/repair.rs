@@ -57,7 +57,7 @@ impl Repository {
             true => remaining.extend(inventory.damage()),
             false => repaired.extend(inventory.damage()),
         }
-        self.complete_catalog(&inventory.snapshots)?;
+        let catalog_warning = self.complete_catalog(&inventory.snapshots)?;
 
         let scan = Scan::run(
             self,
@@ -93,6 +93,7 @@ impl Repository {
         bad_files.extend(remaining);
         Ok(Verified {
             bad_files,
+            catalog_warning,
             repaired,
             ..verified
         })

@@ -28,6 +28,8 @@ pub struct Verified {
     pub bad_packs: Vec<String>,
     /// The selected backups whose snapshot files are gone, perhaps on purpose. They were not read.
     pub absent: Vec<Id>,
+    /// What to tell the user if the catalog lacks copies that cannot be written.
+    pub catalog_warning: Option<String>,
     /// The files that a repair has rebuilt or removed.
     pub repaired: Vec<String>,
 }
@@ -236,8 +238,11 @@ impl Repository {
                 .is_err()
         {
             files.extend(scan.damaged_listed().map(|pack| Folder::Data.path(pack.id)));
-        } else if self.complete_catalog(&inventory.snapshots).is_err() {
-            files.push("catalog/".into());
+        } else {
+            match self.complete_catalog(&inventory.snapshots) {
+                Ok(warning) => verified.catalog_warning = warning,
+                Err(_) => files.push("catalog/".into()),
+            }
         }
         Ok(verified)
     }

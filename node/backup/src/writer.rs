@@ -336,7 +336,7 @@ impl Writer {
         let id = self.repository.save(Folder::Snapshots, &snapshot)?;
         // The snapshot may have taken so long that a prune has missed it.
         if let Err(error) = self.lock.check() {
-            return self.repository.forget(id).and(Err(error));
+            return self.repository.withdraw(id).and(Err(error));
         }
         let snapshot = Snapshot { id, ..snapshot };
         let warning = self.repository.record_backup(&snapshot)?;

@@ -22,6 +22,8 @@ pub struct TargetDamage {
 impl TargetDamage {
     /// The most names that each list stores.
     pub const MAX_NAMES: usize = 32;
+    /// The folder that is listed as absent while copies of snapshot files cannot be written to it.
+    pub const CATALOG: &str = "catalog/";
 
     /// Whether there is more than absent files.
     #[must_use]

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use super::damage::Faulty;
+use super::damage::{Faulty, back_up_small};
 use super::*;
 
-/// A store that loses its snapshot files right after a write to the folder `trigger`.
+type Fault = fn(&dyn Store, &str) -> Result<(), Error>;
+
+/// A store with a `fault` right after each write to `folder`. The fault gets the file's name.
 struct Lossy {
     inner: Arc<dyn Store>,
-    trigger: &'static str,
+    folder: &'static str,
+    fault: Fault,
 }
 
 impl Store for Lossy {
@@ -17,12 +20,8 @@ impl Store for Lossy {
     }
     fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
         self.inner.put(path, bytes)?;
-        if path.starts_with(self.trigger) {
-            for (id, _) in self.list(Folder::Snapshots)? {
-                self.remove(&Folder::Snapshots.path(id))?;
-            }
-        }
-        Ok(())
+        let name = path.strip_prefix(self.folder);
+        name.map_or(Ok(()), |name| (self.fault)(&*self.inner, name))
     }
     fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
         self.inner.get(path, range)
@@ -35,22 +34,71 @@ impl Store for Lossy {
     }
 }
 
+fn lose_snapshot(store: &dyn Store, name: &str) -> Result<(), Error> {
+    store.remove(&format!("snapshots/{name}"))
+}
+
+fn damage_snapshot(store: &dyn Store, name: &str) -> Result<(), Error> {
+    store.put(&format!("snapshots/{name}"), b"damaged")
+}
+
+fn lose_both(store: &dyn Store, name: &str) -> Result<(), Error> {
+    let path = format!("catalog/{name}");
+    lose_snapshot(store, name).and(store.remove(&path))?;
+    Err(Error::Io {
+        operation: "write",
+        path,
+        source: std::io::ErrorKind::NotFound.into(),
+    })
+}
+
+fn lose_locks(store: &dyn Store, _: &str) -> Result<(), Error> {
+    let mut locks = store.list(Folder::Locks)?.into_iter();
+    locks.try_for_each(|(id, _)| store.remove(&Folder::Locks.path(id)))
+}
+
+fn failed_backup(repository: &Repository, folder: &'static str, fault: Fault) -> Error {
+    let (mut lossy, inner) = (repository.clone(), repository.store.clone());
+    lossy.store = Arc::new(Lossy {
+        inner,
+        folder,
+        fault,
+    });
+    let result = try_back_up(&lossy, &disk(1), 0..0, true);
+    result.map(|(id, _)| id).unwrap_err()
+}
+
 #[test]
 fn a_backup_fails_if_its_snapshot_file_is_lost_before_the_catalog_has_it() {
-    for trigger in ["snapshots/", "catalog/"] {
-        let (_dir, mut repository) = repository();
-        let inner = repository.store;
-        repository.store = Arc::new(Lossy { inner, trigger });
-        let result = try_back_up(&repository, &disk(1), 0..0, true).map(|(id, _)| id);
-        assert!(
-            matches!(result, Err(Error::Missing(_))),
-            "{trigger}: {result:?}"
-        );
+    let (_dir, repository) = repository();
+    for (folder, fault) in [
+        ("snapshots/", lose_snapshot as Fault),
+        ("snapshots/", damage_snapshot),
+        ("catalog/", lose_snapshot),
+        ("catalog/", lose_both),
+    ] {
+        let error = failed_backup(&repository, folder, fault);
+        assert!(matches!(error, Error::NotReadBack(_)), "{error:?}");
+        assert!(repository.ids(Folder::Snapshots).unwrap().is_empty());
     }
 }
 
 #[test]
-fn a_backup_warns_if_the_catalog_rejects_its_copy() {
+fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
+    let (_dir, repository) = repository();
+    let lost = back_up_small(&repository, 1);
+    for folder in [Folder::Snapshots, Folder::Catalog] {
+        repository.store.remove(&folder.path(lost)).unwrap();
+    }
+    for fault in [damage_snapshot, lose_locks] {
+        failed_backup(&repository, "snapshots/", fault);
+        let pruned = repository.prune(&|_, _| {});
+        assert!(matches!(pruned, Err(Error::NeedsRepair(_))));
+    }
+}
+
+#[test]
+fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
     let (_dir, store, repository) = Faulty::repository();
     let back_up = || {
         let writer = Writer::begin(&repository).unwrap();
@@ -64,9 +112,13 @@ fn a_backup_warns_if_the_catalog_rejects_its_copy() {
     store.denied.lock().unwrap().push("write catalog/");
     let committed = back_up();
     assert!(committed.warning.unwrap().contains("permission denied"));
+    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
+    assert!(verify().catalog_warning.is_some());
+    let pruned = repository.prune(&|_, _| {}).unwrap();
+    assert!(pruned.catalog_warning.is_some());
 
     store.denied.lock().unwrap().clear();
-    repository.verify(|_| true, &|_, _| {}).unwrap();
+    assert_eq!(verify().catalog_warning, None);
     let copies = repository.ids(Folder::Catalog).unwrap();
     assert!(copies.contains(&committed.snapshot.id));
 }

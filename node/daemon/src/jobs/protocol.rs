@@ -260,6 +260,7 @@ pub fn coded(error: &godwit_backup::Error) -> CodedError {
         Error::NoRepository(_)
         | Error::OtherRepository(_)
         | Error::CannotDelete(_)
+        | Error::NotReadBack(_)
         | Error::Io { .. }
         | Error::S3 { .. }
         | Error::Disk(_) => ErrorCode::Disk,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use godwit_backup::calendar::{retained, time_zone};
 use godwit_backup::{DiskPlan, Parent, Repository, Snapshot, StoredFile, Writer};
+use godwit_proto::cluster::TargetDamage;
 use godwit_system::size::bytes;
 use jiff::{SignedDuration, Timestamp};
 
@@ -28,7 +29,10 @@ pub(super) fn run(
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
-    let (files, absent) = (writer.bad_files()?, damage::absent_files(repository, &[])?);
+    let (files, absent) = (
+        writer.bad_files()?,
+        damage::absent_files(repository, &[], false)?,
+    );
     if !files.is_empty() || !absent.is_empty() {
         damage::report(daemon, &[], &files, &absent)?;
     }
@@ -164,7 +168,10 @@ fn write(
         .collect();
     let committed = writer.commit(&definition.guest.name, time, tags, &files)?;
     let snapshot = committed.snapshot;
-    result.notes.extend(committed.warning);
+    if let Some(warning) = committed.warning {
+        damage::report(daemon, &[], &[], &[TargetDamage::CATALOG.into()])?;
+        result.notes.push(format!("warning: {warning}"));
+    }
     (result.backup, result.stored_bytes) = (Some(snapshot.id.to_string()), writer.stored_bytes());
     if untracked_bytes > 0 {
         result.notes.push(format!(

@@ -90,12 +90,17 @@ pub(super) fn report_files(daemon: &Daemon, files: &[String]) -> Result<(), JobE
     }
 }
 
-/// The names of the absent key files, and of the files of the absent `backups`.
-pub(super) fn absent_files(repository: &Repository, backups: &[Id]) -> Result<Vec<String>, Error> {
+/// The names of the absent key files, of the catalog if it `lacks_copies`, and of the files of the absent `backups`.
+pub(super) fn absent_files(
+    repository: &Repository,
+    backups: &[Id],
+    lacks_copies: bool,
+) -> Result<Vec<String>, Error> {
     let keys = repository.track_keys()?;
     let keys = keys.iter().map(|id| format!("keys/{}", id.short()));
     let snapshots = backups.iter().map(|id| format!("snapshots/{}", id.short()));
-    Ok(keys.chain(snapshots).collect())
+    let catalog = lacks_copies.then(|| TargetDamage::CATALOG.into());
+    Ok(keys.chain(catalog).chain(snapshots).collect())
 }
 
 pub(super) fn report(
@@ -129,13 +134,14 @@ fn conclude(
         bad_files,
         bad_packs,
         repaired,
+        catalog_warning,
         ..
     } = verified;
     report(
         daemon,
         affected,
         bad_files,
-        &absent_files(repository, &verified.absent)?,
+        &absent_files(repository, &verified.absent, catalog_warning.is_some())?,
     )?;
     let line = |text: &str, names: &[String]| {
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
@@ -162,7 +168,8 @@ fn conclude(
     let notes = &mut outcome.result.notes;
     notes.push(format!("backups verified: {}", verified.selected));
     notes.extend(repaired);
-    notes.extend(absent.map(|text| format!("warning: {text}")));
+    let warnings = absent.iter().chain(catalog_warning);
+    notes.extend(warnings.map(|text| format!("warning: {text}")));
     notes.extend(line(
         "warning: missing or damaged files that these backups do not need",
         bad_packs,

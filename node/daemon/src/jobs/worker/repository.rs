@@ -146,13 +146,17 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
         })
         .map_err(|error| damage::failure(daemon, error))?;
-    let absent = damage::absent_files(repository, &pruned.absent)?;
+    let absent =
+        damage::absent_files(repository, &pruned.absent, pruned.catalog_warning.is_some())?;
     damage::report(daemon, &[], &[], &absent)?;
     let mut notes = vec![format!(
         "the repository now has {}",
         bytes(pruned.stored_bytes)
     )];
-    notes.extend(damage::describe_absent(&pruned.absent).map(|text| format!("warning: {text}")));
+    let warnings = damage::describe_absent(&pruned.absent)
+        .into_iter()
+        .chain(pruned.catalog_warning);
+    notes.extend(warnings.map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
         let reason: String = super::coded(&error)
             .to_string()
