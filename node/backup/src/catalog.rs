@@ -2,7 +2,8 @@
 //! would look like a deletion, and the next prune would complete it.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
+use std::time::Duration;
 
 use crate::error::if_intact;
 use crate::index::Index;
@@ -13,6 +14,8 @@ use crate::{Error, Id, Repository, Snapshot};
 
 /// Exists from the deletion of the last snapshot until the next prune or backup.
 pub(crate) const EMPTIED: &str = "catalog/emptied";
+/// How long a deletion usually needs at most between a copy and its snapshot. A slower one may be reported as a loss.
+const DELETION_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 1 });
 
 /// The snapshots that a repository should have.
 #[derive(Default)]
@@ -166,28 +169,34 @@ impl Repository {
         Ok(copied.and(cleared).as_ref().err().map(warning))
     }
 
+    /// The snapshots of restic are deleted only by restic.
+    fn needs_copy(&self, snapshot: &Snapshot) -> bool {
+        self.writes_catalog && snapshot.tags.iter().any(|tag| tag.starts_with("godwit-"))
+    }
+
     fn add_to_catalog(&self, snapshot: &Snapshot) -> Result<(), Error> {
-        // The snapshots of restic are deleted only by restic.
-        if !self.writes_catalog || !snapshot.tags.iter().any(|tag| tag.starts_with("godwit-")) {
+        if !self.needs_copy(snapshot) {
             return Ok(());
         }
         self.copy_snapshot(snapshot.id, Folder::Snapshots, Folder::Catalog)?;
         let path = Folder::Snapshots.path(snapshot.id);
-        if self.exists(&path)? {
-            return Ok(());
-        }
-        // It may have been deleted on purpose. A copy that stays is reported as absent.
-        let _ = self.store.remove(&Folder::Catalog.path(snapshot.id));
-        Err(Error::Missing(path))
+        self.exists(&path)?
+            .then_some(())
+            .ok_or(Error::Missing(path))
     }
 
     /// Writes the copies that are missing or damaged. Returns a warning if the target does not allow that.
     pub(crate) fn complete_catalog(&self, snapshots: &[Snapshot]) -> Result<Option<String>, Error> {
+        let pause = Once::new();
         let completed = for_each(snapshots, |snapshot| {
-            match if_intact(self.snapshot_in(Folder::Catalog, snapshot.id))? {
-                Some(_) => Ok(()),
-                None => if_intact(self.add_to_catalog(snapshot)).map(drop),
+            if !self.needs_copy(snapshot)
+                || if_intact(self.snapshot_in(Folder::Catalog, snapshot.id))?.is_some()
+            {
+                return Ok(());
             }
+            pause.call_once(|| std::thread::sleep(DELETION_TIME));
+            // The copy stays if the snapshot vanishes meanwhile: a false warning is better than a silent loss.
+            if_intact(self.copy_snapshot(snapshot.id, Folder::Snapshots, Folder::Catalog)).map(drop)
         });
         match completed {
             Err(error) if error.is_unwritable() => Ok(Some(warning(&error))),

@@ -98,6 +98,23 @@ fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
 }
 
 #[test]
+fn a_snapshot_that_is_lost_while_a_verification_copies_it_is_reported() {
+    let (_dir, mut repository) = repository();
+    back_up_small(&repository, 1);
+    let lost = back_up_small(&repository, 2);
+    let inner = repository.store;
+    inner.remove(&Folder::Catalog.path(lost)).unwrap();
+    repository.store = Arc::new(Lossy {
+        inner,
+        folder: "catalog/",
+        fault: lose_snapshot,
+    });
+    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
+    verify();
+    assert_eq!(verify().absent, [lost]);
+}
+
+#[test]
 fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
     let (_dir, store, repository) = Faulty::repository();
     let back_up = || {
