@@ -9,12 +9,12 @@
 released_commit=2aef8829adc00d947b1531118e80a8733d882633
 
 # These have deadlines that a busy machine misses.
-exclusive_steps=(checkpoint_pause large_drain migration_faults)
+exclusive_steps=(checkpoint_pause large_drain migration_faults numa_host)
 # `long` works from both ends, so builds, models and guests run beside the chaos scenarios.
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
-    debian_standby sealed_secret emulated_host numa_host hyperv_host migration_modes
+    debian_standby sealed_secret emulated_host hyperv_host migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || concurrent_steps+=(debian_cloudhv)
