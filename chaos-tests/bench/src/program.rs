@@ -274,7 +274,9 @@ mod tests {
         let first = program.first_byte(LIMIT).unwrap();
         let (at, line) = program.line("two", LIMIT).unwrap();
         assert_eq!(line, "two");
-        assert!(at >= first + Duration::from_millis(40), "{first:?} {at:?}");
+        // The reader may be late for the first byte, so only the time since the start has a lower bound.
+        let earliest = first.max(Duration::from_millis(50));
+        assert!(at >= earliest, "{first:?} {at:?}");
         program.finish(LIMIT).unwrap();
     }
 
