@@ -64,6 +64,12 @@ async fn apply(
 
 #[tokio::test]
 async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_batches() {
+    // This comes first: an open link would time out while its thread computes.
+    // Every seventh page is zero, so that batches are not the pieces that are read.
+    let byte = |at: usize| (at / PAGE_BYTES % 7 * (at / PAGE_BYTES + at) % 251) as u8;
+    let content: Vec<u8> = (0..PAGES as usize * PAGE_BYTES).map(byte).collect();
+    let here: Arc<dyn GuestMemory> = Arc::new(Memory(Mutex::new(content.clone())));
+    let there = Arc::new(Memory(Mutex::new(vec![1; content.len()])));
     let tuning = Tuning {
         bulk_streams: 6,
         bulk_connections: LOOPS as u8,
@@ -76,11 +82,6 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
     let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
     let (source, target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
-    // Every seventh page is zero, so that batches are not the pieces that are read.
-    let byte = |at: usize| (at / PAGE_BYTES % 7 * (at / PAGE_BYTES + at) % 251) as u8;
-    let content: Vec<u8> = (0..PAGES as usize * PAGE_BYTES).map(byte).collect();
-    let here: Arc<dyn GuestMemory> = Arc::new(Memory(Mutex::new(content.clone())));
-    let there = Arc::new(Memory(Mutex::new(vec![1; content.len()])));
     // Bounded, so that the round cannot run ahead of the test.
     let (applied, mut arrivals) = mpsc::channel(1);
     let mut readers = JoinSet::new();
