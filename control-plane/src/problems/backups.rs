@@ -36,18 +36,23 @@ pub(super) fn add(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
         };
         // An alert for each file, so that one that was accepted does not hide the next.
         for file in &damage.absent {
-            let risk = match file.as_str() {
-                TargetDamage::CATALOG => {
-                    "could not be written, so the loss of a backup could go unnoticed; first make it writable"
-                }
-                _ if file.starts_with("keys/") => {
-                    "is gone, so your password may no longer open the backups"
-                }
-                _ => "is gone, so a prune will delete the data of that backup",
+            let (noun, risk) = match file.as_str() {
+                TargetDamage::CATALOG => (
+                    "folder",
+                    "could not be written, so the loss of a backup could go unnoticed; first make it writable",
+                ),
+                _ if file.starts_with("keys/") => (
+                    "file",
+                    "is gone, so your password may no longer open the backups",
+                ),
+                _ => (
+                    "file",
+                    "is gone, so a prune will delete the data of that backup",
+                ),
             };
             let mut problem = Problem::of(Kind::RepositoryFileMissing, target);
             problem.key.part.clone_from(file);
-            found.push(problem.because(&format!("{file} {risk}")));
+            found.push(problem.because(&format!("the {noun} {file} {risk}")));
         }
         if damage.is_certain() {
             let detail = match damage.backups.is_empty() {

@@ -136,7 +136,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "A file is missing from backup target %",
             "% files are missing from backup targets",
-            "Run `godwit backup repair --password-file FILE`, or `restic prune` if you deleted the snapshot.",
+            "Run `godwit backup repair`, with `--password-file FILE` if a key is missing. If you deleted a snapshot with restic, run `restic prune` instead.",
         ),
         Kind::BackupOld => (
             Warning,

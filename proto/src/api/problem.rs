@@ -111,7 +111,7 @@ pub enum ProblemKind {
     PoolFailed,
     /// A backup repository is damaged.
     RepositoryDamaged,
-    /// A snapshot or key file of a backup repository is lost, or another program has deleted it.
+    /// A snapshot or key file of a backup repository is lost or was deleted by another program, or its catalog is unwritable.
     RepositoryFileMissing,
     /// A VM's last good backup on a target is too old.
     BackupOld,
