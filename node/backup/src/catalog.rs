@@ -146,9 +146,12 @@ impl Repository {
 
     /// Removes the snapshot of a backup that has failed. Unlike a deletion, this explains no loss of the other snapshots.
     pub(crate) fn withdraw(&self, id: Id) -> Result<(), Error> {
+        let copy = Folder::Catalog.path(id);
+        // The snapshot must go even if this fails, since its data may be incomplete.
+        let _ = self.remove_if_exists(&copy);
         self.store.remove(&Folder::Snapshots.path(id))?;
-        // A verification may have copied it.
-        self.remove_if_exists(&Folder::Catalog.path(id))
+        // A verification may have copied it again.
+        self.remove_if_exists(&copy)
     }
 
     /// Adds a new backup to the catalog. Returns a warning if the backup is intact, but the target rejects that.

@@ -238,11 +238,11 @@ impl Repository {
                 .is_err()
         {
             files.extend(scan.damaged_listed().map(|pack| Folder::Data.path(pack.id)));
-        } else {
-            match self.complete_catalog(&inventory.snapshots) {
-                Ok(warning) => verified.catalog_warning = warning,
-                Err(_) => files.push("catalog/".into()),
-            }
+        }
+        // Also without a lock, because a result without the warning clears the problem.
+        match self.complete_catalog(&inventory.snapshots) {
+            Ok(warning) => verified.catalog_warning = warning,
+            Err(_) => files.push("catalog/".into()),
         }
         Ok(verified)
     }

@@ -133,9 +133,27 @@ fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
     assert!(verify().catalog_warning.is_some());
     let pruned = repository.prune(&|_, _| {}).unwrap();
     assert!(pruned.catalog_warning.is_some());
+    store.denied.lock().unwrap().push("write ");
+    assert!(verify().catalog_warning.is_some(), "without a lock");
 
     store.denied.lock().unwrap().clear();
     assert_eq!(verify().catalog_warning, None);
     let copies = repository.ids(Folder::Catalog).unwrap();
     assert!(copies.contains(&committed.snapshot.id));
+    store.denied.lock().unwrap().push("write ");
+    assert_eq!(verify().catalog_warning, None, "no copy is missing");
+}
+
+#[test]
+fn the_copy_of_a_failed_backup_is_deleted_first_and_never_keeps_its_snapshot() {
+    for (denied, emptied) in [
+        ("remove snapshots/", Folder::Catalog),
+        ("remove catalog/", Folder::Snapshots),
+    ] {
+        let (_dir, store, repository) = Faulty::repository();
+        let id = back_up_small(&repository, 1);
+        store.denied.lock().unwrap().push(denied);
+        repository.withdraw(id).unwrap_err();
+        assert!(repository.ids(emptied).unwrap().is_empty(), "{denied}");
+    }
 }
