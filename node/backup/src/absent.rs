@@ -35,7 +35,7 @@ impl Repository {
         }
         match self.store.put(ABSENT, &self.key.seal(&json(&times))) {
             // A full target must be pruned all the same.
-            Err(error) if error.is_unwritable() => self.store.remove(ABSENT),
+            Err(error) if error.is_unwritable() => self.remove_if_exists(ABSENT),
             written => written,
         }
     }

@@ -9,10 +9,11 @@ use crate::error::if_intact;
 use crate::index::Index;
 use crate::pack::Kind;
 use crate::parallel::{for_each, locked};
+use crate::repository::json;
 use crate::store::Folder;
-use crate::{Error, Id, Repository, Snapshot};
+use crate::{Error, Id, Repository, Snapshot, keys};
 
-/// Exists from the deletion of the last snapshot until the next prune or backup.
+/// The IDs of the trees that remained when the last snapshot was deleted. It does not explain the loss of a later backup.
 pub(crate) const EMPTIED: &str = "catalog/emptied";
 /// How long a deletion usually needs at most between a copy and its snapshot. A slower one may be reported as a loss.
 const DELETION_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 1 });
@@ -30,6 +31,8 @@ pub(crate) struct Inventory {
     pub(crate) unreadable: Vec<Id>,
     /// Copies of snapshots that restic has pruned or renamed.
     pub(crate) obsolete: Vec<Id>,
+    /// Those of them whose data is gone too. A loss of all their files looks the same.
+    pub(crate) erased: Vec<Snapshot>,
     /// Whether there are trees but no snapshots, and nothing shows that those were deleted.
     pub(crate) has_vanished: bool,
 }
@@ -61,8 +64,12 @@ fn warning(error: &Error) -> String {
         Error::Io { source, .. } => format!("{error}: {source}"),
         _ => error.to_string(),
     };
+    let fix = match error.is_full() {
+        true => "free up space on the target",
+        false => "make the target's `catalog` folder writable",
+    };
     format!(
-        "the loss of a backup could go unnoticed: {}; make the target's `catalog` folder writable, and run `godwit backup verify`",
+        "the loss of a backup could go unnoticed: {}; {fix}, and run `godwit backup verify`",
         cause[..cause.floor_char_boundary(500)].replace(char::is_control, " ")
     )
 }
@@ -75,6 +82,8 @@ impl Repository {
     pub fn forget(&self, id: Id) -> Result<(), Error> {
         let tree = if_intact(self.snapshot(id))?.map(|snapshot| snapshot.tree);
         let (copies, listed) = (self.ids(Folder::Catalog)?, self.ids(Folder::Snapshots)?);
+        // Read first, because a crash between the deletion and its record looks like a loss.
+        let trees = (listed.len() == 1).then(|| self.sealed_tree_ids());
         for copy in copies {
             // `restic tag` gives a snapshot a new name.
             let is_same = copy == id
@@ -89,9 +98,23 @@ impl Repository {
         // A verification may have copied it again. If one of these steps fails, the next prune reports a lost snapshot.
         let _ = self.store.remove(&Folder::Catalog.path(id));
         if listed.contains(&id) && self.ids(Folder::Snapshots)?.is_empty() {
-            let _ = self.store.put(EMPTIED, &[]);
+            let trees = trees.unwrap_or_else(|| self.sealed_tree_ids());
+            let _ = trees.and_then(|sealed| self.store.put(EMPTIED, &sealed));
         }
         Ok(())
+    }
+
+    fn sealed_tree_ids(&self) -> Result<Vec<u8>, Error> {
+        let index = Index::load(self, true)?.with_unlisted(self)?;
+        Ok(self.key.seal(&json(&Vec::from_iter(index.trees()))))
+    }
+
+    /// Whether all `trees` existed when the last snapshot was deleted.
+    fn precede_last_deletion(&self, mut trees: impl Iterator<Item = Id>) -> Result<bool, Error> {
+        let recorded: HashSet<Id> = if_intact(self.read(EMPTIED, None))?
+            .and_then(|sealed| serde_json::from_slice(&self.key.open(&sealed)?).ok())
+            .unwrap_or_default();
+        Ok(trees.all(|tree| recorded.contains(&tree)))
     }
 
     pub(crate) fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {
@@ -154,7 +177,7 @@ impl Repository {
         self.remove_if_exists(&copy)
     }
 
-    /// Adds a new backup to the catalog. Returns a warning if the backup is intact, but the target rejects that.
+    /// Adds a new backup to the catalog. Returns a warning if the target has never allowed a catalog.
     pub(crate) fn record_backup(&self, snapshot: &Snapshot) -> Result<Option<String>, Error> {
         let copied = self.add_to_catalog(snapshot);
         // Without the copy, no verification could report this loss later.
@@ -167,9 +190,22 @@ impl Repository {
             }
             return Err(Error::NotReadBack(error.into()));
         }
-        // If it stayed, a prune would take the loss of all snapshots for a deletion.
-        let cleared = self.remove_if_exists(EMPTIED);
-        Ok(copied.and(cleared).as_ref().err().map(warning))
+        let _ = self.remove_if_exists(EMPTIED);
+        match copied {
+            Ok(()) => Ok(None),
+            // Permissions for only restic's folders were enough for earlier versions.
+            Err(error) if error.is_unwritable() && !error.is_full() && !self.has_catalog() => {
+                Ok(Some(warning(&error)))
+            }
+            Err(error) => Err(Error::NotCataloged(error.into())),
+        }
+    }
+
+    fn has_catalog(&self) -> bool {
+        self.ids(Folder::Catalog).is_ok_and(|ids| !ids.is_empty())
+            || [EMPTIED, keys::SEEN]
+                .iter()
+                .any(|path| self.read(path, None).is_ok())
     }
 
     /// The snapshots of restic are deleted only by restic.
@@ -246,7 +282,10 @@ impl Repository {
             .map(|snapshot| snapshot.tree)
             .collect();
         for copy in missing {
-            if self.is_pruned(&index, copy.tree)? || !trees.insert(copy.tree) {
+            if self.is_pruned(&index, copy.tree)? {
+                found.obsolete.push(copy.id);
+                found.erased.push(copy);
+            } else if !trees.insert(copy.tree) {
                 found.obsolete.push(copy.id);
             } else {
                 found.absent.push(copy);
@@ -258,9 +297,8 @@ impl Repository {
         found.absent.sort_by_key(|copy| copy.id);
         // No retention policy deletes every snapshot.
         let are_all_lost = found.snapshots.is_empty()
-            && (index.trees().next().is_some() || !found.absent.is_empty())
             && self.ids(Folder::Snapshots)?.is_empty()
-            && !self.exists(EMPTIED)?;
+            && !self.precede_last_deletion(index.trees().chain(trees))?;
         if are_all_lost {
             found.has_vanished = found.absent.is_empty();
             found.count_absent_as_lost();

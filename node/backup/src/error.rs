@@ -37,6 +37,9 @@ pub enum Error {
     /// The snapshot file of a new backup was lost, or cannot be checked.
     #[error("the new backup cannot be read back from the target")]
     NotReadBack(#[source] Box<Self>),
+    /// The snapshot file of a new backup has no copy.
+    #[error("the new backup is stored, but not in the catalog, so its loss could go unnoticed")]
+    NotCataloged(#[source] Box<Self>),
     /// The password opens no key file, and one may be lost.
     #[error(
         "a key file of the repository at {0} is missing or damaged, and the password opens no other"
@@ -116,6 +119,9 @@ impl Error {
             Self::NotReadBack(_) => {
                 "check that the target is available and that no other program changes its files, then repeat the backup"
             }
+            Self::NotCataloged(_) => {
+                "check that the target has free space and that its `catalog` folder is writable, then repeat the backup"
+            }
             Self::KeyLost(_) => {
                 "copy the key file from a copy of the repository, or run `godwit backup repair --password-file FILE` in a cluster that has this target"
             }
@@ -161,15 +167,22 @@ impl Error {
 
     /// Whether the target only allows reading, or has no space left for even a lock.
     pub(crate) fn is_unwritable(&self) -> bool {
-        use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-        match self {
+        use io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
+        let is_rejected = match self {
             Self::Io { source, .. } => {
-                matches!(
-                    source.kind(),
-                    PermissionDenied | ReadOnlyFilesystem | StorageFull | QuotaExceeded
-                )
+                matches!(source.kind(), PermissionDenied | ReadOnlyFilesystem)
             }
-            Self::S3 { status, .. } => matches!(status, Some(403 | 405 | 507)),
+            Self::S3 { status, .. } => matches!(status, Some(403 | 405)),
+            _ => false,
+        };
+        is_rejected || self.is_full()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        match self {
+            Self::Io { source, .. } => matches!(source.kind(), StorageFull | QuotaExceeded),
+            Self::S3 { status, .. } => *status == Some(507),
             _ => false,
         }
     }

@@ -10,7 +10,7 @@ use crate::store::{Folder, Store};
 use crate::{Error, Id, MasterKey, Repository};
 
 /// The key files that jobs have seen. If this file is lost, the list begins again.
-const SEEN: &str = "catalog/keys";
+pub(crate) const SEEN: &str = "catalog/keys";
 /// restic tries as many.
 const MAX_KEYS: usize = 20;
 /// 64 MiB of scrypt.

@@ -32,6 +32,8 @@ pub struct Pruned {
     pub unfinished: Option<Error>,
     /// The backups whose snapshot files are gone, and whose data is still kept.
     pub absent: Vec<Id>,
+    /// The backups that were gone with their data, although Godwit did not delete them.
+    pub erased: Vec<String>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
 }
@@ -82,11 +84,12 @@ impl Repository {
             )
         };
         let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
-        let mut absent = Vec::new();
+        let (mut absent, mut erased) = (Vec::new(), Vec::new());
         for _ in 0..MAX_BATCHES {
             let (mut inventory, index) = self.inventory()?;
             self.expire_absent(&mut inventory)?;
             absent = inventory.absent.iter().map(|copy| copy.id).collect();
+            erased.extend(inventory.erased.iter().map(crate::Snapshot::label));
             match self.prune_batch(&lock, &inventory, index, limit, progress)? {
                 Batch::Last => {
                     unfinished = None;
@@ -100,7 +103,8 @@ impl Repository {
         if self.read(EMPTIED, None).is_ok()
             && (total()? == 0 || !self.store.list(Folder::Snapshots)?.is_empty())
         {
-            self.store.remove(EMPTIED)?;
+            // If it stays, it applies to no later backup.
+            let _ = self.store.remove(EMPTIED);
         }
         let catalog_warning = self.complete_catalog(&self.snapshots()?.0)?;
         let stored_bytes = total()?;
@@ -109,6 +113,7 @@ impl Repository {
             stored_bytes,
             unfinished,
             absent,
+            erased,
             catalog_warning,
         })
     }

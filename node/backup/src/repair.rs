@@ -93,6 +93,7 @@ impl Repository {
         bad_files.extend(remaining);
         Ok(Verified {
             bad_files,
+            erased: inventory.erased.iter().map(Snapshot::label).collect(),
             catalog_warning,
             repaired,
             ..verified

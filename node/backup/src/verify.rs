@@ -28,6 +28,8 @@ pub struct Verified {
     pub bad_packs: Vec<String>,
     /// The selected backups whose snapshot files are gone, perhaps on purpose. They were not read.
     pub absent: Vec<Id>,
+    /// The selected backups that are gone with their data, although Godwit did not delete them.
+    pub erased: Vec<String>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
     /// The files that a repair has rebuilt or removed.
@@ -209,6 +211,8 @@ impl Repository {
         let mut verified = scan.result(self, &inventory, selected.len())?;
         let absent = inventory.absent.iter().filter(|copy| is_selected(copy));
         verified.absent = absent.map(|copy| copy.id).collect();
+        let erased = inventory.erased.iter().filter(|copy| is_selected(copy));
+        verified.erased = erased.map(Snapshot::label).collect();
         if lock.is_none() && !verified.bad_packs.is_empty() {
             // A prune deletes index files before packs.
             let files: HashMap<Id, u64> = self.store.list(Folder::Index)?.into_iter().collect();

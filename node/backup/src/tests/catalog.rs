@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::damage::{Faulty, back_up_small};
 use super::*;
+use crate::catalog::EMPTIED;
 
 type Fault = fn(&dyn Store, &str) -> Result<(), Error>;
 
@@ -115,7 +116,7 @@ fn a_snapshot_that_is_lost_while_a_verification_copies_it_is_reported() {
 }
 
 #[test]
-fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
+fn jobs_warn_while_a_target_allows_no_catalog() {
     let (_dir, store, repository) = Faulty::repository();
     let back_up = || {
         let writer = Writer::begin(&repository).unwrap();
@@ -124,8 +125,6 @@ fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
         let time = jiff::Timestamp::now();
         writer.commit("web", time, tags, &files).unwrap()
     };
-    assert_eq!(back_up().warning, None);
-
     store.denied.lock().unwrap().push("write catalog/");
     let committed = back_up();
     assert!(committed.warning.unwrap().contains("permission denied"));
@@ -140,6 +139,7 @@ fn jobs_warn_while_the_catalog_rejects_the_copy_of_a_backup() {
     assert_eq!(verify().catalog_warning, None);
     let copies = repository.ids(Folder::Catalog).unwrap();
     assert!(copies.contains(&committed.snapshot.id));
+    assert_eq!(back_up().warning, None);
     store.denied.lock().unwrap().push("write ");
     assert_eq!(verify().catalog_warning, None, "no copy is missing");
 }
@@ -156,4 +156,62 @@ fn the_copy_of_a_failed_backup_is_deleted_first_and_never_keeps_its_snapshot() {
         repository.withdraw(id).unwrap_err();
         assert!(repository.ids(emptied).unwrap().is_empty(), "{denied}");
     }
+}
+
+#[test]
+fn a_backup_fails_but_is_kept_if_an_existing_catalog_rejects_its_copy() {
+    let (_dir, store, repository) = Faulty::repository();
+    back_up_small(&repository, 1);
+    store.denied.lock().unwrap().push("write catalog/");
+    let error = try_back_up(&repository, &disk(1), 0..0, true)
+        .err()
+        .unwrap();
+    assert!(error.to_string().contains("catalog"), "{error}");
+    assert_eq!(repository.ids(Folder::Snapshots).unwrap().len(), 2);
+}
+
+#[test]
+fn the_deletion_of_the_last_backup_does_not_explain_the_loss_of_a_later_one() {
+    let (_dir, mut repository) = repository();
+    repository.forget(back_up_small(&repository, 1)).unwrap();
+    // An older version leaves the catalog as it is.
+    let record = repository.read(EMPTIED, None).unwrap();
+    let lost = back_up_small(&repository.clone().with_catalog(false), 2);
+    repository.store.put(EMPTIED, &record).unwrap();
+    let tree = repository.snapshot(lost).unwrap().tree;
+    lose_snapshot(&*repository.store, &lost.to_string()).unwrap();
+
+    let pruned = repository.prune(&|_, _| {});
+    assert!(matches!(pruned, Err(Error::NeedsRepair(_))), "{pruned:?}");
+    repository.repair(Id::default(), &|_, _| {}).unwrap();
+    let (recovered, _) = repository.snapshots().unwrap();
+    assert!(recovered.iter().any(|snapshot| snapshot.tree == tree));
+}
+
+#[test]
+fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
+    let (_dir, store, repository) = Faulty::repository();
+    let [_, lost] = [1, 2].map(|seed| back_up_small(&repository, seed));
+    lose_snapshot(&*store, &lost.to_string()).unwrap();
+    store.put(EMPTIED, &[]).unwrap();
+    *store.denied.lock().unwrap() = vec!["write catalog/", "remove catalog/"];
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().absent, [lost]);
+}
+
+#[test]
+fn a_backup_that_vanishes_with_its_data_is_reported_until_a_prune() {
+    let (_dir, repository) = repository();
+    back_up_small(&repository, 1);
+    let folders = [Folder::Snapshots, Folder::Index, Folder::Data];
+    let before = folders.map(|folder| (folder, repository.ids(folder).unwrap()));
+    let lost = repository.snapshot(back_up_small(&repository, 2)).unwrap();
+    for (folder, old) in before {
+        for id in repository.ids(folder).unwrap().difference(&old) {
+            repository.store.remove(&folder.path(*id)).unwrap();
+        }
+    }
+    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
+    assert_eq!(verify().erased, [lost.label()]);
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().erased, [lost.label()]);
+    assert!(verify().erased.is_empty());
 }

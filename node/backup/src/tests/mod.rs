@@ -388,6 +388,12 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
             0..2 * MIB,
             false,
         );
+        if matches!(made, Err(Error::NotCataloged(_))) {
+            let ids = repository.ids(Folder::Snapshots).unwrap();
+            let kept = ids.into_iter().find(|id| *id != backups[0].0).unwrap();
+            assert!(restore(&repository, kept).unwrap() == disk);
+            backups.push((kept, disk.clone()));
+        }
         backups.push((back_up(&repository, &disk, 0..2 * MIB).0, disk.clone()));
         backups.extend(made.iter().map(|(id, _)| (*id, disk.clone())));
         assert_eq!(repository.snapshots().unwrap().0.len(), backups.len());

@@ -261,6 +261,7 @@ pub fn coded(error: &godwit_backup::Error) -> CodedError {
         | Error::OtherRepository(_)
         | Error::CannotDelete(_)
         | Error::NotReadBack(_)
+        | Error::NotCataloged(_)
         | Error::Io { .. }
         | Error::S3 { .. }
         | Error::Disk(_) => ErrorCode::Disk,

@@ -33,7 +33,9 @@ pub(super) fn verify(
     match verified.selected {
         0 => {
             let mut error = CodedError::new(ErrorCode::NotFound, "there is no such backup");
-            error.causes.extend(describe_absent(&verified.absent));
+            error
+                .causes
+                .extend(describe_missing(&verified.absent, &verified.erased));
             Err(error.with_fix("see `godwit backup list`").into())
         }
         _ => Ok(outcome),
@@ -61,14 +63,25 @@ pub(super) fn repair(
     )
 }
 
-pub(super) fn describe_absent(backups: &[Id]) -> Option<String> {
-    let names = summarize(&Vec::from_iter(backups.iter().map(Id::short)));
-    (!backups.is_empty()).then(|| {
-        format!(
+/// The warnings about backups that are gone, although Godwit did not delete them.
+pub(super) fn describe_missing(absent: &[Id], erased: &[String]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if !absent.is_empty() {
+        let names = summarize(&Vec::from_iter(absent.iter().map(Id::short)));
+        warnings.push(format!(
             "the snapshot files of backups {names} are lost, or another program has deleted them; \
              prunes keep their data for {ABSENT_DAYS} days, and until then `godwit backup repair` brings them back"
-        )
-    })
+        ));
+    }
+    if !erased.is_empty() {
+        let (count, mut names) = (erased.len(), summarize(erased));
+        names.truncate(names.floor_char_boundary(limits::MAX_TEXT_BYTES / 2));
+        warnings.push(format!(
+            "backups that are gone with their data ({count}): {names}; \
+             unless you pruned them with another program, check the target and make new backups"
+        ));
+    }
+    warnings
 }
 
 /// Reports the damage, if any, that makes a job fail.
@@ -147,7 +160,7 @@ fn conclude(
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
     };
     let repaired = line("repaired files", repaired);
-    let absent = describe_absent(&verified.absent);
+    let absent = describe_missing(&verified.absent, &verified.erased);
     if !affected.is_empty() {
         let mut error = coded(&Error::Lost(affected.clone())).with_fix(LOST_FIX);
         error.causes.extend(line(

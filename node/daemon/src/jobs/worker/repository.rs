@@ -153,7 +153,7 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
         "the repository now has {}",
         bytes(pruned.stored_bytes)
     )];
-    let warnings = damage::describe_absent(&pruned.absent)
+    let warnings = damage::describe_missing(&pruned.absent, &pruned.erased)
         .into_iter()
         .chain(pruned.catalog_warning);
     notes.extend(warnings.map(|text| format!("warning: {text}")));
