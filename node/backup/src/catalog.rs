@@ -9,11 +9,10 @@ use crate::error::if_intact;
 use crate::index::Index;
 use crate::pack::Kind;
 use crate::parallel::{for_each, locked};
-use crate::repository::json;
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot, keys};
 
-/// The IDs of the trees that remained when the last snapshot was deleted. It does not explain the loss of a later backup.
+/// The short IDs of the trees that remained when the last snapshot was deleted. It does not explain the loss of a later backup.
 pub(crate) const EMPTIED: &str = "catalog/emptied";
 /// How long a deletion usually needs at most between a copy and its snapshot. A slower one may be reported as a loss.
 const DELETION_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 1 });
@@ -56,6 +55,12 @@ impl Inventory {
             .chain(self.has_vanished.then(|| "snapshots/".into()))
             .collect()
     }
+}
+
+/// On a full target, a deletion frees two blocks, and the prune's lock needs one. A thousand of these fit in the other.
+fn short_id(tree: Id) -> [u8; 4] {
+    let [a, b, c, d, ..] = tree.prefix().to_be_bytes();
+    [a, b, c, d]
 }
 
 /// What to tell the user if the catalog cannot be updated.
@@ -106,15 +111,17 @@ impl Repository {
 
     fn sealed_tree_ids(&self) -> Result<Vec<u8>, Error> {
         let index = Index::load(self, true)?.with_unlisted(self)?;
-        Ok(self.key.seal(&json(&Vec::from_iter(index.trees()))))
+        let ids = Vec::from_iter(index.trees().flat_map(short_id));
+        Ok(self.key.seal(&ids))
     }
 
     /// Whether all `trees` existed when the last snapshot was deleted.
     fn precede_last_deletion(&self, mut trees: impl Iterator<Item = Id>) -> Result<bool, Error> {
-        let recorded: HashSet<Id> = if_intact(self.read(EMPTIED, None))?
-            .and_then(|sealed| serde_json::from_slice(&self.key.open(&sealed)?).ok())
+        let ids = if_intact(self.read(EMPTIED, None))?
+            .and_then(|sealed| self.key.open(&sealed))
             .unwrap_or_default();
-        Ok(trees.all(|tree| recorded.contains(&tree)))
+        let recorded: HashSet<[u8; 4]> = ids.as_chunks().0.iter().copied().collect();
+        Ok(trees.all(|tree| recorded.contains(&short_id(tree))))
     }
 
     pub(crate) fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {

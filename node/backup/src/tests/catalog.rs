@@ -215,3 +215,14 @@ fn a_backup_that_vanishes_with_its_data_is_reported_until_a_prune() {
     assert_eq!(repository.prune(&|_, _| {}).unwrap().erased, [lost.label()]);
     assert!(verify().erased.is_empty());
 }
+
+#[test]
+fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
+    let (_dir, repository) = repository();
+    let [one, two] = [1, 2].map(|seed| {
+        repository.forget(back_up_small(&repository, seed)).unwrap();
+        repository.read(EMPTIED, None).unwrap().len()
+    });
+    assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
+}
