@@ -65,9 +65,12 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Backup(BackupCommand::StopForRollback { .. }) => {
             (FeatureLevel::OPERATIONS, "stopping a VM for a rollback")
         }
-        Command::Backup(BackupCommand::ReportFindings { .. }) => {
-            (FeatureLevel::OPERATIONS, "recording damage to backups")
-        }
+        Command::Backup(
+            BackupCommand::ReportFindings { .. }
+            | BackupCommand::ReportLost { .. }
+            | BackupCommand::ReportFound { .. }
+            | BackupCommand::ChangeLastBackup(_),
+        ) => (FeatureLevel::OPERATIONS, "recording damage to backups"),
         Command::Backup(BackupCommand::CreateJob(_, task))
             if matches!(**task, Task::Repair { .. }) =>
         {

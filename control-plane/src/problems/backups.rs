@@ -31,6 +31,9 @@ pub(super) fn add(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
         }
     }
     for target in state.objects::<BackupTarget>() {
+        if let Some(names) = target.describe_lost() {
+            found.push(Problem::of(Kind::BackupLost, target).because(&names));
+        }
         let Some(damage) = &target.damage else {
             continue;
         };

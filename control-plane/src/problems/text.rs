@@ -136,7 +136,13 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "A file is missing from backup target %",
             "% files are missing from backup targets",
-            "Run `godwit backup repair`, with `--password-file FILE` if a key is missing. If you deleted a snapshot with restic, run `restic prune` instead.",
+            "Run `godwit backup repair`, with `--password-file FILE` if a key is missing. If you deleted a snapshot with restic, run `restic prune` first.",
+        ),
+        Kind::BackupLost => (
+            Warning,
+            "Backups are missing from backup target %",
+            "Backups are missing from % backup targets",
+            "Unless another program or cluster deleted them, check the target and make new backups. `godwit backup repair` recovers what it can, and ends this warning.",
         ),
         Kind::BackupOld => (
             Warning,

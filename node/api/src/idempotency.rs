@@ -74,6 +74,14 @@ impl<S: Sync> FromRequestParts<S> for Requester {
 }
 
 impl Requester {
+    /// A request whose commands can be repeated, for a route that takes no key.
+    pub(super) fn without_key(self) -> ChangeRequest {
+        ChangeRequest {
+            actor: self.name,
+            key: None,
+        }
+    }
+
     /// The request to change `document`.
     pub(super) fn request<T: Serialize>(&self, document: &T) -> ChangeRequest {
         let key = self.key.map(|key| {

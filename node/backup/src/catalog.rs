@@ -28,9 +28,9 @@ pub(crate) struct Inventory {
     pub(crate) absent: Vec<Snapshot>,
     /// Those without a readable file.
     pub(crate) unreadable: Vec<Id>,
-    /// Copies of snapshots that restic has pruned or renamed.
+    /// Copies of snapshots that restic has renamed, and useless ones.
     pub(crate) obsolete: Vec<Id>,
-    /// Those of them whose data is gone too. A loss of all their files looks the same.
+    /// Copies of snapshots whose data is gone too: lost, or pruned by another program.
     pub(crate) erased: Vec<Snapshot>,
     /// Whether there are trees but no snapshots, and nothing shows that those were deleted.
     pub(crate) has_vanished: bool,
@@ -87,8 +87,8 @@ impl Repository {
     pub fn forget(&self, id: Id) -> Result<(), Error> {
         let tree = if_intact(self.snapshot(id))?.map(|snapshot| snapshot.tree);
         let (copies, listed) = (self.ids(Folder::Catalog)?, self.ids(Folder::Snapshots)?);
-        // Read first, because a crash between the deletion and its record looks like a loss.
-        let trees = (listed.len() == 1).then(|| self.sealed_tree_ids());
+        // First, because a crash between the deletion and its record would look like a loss. A full target takes it only afterwards.
+        let is_recorded = listed.iter().eq([&id]) && self.record_emptied().is_ok();
         for copy in copies {
             // `restic tag` gives a snapshot a new name.
             let is_same = copy == id
@@ -102,17 +102,16 @@ impl Repository {
         self.store.remove(&Folder::Snapshots.path(id))?;
         // A verification may have copied it again. If one of these steps fails, the next prune reports a lost snapshot.
         let _ = self.store.remove(&Folder::Catalog.path(id));
-        if listed.contains(&id) && self.ids(Folder::Snapshots)?.is_empty() {
-            let trees = trees.unwrap_or_else(|| self.sealed_tree_ids());
-            let _ = trees.and_then(|sealed| self.store.put(EMPTIED, &sealed));
+        if !is_recorded && listed.contains(&id) && self.ids(Folder::Snapshots)?.is_empty() {
+            let _ = self.record_emptied();
         }
         Ok(())
     }
 
-    fn sealed_tree_ids(&self) -> Result<Vec<u8>, Error> {
+    fn record_emptied(&self) -> Result<(), Error> {
         let index = Index::load(self, true)?.with_unlisted(self)?;
         let ids = Vec::from_iter(index.trees().flat_map(short_id));
-        Ok(self.key.seal(&ids))
+        self.store.put(EMPTIED, &self.key.seal(&ids))
     }
 
     /// Whether all `trees` existed when the last snapshot was deleted.
@@ -149,7 +148,7 @@ impl Repository {
     }
 
     /// After another program's prune, the index agrees with the packs, and lacks the tree or some of its data.
-    fn is_pruned(&self, index: &Index, tree: Id) -> Result<bool, Error> {
+    pub(crate) fn is_pruned(&self, index: &Index, tree: Id) -> Result<bool, Error> {
         if index.files.is_empty() && !index.sizes.is_empty() {
             return Ok(false);
         }
@@ -200,12 +199,14 @@ impl Repository {
         let _ = self.remove_if_exists(EMPTIED);
         match copied {
             Ok(()) => Ok(None),
-            // Permissions for only restic's folders were enough for earlier versions.
-            Err(error) if error.is_unwritable() && !error.is_full() && !self.has_catalog() => {
-                Ok(Some(warning(&error)))
-            }
+            Err(error) if self.permits_no_catalog(&error) => Ok(Some(warning(&error))),
             Err(error) => Err(Error::NotCataloged(error.into())),
         }
+    }
+
+    /// Permissions for only restic's folders were enough for earlier versions.
+    pub(crate) fn permits_no_catalog(&self, error: &Error) -> bool {
+        error.is_unwritable() && !error.is_full() && !self.has_catalog()
     }
 
     fn has_catalog(&self) -> bool {
@@ -290,7 +291,6 @@ impl Repository {
             .collect();
         for copy in missing {
             if self.is_pruned(&index, copy.tree)? {
-                found.obsolete.push(copy.id);
                 found.erased.push(copy);
             } else if !trees.insert(copy.tree) {
                 found.obsolete.push(copy.id);
@@ -302,6 +302,7 @@ impl Repository {
             .snapshots
             .sort_by_key(|snapshot| (snapshot.time, snapshot.id));
         found.absent.sort_by_key(|copy| copy.id);
+        found.erased.sort_by_key(|copy| (copy.time, copy.id));
         // No retention policy deletes every snapshot.
         let are_all_lost = found.snapshots.is_empty()
             && self.ids(Folder::Snapshots)?.is_empty()

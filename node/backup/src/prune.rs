@@ -33,7 +33,7 @@ pub struct Pruned {
     /// The backups whose snapshot files are gone, and whose data is still kept.
     pub absent: Vec<Id>,
     /// The backups that were gone with their data, although Godwit did not delete them.
-    pub erased: Vec<String>,
+    pub erased: Vec<crate::Snapshot>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
 }
@@ -89,7 +89,7 @@ impl Repository {
             let (mut inventory, index) = self.inventory()?;
             self.expire_absent(&mut inventory)?;
             absent = inventory.absent.iter().map(|copy| copy.id).collect();
-            erased.extend(inventory.erased.iter().map(crate::Snapshot::label));
+            erased.clone_from(&inventory.erased);
             match self.prune_batch(&lock, &inventory, index, limit, progress)? {
                 Batch::Last => {
                     unfinished = None;

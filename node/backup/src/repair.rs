@@ -93,7 +93,7 @@ impl Repository {
         bad_files.extend(remaining);
         Ok(Verified {
             bad_files,
-            erased: inventory.erased.iter().map(Snapshot::label).collect(),
+            erased: inventory.erased,
             catalog_warning,
             repaired,
             ..verified
@@ -155,7 +155,11 @@ impl Repository {
         Ok(snapshots)
     }
 
-    fn snapshot_of_tree(&self, index: &Index, tree: Id) -> Result<Option<Snapshot>, Error> {
+    pub(crate) fn snapshot_of_tree(
+        &self,
+        index: &Index,
+        tree: Id,
+    ) -> Result<Option<Snapshot>, Error> {
         let nodes = index.nodes(self, tree)?;
         let found = nodes.iter().find(|node| node.name == "vm.json");
         let found = found

@@ -41,13 +41,14 @@ impl Snapshot {
     /// How messages name it.
     #[must_use]
     pub fn label(&self) -> String {
-        format!(
-            "{} ({}, {:.0})",
-            self.id.short(),
-            self.hostname.escape_debug(),
-            self.time
-        )
+        label(self.id, &self.hostname, self.time)
     }
+}
+
+/// How messages name a backup.
+#[must_use]
+pub fn label(id: Id, vm: &str, time: Timestamp) -> String {
+    format!("{} ({}, {time:.0})", id.short(), vm.escape_debug())
 }
 
 impl Repository {

@@ -29,7 +29,7 @@ pub struct Verified {
     /// The selected backups whose snapshot files are gone, perhaps on purpose. They were not read.
     pub absent: Vec<Id>,
     /// The selected backups that are gone with their data, although Godwit did not delete them.
-    pub erased: Vec<String>,
+    pub erased: Vec<Snapshot>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
     /// The files that a repair has rebuilt or removed.
@@ -212,7 +212,7 @@ impl Repository {
         let absent = inventory.absent.iter().filter(|copy| is_selected(copy));
         verified.absent = absent.map(|copy| copy.id).collect();
         let erased = inventory.erased.iter().filter(|copy| is_selected(copy));
-        verified.erased = erased.map(Snapshot::label).collect();
+        verified.erased = erased.cloned().collect();
         if lock.is_none() && !verified.bad_packs.is_empty() {
             // A prune deletes index files before packs.
             let files: HashMap<Id, u64> = self.store.list(Folder::Index)?.into_iter().collect();

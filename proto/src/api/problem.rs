@@ -127,6 +127,8 @@ pub enum ProblemKind {
     VmOpen,
     /// A running VM that should have a standby has no armed one.
     StandbyMissing,
+    /// Backups are gone from a target, although this cluster did not delete them.
+    BackupLost,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

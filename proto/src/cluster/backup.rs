@@ -59,6 +59,9 @@ pub struct BackupTarget {
     /// What jobs have found, until a verification of all backups or a repair finds nothing.
     #[rkyv(with = Required<{ field::name("target.damage") }, 4>)]
     pub damage: Option<super::TargetDamage>,
+    /// The first backups that jobs have found missing since the last repair.
+    #[rkyv(with = Required<{ field::name("target.lost") }, 4>)]
+    pub lost: Vec<super::LostBackup>,
 }
 
 record!(BackupTarget, Kind::BackupTarget, version = 1);
@@ -133,6 +136,12 @@ pub struct TargetBackups {
     pub last_success: Option<Timestamp>,
     /// Why a backup has failed or was missed since.
     pub last_error: Option<String>,
+    /// The newest backup that the target should have.
+    #[rkyv(with = Required<{ field::name("backups.last") }, 4>)]
+    pub last: Option<super::LastBackup>,
+    /// The times of the backups that users have begun to delete since the last good one. None of them may become `last`.
+    #[rkyv(with = Required<{ field::name("backups.deleted") }, 4>)]
+    pub deleted: Vec<Timestamp>,
 }
 
 /// The processes whose records together cover all writes to a VM's disks (BAK-08).
@@ -263,6 +272,26 @@ pub enum BackupCommand {
         /// The damage, if any.
         findings: Box<super::TargetFindings>,
     },
+    /// From the job's node: backups are gone from its target. Requires feature level 4.
+    ReportLost {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The backups.
+        backups: Vec<super::LostBackup>,
+    },
+    /// From the job's node: the last backup with this ID is no longer missing. Requires feature level 4.
+    ReportFound {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The ID.
+        backup: String,
+    },
+    /// A user deletes a backup of a VM. Requires feature level 4.
+    ChangeLastBackup(Box<super::LastBackupChange>),
 }
 
 record!(BackupCommand, Kind::BackupCommand, version = 1);

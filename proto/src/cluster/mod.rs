@@ -65,6 +65,7 @@ mod inbound_rule;
 mod job;
 mod lease;
 pub mod limits;
+mod lost_backup;
 mod meta;
 mod migration;
 mod migration_command;
@@ -141,6 +142,7 @@ pub use job::{
     RestoreDetails, StoppedBy, Task,
 };
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
+pub use lost_backup::{LastBackup, LastBackupChange, LostBackup};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason, MigrationResize, NewSize};
 pub use migration_command::{AbortCause, MigrationCommand};

@@ -360,6 +360,11 @@ impl Author<'_> {
     fn backup(&self, command: &BackupCommand) -> Result<(), Refusal> {
         match command {
             BackupCommand::DeleteSnapshot(id) => self.operates(ObjectRef::Snapshot(*id)),
+            BackupCommand::ChangeLastBackup(change) => self.needs(
+                THIS,
+                Admin,
+                self.state.project_of(ObjectRef::Guest(change.guest)),
+            ),
             BackupCommand::CancelJob(id) => self.operates(ObjectRef::Job(*id)),
             BackupCommand::CreateJob(_, task) => {
                 task.guest()

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Guest, GuestBackups, Job, JobPhase, ObjectRef,
-    SchedulePlan, TargetBackups, Task, limits,
+    BackupSchedule, BackupTarget, EventKind, Guest, GuestBackups, Job, JobPhase, LastBackup,
+    ObjectRef, SchedulePlan, TargetBackups, Task, limits,
 };
 use godwit_proto::id::{GuestId, TargetId, Timestamp};
 
@@ -116,12 +116,12 @@ impl State {
             .max(health.guest.meta.created)
     }
 
-    /// Records that `job` has made a backup of the moment `taken`.
+    /// Records that `job` has made the backup `id` of the moment `taken`.
     pub(super) fn note_good_backup(
         &self,
         context: &Context<'_>,
         job: &Job,
-        taken: Timestamp,
+        (id, taken): (Option<String>, Timestamp),
         backups: &mut GuestBackups,
     ) {
         let Some(target) = job.task.target().filter(|_| self.has_level_4()) else {
@@ -129,9 +129,15 @@ impl State {
                 (backups.last_success.max(Some(taken)), None);
             return;
         };
+        let status = status_in(backups, target);
+        status.deleted.clear();
+        status.last = id.map(|id| LastBackup {
+            id,
+            time: taken,
+            is_missing: false,
+        });
         // The clock of the job's node may be wrong.
         let taken = Some(taken.max(job.since).min(context.now));
-        let status = status_in(backups, target);
         (status.last_success, status.last_error) = (taken, None);
         (backups.last_success, backups.last_error) = (taken, remaining_error(backups));
     }
@@ -187,7 +193,7 @@ impl State {
     }
 }
 
-fn status_in(backups: &mut GuestBackups, target: TargetId) -> &mut TargetBackups {
+pub(super) fn status_in(backups: &mut GuestBackups, target: TargetId) -> &mut TargetBackups {
     let all = &mut backups.targets;
     let index = all
         .iter()
@@ -198,12 +204,14 @@ fn status_in(backups: &mut GuestBackups, target: TargetId) -> &mut TargetBackups
             target,
             last_success: None,
             last_error: None,
+            last: None,
+            deleted: Vec::new(),
         });
     }
     &mut all[index]
 }
 
-fn remaining_error(backups: &GuestBackups) -> Option<String> {
+pub(super) fn remaining_error(backups: &GuestBackups) -> Option<String> {
     backups
         .targets
         .iter()

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `targets` | targets and schedules |
 //! | `health` | the last good backup of each VM in each target |
+//! | `lost` | backups that are gone from their target |
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
 //! | `redundancy` | the replicas that a snapshot or a rollback needs before it succeeds |
@@ -19,6 +20,7 @@ mod clones;
 mod damage;
 mod health;
 mod jobs;
+mod lost;
 mod origins;
 mod redundancy;
 mod results;
@@ -106,6 +108,17 @@ impl State {
                 attempt,
                 findings,
             } => self.report_findings(context, *job, *attempt, findings),
+            BackupCommand::ReportLost {
+                job,
+                attempt,
+                backups,
+            } => self.report_lost(context, *job, *attempt, backups),
+            BackupCommand::ReportFound {
+                job,
+                attempt,
+                backup,
+            } => self.report_found(context, *job, *attempt, backup),
+            BackupCommand::ChangeLastBackup(change) => self.change_last_backup(context, change),
             BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,

@@ -93,7 +93,12 @@ impl State {
             }
             Task::Backup { guest, .. } => {
                 let mut guest = self.guests.want(*guest)?.clone();
-                self.note_good_backup(context, job, taken, guest.backups.get_or_insert_default());
+                self.note_good_backup(
+                    context,
+                    job,
+                    (result.backup.clone(), taken),
+                    guest.backups.get_or_insert_default(),
+                );
                 let notes: String = result.notes.iter().flat_map(|note| ["; ", note]).collect();
                 let message = format!("backed up VM {}{notes}", guest.meta.name);
                 self.put_guest(context, guest);
@@ -112,6 +117,9 @@ impl State {
                 ))
             }
             Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. } => {
+                if let Task::Repair { target } = job.task {
+                    result.notes.extend(self.acknowledge_lost(context, target));
+                }
                 Ok(format!("job {} has succeeded", job.meta.name))
             }
         }

@@ -15,10 +15,7 @@ impl State {
         attempt: u32,
         findings: &TargetFindings,
     ) -> Result<ObjectRef, Refusal> {
-        let job = self.want_attempt(id, Some(attempt))?;
-        let target = job.task.target().filter(|_| job.phase == JobPhase::Running);
-        let target = target.ok_or_else(|| Refusal::invalid("findings", "do not fit the job"))?;
-        let mut target = self.table::<BackupTarget>().want(target)?.clone();
+        let (job, mut target) = self.reporting_job(id, attempt)?;
         findings
             .backups
             .iter()
@@ -70,10 +67,8 @@ impl State {
             return Ok(object);
         }
         target.damage = (is_damaged || !new.absent.is_empty()).then_some(new);
-        target.meta.revision = context.revision;
         let name = target.meta.name.clone();
-        self.table_mut::<BackupTarget>().put(target);
-        self.changed(context, object);
+        self.update_target(context, target);
         if was_damaged && !is_damaged {
             self.happened(
                 context,
@@ -92,12 +87,36 @@ impl State {
         Ok(object)
     }
 
+    /// A running job, and its target.
+    pub(super) fn reporting_job(
+        &self,
+        id: JobId,
+        attempt: u32,
+    ) -> Result<(Job, BackupTarget), Refusal> {
+        let job = self.want_attempt(id, Some(attempt))?;
+        let target = job.task.target().filter(|_| job.phase == JobPhase::Running);
+        let target = target.ok_or_else(|| Refusal::invalid("findings", "do not fit the job"))?;
+        Ok((job, self.table::<BackupTarget>().want(target)?.clone()))
+    }
+
+    pub(super) fn update_target(&mut self, context: &Context<'_>, mut target: BackupTarget) {
+        let object = ObjectRef::Target(target.id);
+        target.meta.revision = context.revision;
+        self.table_mut::<BackupTarget>().put(target);
+        self.changed(context, object);
+    }
+
     /// What the user of a job that succeeds should know about its target.
     pub(super) fn target_warning(&self, job: &Job) -> Option<String> {
         let target = self.object::<BackupTarget>(job.task.target()?)?;
-        let advice = match target.damage.as_ref()?.is_certain() {
-            true => "is marked as damaged; run `godwit backup repair`",
-            false => "has missing files; see `godwit cluster status`",
+        let has_lost = !target.lost.is_empty() && !matches!(job.task, Task::Repair { .. });
+        let advice = match &target.damage {
+            Some(damage) if damage.is_certain() => {
+                "is marked as damaged; run `godwit backup repair`"
+            }
+            _ if has_lost => "has missing backups; see `godwit cluster status`",
+            Some(_) => "has missing files; see `godwit cluster status`",
+            None => return None,
         };
         Some(format!(
             "warning: backup target {} {advice}",

@@ -38,6 +38,7 @@ impl State {
                     meta: new_meta(context, name),
                     access: access.clone(),
                     damage: None,
+                    lost: Vec::new(),
                 },
             );
         };

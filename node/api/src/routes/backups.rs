@@ -198,6 +198,7 @@ async fn forget(
     api: Api,
     time: TimeLimit,
     Name(name): Name,
+    requester: Requester,
     _: NoQuery,
     Json(request): Json<BackupId>,
 ) -> Result<Response, ApiError> {
@@ -208,7 +209,7 @@ async fn forget(
     if api.access.project.is_some() || api.access.role_in(None) != Some(AccessRole::Admin) {
         own_backup(&api, target, backup).await?;
     }
-    api.cluster.delete_backup(target, backup).await?;
+    super::backup_deletion::delete(&api, &requester.without_key(), target, backup).await?;
     Ok(json(StatusCode::OK, &request))
 }
 

@@ -1,6 +1,7 @@
 //! The routes of the API, in one file for each kind of object.
 
 mod audit;
+mod backup_deletion;
 mod backup_targets;
 mod backups;
 mod certificates;

@@ -199,7 +199,7 @@ fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
 }
 
 #[test]
-fn a_backup_that_vanishes_with_its_data_is_reported_until_a_prune() {
+fn a_backup_that_vanishes_with_its_data_is_reported_until_its_copy_is_removed() {
     let (_dir, repository) = repository();
     back_up_small(&repository, 1);
     let folders = [Folder::Snapshots, Folder::Index, Folder::Data];
@@ -211,9 +211,73 @@ fn a_backup_that_vanishes_with_its_data_is_reported_until_a_prune() {
         }
     }
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
-    assert_eq!(verify().erased, [lost.label()]);
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().erased, [lost.label()]);
+    let lost = [lost];
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().erased, lost);
+    assert_eq!(verify().erased, lost);
+    repository.remove_copies(&[lost[0].id]).unwrap();
     assert!(verify().erased.is_empty());
+}
+
+fn expected(repository: &Repository, id: Id) -> Vec<crate::Expected> {
+    vec![crate::Expected {
+        id,
+        time: repository.snapshot(id).unwrap().time,
+        vm_id: "1".into(),
+        label: "web".into(),
+        is_missing: true,
+    }]
+}
+
+#[test]
+fn an_expected_backup_is_lost_unless_it_or_a_newer_one_is_known() {
+    let (_dir, repository) = repository();
+    let [_, old, new] = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
+    let [replaced, last] = [old, new].map(|id| expected(&repository, id));
+    repository.forget(old).unwrap();
+    assert_eq!(repository.look_up(replaced).unwrap().lost, []);
+    lose_snapshot(&*repository.store, &new.to_string()).unwrap();
+    assert_eq!(repository.look_up(last.clone()).unwrap().lost, [], "absent");
+    repository.remove_copies(&[new]).unwrap();
+    assert_eq!(repository.look_up(last.clone()).unwrap().lost, last);
+}
+
+#[test]
+fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune() {
+    for remaining in [0, 1] {
+        let (_dir, store, mut repository) = Faulty::repository();
+        repository.track_keys().unwrap();
+        let ids = [1, 2].map(|seed| back_up_small(&repository, seed));
+        let last = expected(&repository, ids[1]);
+        for id in &ids[remaining..] {
+            lose_both(&*repository.store, &id.to_string()).unwrap_err();
+        }
+        assert_eq!(repository.look_up(last.clone()).unwrap().lost, last);
+        store.denied.lock().unwrap().push("write catalog/");
+        assert!(matches!(
+            repository.preserve(&last),
+            Err(Error::NotPreserved(_))
+        ));
+        store.denied.lock().unwrap().clear();
+        repository.preserve(&last).unwrap();
+        assert_eq!(repository.look_up(last.clone()).unwrap().found, []);
+        back_up_small(&repository, 3);
+        repository.prune(&|_, _| {}).unwrap();
+        let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
+        assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
+        assert_eq!(repository.look_up(last.clone()).unwrap().found, last);
+    }
+}
+
+#[test]
+fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
+    let (_dir, store, repository) = Faulty::repository();
+    let id = back_up_small(&repository, 1);
+    store.denied.lock().unwrap().push("remove snapshots/");
+    repository.forget(id).unwrap_err();
+    // As if the power had failed right after the removal.
+    store.denied.lock().unwrap().clear();
+    lose_snapshot(&*store, &id.to_string()).unwrap();
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn try_back_up(
         chunks: written.chunks.clone(),
     };
     let files = [
-        writer.write_file("vm.json", br#"{"guest":{"name":"web"}}"#)?,
+        writer.write_file("vm.json", br#"{"id":"1","guest":{"name":"web"}}"#)?,
         file,
     ];
     Ok((

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_client::{Call, Client};
-use godwit_proto::api::{Guest, Job, RepairBackups, VerifyBackups, Written};
+use godwit_proto::api::{Guest, Job, ProblemKind, RepairBackups, VerifyBackups, Written};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::ErrorCode::{NotFound, SnapshotInvalid};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -175,6 +175,22 @@ impl Workload {
                         ),
                     );
                 }
+            }
+        }
+        let problems = retry(target, timeout, |target| {
+            Ok(target.api().problems().wait()?.items)
+        })?;
+        let lost = problems
+            .iter()
+            .filter(|one| one.kind == ProblemKind::BackupLost);
+        for found in lost.flat_map(|problem| &problem.affected) {
+            report.push_str(&found.detail);
+            if !has_damage {
+                let text = format!(
+                    "no file was damaged, but a loss is reported: {}",
+                    found.detail
+                );
+                self.journal.violation(Check::Backups, text);
             }
         }
         let due = retry(target, timeout, |target| backups.due(&target.api(), is_all))?;

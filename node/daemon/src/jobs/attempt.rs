@@ -193,6 +193,34 @@ impl Jobs {
                     }
                     worker.send(&()).await?;
                 }
+                Report::Question(Question::LastBackups) => {
+                    let expected = self
+                        .log
+                        .with_state(|state| super::expected::backups(state, &job.task));
+                    worker.send(&expected).await?;
+                }
+                Report::Question(Question::Lost(backups)) => {
+                    if self.log.with_state(State::has_level_4) {
+                        let (job, attempt) = (job.id, job.attempt);
+                        self.commit(BackupCommand::ReportLost {
+                            job,
+                            attempt,
+                            backups,
+                        })
+                        .await?;
+                    }
+                    worker.send(&()).await?;
+                }
+                Report::Question(Question::Found(backup)) => {
+                    let (job, attempt) = (job.id, job.attempt);
+                    self.commit(BackupCommand::ReportFound {
+                        job,
+                        attempt,
+                        backup,
+                    })
+                    .await?;
+                    worker.send(&()).await?;
+                }
                 Report::Question(Question::ShareBlocks) => {
                     worker.send(&self.share_blocks(&mut clones).await).await?;
                 }

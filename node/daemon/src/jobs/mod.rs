@@ -15,6 +15,7 @@ mod attempt;
 mod boot_test;
 pub(crate) mod changes;
 mod clones;
+mod expected;
 mod export;
 mod leader;
 mod orders;

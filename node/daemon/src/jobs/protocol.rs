@@ -145,6 +145,12 @@ pub(super) enum Question {
     FitsInRbd { needs: Vec<u64>, is_exact: bool },
     /// Record what the job has found in its target. The answer is empty.
     Findings(godwit_proto::cluster::TargetFindings),
+    /// Which backups of the job's VM, or of all VMs, should the target have? The answer is a `Vec` of `Expected`.
+    LastBackups,
+    /// Record that these backups are gone. The answer is empty.
+    Lost(Vec<godwit_proto::cluster::LostBackup>),
+    /// Record that the last backup with this ID is back. The answer is empty.
+    Found(String),
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }
@@ -262,6 +268,7 @@ pub fn coded(error: &godwit_backup::Error) -> CodedError {
         | Error::CannotDelete(_)
         | Error::NotReadBack(_)
         | Error::NotCataloged(_)
+        | Error::NotPreserved(_)
         | Error::Io { .. }
         | Error::S3 { .. }
         | Error::Disk(_) => ErrorCode::Disk,

@@ -70,6 +70,8 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             | BackupCommand::ReplicateJob { job, .. }
             | BackupCommand::StopForRollback { job, .. }
             | BackupCommand::ReportFindings { job, .. }
+            | BackupCommand::ReportFound { job, .. }
+            | BackupCommand::ReportLost { job, .. }
             | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {
             Some(node) => itself(node, "report on a job"),

@@ -201,6 +201,8 @@ impl Worker<'_> {
                 | BackupCommand::ReplicateJob { job, attempt, .. }
                 | BackupCommand::StopForRollback { job, attempt }
                 | BackupCommand::ReportFindings { job, attempt, .. }
+                | BackupCommand::ReportFound { job, attempt, .. }
+                | BackupCommand::ReportLost { job, attempt, .. }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
             Command::Resource(ResourceCommand::ChangePool(_, change)) => {

@@ -277,7 +277,10 @@ impl Verify {
         );
         if !self.boot.is_wanted() {
             return job::run(session, call, self.wait, |result| {
-                format!("the backups are intact; read {}", bytes(result.read_bytes))
+                format!(
+                    "the verified backups are intact; read {}",
+                    bytes(result.read_bytes)
+                )
             });
         }
         let verified = job::complete(session, call)?;

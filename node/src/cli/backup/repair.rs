@@ -12,7 +12,7 @@ use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::target::{Choice, read_password};
 
-/// Verify all backups, and rebuild the repository's missing or damaged files; this deletes no backup
+/// Verify all backups, rebuild missing or damaged files, and acknowledge lost backups; this deletes none
 #[derive(Args, Debug)]
 pub(super) struct Repair {
     #[command(flatten)]
@@ -41,7 +41,7 @@ impl Repair {
             .repair_backups(&self.target.find(session)?, &RepairBackups { password });
         job::run(session, call, self.wait, |result| {
             format!(
-                "the backups are intact{opens}; read {}",
+                "the listed backups are intact{opens}; read {}",
                 bytes(result.read_bytes)
             )
         })

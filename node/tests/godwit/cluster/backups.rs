@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use godwit_lab::S3Server;
-use godwit_proto::api::BootBackup;
+use godwit_proto::api::{BootBackup, ProblemKind};
 use godwit_testkit::skipped;
 use serde_json::Value;
 
@@ -150,6 +150,67 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     cluster.run(0, "vm start g");
     cluster.found_after_boot(0);
     cluster.back_up();
+}
+
+#[test]
+fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
+    let cluster = Cluster::with_default_pool(1);
+    let [target, earlier] = ["backups", "earlier"].map(|name| cluster.lab.dir().join(name));
+    cluster.create_target(&target);
+    cluster.import_volume();
+    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    let back_up = || cluster.back_up()["backup"].as_str().unwrap().to_owned();
+    let problem = || {
+        let mut all = cluster.api(0).problems().wait().unwrap().items.into_iter();
+        all.find(|problem| problem.kind == ProblemKind::BackupLost)
+    };
+    cluster.run(0, &format!("backup delete {}", back_up()));
+    back_up();
+    assert_eq!(problem(), None);
+
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&target, &earlier])
+        .status();
+    assert!(copied.unwrap().success());
+    let lost = back_up();
+    cluster.run(0, &format!("backup delete {}", back_up()));
+    fs::remove_dir_all(&target).unwrap();
+    fs::rename(&earlier, &target).unwrap();
+    for command in ["backup create g", "backup prune", "backup verify"] {
+        cluster.run(0, command);
+        assert!(problem().unwrap().affected[0].detail.contains(&lost[..8]));
+    }
+    assert!(
+        cluster
+            .run(0, "backup repair")
+            .to_string()
+            .contains(&lost[..8])
+    );
+    cluster.run(0, "backup verify");
+    assert_eq!(problem(), None);
+
+    // If the data remains, it outlasts the VM and a prune.
+    let lost = back_up();
+    let listed = cluster.run(0, "backup list")["items"]
+        .as_array()
+        .unwrap()
+        .len();
+    for folder in ["snapshots", "catalog"] {
+        fs::remove_file(target.join(folder).join(&lost)).unwrap();
+    }
+    for command in [
+        "backup verify",
+        "vm delete g",
+        "backup prune",
+        "backup repair",
+    ] {
+        cluster.run(0, command);
+    }
+    assert_eq!(
+        cluster.run(0, "backup list")["items"][listed - 1]["vm"],
+        "g"
+    );
 }
 
 #[test]

@@ -9,6 +9,7 @@ use godwit_system::size::bytes;
 use jiff::{SignedDuration, Timestamp};
 
 use super::disks::Moment;
+use super::lost::Lost;
 use super::repository::{DEFINITION, tags};
 use super::{Daemon, damage};
 use crate::jobs::other_error;
@@ -28,6 +29,7 @@ pub(super) fn run(
     order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
+    Lost::find(daemon, repository)?.preserve(repository)?;
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
     let (files, absent) = (
         writer.bad_files()?,

@@ -4,6 +4,7 @@ use godwit_backup::{ABSENT_DAYS, Error, Id, Repository, Snapshot, Verified, summ
 use godwit_proto::cluster::{TargetDamage, TargetFindings, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::lost::Lost;
 use super::{Daemon, coded};
 use crate::jobs::protocol::{JobError, Outcome, Question};
 
@@ -22,10 +23,14 @@ pub(super) fn verify(
         vm.is_none_or(|vm| snapshot.hostname == vm) && backup.is_none_or(|id| snapshot.id == id)
     };
     daemon.begin_step("verifying", 0);
+    let mut lost = Lost::find(daemon, repository)?;
+    // A read-only target can be verified. The next job tries again.
+    let _ = lost.preserve(repository);
     let verified = repository.verify(is_selected, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
-    let outcome = conclude(daemon, repository, &verified, None)?;
+    lost.add(&verified.erased)?;
+    let outcome = conclude(daemon, repository, &verified, &lost, None)?;
     if vm.is_some() || backup.is_some() {
         // Other backups may need them.
         report_files(daemon, &verified.bad_packs)?;
@@ -35,7 +40,7 @@ pub(super) fn verify(
             let mut error = CodedError::new(ErrorCode::NotFound, "there is no such backup");
             error
                 .causes
-                .extend(describe_missing(&verified.absent, &verified.erased));
+                .extend(describe_missing(&verified.absent, &lost));
             Err(error.with_fix("see `godwit backup list`").into())
         }
         _ => Ok(outcome),
@@ -48,9 +53,12 @@ pub(super) fn repair(
     id: Id,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("repairing", 0);
+    Lost::find(daemon, &repository)?.preserve(&repository)?;
     let verified = repository.repair(id, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
+    let mut lost = Lost::find(daemon, &repository)?;
+    lost.take(&repository, &verified.erased)?;
     let needs_password = verified
         .bad_files
         .iter()
@@ -59,26 +67,19 @@ pub(super) fn repair(
         daemon,
         &repository,
         &verified,
+        &lost,
         (!needs_password).then_some(UNREPAIRED_FIX),
     )
 }
 
 /// The warnings about backups that are gone, although Godwit did not delete them.
-pub(super) fn describe_missing(absent: &[Id], erased: &[String]) -> Vec<String> {
-    let mut warnings = Vec::new();
+pub(super) fn describe_missing(absent: &[Id], lost: &Lost<'_>) -> Vec<String> {
+    let mut warnings = Vec::from_iter(lost.warning());
     if !absent.is_empty() {
         let names = summarize(&Vec::from_iter(absent.iter().map(Id::short)));
         warnings.push(format!(
             "the snapshot files of backups {names} are lost, or another program has deleted them; \
              prunes keep their data for {ABSENT_DAYS} days, and until then `godwit backup repair` brings them back"
-        ));
-    }
-    if !erased.is_empty() {
-        let (count, mut names) = (erased.len(), summarize(erased));
-        names.truncate(names.floor_char_boundary(limits::MAX_TEXT_BYTES / 2));
-        warnings.push(format!(
-            "backups that are gone with their data ({count}): {names}; \
-             unless you pruned them with another program, check the target and make new backups"
         ));
     }
     warnings
@@ -140,6 +141,7 @@ fn conclude(
     daemon: &Daemon,
     repository: &Repository,
     verified: &Verified,
+    lost: &Lost<'_>,
     fix: Option<&str>,
 ) -> Result<Outcome, JobError> {
     let Verified {
@@ -160,7 +162,7 @@ fn conclude(
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
     };
     let repaired = line("repaired files", repaired);
-    let absent = describe_missing(&verified.absent, &verified.erased);
+    let absent = describe_missing(&verified.absent, lost);
     if !affected.is_empty() {
         let mut error = coded(&Error::Lost(affected.clone())).with_fix(LOST_FIX);
         error.causes.extend(line(

@@ -5,6 +5,7 @@ mod copy;
 mod damage;
 mod disks;
 pub mod files;
+mod lost;
 mod output;
 mod provenance;
 mod repository;

@@ -9,6 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Timestamp;
 use godwit_system::size::bytes;
 
+use super::lost::Lost;
 use super::output::NewVolume;
 use super::{Daemon, damage, provenance, restore_space};
 use crate::jobs::protocol::{JobError, Outcome, Output};
@@ -141,11 +142,14 @@ pub(super) fn restore(
 
 pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome, JobError> {
     daemon.begin_step("pruning", 0);
+    let mut lost = Lost::find(daemon, repository)?;
+    lost.preserve(repository)?;
     let pruned = repository
         .prune(&|done, total| {
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
         })
         .map_err(|error| damage::failure(daemon, error))?;
+    lost.take(repository, &pruned.erased)?;
     let absent =
         damage::absent_files(repository, &pruned.absent, pruned.catalog_warning.is_some())?;
     damage::report(daemon, &[], &[], &absent)?;
@@ -153,7 +157,7 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
         "the repository now has {}",
         bytes(pruned.stored_bytes)
     )];
-    let warnings = damage::describe_missing(&pruned.absent, &pruned.erased)
+    let warnings = damage::describe_missing(&pruned.absent, &lost)
         .into_iter()
         .chain(pruned.catalog_warning);
     notes.extend(warnings.map(|text| format!("warning: {text}")));

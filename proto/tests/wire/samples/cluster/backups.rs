@@ -192,6 +192,7 @@ pub(super) fn records() -> Vec<Sample> {
                 id: TARGET,
                 meta: meta("offsite"),
                 damage: None,
+                lost: Vec::new(),
                 access,
             },
         ),

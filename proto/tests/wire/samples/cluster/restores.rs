@@ -43,10 +43,26 @@ pub(super) fn records() -> Vec<Sample> {
             target,
             last_success: Some(NOW),
             last_error: Some("the target is full".into()),
+            last: None,
+            deleted: Vec::new(),
         }],
         ..GuestBackups::default()
     };
+    let mut with_last = backups.clone();
+    with_last.targets[0].deleted.push(NOW);
+    with_last.targets[0].last = Some(godwit_proto::cluster::LastBackup {
+        id: "1a2b3c4d".into(),
+        time: NOW,
+        is_missing: true,
+    });
     vec![
+        record(
+            "guest-with-last-backup",
+            Guest {
+                backups: Some(Box::new(with_last)),
+                ..vm.clone()
+            },
+        ),
         record(
             "backup-command-restore-details",
             BackupCommand::CreateJob(JobId::from_bytes([0xb2; 16]), Box::new(restore)),

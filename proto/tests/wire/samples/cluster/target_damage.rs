@@ -1,9 +1,10 @@
 //! Samples of the records about damaged backup targets.
 
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, TargetAccess, TargetDamage, TargetFindings, Task,
+    BackupCommand, BackupTarget, LastBackupChange, LostBackup, TargetAccess, TargetDamage,
+    TargetFindings, Task,
 };
-use godwit_proto::id::{JobId, TargetId};
+use godwit_proto::id::{GuestId, JobId, TargetId};
 
 use super::*;
 
@@ -34,9 +35,47 @@ pub(super) fn records() -> Vec<Sample> {
             files: findings.files.clone(),
             absent: findings.absent.clone(),
         }),
+        lost: Vec::new(),
         meta,
     };
+    let lost = vec![LostBackup {
+        id: "1a2b3c4d".into(),
+        label: "1a2b3c4d (web)".into(),
+        expected: Some(("b3".into(), NOW)),
+    }];
     vec![
+        record(
+            "backup-target-with-lost-backups",
+            BackupTarget {
+                lost: lost.clone(),
+                ..damaged.clone()
+            },
+        ),
+        record(
+            "backup-command-report-lost",
+            BackupCommand::ReportLost {
+                job,
+                attempt: 1,
+                backups: lost,
+            },
+        ),
+        record(
+            "backup-command-report-found",
+            BackupCommand::ReportFound {
+                job,
+                attempt: 1,
+                backup: "1a2b3c4d".into(),
+            },
+        ),
+        record(
+            "backup-command-change-last-backup",
+            BackupCommand::ChangeLastBackup(Box::new(LastBackupChange {
+                guest: GuestId::from_bytes([0xb3; 16]),
+                target,
+                deleted: Some(NOW),
+                remaining: Vec::new(),
+            })),
+        ),
         record("backup-target-damaged", damaged),
         record(
             "backup-command-repair",
