@@ -20,6 +20,8 @@ use super::{Broken, LEASE, Setup, projects};
 
 /// The number of seeds that reach every situation several times.
 const SEEDS: u64 = 200;
+/// Too few to reach every situation. `.ci/run extended` runs enough, and checks that.
+const QUICK_SEEDS: u64 = 15;
 const RBD_POOL: PoolId = PoolId::from_bytes([10; 16]);
 
 impl World {
@@ -288,7 +290,7 @@ pub(super) fn variable(name: &str) -> Option<u64> {
 #[test]
 fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards() {
     let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 2);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(2 * QUICK_SEEDS);
     let seen = seeds(first, count, false);
     println!("{count} seeds: {seen:#?}");
     if count >= SEEDS / 2 {
@@ -348,7 +350,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
 
 #[test]
 fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 4);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(QUICK_SEEDS);
     let seen = seeds(variable("GODWIT_SIM_FIRST").unwrap_or(0), count, true);
     println!("{count} seeds: {seen:#?}");
     for what in [
@@ -371,9 +373,8 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
 
 #[test]
 fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
-    let usual = SEEDS / 5;
     let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(usual);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(QUICK_SEEDS);
     let seen = seeds_with(first, count, |seed| Setup {
         nodes: 6,
         voters: 3,
@@ -392,7 +393,7 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
         "rollbacks of stopped VMs",
     ] {
         let times = seen.get(what).copied().unwrap_or(0);
-        assert!(count < usual || times >= 2, "{what}: {times} times");
+        assert!(count < SEEDS / 5 || times >= 2, "{what}: {times} times");
     }
 }
 

@@ -29,9 +29,9 @@ fn explore(failover: FailoverPolicy, faults: Faults, broken: Broken) -> Reached 
         supporters: first.hosts.iter().map(|host| host.id).collect(),
     };
     first.cluster.apply(Command::RaiseLevel(raise)).unwrap();
-    let mut open = vec![first];
-    while let Some(world) = open.pop() {
-        if !seen.insert(world.digest()) {
+    let mut open = vec![(first.digest(), first)];
+    while let Some((digest, world)) = open.pop() {
+        if !seen.insert(digest) {
             continue;
         }
         reached.worlds += 1;
@@ -43,11 +43,8 @@ fn explore(failover: FailoverPolicy, faults: Faults, broken: Broken) -> Reached 
             reached.wrong = world.wrong;
             return reached;
         }
-        let next = world.next();
-        // Whether no step leads to a new state.
-        let is_over = next.iter().all(|next| seen.contains(&next.digest()));
-        if is_over && next.iter().all(|next| next.digest() == world.digest()) && !world.is_settled()
-        {
+        let next = Vec::from_iter(world.next().into_iter().map(|next| (next.digest(), next)));
+        if next.iter().all(|(next, _)| *next == digest) && !world.is_settled() {
             reached.wrong = Some(format!("it ends here: {world:#?}"));
             return reached;
         }

@@ -365,7 +365,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, runs) = (
         setting("GODWIT_SIM_FIRST", 0),
-        setting("GODWIT_SIM_SEEDS", RUNS),
+        setting("GODWIT_SIM_SEEDS", RUNS / 4),
     );
     let mut events = BTreeMap::<_, u64>::new();
     for seed in first..first + runs {

@@ -46,8 +46,13 @@ fn check_quiet(nodes: u32, seed: u64, hours: u64) {
 
 #[test]
 fn waiting_falls_and_no_vm_bounces_or_breaks_a_rule() {
-    check_uneven(3, 3, 24);
     check_uneven(10, 1, 3);
+}
+
+#[test]
+#[ignore = "up to a minute"]
+fn waiting_falls_over_a_whole_day() {
+    check_uneven(3, 3, 24);
 }
 
 #[test]
