@@ -9,7 +9,7 @@
 released_commit=2aef8829adc00d947b1531118e80a8733d882633
 
 # On a slow host, these do not fit in the 45 minutes of the default run.
-extended_steps=(slow_tests debian_package simulations virtual_clock documentation fuzz_targets)
+extended_steps=(slow_tests debian_package archive simulations virtual_clock documentation fuzz_targets)
 # These have deadlines that a busy machine misses.
 exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_faults numa_host)
 # `long` works from both ends, so builds, models and guests run beside the chaos scenarios.

@@ -73,6 +73,7 @@ fn one_copy_runs_in_whatever_order_a_guest_is_handed_over_and_processes_crash() 
 }
 
 #[test]
+#[ignore = "about a minute"]
 fn one_copy_runs_in_whatever_order_a_guest_is_handed_over_and_leases_lapse() {
     assert!(one_copy(RESTART, faults(0, 1)).elsewhere);
 }
