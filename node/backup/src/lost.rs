@@ -88,16 +88,21 @@ impl Repository {
         for known in inventory.snapshots.iter().chain(&inventory.absent) {
             trees.remove(&known.tree);
         }
+        // If all snapshots are lost, the first copy ends the protection of the other trees. A crash may have left some copies.
+        let needs_all = inventory.has_vanished
+            || !inventory.only_in_catalog.is_empty() && self.ids(Folder::Snapshots)?.is_empty();
+        let is_lost = |found: &Snapshot| lost.iter().any(|one| one.is(found));
         let mut orphans = Vec::new();
         for tree in trees {
-            // If all snapshots are lost, the first copy ends the protection of the other trees.
             if let Some(found) = if_intact(self.snapshot_of_tree(index, tree))?.flatten()
-                && (inventory.has_vanished || lost.iter().any(|one| one.is(&found)))
+                && (needs_all || is_lost(&found))
                 && !self.is_pruned(index, tree)?
             {
                 orphans.push(found);
             }
         }
+        // These go last, so that the next job still misses them after a crash.
+        orphans.sort_by_key(is_lost);
         // A full target needs its space. A copy whose data is pruned meanwhile does no harm.
         drop(lock);
         let mut written = Vec::new();

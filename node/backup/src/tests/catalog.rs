@@ -290,3 +290,26 @@ fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
     assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
     assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
 }
+
+#[test]
+fn the_next_job_continues_to_preserve_all_backups_after_a_crash() {
+    let (_dir, mut repository) = repository();
+    let ids = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
+    let last = expected(&repository, ids[2]);
+    for id in ids {
+        lose_both(&*repository.store, &id.to_string()).unwrap_err();
+    }
+    let mut crashing = repository.clone();
+    crashing.store = Arc::new(Lossy {
+        inner: repository.store.clone(),
+        folder: "catalog/",
+        // The first copy is written, and nothing removes it.
+        fault: |_, name| Err(Error::Missing(name.into())),
+    });
+    crashing.preserve(&last).unwrap_err();
+    assert_eq!(repository.ids(Folder::Catalog).unwrap().len(), 1);
+    let lost = repository.look_up(last).unwrap().lost;
+    repository.preserve(&lost).unwrap();
+    let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
+    assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
+}
