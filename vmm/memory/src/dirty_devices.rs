@@ -33,6 +33,8 @@ pub type BitmapParts = Vec<(usize, Vec<u64>)>;
 pub struct DeviceLog {
     pages: usize,
     chunks: Box<[Chunk]>,
+    /// The mapping of the log's region, if vm-memory does not own it. Nothing else lives exactly as long as a region.
+    pub(crate) reservation: Option<crate::ram::Reservation>,
 }
 
 #[derive(Debug, Default)]
@@ -119,6 +121,7 @@ impl NewBitmap for DeviceLog {
         let pages = len.div_ceil(PAGE_BYTES);
         let chunks = (0..pages.div_ceil(CHUNK_PAGES)).map(|_| Chunk::default());
         Self {
+            reservation: None,
             pages,
             chunks: chunks.collect(),
         }

@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 mod huge;
+mod mapping;
 mod view;
 
 use std::fs::File;
@@ -15,11 +16,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
 use rustix::fs::{FallocateFlags, fallocate};
-use vm_memory::bitmap::{Bitmap, NewBitmap};
-use vm_memory::mmap::{MmapRegionBuilder, MmapRegionError};
-use vm_memory::{
-    Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestRegionMmap,
-};
+use vm_memory::bitmap::Bitmap;
+use vm_memory::mmap::MmapRegionError;
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestRegionMmap};
 
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, RamRange, VARIABLES_BYTES, VIDEO_START};
 use super::size::RamSize;
@@ -29,14 +28,13 @@ use super::{GuestMemory, MemorySlot, backing};
 pub use huge::HugePageSupport;
 use huge::HugeState;
 pub(super) use huge::split_at_blocks;
+pub(super) use mapping::Reservation;
 
 /// Smallest guest, bytes.
 pub const MIN_BYTES: u64 = 16 << 20;
 /// Largest guest, bytes.
 pub const MAX_BYTES: u64 = 1 << 40;
 const HUGE_2M: u64 = 2 << 20;
-/// How often to try to get a mapping that is aligned for huge pages.
-const ALIGN_TRIES: usize = 16;
 
 /// The pages that back guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -193,7 +191,7 @@ impl GuestRam {
         let mut regions = Vec::new();
         let mut slots = Vec::new();
         for (number, range) in size.ranges(platform).into_iter().enumerate() {
-            let region = map_aligned(&file, offset, range.len, huge_pages)
+            let region = mapping::map(&file, offset, range.len, huge_pages)
                 .map_err(|error| map_error(error, bytes, range.start, huge_pages))?;
             let host_address = region.as_ptr() as u64;
             leave_out_of_dumps(host_address, range.len);
@@ -489,81 +487,6 @@ fn check_size(bytes: u64, huge_pages: HugePages) -> Result<(), MemoryError> {
     } else {
         Err(MemoryError::Size { bytes, page_bytes })
     }
-}
-
-/// Maps a range so that address and file offset are equal modulo 2 MiB, as transparent huge pages require.
-///
-/// The kernel does that for the tmpfs but not for a memfd, and vm-memory takes no address. The kernel uses the top of a
-/// free range, so padding there moves the next try down. If that fails, the memory only lacks huge pages.
-fn map_aligned(
-    file: &Arc<File>,
-    offset: u64,
-    len: u64,
-    huge_pages: HugePages,
-) -> Result<vm_memory::MmapRegion<super::DeviceLog>, MmapRegionError> {
-    let mut paddings = Vec::new();
-    loop {
-        let region = map(file, offset, len, huge_pages)?;
-        let address = region.as_ptr() as u64;
-        let excess = address.wrapping_sub(offset) % HUGE_2M;
-        if huge_pages != HugePages::Transparent
-            || excess == 0
-            || len < HUGE_2M
-            || paddings.len() == ALIGN_TRIES
-        {
-            return Ok(region);
-        }
-        drop(region);
-        paddings.push(Padding::new(address + len - excess, excess as usize));
-    }
-}
-
-/// Address space that is occupied until this is dropped.
-struct Padding(*mut libc::c_void, usize);
-
-impl Padding {
-    fn new(address: u64, len: usize) -> Option<Self> {
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: without MAP_FIXED the address is a hint, and no existing mapping changes.
-        let found = unsafe {
-            libc::mmap(
-                address as *mut libc::c_void,
-                len,
-                libc::PROT_NONE,
-                flags,
-                -1,
-                0,
-            )
-        };
-        (found != libc::MAP_FAILED).then(|| Self(found, len))
-    }
-}
-
-impl Drop for Padding {
-    fn drop(&mut self) {
-        // SAFETY: this value owns the mapping, and nothing accesses it.
-        unsafe { libc::munmap(self.0, self.1) };
-    }
-}
-
-fn map(
-    file: &Arc<File>,
-    offset: u64,
-    len: u64,
-    huge_pages: HugePages,
-) -> Result<vm_memory::MmapRegion<super::DeviceLog>, MmapRegionError> {
-    // Without NORESERVE the kernel reserves huge pages now, so that a guest is never killed by SIGBUS because
-    // there is none left later.
-    let reserve = match huge_pages {
-        HugePages::Huge2M => 0,
-        HugePages::None | HugePages::Transparent => libc::MAP_NORESERVE,
-    };
-    let bitmap = super::DeviceLog::with_len(len as usize);
-    MmapRegionBuilder::new_with_bitmap(len as usize, bitmap)
-        .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE)
-        .with_mmap_flags(libc::MAP_SHARED | reserve)
-        .with_file_offset(FileOffset::from_arc(file.clone(), offset))
-        .build()
 }
 
 fn map_error(

@@ -73,6 +73,24 @@ fn assert_missing(ram: &Arc<GuestRam>, pages: &[u64]) {
 }
 
 #[test]
+fn a_memfd_is_aligned_for_huge_pages_while_other_threads_map_memory() {
+    let map_many = || {
+        let all = (0..500).map(|_| adopt(backing::create(SIZE, HugePages::None).unwrap()));
+        let mut kept = std::collections::VecDeque::new();
+        for ram in all {
+            assert_eq!(ram.slots()[0].host_address % HUGE_2M, 0);
+            kept.push_front(ram);
+            kept.truncate(20);
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(map_many);
+        }
+    });
+}
+
+#[test]
 fn written_memory_becomes_huge_and_reading_allocates_nothing() {
     for ram in both_kinds() {
         ram.resume_huge_pages();
