@@ -16,7 +16,7 @@ apt_install() {
     fi
     apt-get update -qq || true
     DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends \
-        -o DPkg::Lock::Timeout=600 "${missing[@]}" >/dev/null
+        -o DPkg::Lock::Timeout=600 ${CI:+-o DPkg::Options::=--force-unsafe-io} "${missing[@]}" >/dev/null
 }
 
 # want COMMAND PACKAGE: adds the package of a missing command to the caller's `wanted`.
@@ -29,7 +29,6 @@ tools() {
     local wanted=(tzdata ovmf seabios grub-rescue-pc ipxe memtest86+)
     wanted+=(python3-aiosmtpd) # a mail server for notifications
     want cc gcc
-    want c++ g++ # the fuzz targets' runtime
     want ip iproute2 # a real tap
     want iasl acpica-tools # the ACPI tables, disassembled
     want qemu-img qemu-utils # disk images of all formats
@@ -47,9 +46,6 @@ tools() {
     want restic restic # reads the backups
     want ansible-inventory ansible-core # reads the dynamic inventory
     want dpkg-deb dpkg # nested Linux
-    want dpkg-shlibdeps dpkg-dev # the Debian package
-    want debootstrap debootstrap # the system that installs it
-    want lintian lintian
     want node nodejs # the dashboard's scripts
     want npm npm
     want chromium chromium # the dashboard, as people see it
