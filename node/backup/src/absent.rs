@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use crate::catalog::Inventory;
 use crate::error::if_intact;
 use crate::repository::json;
-use crate::{Error, Id, Repository};
+use crate::{Error, Id, Repository, Snapshot};
 
 /// For how long prunes keep the data of a backup whose snapshot file is gone.
 pub const ABSENT_DAYS: i64 = 14;
@@ -16,6 +16,10 @@ pub(crate) const ABSENT: &str = "catalog/absent";
 impl Repository {
     /// Makes the snapshots obsolete that have been absent for long enough. This needs the exclusive lock.
     pub(crate) fn expire_absent(&self, inventory: &mut Inventory) -> Result<(), Error> {
+        if !inventory.damage().is_empty() {
+            // The prune fails, so it starts no period.
+            return Ok(());
+        }
         let known: Vec<(Id, Timestamp)> = if_intact(self.read(ABSENT, None))?
             .and_then(|sealed| serde_json::from_slice(&self.key.open(&sealed)?).ok())
             .unwrap_or_default();
@@ -24,12 +28,15 @@ impl Repository {
             let found = known.iter().find(|(other, _)| *other == id);
             found.map_or(now, |(_, time)| now.min(*time))
         };
-        let times = Vec::from_iter(inventory.absent.iter().map(|one| (one.id, since(one.id))));
+        let times = Vec::from_iter(inventory.recoverable().map(|one| (one.id, since(one.id))));
         let period = SignedDuration::from_hours(24 * ABSENT_DAYS);
-        let expired = inventory
-            .absent
-            .extract_if(.., |one| now.duration_since(since(one.id)) > period);
-        inventory.obsolete.extend(expired.map(|one| one.id));
+        let has_expired = |one: &mut Snapshot| now.duration_since(since(one.id)) > period;
+        for copy in inventory.absent.extract_if(.., has_expired) {
+            inventory.obsolete.push(copy.id);
+            inventory.expired.push(copy.tree);
+        }
+        let orphans = inventory.orphans.backups.extract_if(.., has_expired);
+        inventory.expired.extend(orphans.map(|one| one.tree));
         if times == known {
             return Ok(());
         }

@@ -5,15 +5,15 @@ use std::collections::HashSet;
 use std::sync::{Mutex, Once};
 use std::time::Duration;
 
+use crate::deletion::EMPTIED;
 use crate::error::if_intact;
 use crate::index::Index;
+use crate::orphans::Orphans;
 use crate::pack::Kind;
 use crate::parallel::{for_each, locked};
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot, keys};
 
-/// The short IDs of the trees that remained when the last snapshot was deleted. It does not explain the loss of a later backup.
-pub(crate) const EMPTIED: &str = "catalog/emptied";
 /// How long a deletion usually needs at most between a copy and its snapshot. A slower one may be reported as a loss.
 const DELETION_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 1 });
 
@@ -26,6 +26,10 @@ pub(crate) struct Inventory {
     pub(crate) only_in_catalog: Vec<Id>,
     /// The copies of further snapshots, whose files another program may have deleted on purpose.
     pub(crate) absent: Vec<Snapshot>,
+    /// Further backups, which have no copy either.
+    pub(crate) orphans: Orphans,
+    /// The trees of the backups that have been absent for long enough.
+    pub(crate) expired: Vec<Id>,
     /// Those without a readable file.
     pub(crate) unreadable: Vec<Id>,
     /// Copies of snapshots that restic has renamed, and useless ones.
@@ -37,6 +41,11 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
+    /// The backups without a snapshot file that a repair brings back.
+    pub(crate) fn recoverable(&self) -> impl Iterator<Item = &Snapshot> {
+        self.absent.iter().chain(&self.orphans.backups)
+    }
+
     pub(crate) fn count_absent_as_lost(&mut self) {
         self.only_in_catalog
             .extend(self.absent.iter().map(|copy| copy.id));
@@ -57,12 +66,6 @@ impl Inventory {
     }
 }
 
-/// On a full target, a deletion frees two blocks, and the prune's lock needs one. A thousand of these fit in the other.
-fn short_id(tree: Id) -> [u8; 4] {
-    let [a, b, c, d, ..] = tree.prefix().to_be_bytes();
-    [a, b, c, d]
-}
-
 /// What to tell the user if the catalog cannot be updated.
 fn warning(error: &Error) -> String {
     let cause = match error {
@@ -80,55 +83,20 @@ fn warning(error: &Error) -> String {
 }
 
 impl Repository {
-    /// Deletes a snapshot. [`Repository::prune`] frees its space. This needs no lock, so it works on a full target.
-    ///
-    /// # Errors
-    /// The target fails.
-    pub fn forget(&self, id: Id) -> Result<(), Error> {
-        let tree = if_intact(self.snapshot(id))?.map(|snapshot| snapshot.tree);
-        let (copies, listed) = (self.ids(Folder::Catalog)?, self.ids(Folder::Snapshots)?);
-        // First, because a crash between the deletion and its record would look like a loss. A full target takes it only afterwards.
-        let is_recorded = listed.iter().eq([&id]) && self.record_emptied().is_ok();
-        for copy in copies {
-            // `restic tag` gives a snapshot a new name.
-            let is_same = copy == id
-                || !listed.contains(&copy)
-                    && if_intact(self.snapshot_in(Folder::Catalog, copy))?
-                        .is_some_and(|old| Some(old.tree) == tree);
-            if is_same {
-                self.store.remove(&Folder::Catalog.path(copy))?;
-            }
-        }
-        self.store.remove(&Folder::Snapshots.path(id))?;
-        // A verification may have copied it again. If one of these steps fails, the next prune reports a lost snapshot.
-        let _ = self.store.remove(&Folder::Catalog.path(id));
-        if !is_recorded && listed.contains(&id) && self.ids(Folder::Snapshots)?.is_empty() {
-            let _ = self.record_emptied();
-        }
-        Ok(())
-    }
-
-    fn record_emptied(&self) -> Result<(), Error> {
-        let index = Index::load(self, true)?.with_unlisted(self)?;
-        let ids = Vec::from_iter(index.trees().flat_map(short_id));
-        self.store.put(EMPTIED, &self.key.seal(&ids))
-    }
-
-    /// Whether all `trees` existed when the last snapshot was deleted.
-    fn precede_last_deletion(&self, mut trees: impl Iterator<Item = Id>) -> Result<bool, Error> {
-        let ids = if_intact(self.read(EMPTIED, None))?
-            .and_then(|sealed| self.key.open(&sealed))
-            .unwrap_or_default();
-        let recorded: HashSet<[u8; 4]> = ids.as_chunks().0.iter().copied().collect();
-        Ok(trees.all(|tree| recorded.contains(&short_id(tree))))
-    }
-
     pub(crate) fn ids(&self, folder: Folder) -> Result<HashSet<Id>, Error> {
         Ok(self
             .store
             .list(folder)?
             .into_iter()
             .map(|(id, _)| id)
+            .collect())
+    }
+
+    /// The copies in the catalog. Its empty files record deletions.
+    pub(crate) fn copies(&self) -> Result<HashSet<Id>, Error> {
+        let files = self.store.list(Folder::Catalog)?.into_iter();
+        Ok(files
+            .filter_map(|(id, size)| (size > 0).then_some(id))
             .collect())
     }
 
@@ -205,7 +173,7 @@ impl Repository {
     }
 
     /// Permissions for only restic's folders were enough for earlier versions.
-    pub(crate) fn permits_no_catalog(&self, error: &Error) -> bool {
+    fn permits_no_catalog(&self, error: &Error) -> bool {
         error.is_unwritable() && !error.is_full() && !self.has_catalog()
     }
 
@@ -253,10 +221,10 @@ impl Repository {
 
     /// The snapshots, and an index of all packs, which is read later and so has the blobs of each.
     pub(crate) fn inventory(&self) -> Result<(Inventory, Index), Error> {
-        let mut ids = self.ids(Folder::Catalog)?;
+        let mut ids = self.copies()?;
         ids.extend(self.ids(Folder::Snapshots)?);
         let all = Mutex::new((Inventory::default(), Vec::new()));
-        for_each(ids, |id| {
+        for_each(&ids, |&id| {
             // A copy is written last and deleted first, so in this order a concurrent change does not look like a loss.
             let is_missing = match self.snapshot_in(Folder::Snapshots, id) {
                 Ok(snapshot) => {
@@ -303,6 +271,10 @@ impl Repository {
             .sort_by_key(|snapshot| (snapshot.time, snapshot.id));
         found.absent.sort_by_key(|copy| copy.id);
         found.erased.sort_by_key(|copy| (copy.time, copy.id));
+        // Without a catalog, other nodes may run a version that records no deletions.
+        if self.writes_catalog {
+            found.orphans = self.find_orphans(&index, &ids, trees.clone())?;
+        }
         // No retention policy deletes every snapshot.
         let are_all_lost = found.snapshots.is_empty()
             && self.ids(Folder::Snapshots)?.is_empty()

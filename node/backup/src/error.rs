@@ -40,9 +40,6 @@ pub enum Error {
     /// The snapshot file of a new backup has no copy.
     #[error("the new backup is stored, but not in the catalog, so its loss could go unnoticed")]
     NotCataloged(#[source] Box<Self>),
-    /// Nothing keeps a prune from deleting the data of a lost backup.
-    #[error("a missing backup can still be recovered, but that cannot be recorded in the catalog")]
-    NotPreserved(#[source] Box<Self>),
     /// The password opens no key file, and one may be lost.
     #[error(
         "a key file of the repository at {0} is missing or damaged, and the password opens no other"
@@ -121,9 +118,6 @@ impl Error {
             }
             Self::NotReadBack(_) => {
                 "check that the target is available and that no other program changes its files, then repeat the backup"
-            }
-            Self::NotPreserved(_) => {
-                "make the target's `catalog` folder writable, or free up space by deleting other backups or unrelated files; then run `godwit backup repair`"
             }
             Self::NotCataloged(_) => {
                 "check that the target has free space and that its `catalog` folder is writable, then repeat the backup"

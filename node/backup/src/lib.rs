@@ -6,7 +6,8 @@
 //! | `store`, `tls` | files in a directory or an S3 bucket; TLS for HTTP clients |
 //! | `crypto`, `pack`, `index`, `tree`, `snapshot`, `lock` | the parts of the format |
 //! | `repository`, `keys` | create and open a repository |
-//! | `catalog` | copies of the snapshot files, which tell a lost backup from a deleted one |
+//! | `catalog`, `deletion` | copies of the snapshot files and records of deletions, which tell a lost backup from a deleted one |
+//! | `absent`, `orphans`, `lost` | backups without a snapshot file; also without its copy; known only to the cluster |
 //! | `writer`, `reader`, `random_access` | write a backup; restore one; read parts of one |
 //! | `verify`, `salvage`, `repair`, `prune` | find damage; read around it; rebuild files; free unused space |
 //! | `calendar` | when a schedule is due, and which backups it keeps |
@@ -18,12 +19,14 @@
 mod absent;
 pub mod calendar;
 mod catalog;
+mod deletion;
 mod error;
 mod id;
 mod index;
 mod keys;
 mod lock;
 mod lost;
+mod orphans;
 mod pack;
 mod parallel;
 mod prune;

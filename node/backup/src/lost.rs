@@ -1,11 +1,8 @@
 //! Looks for backups that only the cluster remembers (BAK-39).
 
-use std::collections::HashSet;
-
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::error::if_intact;
 use crate::parallel::for_each;
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot};
@@ -72,55 +69,6 @@ impl Repository {
             }
         }
         Ok(result)
-    }
-
-    /// Writes a copy to the catalog for each `lost` backup whose data remains. Then it is absent, and prunes keep that data.
-    ///
-    /// # Errors
-    /// The repository is being pruned, or the target fails. Then no prune may follow.
-    pub fn preserve(&self, lost: &[Expected]) -> Result<(), Error> {
-        if lost.is_empty() {
-            return Ok(());
-        }
-        let lock = self.lock_if_writable()?;
-        let (inventory, index) = &self.inventory()?;
-        let mut trees: HashSet<Id> = index.trees().collect();
-        for known in inventory.snapshots.iter().chain(&inventory.absent) {
-            trees.remove(&known.tree);
-        }
-        // If all snapshots are lost, the first copy ends the protection of the other trees. A crash may have left some copies.
-        let needs_all = inventory.has_vanished
-            || !inventory.only_in_catalog.is_empty() && self.ids(Folder::Snapshots)?.is_empty();
-        let is_lost = |found: &Snapshot| lost.iter().any(|one| one.is(found));
-        let mut orphans = Vec::new();
-        for tree in trees {
-            if let Some(found) = if_intact(self.snapshot_of_tree(index, tree))?.flatten()
-                && (needs_all || is_lost(&found))
-                && !self.is_pruned(index, tree)?
-            {
-                orphans.push(found);
-            }
-        }
-        // These go last, so that the next job still misses them after a crash.
-        orphans.sort_by_key(is_lost);
-        // A full target needs its space. A copy whose data is pruned meanwhile does no harm.
-        drop(lock);
-        let mut written = Vec::new();
-        for orphan in &orphans {
-            match self.save(Folder::Catalog, orphan) {
-                Ok(id) => written.push(id),
-                Err(error) => {
-                    if inventory.has_vanished {
-                        self.remove_copies(&written)?;
-                    }
-                    return match self.permits_no_catalog(&error) {
-                        true => Ok(()),
-                        false => Err(Error::NotPreserved(error.into())),
-                    };
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Deletes the catalog's copies of `backups`. For erased ones, these are the last evidence, so record their loss first.

@@ -4,13 +4,15 @@ use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::catalog::{EMPTIED, Inventory};
+use crate::catalog::Inventory;
+use crate::deletion::unless_unwritable;
+use crate::error::if_intact;
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::pack::{Blob, INDEX_BLOBS, Kind, Pack, Packer};
 use crate::parallel::{for_each, locked};
 use crate::store::Folder;
-use crate::{Error, Id, Progress, Repository};
+use crate::{Error, Id, Progress, Repository, Snapshot};
 
 /// A pack is rewritten once this many percent of it are unused.
 const REPACK_PERCENT: u64 = 30;
@@ -31,9 +33,9 @@ pub struct Pruned {
     /// Why some packs that are mostly unused were not rewritten.
     pub unfinished: Option<Error>,
     /// The backups whose snapshot files are gone, and whose data is still kept.
-    pub absent: Vec<Id>,
+    pub absent: Vec<Snapshot>,
     /// The backups that were gone with their data, although Godwit did not delete them.
-    pub erased: Vec<crate::Snapshot>,
+    pub erased: Vec<Snapshot>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
 }
@@ -88,7 +90,7 @@ impl Repository {
         for _ in 0..MAX_BATCHES {
             let (mut inventory, index) = self.inventory()?;
             self.expire_absent(&mut inventory)?;
-            absent = inventory.absent.iter().map(|copy| copy.id).collect();
+            absent = inventory.recoverable().cloned().collect();
             erased.clone_from(&inventory.erased);
             match self.prune_batch(&lock, &inventory, index, limit, progress)? {
                 Batch::Last => {
@@ -100,13 +102,9 @@ impl Repository {
                 Batch::TooLarge(error, bytes) => (unfinished, limit) = (Some(error), bytes),
             }
         }
-        if self.read(EMPTIED, None).is_ok()
-            && (total()? == 0 || !self.store.list(Folder::Snapshots)?.is_empty())
-        {
-            // If it stays, it applies to no later backup.
-            let _ = self.store.remove(EMPTIED);
-        }
-        let catalog_warning = self.complete_catalog(&self.snapshots()?.0)?;
+        let snapshots = self.snapshots()?.0;
+        self.remove_obsolete_records(&snapshots)?;
+        let catalog_warning = self.complete_catalog(&snapshots)?;
         let stored_bytes = total()?;
         Ok(Pruned {
             freed_bytes: before.saturating_sub(stored_bytes),
@@ -128,9 +126,11 @@ impl Repository {
         progress: Progress<'_>,
     ) -> Result<Batch, Error> {
         let used = self.used_blobs(inventory, &index)?;
-        let is_used = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
+        let (orphaned, spared) = self.orphaned_blobs(inventory, &index)?;
+        let has_snapshot = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
+        let is_used = |blob: &Blob| has_snapshot(blob) || orphaned.contains(&key(blob));
         let mut spare = index.remove_unlisted();
-        spare.retain(is_used);
+        spare.retain(has_snapshot);
         if spare
             .iter()
             .any(|blob| index.find(blob.kind, blob.id).is_empty())
@@ -153,9 +153,13 @@ impl Repository {
         });
         self.check_readable(&index, doubtful, progress)?;
         self.store.clean();
+        // Otherwise one that remains in a pack would be found again.
+        for_each(&inventory.expired, |tree| {
+            unless_unwritable(self.record_deletion(*tree))
+        })?;
         self.delete(lock, Folder::Catalog, &inventory.obsolete)?;
         // These go first, which makes room on a full target.
-        self.delete_except(lock, Folder::Data, &index.packs)?;
+        self.delete_except(lock, Folder::Data, &spared)?;
 
         let Plan {
             mut kept,
@@ -199,7 +203,7 @@ impl Repository {
             Ok(false) => return Ok(batch),
             Err(error) => {
                 // Otherwise a prune that fails would leave the target fuller than it was.
-                let cleaned = self.delete_except(lock, Folder::Data, &index.packs);
+                let cleaned = self.delete_except(lock, Folder::Data, &spared);
                 let Some(attempted) = sums.last().filter(|_| error.is_unwritable()) else {
                     return Err(error);
                 };
@@ -408,6 +412,33 @@ impl Repository {
         } else {
             Err(Error::Lost(lost))
         }
+    }
+
+    /// The blobs of the backups without a snapshot or a copy, and the packs that are listed or have any of those. Such a backup
+    /// may only have been interrupted, so it is no damage if the index lacks its packs.
+    fn orphaned_blobs(
+        &self,
+        inventory: &Inventory,
+        index: &Index,
+    ) -> Result<(HashSet<Key>, Vec<Id>), Error> {
+        let mut blobs = HashSet::new();
+        let mut unreadable = inventory.orphans.unreadable.clone();
+        for backup in &inventory.orphans.backups {
+            let walked = index.walk(self, backup.tree, |kind, id| blobs.extend([(kind, id)]));
+            unreadable.extend(if_intact(walked)?.is_none().then_some(backup.tree));
+        }
+        if !unreadable.is_empty() {
+            return Err(Error::NeedsRepair(index.packs_of(&unreadable)));
+        }
+        let copies = blobs.iter().flat_map(|(kind, id)| index.find(*kind, *id));
+        let places: HashSet<usize> = copies
+            .map(|(_, pack)| *pack as usize)
+            .chain(0..index.listed)
+            .collect();
+        Ok((
+            blobs,
+            places.into_iter().map(|place| index.packs[place]).collect(),
+        ))
     }
 
     fn delete(&self, lock: &Lock, folder: Folder, files: &[Id]) -> Result<(), Error> {

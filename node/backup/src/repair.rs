@@ -1,14 +1,14 @@
 //! Rebuilds what the other files determine (BAK-34). It deletes no pack and no snapshot, so backups can run meanwhile.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
-use crate::error::if_intact;
 use crate::index::{Index, IndexFile};
-use crate::pack::{Kind, Packer};
+use crate::pack::Packer;
+use crate::parallel::for_each;
 use crate::repository::{CONFIG, config};
 use crate::store::Folder;
 use crate::verify::Scan;
-use crate::{Error, Id, Progress, Repository, Snapshot, Verified, keys};
+use crate::{Error, Id, Progress, Repository, Verified, keys};
 
 impl Repository {
     /// Verifies and repairs everything but the key files. A new config file gets `id`.
@@ -38,7 +38,7 @@ impl Repository {
         }
         let lock = self.lock(false)?;
         let (mut inventory, index) = self.inventory()?;
-        if !inventory.absent.is_empty() {
+        if inventory.recoverable().next().is_some() {
             // A later loss gets the whole period. A target that rejects this also rejects prunes.
             match self.remove_if_exists(crate::absent::ABSENT) {
                 Err(error) if error.is_unwritable() => {}
@@ -49,8 +49,11 @@ impl Repository {
         for id in &inventory.only_in_catalog {
             self.copy_snapshot(*id, Folder::Catalog, Folder::Snapshots)?;
         }
-        if inventory.has_vanished {
-            inventory.snapshots = self.recover_snapshots(&index)?;
+        for mut snapshot in std::mem::take(&mut inventory.orphans.backups) {
+            lock.check()?;
+            snapshot.id = self.save(Folder::Snapshots, &snapshot)?;
+            repaired.push(Folder::Snapshots.path(snapshot.id));
+            inventory.snapshots.push(snapshot);
         }
         let mut remaining = Vec::new();
         match inventory.snapshots.is_empty() {
@@ -66,7 +69,7 @@ impl Repository {
             true,
             progress,
         )?;
-        let verified = scan.result(self, &inventory, inventory.snapshots.len())?;
+        let mut verified = scan.result(self, &inventory, inventory.snapshots.len())?;
         lock.check()?;
         scan.isolate(self)?;
         if self.relist(&scan)? && scan.index.damaged_files.is_empty() {
@@ -75,6 +78,11 @@ impl Repository {
         lock.check()?;
         // While a backup is damaged, a pack that returns or an index file that becomes readable may still save it.
         let is_whole = verified.affected.is_empty();
+        if is_whole {
+            let packs = self.abandon_trees(&scan.index, &inventory.orphans.unreadable)?;
+            verified.bad_packs.retain(|pack| !packs.contains(pack));
+            verified.bad_packs.extend(packs);
+        }
         let missing = scan.index.missing.iter().filter(|_| is_whole);
         scan.unlist(
             self,
@@ -137,58 +145,16 @@ impl Repository {
         packer.flush().map(|()| !packs.is_empty())
     }
 
-    /// Writes a snapshot for each tree of a VM. Most tags are lost, so no schedule will delete it.
-    fn recover_snapshots(&self, index: &Index) -> Result<Vec<Snapshot>, Error> {
-        let mut snapshots = Vec::new();
-        for tree in BTreeSet::from_iter(index.trees()) {
-            if let Some(snapshot) = if_intact(self.snapshot_of_tree(index, tree))?.flatten() {
-                snapshots.push(snapshot);
+    /// Lets prunes proceed although `trees`, which no snapshot needs, cannot be read. Returns their packs.
+    fn abandon_trees(&self, index: &Index, trees: &[Id]) -> Result<Vec<String>, Error> {
+        let packs = index.packs_of(trees);
+        for path in &packs {
+            if let Err(error) = self.read(path, Some(0..1))
+                && error.is_denied()
+            {
+                return Err(error);
             }
         }
-        // All are found before the first is written, which ends the protection from a prune.
-        for snapshot in &mut snapshots {
-            snapshot.id = self.save(Folder::Catalog, snapshot)?;
-        }
-        for snapshot in &snapshots {
-            self.copy_snapshot(snapshot.id, Folder::Catalog, Folder::Snapshots)?;
-        }
-        Ok(snapshots)
-    }
-
-    pub(crate) fn snapshot_of_tree(
-        &self,
-        index: &Index,
-        tree: Id,
-    ) -> Result<Option<Snapshot>, Error> {
-        let nodes = index.nodes(self, tree)?;
-        let found = nodes.iter().find(|node| node.name == "vm.json");
-        let found = found
-            .and_then(|node| Some((*node.content.as_ref()?.first()?, node.mtime.parse().ok()?)));
-        let Some((chunk, time)) = found else {
-            return Ok(None);
-        };
-        let definition: serde_json::Value =
-            serde_json::from_slice(&index.read(self, Kind::Data, chunk)?).unwrap_or_default();
-        let total = |field: &str| {
-            let disks = definition["disks"].as_array().into_iter().flatten();
-            disks
-                .filter_map(|disk| disk[field].as_u64())
-                .fold(0, u64::saturating_add)
-        };
-        Ok(definition["guest"]["name"].as_str().map(|name| Snapshot {
-            id: Id::default(),
-            time,
-            hostname: name.into(),
-            tags: vec![
-                format!(
-                    "godwit-vm={}",
-                    definition["id"].as_str().unwrap_or("unknown")
-                ),
-                format!("size={}", total("size_bytes")),
-                format!("data={}", total("data_bytes")),
-            ],
-            tree,
-            paths: vec![format!("/{name}")],
-        }))
+        for_each(trees, |tree| self.record_deletion(*tree)).map(|()| packs)
     }
 }

@@ -43,19 +43,19 @@ struct NewNode<'a> {
 
 /// Any node, including those that restic has written.
 #[derive(Deserialize)]
-pub(crate) struct Node {
-    pub(crate) name: String,
+struct Node {
+    name: String,
     #[serde(default)]
-    pub(crate) mtime: String,
+    mtime: String,
     #[serde(default)]
     size: u64,
     #[serde(default)]
-    pub(crate) content: Option<Vec<Id>>,
+    content: Option<Vec<Id>>,
     #[serde(default)]
     subtree: Option<Id>,
 }
 
-/// The blob for a directory of `files`.
+/// The blob for a directory of `files`. [`decode`] recognizes stored backups by these exact bytes.
 pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
     let mut nodes: Vec<_> = files
         .iter()
@@ -78,8 +78,26 @@ pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
     blob
 }
 
+/// The inverse of [`encode`]; `None` for any tree that another program has written.
+pub(crate) fn decode(blob: &[u8]) -> Option<(Vec<StoredFile>, Timestamp)> {
+    let nodes = serde_json::from_slice::<Tree<Node>>(blob).ok()?.nodes;
+    let time = nodes.first()?.mtime.parse().ok()?;
+    let files = Vec::from_iter(nodes.into_iter().filter_map(Node::into_file));
+    (encode(&files, time) == blob).then_some((files, time))
+}
+
+impl Node {
+    fn into_file(self) -> Option<StoredFile> {
+        Some(StoredFile {
+            chunks: self.content?,
+            name: self.name,
+            size_bytes: self.size,
+        })
+    }
+}
+
 impl Index {
-    pub(crate) fn nodes(&self, repository: &Repository, tree: Id) -> Result<Vec<Node>, Error> {
+    fn nodes(&self, repository: &Repository, tree: Id) -> Result<Vec<Node>, Error> {
         let parsed =
             serde_json::from_slice::<Tree<Node>>(&self.read(repository, Kind::Tree, tree)?);
         Ok(parsed
@@ -93,17 +111,10 @@ impl Index {
         repository: &Repository,
         tree: Id,
     ) -> Result<Vec<StoredFile>, Error> {
-        let file = |node: Node| {
-            Some(StoredFile {
-                chunks: node.content?,
-                name: node.name,
-                size_bytes: node.size,
-            })
-        };
         Ok(self
             .nodes(repository, tree)?
             .into_iter()
-            .filter_map(file)
+            .filter_map(Node::into_file)
             .collect())
     }
 

@@ -27,7 +27,7 @@ pub struct Verified {
     /// The missing or damaged packs. They matter only to the `affected` backups.
     pub bad_packs: Vec<String>,
     /// The selected backups whose snapshot files are gone, perhaps on purpose. They were not read.
-    pub absent: Vec<Id>,
+    pub absent: Vec<Snapshot>,
     /// The selected backups that are gone with their data, although Godwit did not delete them.
     pub erased: Vec<Snapshot>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
@@ -209,8 +209,8 @@ impl Repository {
         let reads_all = selected.len() == inventory.snapshots.len();
         let scan = Scan::run(self, index, &selected, reads_all, progress)?;
         let mut verified = scan.result(self, &inventory, selected.len())?;
-        let absent = inventory.absent.iter().filter(|copy| is_selected(copy));
-        verified.absent = absent.map(|copy| copy.id).collect();
+        let absent = inventory.recoverable().filter(|copy| is_selected(copy));
+        verified.absent = absent.cloned().collect();
         let erased = inventory.erased.iter().filter(|copy| is_selected(copy));
         verified.erased = erased.cloned().collect();
         if lock.is_none() && !verified.bad_packs.is_empty() {

@@ -321,11 +321,7 @@ impl Writer {
     ) -> Result<Committed, Error> {
         let blob = tree::encode(files, time);
         let tree = Id::of(&blob);
-        self.packer
-            .add(Kind::Tree, tree, &blob, &mut Encoder::default())?;
-        self.packer.flush()?;
-        self.lock.check()?;
-        let snapshot = Snapshot {
+        let mut snapshot = Snapshot {
             id: Id::default(),
             time,
             hostname: vm.into(),
@@ -333,13 +329,12 @@ impl Writer {
             tree,
             paths: vec![format!("/{vm}")],
         };
-        let id = self.repository.save(Folder::Snapshots, &snapshot)?;
-        // The snapshot may have taken so long that a prune has missed it.
-        if let Err(error) = self.lock.check() {
-            return self.repository.withdraw(id).and(Err(error));
-        }
-        let snapshot = Snapshot { id, ..snapshot };
-        let warning = self.repository.record_backup(&snapshot)?;
+        let warning = self.publish(&mut snapshot, &blob).inspect_err(|error| {
+            if !matches!(error, Error::NotCataloged(_)) {
+                // If this fails too, the backup may be reported as absent.
+                let _ = self.repository.record_deletion(tree);
+            }
+        })?;
         if !self.index.missing.is_empty() && self.repository.check_deletable().is_ok() {
             // Otherwise restic would keep reporting a pack whose data is all stored again. The next backup tries again.
             let _ = self.index.drop_packs(&self.repository, |pack| {
@@ -350,6 +345,20 @@ impl Writer {
             });
         }
         Ok(Committed { snapshot, warning })
+    }
+
+    /// Writes the `tree` and then its `snapshot`, whose ID this sets. Returns [`Committed::warning`].
+    fn publish(&self, snapshot: &mut Snapshot, tree: &[u8]) -> Result<Option<String>, Error> {
+        self.packer
+            .add(Kind::Tree, snapshot.tree, tree, &mut Encoder::default())?;
+        self.packer.flush()?;
+        self.lock.check()?;
+        snapshot.id = self.repository.save(Folder::Snapshots, snapshot)?;
+        // The snapshot may have taken so long that a prune has missed it.
+        if let Err(error) = self.lock.check() {
+            return self.repository.withdraw(snapshot.id).and(Err(error));
+        }
+        self.repository.record_backup(snapshot)
     }
 
     /// Lets the next attempt reuse the packs of a backup that has failed.

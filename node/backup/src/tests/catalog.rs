@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::damage::{Faulty, back_up_small};
 use super::*;
-use crate::catalog::EMPTIED;
+use crate::deletion::EMPTIED;
 
 type Fault = fn(&dyn Store, &str) -> Result<(), Error>;
 
@@ -112,7 +112,7 @@ fn a_snapshot_that_is_lost_while_a_verification_copies_it_is_reported() {
     });
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     verify();
-    assert_eq!(verify().absent, [lost]);
+    assert_eq!(ids(&verify().absent), [lost]);
 }
 
 #[test]
@@ -170,10 +170,17 @@ fn a_backup_fails_but_is_kept_if_an_existing_catalog_rejects_its_copy() {
     assert_eq!(repository.ids(Folder::Snapshots).unwrap().len(), 2);
 }
 
+/// Deletes a backup without a record, and then the last one.
+fn empty_after_an_older_version(repository: &Repository, seed: u64) {
+    let [old, last] = [seed, seed + 100].map(|seed| back_up_small(repository, seed));
+    lose_both(&*repository.store, &old.to_string()).unwrap_err();
+    repository.forget(last).unwrap();
+}
+
 #[test]
 fn the_deletion_of_the_last_backup_does_not_explain_the_loss_of_a_later_one() {
     let (_dir, mut repository) = repository();
-    repository.forget(back_up_small(&repository, 1)).unwrap();
+    empty_after_an_older_version(&repository, 10);
     // An older version leaves the catalog as it is.
     let record = repository.read(EMPTIED, None).unwrap();
     let lost = back_up_small(&repository.clone().with_catalog(false), 2);
@@ -195,7 +202,7 @@ fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
     lose_snapshot(&*store, &lost.to_string()).unwrap();
     store.put(EMPTIED, &[]).unwrap();
     *store.denied.lock().unwrap() = vec!["write catalog/", "remove catalog/"];
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().absent, [lost]);
+    assert_eq!(ids(&repository.prune(&|_, _| {}).unwrap().absent), [lost]);
 }
 
 #[test]
@@ -244,21 +251,13 @@ fn an_expected_backup_is_lost_unless_it_or_a_newer_one_is_known() {
 #[test]
 fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune() {
     for remaining in [0, 1] {
-        let (_dir, store, mut repository) = Faulty::repository();
-        repository.track_keys().unwrap();
+        let (_dir, mut repository) = repository();
         let ids = [1, 2].map(|seed| back_up_small(&repository, seed));
         let last = expected(&repository, ids[1]);
         for id in &ids[remaining..] {
             lose_both(&*repository.store, &id.to_string()).unwrap_err();
         }
         assert_eq!(repository.look_up(last.clone()).unwrap().lost, last);
-        store.denied.lock().unwrap().push("write catalog/");
-        assert!(matches!(
-            repository.preserve(&last),
-            Err(Error::NotPreserved(_))
-        ));
-        store.denied.lock().unwrap().clear();
-        repository.preserve(&last).unwrap();
         assert_eq!(repository.look_up(last.clone()).unwrap().found, []);
         back_up_small(&repository, 3);
         repository.prune(&|_, _| {}).unwrap();
@@ -272,11 +271,11 @@ fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune()
 fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
     let (_dir, store, repository) = Faulty::repository();
     let id = back_up_small(&repository, 1);
-    store.denied.lock().unwrap().push("remove snapshots/");
+    store.denied.lock().unwrap().push("remove ");
     repository.forget(id).unwrap_err();
     // As if the power had failed right after the removal.
     store.denied.lock().unwrap().clear();
-    lose_snapshot(&*store, &id.to_string()).unwrap();
+    lose_both(&*store, &id.to_string()).unwrap_err();
     assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
 }
 
@@ -284,32 +283,13 @@ fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
 fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
     let (_dir, repository) = repository();
     let [one, two] = [1, 2].map(|seed| {
-        repository.forget(back_up_small(&repository, seed)).unwrap();
+        empty_after_an_older_version(&repository, seed);
         repository.read(EMPTIED, None).unwrap().len()
     });
     assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
-}
-
-#[test]
-fn the_next_job_continues_to_preserve_all_backups_after_a_crash() {
-    let (_dir, mut repository) = repository();
-    let ids = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
-    let last = expected(&repository, ids[2]);
-    for id in ids {
-        lose_both(&*repository.store, &id.to_string()).unwrap_err();
+    for _ in 0..2 {
+        assert_eq!(repository.prune(&|_, _| {}).unwrap().absent.len(), 2);
     }
-    let mut crashing = repository.clone();
-    crashing.store = Arc::new(Lossy {
-        inner: repository.store.clone(),
-        folder: "catalog/",
-        // The first copy is written, and nothing removes it.
-        fault: |_, name| Err(Error::Missing(name.into())),
-    });
-    crashing.preserve(&last).unwrap_err();
-    assert_eq!(repository.ids(Folder::Catalog).unwrap().len(), 1);
-    let lost = repository.look_up(last).unwrap().lost;
-    repository.preserve(&lost).unwrap();
-    let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
-    assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
+    let repository = repository.with_catalog(false);
+    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
 }

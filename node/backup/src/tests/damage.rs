@@ -132,7 +132,7 @@ pub(super) fn back_up_small(repository: &Repository, seed: u64) -> Id {
     back_up(repository, &small_disk(seed), 0..1).0
 }
 
-fn pack_of(repository: &Repository, kind: Kind, blob: Id) -> String {
+pub(super) fn pack_of(repository: &Repository, kind: Kind, blob: Id) -> String {
     let index = Index::load(repository, true).unwrap();
     Folder::Data.path(index.packs[index.find(kind, blob)[0].1 as usize])
 }
@@ -380,8 +380,8 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
         let store = repository.store.clone();
         store.remove(&Folder::Snapshots.path(gone)).unwrap();
         let found = verify(&repository);
-        assert!(found.absent == [gone] && found.bad_files.is_empty());
-        assert_eq!(repository.prune(&|_, _| {}).unwrap().absent, [gone]);
+        assert!(ids(&found.absent) == [gone] && found.bad_files.is_empty());
+        assert_eq!(ids(&repository.prune(&|_, _| {}).unwrap().absent), [gone]);
 
         store.get(crate::absent::ABSENT, None).unwrap();
         let since = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * days);
@@ -415,7 +415,11 @@ fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
             store.inject(&pack_of(&repository, kind, blob), fault, |_| 20);
             store.inject(&Folder::Snapshots.path(lost.id), Missing, |_| 0);
             for _ in 0..2 {
-                assert_eq!(verify(&repository).absent, [lost.id], "{fault:?} {kind:?}");
+                assert_eq!(
+                    ids(&verify(&repository).absent),
+                    [lost.id],
+                    "{fault:?} {kind:?}"
+                );
             }
             assert!(repository.prune(&|_, _| {}).is_err(), "{fault:?} {kind:?}");
         }

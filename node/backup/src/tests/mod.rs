@@ -3,6 +3,7 @@
 mod catalog;
 mod damage;
 mod locks;
+mod orphans;
 mod prune;
 mod s3;
 
@@ -117,6 +118,10 @@ fn restore(repository: &Repository, backup: Id) -> Result<Vec<u8>, Error> {
     };
     reader.restore(file, &write, &|_| {})?;
     Ok(disk.into_inner().unwrap())
+}
+
+fn ids(snapshots: &[Snapshot]) -> Vec<Id> {
+    snapshots.iter().map(|snapshot| snapshot.id).collect()
 }
 
 fn largest_pack(dir: &Path, repository: &Repository) -> PathBuf {
@@ -413,5 +418,16 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
         );
     }
     assert_eq!((outcomes[0], outcomes[15]), ((false, false), (true, true)));
+    // A backup that lacked only its snapshot when the target failed looks lost, and is complete.
+    let repaired = repository
+        .clone()
+        .repair(Id::default(), &|_, _| {})
+        .unwrap();
+    assert!(repaired.selected > 1 && repaired.affected.is_empty());
+    for id in repository.ids(Folder::Snapshots).unwrap() {
+        if id != backups[0].0 {
+            repository.forget(id).unwrap();
+        }
+    }
     assert!(repository.prune(&|_, _| {}).unwrap().stored_bytes < 6 << 20);
 }

@@ -70,7 +70,7 @@ pub(super) struct DamagedFile {
     content: Result<Vec<u8>, io::ErrorKind>,
 }
 
-/// The intact or altered files at or below `path`, without partial writes.
+/// The intact or altered files at or below `path`, without partial writes and records of deletions, which are empty.
 fn files(path: &Path) -> Vec<PathBuf> {
     match fs::read_dir(path) {
         Ok(entries) => entries
@@ -78,7 +78,10 @@ fn files(path: &Path) -> Vec<PathBuf> {
             .filter(|entry| [2, 64].contains(&entry.file_name().len()))
             .flat_map(|entry| files(&entry.path()))
             .collect(),
-        Err(_) => Vec::from_iter(path.is_file().then(|| path.into())),
+        Err(_) => {
+            let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
+            Vec::from_iter(has_content.then(|| path.into()))
+        }
     }
 }
 

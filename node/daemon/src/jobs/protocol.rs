@@ -268,7 +268,6 @@ pub fn coded(error: &godwit_backup::Error) -> CodedError {
         | Error::CannotDelete(_)
         | Error::NotReadBack(_)
         | Error::NotCataloged(_)
-        | Error::NotPreserved(_)
         | Error::Io { .. }
         | Error::S3 { .. }
         | Error::Disk(_) => ErrorCode::Disk,

@@ -199,12 +199,7 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     for folder in ["snapshots", "catalog"] {
         fs::remove_file(target.join(folder).join(&lost)).unwrap();
     }
-    for command in [
-        "backup verify",
-        "vm delete g",
-        "backup prune",
-        "backup repair",
-    ] {
+    for command in ["vm delete g", "backup prune", "backup repair"] {
         cluster.run(0, command);
     }
     assert_eq!(

@@ -29,7 +29,7 @@ pub(super) fn run(
     order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
-    Lost::find(daemon, repository)?.preserve(repository)?;
+    Lost::find(daemon, repository)?;
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
     let (files, absent) = (
         writer.bad_files()?,

@@ -4,7 +4,7 @@ use godwit_backup::{ABSENT_DAYS, Error, Id, Repository, Snapshot, Verified, summ
 use godwit_proto::cluster::{TargetDamage, TargetFindings, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::lost::Lost;
+use super::lost::{Lost, shortened};
 use super::{Daemon, coded};
 use crate::jobs::protocol::{JobError, Outcome, Question};
 
@@ -24,8 +24,6 @@ pub(super) fn verify(
     };
     daemon.begin_step("verifying", 0);
     let mut lost = Lost::find(daemon, repository)?;
-    // A read-only target can be verified. The next job tries again.
-    let _ = lost.preserve(repository);
     let verified = repository.verify(is_selected, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
@@ -53,7 +51,7 @@ pub(super) fn repair(
     id: Id,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("repairing", 0);
-    Lost::find(daemon, &repository)?.preserve(&repository)?;
+    Lost::find(daemon, &repository)?;
     let verified = repository.repair(id, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
@@ -73,12 +71,16 @@ pub(super) fn repair(
 }
 
 /// The warnings about backups that are gone, although Godwit did not delete them.
-pub(super) fn describe_missing(absent: &[Id], lost: &Lost<'_>) -> Vec<String> {
+pub(super) fn describe_missing(absent: &[Snapshot], lost: &Lost<'_>) -> Vec<String> {
     let mut warnings = Vec::from_iter(lost.warning());
     if !absent.is_empty() {
-        let names = summarize(&Vec::from_iter(absent.iter().map(Id::short)));
+        let count = absent.len();
+        let names = shortened(summarize(&Vec::from_iter(
+            absent.iter().map(Snapshot::label),
+        )));
         warnings.push(format!(
-            "the snapshot files of backups {names} are lost, or another program has deleted them; \
+            "backups without a snapshot file ({count}): {names}; \
+             it was lost, never written, or deleted by another program or an older version; \
              prunes keep their data for {ABSENT_DAYS} days, and until then `godwit backup repair` brings them back"
         ));
     }
@@ -107,12 +109,14 @@ pub(super) fn report_files(daemon: &Daemon, files: &[String]) -> Result<(), JobE
 /// The names of the absent key files, of the catalog if it `lacks_copies`, and of the files of the absent `backups`.
 pub(super) fn absent_files(
     repository: &Repository,
-    backups: &[Id],
+    backups: &[Snapshot],
     lacks_copies: bool,
 ) -> Result<Vec<String>, Error> {
     let keys = repository.track_keys()?;
     let keys = keys.iter().map(|id| format!("keys/{}", id.short()));
-    let snapshots = backups.iter().map(|id| format!("snapshots/{}", id.short()));
+    let snapshots = backups
+        .iter()
+        .map(|one| format!("snapshots/{}", one.id.short()));
     let catalog = lacks_copies.then(|| TargetDamage::CATALOG.into());
     Ok(keys.chain(catalog).chain(snapshots).collect())
 }

@@ -13,12 +13,10 @@ use crate::jobs::protocol::{JobError, Question};
 pub(super) struct Lost<'a> {
     daemon: &'a Daemon,
     labels: BTreeMap<Id, String>,
-    /// Those that only the cluster remembers.
-    expected: Vec<Expected>,
 }
 
 impl<'a> Lost<'a> {
-    /// Reports the last backups that are gone. This comes first: a new backup would hide the loss, and a prune complete it.
+    /// Reports the last backups that are gone. This comes first, because a new backup would hide the loss.
     pub(super) fn find(daemon: &'a Daemon, repository: &Repository) -> Result<Self, JobError> {
         let lookup = repository.look_up(daemon.ask(Question::LastBackups)?)?;
         for one in lookup.found {
@@ -43,16 +41,7 @@ impl<'a> Lost<'a> {
             .iter()
             .map(|one| (one.id, one.label.clone()))
             .collect();
-        Ok(Self {
-            daemon,
-            labels,
-            expected,
-        })
-    }
-
-    /// Keeps what remains of them. A job that changes the repository must not continue if this fails.
-    pub(super) fn preserve(&self, repository: &Repository) -> Result<(), JobError> {
-        Ok(repository.preserve(&self.expected)?)
+        Ok(Self { daemon, labels })
     }
 
     /// Reports backups of which only the catalog's copy remains.
@@ -92,7 +81,7 @@ fn report(daemon: &Daemon, backups: &[LostBackup]) -> Result<(), JobError> {
     parts.try_for_each(|part| daemon.ask(Question::Lost(part.to_vec())))
 }
 
-fn shortened(mut text: String) -> String {
+pub(super) fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(limits::MAX_TEXT_BYTES / 2));
     text
 }

@@ -143,7 +143,6 @@ pub(super) fn restore(
 pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome, JobError> {
     daemon.begin_step("pruning", 0);
     let mut lost = Lost::find(daemon, repository)?;
-    lost.preserve(repository)?;
     let pruned = repository
         .prune(&|done, total| {
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));

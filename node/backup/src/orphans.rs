@@ -1,0 +1,133 @@
+//! Finds the backups that have a tree, but no snapshot, no copy and no record of a deletion (BAK-40).
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::error::if_intact;
+use crate::index::Index;
+use crate::pack::Kind;
+use crate::parallel::locked;
+use crate::store::Folder;
+use crate::{Error, Id, Repository, Snapshot, StoredFile, tree};
+
+/// How long a backup usually needs at most between its tree and its snapshot. A slower one may be reported as absent.
+const COMMIT_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 3 });
+
+#[derive(Default)]
+pub(crate) struct Orphans {
+    /// Each has the ID of its tree. Most tags are lost, so no schedule will delete it.
+    pub(crate) backups: Vec<Snapshot>,
+    /// The trees that cannot be read, and so may be further ones.
+    pub(crate) unreadable: Vec<Id>,
+}
+
+impl Repository {
+    /// `snapshots` were listed before `index` was read, and have the trees `known`.
+    pub(crate) fn find_orphans(
+        &self,
+        index: &Index,
+        snapshots: &HashSet<Id>,
+        mut known: HashSet<Id>,
+    ) -> Result<Orphans, Error> {
+        // A record precedes its deletion, so this has one for each snapshot that was deleted while those were read.
+        known.extend(self.deleted_trees()?);
+        let trees = index.trees().chain(index.missing_trees.iter().copied());
+        let unknown: HashSet<Id> = trees.filter(|tree| !known.contains(tree)).collect();
+        let backups = Mutex::new(Vec::new());
+        let unreadable =
+            index.read_all(self, Kind::Tree, Vec::from_iter(unknown), |tree, blob| {
+                if let Some((files, time)) = tree::decode(blob)
+                    && !self.is_pruned(index, tree)?
+                {
+                    let snapshot = self.rebuild_snapshot(index, tree, &files, time)?;
+                    locked(&backups).extend(snapshot);
+                }
+                Ok(())
+            })?;
+        let mut backups = std::mem::take(&mut *locked(&backups));
+        if !backups.is_empty() {
+            // One lock is the caller's.
+            let locks = self.store.list(Folder::Locks)?;
+            if locks.iter().filter(|(_, size)| *size > 0).count() != 1 {
+                std::thread::sleep(COMMIT_TIME);
+            }
+            for id in self.ids(Folder::Snapshots)?.difference(snapshots) {
+                known.extend(if_intact(self.snapshot(*id))?.map(|new| new.tree));
+            }
+            known.extend(self.deleted_trees()?);
+            backups.retain(|backup| !known.contains(&backup.tree));
+            backups.sort_by_key(|backup| (backup.time, backup.id));
+        }
+        Ok(Orphans {
+            backups,
+            unreadable: Vec::from_iter(unreadable.blobs),
+        })
+    }
+
+    fn rebuild_snapshot(
+        &self,
+        index: &Index,
+        tree: Id,
+        files: &[StoredFile],
+        time: Timestamp,
+    ) -> Result<Option<Snapshot>, Error> {
+        let first_chunk = |name: &str| files.iter().find(|file| file.name == name)?.chunks.first();
+        let (hostname, tags) = if let Some(chunk) = first_chunk("vm.json") {
+            describe_vm(&if_intact(index.read(self, Kind::Data, *chunk))?.unwrap_or_default())
+        } else if first_chunk("cluster.json").is_some() {
+            // It may be of any cluster, so a restore must not select it by itself.
+            let tags = vec![
+                "godwit-cluster=recovered".into(),
+                format!("cluster-id={}", tree.short()),
+            ];
+            ("recovered.cluster".into(), tags)
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Snapshot {
+            id: tree,
+            time,
+            paths: vec![format!("/{hostname}")],
+            hostname,
+            tags,
+            tree,
+        }))
+    }
+}
+
+/// The name and the tags that a `vm.json` determines.
+fn describe_vm(content: &[u8]) -> (String, Vec<String>) {
+    let definition: serde_json::Value = serde_json::from_slice(content).unwrap_or_default();
+    let total = |field: &str| {
+        let disks = definition["disks"].as_array().into_iter().flatten();
+        disks
+            .filter_map(|disk| disk[field].as_u64())
+            .fold(0, u64::saturating_add)
+    };
+    let [name, id] = [&definition["guest"]["name"], &definition["id"]]
+        .map(|text| text.as_str().unwrap_or("unknown"));
+    let tags = vec![
+        format!("godwit-vm={id}"),
+        format!("size={}", total("size_bytes")),
+        format!("data={}", total("data_bytes")),
+    ];
+    (name.into(), tags)
+}
+
+impl Index {
+    /// The paths of the packs that have `trees`, or may have had them.
+    pub(crate) fn packs_of(&self, trees: &[Id]) -> Vec<String> {
+        let copies = trees.iter().flat_map(|tree| self.find(Kind::Tree, *tree));
+        let mut packs = BTreeSet::from_iter(copies.map(|(_, pack)| self.packs[*pack as usize]));
+        if trees.iter().any(|tree| self.missing_trees.contains(tree)) {
+            packs.extend(&self.missing);
+        }
+        packs
+            .into_iter()
+            .map(|pack| Folder::Data.path(pack))
+            .collect()
+    }
+}
