@@ -74,7 +74,11 @@ impl MasterKey {
 
     /// Appends the nonce, the ciphertext and the tag to `out`.
     pub fn seal_into(&self, plain: &[u8], out: &mut Vec<u8>) {
-        let nonce = random();
+        self.seal_with_nonce(random(), plain, out);
+    }
+
+    /// As [`Self::seal_into`]. No other plaintext may ever get the same `nonce`.
+    pub fn seal_with_nonce(&self, nonce: [u8; NONCE_BYTES], plain: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(&nonce);
         let start = out.len();
         out.extend_from_slice(plain);

@@ -200,8 +200,9 @@ impl Repository {
             .ok_or(Error::Missing(path))
     }
 
-    /// Writes the copies that are missing or damaged. Returns a warning if the target does not allow that.
+    /// Makes the catalog agree with `snapshots`. Returns a warning if the target rejects a copy that is missing or damaged.
     pub(crate) fn complete_catalog(&self, snapshots: &[Snapshot]) -> Result<Option<String>, Error> {
+        self.remove_records_of(snapshots)?;
         let pause = Once::new();
         let completed = for_each(snapshots, |snapshot| {
             if !self.needs_copy(snapshot)
@@ -274,6 +275,10 @@ impl Repository {
         // Without a catalog, other nodes may run a version that records no deletions.
         if self.writes_catalog {
             found.orphans = self.find_orphans(&index, &ids, trees.clone())?;
+            let orphans = &found.orphans.backups;
+            found
+                .erased
+                .retain(|copy| orphans.iter().all(|one| one.id != copy.id));
         }
         // No retention policy deletes every snapshot.
         let are_all_lost = found.snapshots.is_empty()

@@ -2,7 +2,7 @@
 //!
 //! A record is an empty file with the name of the backup's tree. It needs no block on a full target.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use crate::error::if_intact;
 use crate::index::Index;
@@ -27,17 +27,24 @@ impl Repository {
     /// # Errors
     /// The target fails.
     pub fn forget(&self, id: Id) -> Result<(), Error> {
-        let tree = if_intact(self.snapshot(id))?.map(|snapshot| snapshot.tree);
+        let snapshot = match self.snapshot(id) {
+            Err(Error::Damaged(_) | Error::Unreadable(_)) => {
+                let orphans = self.inventory()?.0.orphans;
+                orphans.backups.into_iter().find(|one| one.id == id)
+            }
+            found => if_intact(found)?,
+        };
+        let tree = snapshot.map(|snapshot| snapshot.tree);
         let record = || tree.map_or(Ok(()), |tree| self.record_deletion(tree));
         // First, because a crash between the deletion and its record would look like a loss.
         unless_unwritable(record())?;
         let removed = self.remove_snapshot(id, tree);
         if removed.is_ok() {
-            // A full target may take it only now, and a prune may have removed it. Without it, the data is only kept longer.
+            // A full target may take it only now, and another job may have removed it. Without it, the data is only kept longer.
             let _ = record();
         } else if let Ok(kept) = self.snapshot(id) {
             for folder in RECORD_FOLDERS {
-                // Otherwise the next prune does it.
+                // Otherwise the next verification or prune does it.
                 let _ = self.remove_if_exists(&folder.path(kept.tree));
             }
         }
@@ -93,7 +100,7 @@ impl Repository {
         Ok(self.records()?.into_iter().map(|(_, tree)| tree).collect())
     }
 
-    /// Removes the records of pruned trees, and of deletions that failed. This needs the exclusive lock.
+    /// Removes the records of pruned trees. This needs the exclusive lock.
     pub(crate) fn remove_obsolete_records(&self, snapshots: &[Snapshot]) -> Result<(), Error> {
         if self.read(EMPTIED, None).is_ok()
             && (!snapshots.is_empty() || self.store.list(Folder::Data)?.is_empty())
@@ -106,17 +113,22 @@ impl Repository {
             return Ok(());
         }
         let stored: HashSet<Id> = Index::load(self, false)?.trees().collect();
-        for_each(records, |(folder, tree)| {
-            let remove = || unless_unwritable(self.store.remove(&folder.path(tree)));
-            let owners = || snapshots.iter().filter(|snapshot| snapshot.tree == tree);
-            let is_listed = || owners().any(|snapshot| self.snapshot(snapshot.id).is_ok());
-            if !stored.contains(&tree) {
-                return remove();
-            }
-            if is_listed() {
-                remove()?;
+        let pruned = records.iter().filter(|(_, tree)| !stored.contains(tree));
+        for_each(pruned, |(folder, tree)| {
+            unless_unwritable(self.store.remove(&folder.path(*tree)))
+        })
+    }
+
+    /// Removes the records of the `snapshots` that still exist: their deletion has failed, or was undone.
+    pub(crate) fn remove_records_of(&self, snapshots: &[Snapshot]) -> Result<(), Error> {
+        let owners: HashMap<Id, Id> = snapshots.iter().map(|one| (one.tree, one.id)).collect();
+        for_each(self.records()?, |(folder, tree)| {
+            if let Some(&id) = owners.get(&tree)
+                && self.snapshot(id).is_ok()
+            {
+                unless_unwritable(self.store.remove(&folder.path(tree)))?;
                 // A deletion takes no lock, so it may have been in progress.
-                if owners().all(|one| matches!(self.snapshot(one.id), Err(Error::Missing(_)))) {
+                if matches!(self.snapshot(id), Err(Error::Missing(_))) {
                     return unless_unwritable(self.record_deletion(tree));
                 }
             }

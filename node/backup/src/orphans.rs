@@ -4,12 +4,11 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use crate::error::if_intact;
 use crate::index::Index;
 use crate::pack::Kind;
 use crate::parallel::locked;
+use crate::snapshot::Origin;
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot, StoredFile, tree};
 
@@ -18,7 +17,7 @@ const COMMIT_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 3 }
 
 #[derive(Default)]
 pub(crate) struct Orphans {
-    /// Each has the ID of its tree. Most tags are lost, so no schedule will delete it.
+    /// The snapshots that a repair would write. Their data may be incomplete, perhaps only for a while.
     pub(crate) backups: Vec<Snapshot>,
     /// The trees that cannot be read, and so may be further ones.
     pub(crate) unreadable: Vec<Id>,
@@ -39,11 +38,13 @@ impl Repository {
         let backups = Mutex::new(Vec::new());
         let unreadable =
             index.read_all(self, Kind::Tree, Vec::from_iter(unknown), |tree, blob| {
-                if let Some((files, time)) = tree::decode(blob)
-                    && !self.is_pruned(index, tree)?
-                {
-                    let snapshot = self.rebuild_snapshot(index, tree, &files, time)?;
-                    locked(&backups).extend(snapshot);
+                if let Some((files, time, origin)) = tree::decode(blob) {
+                    let origin = match origin {
+                        None => self.infer_origin(index, tree, &files)?,
+                        stored => stored,
+                    };
+                    locked(&backups)
+                        .extend(origin.map(|origin| self.new_snapshot(tree, time, origin)));
                 }
                 Ok(())
             })?;
@@ -63,17 +64,21 @@ impl Repository {
         }
         Ok(Orphans {
             backups,
-            unreadable: Vec::from_iter(unreadable.blobs),
+            unreadable: unreadable
+                .blobs
+                .into_iter()
+                .filter(|tree| !known.contains(&while_unreadable(*tree)))
+                .collect(),
         })
     }
 
-    fn rebuild_snapshot(
+    /// For a tree of format version 3. Most tags are lost, so no schedule will delete its backup.
+    fn infer_origin(
         &self,
         index: &Index,
         tree: Id,
         files: &[StoredFile],
-        time: Timestamp,
-    ) -> Result<Option<Snapshot>, Error> {
+    ) -> Result<Option<Origin>, Error> {
         let first_chunk = |name: &str| files.iter().find(|file| file.name == name)?.chunks.first();
         let (hostname, tags) = if let Some(chunk) = first_chunk("vm.json") {
             describe_vm(&if_intact(index.read(self, Kind::Data, *chunk))?.unwrap_or_default())
@@ -87,15 +92,13 @@ impl Repository {
         } else {
             return Ok(None);
         };
-        Ok(Some(Snapshot {
-            id: tree,
-            time,
-            paths: vec![format!("/{hostname}")],
-            hostname,
-            tags,
-            tree,
-        }))
+        Ok(Some(Origin { hostname, tags }))
     }
+}
+
+/// The name of a record that gives up `tree` only for as long as it cannot be read.
+pub(crate) fn while_unreadable(tree: Id) -> Id {
+    Id::of(&tree.0)
 }
 
 /// The name and the tags that a `vm.json` determines.

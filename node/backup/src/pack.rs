@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::index::IndexFile;
-use crate::parallel::{for_each, locked};
+use crate::parallel::locked;
 use crate::store::Folder;
 use crate::{Error, Id, Repository};
 
@@ -223,14 +223,18 @@ impl Packer {
 
     /// Makes every blob durable, and lists it in an index.
     pub(crate) fn flush(&self) -> Result<(), Error> {
-        for_each(&self.open, |open| {
-            let pack = std::mem::take(&mut *locked(open));
-            match pack.blobs.is_empty() {
-                true => Ok(()),
-                false => self.write_pack(pack),
-            }
-        })?;
+        self.write_open(Kind::Data)?;
+        self.write_open(Kind::Tree)?;
         self.write_index()
+    }
+
+    /// Makes the blobs of one kind durable.
+    pub(crate) fn write_open(&self, kind: Kind) -> Result<(), Error> {
+        let pack = std::mem::take(&mut *locked(&self.open[kind as usize]));
+        match pack.blobs.is_empty() {
+            true => Ok(()),
+            false => self.write_pack(pack),
+        }
     }
 
     /// Lists the packs that were written in an index.

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use crate::index::{Index, IndexFile};
+use crate::orphans::while_unreadable;
 use crate::pack::Packer;
 use crate::parallel::for_each;
 use crate::repository::{CONFIG, config};
@@ -49,9 +50,10 @@ impl Repository {
         for id in &inventory.only_in_catalog {
             self.copy_snapshot(*id, Folder::Catalog, Folder::Snapshots)?;
         }
-        for mut snapshot in std::mem::take(&mut inventory.orphans.backups) {
+        for snapshot in std::mem::take(&mut inventory.orphans.backups) {
             lock.check()?;
-            snapshot.id = self.save(Folder::Snapshots, &snapshot)?;
+            self.save_snapshot(&snapshot)?;
+            inventory.unreadable.retain(|id| *id != snapshot.id);
             repaired.push(Folder::Snapshots.path(snapshot.id));
             inventory.snapshots.push(snapshot);
         }
@@ -81,7 +83,7 @@ impl Repository {
         if is_whole {
             let packs = self.abandon_trees(&scan.index, &inventory.orphans.unreadable)?;
             verified.bad_packs.retain(|pack| !packs.contains(pack));
-            verified.bad_packs.extend(packs);
+            verified.abandoned = packs;
         }
         let missing = scan.index.missing.iter().filter(|_| is_whole);
         scan.unlist(
@@ -155,6 +157,6 @@ impl Repository {
                 return Err(error);
             }
         }
-        for_each(trees, |tree| self.record_deletion(*tree)).map(|()| packs)
+        for_each(trees, |tree| self.record_deletion(while_unreadable(*tree))).map(|()| packs)
     }
 }

@@ -45,6 +45,13 @@ pub(crate) fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("these documents have only names for keys")
 }
 
+pub(crate) fn compressed(document: &impl Serialize) -> Vec<u8> {
+    let mut plain = vec![COMPRESSED];
+    zstd::stream::copy_encode(&json(document)[..], &mut plain, 1)
+        .expect("a vector takes any bytes");
+    plain
+}
+
 impl Repository {
     /// Opens the repository at `location` with its password, or creates one there. Returns whether it is new.
     ///
@@ -184,10 +191,7 @@ impl Repository {
     }
 
     pub(crate) fn save(&self, folder: Folder, document: &impl Serialize) -> Result<Id, Error> {
-        let mut plain = vec![COMPRESSED];
-        zstd::stream::copy_encode(&json(document)[..], &mut plain, 1)
-            .expect("a vector takes any bytes");
-        let sealed = self.key.seal(&plain);
+        let sealed = self.key.seal(&compressed(document));
         let id = Id::of(&sealed);
         self.store.put(&folder.path(id), &sealed).map(|()| id)
     }

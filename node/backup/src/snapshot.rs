@@ -3,10 +3,12 @@
 use std::sync::Mutex;
 
 use jiff::Timestamp;
+use ring::hmac;
 use serde::{Deserialize, Serialize};
 
 use crate::error::if_intact;
 use crate::parallel::{for_each, locked};
+use crate::repository::{compressed, json};
 use crate::store::Folder;
 use crate::{Error, Id, Repository};
 
@@ -27,6 +29,13 @@ pub struct Snapshot {
     pub(crate) tree: Id,
     #[serde(default)]
     pub(crate) paths: Vec<String>,
+}
+
+/// What a backup's tree repeats of its snapshot. The tags decide who may read the backup, so a repair must not guess them.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) hostname: String,
+    pub(crate) tags: Vec<String>,
 }
 
 impl Snapshot {
@@ -84,6 +93,38 @@ impl Repository {
             }
             found => found,
         }
+    }
+
+    /// The snapshot of a backup. The same values give it the same ID, so a rebuilt one keeps that.
+    pub(crate) fn new_snapshot(&self, tree: Id, time: Timestamp, origin: Origin) -> Snapshot {
+        let mut snapshot = Snapshot {
+            id: Id::default(),
+            time,
+            paths: vec![format!("/{}", origin.hostname)],
+            hostname: origin.hostname,
+            tags: origin.tags,
+            tree,
+        };
+        snapshot.id = Id::of(&self.seal_snapshot(&snapshot));
+        snapshot
+    }
+
+    /// Writes a result of [`Self::new_snapshot`].
+    pub(crate) fn save_snapshot(&self, snapshot: &Snapshot) -> Result<(), Error> {
+        self.store.put(
+            &Folder::Snapshots.path(snapshot.id),
+            &self.seal_snapshot(snapshot),
+        )
+    }
+
+    /// The nonce is a keyed hash of the plaintext, so only equal files share one.
+    fn seal_snapshot(&self, snapshot: &Snapshot) -> Vec<u8> {
+        let (plain, mut sealed) = (compressed(snapshot), Vec::new());
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &json(&("snapshot nonce", &self.key)));
+        let hash = hmac::sign(&key, &plain);
+        let nonce = std::array::from_fn(|place| hash.as_ref()[place]);
+        self.key.seal_with_nonce(nonce, &plain, &mut sealed);
+        sealed
     }
 
     pub(crate) fn snapshot_in(&self, folder: Folder, id: Id) -> Result<Snapshot, Error> {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::index::Index;
 use crate::pack::Kind;
 use crate::repository::json;
+use crate::snapshot::Origin;
 use crate::{Error, Id, Repository};
 
 /// A file of a backup.
@@ -39,6 +40,9 @@ struct NewNode<'a> {
     gid: u32,
     size: u64,
     content: &'a [Id],
+    /// Only in the first node. restic ignores this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    godwit_snapshot: Option<&'a Origin>,
 }
 
 /// Any node, including those that restic has written.
@@ -53,10 +57,12 @@ struct Node {
     content: Option<Vec<Id>>,
     #[serde(default)]
     subtree: Option<Id>,
+    #[serde(default)]
+    godwit_snapshot: Option<Origin>,
 }
 
 /// The blob for a directory of `files`. [`decode`] recognizes stored backups by these exact bytes.
-pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
+pub(crate) fn encode(files: &[StoredFile], time: Timestamp, origin: Option<&Origin>) -> Vec<u8> {
     let mut nodes: Vec<_> = files
         .iter()
         .map(|file| NewNode {
@@ -70,20 +76,25 @@ pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
             gid: 0,
             size: file.size_bytes,
             content: &file.chunks,
+            godwit_snapshot: None,
         })
         .collect();
     nodes.sort_by_key(|node| node.name);
+    if let Some(first) = nodes.first_mut() {
+        first.godwit_snapshot = origin;
+    }
     let mut blob = json(&Tree { nodes });
     blob.push(b'\n');
     blob
 }
 
 /// The inverse of [`encode`]; `None` for any tree that another program has written.
-pub(crate) fn decode(blob: &[u8]) -> Option<(Vec<StoredFile>, Timestamp)> {
-    let nodes = serde_json::from_slice::<Tree<Node>>(blob).ok()?.nodes;
-    let time = nodes.first()?.mtime.parse().ok()?;
+pub(crate) fn decode(blob: &[u8]) -> Option<(Vec<StoredFile>, Timestamp, Option<Origin>)> {
+    let mut nodes = serde_json::from_slice::<Tree<Node>>(blob).ok()?.nodes;
+    let first = nodes.first_mut()?;
+    let (time, origin) = (first.mtime.parse().ok()?, first.godwit_snapshot.take());
     let files = Vec::from_iter(nodes.into_iter().filter_map(Node::into_file));
-    (encode(&files, time) == blob).then_some((files, time))
+    (encode(&files, time, origin.as_ref()) == blob).then_some((files, time, origin))
 }
 
 impl Node {

@@ -32,6 +32,8 @@ pub struct Verified {
     pub erased: Vec<Snapshot>,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
+    /// The unreadable packs that a repair has given up, although they may have the tree of a lost backup.
+    pub abandoned: Vec<String>,
     /// The files that a repair has rebuilt or removed.
     pub repaired: Vec<String>,
 }
@@ -228,6 +230,9 @@ impl Repository {
             files.push("index/".into());
         }
         files.extend(inventory.damage());
+        if reads_all && verified.affected.is_empty() {
+            files.extend(scan.index.packs_of(&inventory.orphans.unreadable));
+        }
         files.extend(self.damaged_locks()?.into_iter().map(|(path, _)| path));
         // A restore or a prune leaves a quarantined pack in the index, where restic could choose it over a good copy.
         let mut replaced = scan.index.quarantined.clone();

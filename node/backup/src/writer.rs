@@ -12,7 +12,7 @@ use crate::index::Index;
 use crate::lock::Lock;
 use crate::pack::{Encoder, Kind, Packer};
 use crate::parallel::{locked, repeat};
-use crate::store::Folder;
+use crate::snapshot::Origin;
 use crate::{Error, Id, Repository, Snapshot, StoredFile, keys, tree};
 
 /// The chunk size for a disk. Each chunk costs 67 bytes in every backup, so large disks have larger ones.
@@ -319,17 +319,16 @@ impl Writer {
         tags: Vec<String>,
         files: &[StoredFile],
     ) -> Result<Committed, Error> {
-        let blob = tree::encode(files, time);
-        let tree = Id::of(&blob);
-        let mut snapshot = Snapshot {
-            id: Id::default(),
-            time,
+        // Data goes first, so a tree without its data is a loss, and not an interrupted backup.
+        self.packer.write_open(Kind::Data)?;
+        let origin = Origin {
             hostname: vm.into(),
             tags,
-            tree,
-            paths: vec![format!("/{vm}")],
         };
-        let warning = self.publish(&mut snapshot, &blob).inspect_err(|error| {
+        let blob = tree::encode(files, time, Some(&origin));
+        let tree = Id::of(&blob);
+        let snapshot = self.repository.new_snapshot(tree, time, origin);
+        let warning = self.publish(&snapshot, &blob).inspect_err(|error| {
             if !matches!(error, Error::NotCataloged(_)) {
                 // If this fails too, the backup may be reported as absent.
                 let _ = self.repository.record_deletion(tree);
@@ -347,13 +346,13 @@ impl Writer {
         Ok(Committed { snapshot, warning })
     }
 
-    /// Writes the `tree` and then its `snapshot`, whose ID this sets. Returns [`Committed::warning`].
-    fn publish(&self, snapshot: &mut Snapshot, tree: &[u8]) -> Result<Option<String>, Error> {
+    /// Writes the `tree` and then its `snapshot`. Returns [`Committed::warning`].
+    fn publish(&self, snapshot: &Snapshot, tree: &[u8]) -> Result<Option<String>, Error> {
         self.packer
             .add(Kind::Tree, snapshot.tree, tree, &mut Encoder::default())?;
         self.packer.flush()?;
         self.lock.check()?;
-        snapshot.id = self.repository.save(Folder::Snapshots, snapshot)?;
+        self.repository.save_snapshot(snapshot)?;
         // The snapshot may have taken so long that a prune has missed it.
         if let Err(error) = self.lock.check() {
             return self.repository.withdraw(snapshot.id).and(Err(error));

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use super::damage::{Faulty, back_up_small, pack_of, small_disk};
 use super::*;
 use crate::absent::ABSENT;
-use crate::pack::Kind;
+use crate::pack::{Encoder, Kind, Packer};
 
 fn lose(repository: &Repository, id: Id) -> Id {
     let tree = repository.snapshot(id).unwrap().tree;
@@ -108,7 +108,11 @@ fn a_backup_that_has_also_lost_its_tree_stops_prunes_until_a_repair() {
     let pack = pack_of(&repository, Kind::Tree, tree);
     repository.store.remove(&pack).unwrap();
     let pruned = repository.prune(&|_, _| {});
-    assert!(matches!(pruned, Err(Error::NeedsRepair(files)) if files == [pack]));
+    assert!(matches!(pruned, Err(Error::NeedsRepair(files)) if files == [pack.as_str()]));
+    let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
+    assert_eq!(verified.bad_files, [pack.as_str()]);
+    let repaired = repository.clone().repair(Id::default(), &|_, _| {});
+    assert_eq!(repaired.unwrap().abandoned, [pack]);
     assert_recovers(&repository, &[1]);
 }
 
@@ -116,12 +120,13 @@ fn a_backup_that_has_also_lost_its_tree_stops_prunes_until_a_repair() {
 fn the_data_of_a_lost_backup_is_freed_after_its_period() {
     let (_dir, repository) = repository();
     back_up_small(&repository, 1);
-    let tree = lose(&repository, back_up_small(&repository, 2));
+    let lost = back_up_small(&repository, 2);
+    lose(&repository, lost);
     for (days, absent) in [(13, 1), (15, 0)] {
         let since = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * days);
         let sealed = repository
             .key
-            .seal(&crate::repository::json(&[(tree, since)]));
+            .seal(&crate::repository::json(&[(lost, since)]));
         repository.store.put(ABSENT, &sealed).unwrap();
         assert_eq!(prune(&repository).freed_bytes == 0, absent == 1);
         assert_eq!(count_absent(&repository), absent);
@@ -153,14 +158,14 @@ fn a_crash_at_any_step_of_a_deletion_a_prune_or_a_repair_neither_loses_nor_reviv
 
 #[test]
 fn a_failed_deletion_does_not_explain_a_later_loss() {
-    for (denied, prunes) in [("remove snapshots/", false), ("remove ", true)] {
+    for (denied, verifies) in [("remove snapshots/", false), ("remove ", true)] {
         let (_dir, store, repository) = Faulty::repository();
         let [kept, _] = [1, 2].map(|seed| back_up_small(&repository, seed));
         store.denied.lock().unwrap().push(denied);
         repository.forget(kept).unwrap_err();
         store.denied.lock().unwrap().clear();
-        if prunes {
-            prune(&repository);
+        if verifies {
+            count_absent(&repository);
         }
         lose(&repository, kept);
         assert_recovers(&repository, &[1, 2]);
@@ -196,5 +201,68 @@ fn a_lost_cluster_backup_is_recovered_but_a_restored_vm_in_a_snapshot_of_restic_
     assert_eq!(count_absent(&repository), 1);
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let last = repository.snapshots().unwrap().0.pop().unwrap();
-    assert!(last.tree == tree && last.tag("godwit-cluster").is_some());
+    assert!(last.tree == tree && last.tag("godwit-cluster") == Some("c"));
+}
+
+#[test]
+fn a_lost_backup_returns_with_its_id_and_tags_although_a_pack_was_missing_for_a_while() {
+    for kind in [Kind::Data, Kind::Tree] {
+        let (_dir, mut repository) = repository();
+        back_up_small(&repository, 1);
+        let lost = repository.snapshot(back_up_small(&repository, 2)).unwrap();
+        let blobs = [Id::of(&small_disk(2)), lose(&repository, lost.id)];
+        let pack = pack_of(&repository, kind, blobs[kind as usize]);
+        let content = repository.read(&pack, None).unwrap();
+        repository.store.remove(&pack).unwrap();
+        for _ in 0..2 {
+            let pruned = repository.prune(&|_, _| {});
+            assert_eq!(
+                pruned.ok().map(|one| one.absent.len()),
+                (kind == Kind::Data).then_some(1)
+            );
+        }
+        repository.repair(Id::default(), &|_, _| {}).unwrap();
+        repository.store.put(&pack, &content).unwrap();
+        assert_recovers(&repository, &[1, 2]);
+        assert_eq!(repository.snapshot(lost.id).unwrap(), lost);
+    }
+}
+
+#[test]
+fn a_backup_whose_snapshot_and_copy_are_damaged_can_be_repaired_or_deleted() {
+    for seeds in [&[1][..], &[1, 2]] {
+        let (_dir, repository) = repository();
+        let [_, id] = [1, 2].map(|seed| back_up_small(&repository, seed));
+        for folder in [Folder::Snapshots, Folder::Catalog] {
+            repository.store.put(&folder.path(id), b"damaged").unwrap();
+        }
+        if seeds == [1] {
+            repository.forget(id).unwrap();
+        }
+        assert_recovers(&repository, seeds);
+    }
+}
+
+#[test]
+fn a_tree_of_format_version_3_is_recovered() {
+    let (_dir, repository) = repository();
+    let (definition, disk) = (br#"{"guest":{"name":"web"}}"#, small_disk(1));
+    let packer = Packer::new(&repository);
+    let add = |kind, blob: &[u8]| {
+        packer
+            .add(kind, Id::of(blob), blob, &mut Encoder::default())
+            .unwrap();
+        Id::of(blob)
+    };
+    let nodes = [("disk0.raw", &disk[..]), ("vm.json", definition)].map(|(name, content)| {
+        let (time, size, id) = ("2026-11-01T10:00:00.25Z", content.len(), add(Kind::Data, content));
+        let times = format!(r#""mtime":"{time}","atime":"{time}","ctime":"{time}""#);
+        format!(r#"{{"name":"{name}","type":"file","mode":384,{times},"uid":0,"gid":0,"size":{size},"content":["{id}"]}}"#)
+    });
+    add(
+        Kind::Tree,
+        format!("{{\"nodes\":[{}]}}\n", nodes.join(",")).as_bytes(),
+    );
+    packer.flush().unwrap();
+    assert_recovers(&repository, &[1]);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_client::{Call, Client};
-use godwit_proto::api::{Backup, Guest, Job, ProblemKind, RepairBackups, VerifyBackups, Written};
+use godwit_proto::api::{Guest, Job, ProblemKind, RepairBackups, VerifyBackups, Written};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::ErrorCode::{NotFound, SnapshotInvalid};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -90,9 +90,8 @@ impl Backups {
             .filter(|_| job.kind == "backup")?
             .backup
             .clone()?;
-        let known = self.known.entry(self.current_id(&id)).or_default();
+        let known = self.known.entry(id).or_default();
         known.job = Some((job.id.clone(), job.created.0));
-        known.ended = Some(job.since.0);
         if let Some(vm) = job.guest.as_ref().filter(|_| known.listed.is_none()) {
             known.vm.clone_from(&vm.name);
         }
@@ -106,7 +105,6 @@ impl Backups {
             list => list?.items,
         };
         for backup in &listed {
-            self.follow_recovery(backup, &listed);
             let known = self.known.entry(backup.id.clone()).or_default();
             // A deletion may have failed.
             (known.vm, known.listed, known.end) = (backup.vm.clone(), Some(backup.clone()), None);
@@ -126,47 +124,6 @@ impl Backups {
             self.known.entry(id).or_default().end = Some(End::Expired);
         }
         Ok(due)
-    }
-
-    fn current_id<'a>(&'a self, mut id: &'a String) -> String {
-        while let Some(next) = self.recovered.get(id) {
-            id = next;
-        }
-        id.clone()
-    }
-
-    /// If `backup` is a known one with a new ID, it must have that one's content. Its consistency is lost with the old ID.
-    fn follow_recovery(&mut self, backup: &Backup, listed: &[Backup]) {
-        if backup.consistency.is_some() || self.known.contains_key(&backup.id) {
-            return;
-        }
-        let time = backup.time.0;
-        let candidates = self.known.iter().filter(|(id, old)| {
-            let has_time = match (&old.listed, &old.job) {
-                (Some(listed), _) => listed.time.0 == time,
-                (None, Some((_, queued))) => *queued <= time && Some(time) <= old.ended,
-                (None, None) => false,
-            };
-            has_time
-                && old.vm == backup.vm
-                && old.end.is_none()
-                && listed.iter().all(|one| one.id != **id)
-        });
-        let old_id = candidates
-            .min_by_key(|(_, old)| old.ended)
-            .map(|(id, _)| id.clone());
-        if let Some((old_id, known)) = old_id.and_then(|id| self.known.remove_entry(&id)) {
-            self.recovered.insert(old_id, backup.id.clone());
-            self.known.insert(backup.id.clone(), known);
-        }
-    }
-
-    /// Whether `report` misses a backup of the same VM, which is all that it can do once the ID is lost.
-    fn is_reported_without_id(&self, id: &str, report: &str) -> bool {
-        let absent = report
-            .split_once("without a snapshot file")
-            .filter(|_| self.has_damaged(FileKind::Snapshot));
-        absent.is_some_and(|(_, names)| names.contains(&format!("({}, ", self.known[id].vm)))
     }
 
     /// Whether a backup is the schedule's, and that has made enough newer ones.
@@ -248,7 +205,6 @@ impl Workload {
         for (id, why) in &failed {
             // A report names only the first few.
             let is_reported = report.contains(&id[..8])
-                || self.backups.is_reported_without_id(id, &report)
                 || report.contains(" more") && verify(target, Some(id), timeout)?.is_some();
             if !has_damage || !is_reported {
                 let lack = if has_damage {
@@ -268,6 +224,8 @@ impl Workload {
             self.check_operations(target, timeout)?;
             (self.backups.damaged, self.backups.was_away) = (Vec::new(), false);
         }
+        let ended = jobs.iter().map(|job| job.since.0).max();
+        self.backups.checked = self.backups.checked.max(ended);
         Ok(())
     }
 
@@ -286,12 +244,13 @@ impl Workload {
         };
         let repair = |api: Client| api.repair_backups(TARGET, &request);
         let first = run(target, timeout, &repair)?;
-        retry(target, timeout, |target| {
+        let mut due = retry(target, timeout, |target| {
             self.backups.due(&target.api(), false)
         })?;
-        let unrestorable =
-            Vec::from_iter(unrestorable.iter().map(|id| self.backups.current_id(id)));
-        let lost = self.restore_all(target, &unrestorable, timeout)?;
+        // The repair may have completed an interrupted backup whose data is damaged.
+        due.retain(|id| first.failure.is_some() && may_lose && !unrestorable.contains(id));
+        due.extend_from_slice(unrestorable);
+        let lost = self.restore_all(target, &due, timeout)?;
         for (id, why) in &lost {
             if !may_lose {
                 self.journal.violation(
@@ -411,10 +370,11 @@ impl Workload {
                 .and_then(|(job, _)| self.backups.requests.get(job))
             {
                 Some((_, flushed)) => Some(flushed.clone()),
-                // A scheduled or recovered one may be older than every request since the last check.
-                None if listed.is_some_and(|backup| {
-                    backup.schedule.is_some() || backup.consistency.is_none()
-                }) =>
+                // It may be older than every request since the last check.
+                None if listed.is_some_and(|backup| backup.schedule.is_some()) => None,
+                // So may an interrupted one that a repair has completed.
+                None if listed
+                    .is_some_and(|backup| Some(backup.time.0) <= self.backups.checked) =>
                 {
                     None
                 }

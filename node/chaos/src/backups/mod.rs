@@ -55,8 +55,6 @@ pub(crate) struct Backups {
     pub(crate) directory: PathBuf,
     /// By ID, those that a job has reported or the target has listed.
     known: BTreeMap<String, Known>,
-    /// The old and new IDs of the backups that a repair has recovered from their data.
-    recovered: BTreeMap<String, String>,
     /// By job ID, the VM of each request, and the last write that it had flushed to each disk.
     requests: BTreeMap<String, (String, Vec<u64>)>,
     /// Since the last check.
@@ -65,6 +63,8 @@ pub(crate) struct Backups {
     is_away: bool,
     /// The revision of the last prune or repair that a check has seen.
     rewritten: u64,
+    /// When the last job ended that an earlier check has seen.
+    checked: Option<Timestamp>,
     /// How many backups the schedule keeps, if there is one.
     keep: Option<u32>,
     counts: BackupCounts,
@@ -75,8 +75,6 @@ struct Known {
     vm: String,
     /// The job that has reported it as good, and when that was queued.
     job: Option<(String, Timestamp)>,
-    /// When that job ended.
-    ended: Option<Timestamp>,
     /// As the target has listed it.
     listed: Option<godwit_proto::api::Backup>,
     /// The digest of each disk: that of the stopped VM, or else that of the first restore.

@@ -203,8 +203,8 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
         cluster.run(0, command);
     }
     assert_eq!(
-        cluster.run(0, "backup list")["items"][listed - 1]["vm"],
-        "g"
+        cluster.run(0, "backup list")["items"][listed - 1]["id"],
+        lost
     );
 }
 

@@ -166,7 +166,11 @@ fn conclude(
         (!names.is_empty()).then(|| format!("{text}: {}", summarize(names)))
     };
     let repaired = line("repaired files", repaired);
-    let absent = describe_missing(&verified.absent, lost);
+    let mut absent = describe_missing(&verified.absent, lost);
+    absent.extend(line(
+        "a backup may be lost with these missing or damaged files; if you can, restore them before the next prune and repair again",
+        &verified.abandoned,
+    ));
     if !affected.is_empty() {
         let mut error = coded(&Error::Lost(affected.clone())).with_fix(LOST_FIX);
         error.causes.extend(line(
