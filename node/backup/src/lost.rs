@@ -71,6 +71,22 @@ impl Repository {
         Ok(result)
     }
 
+    /// The backups that [`Repository::snapshots`] lacks, although the repository has a trace of them.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn missing_snapshots(&self) -> Result<Vec<Snapshot>, Error> {
+        let (inventory, listed) = (self.inventory()?.0, self.ids(Folder::Snapshots)?);
+        let all = inventory
+            .recoverable()
+            .chain(&inventory.snapshots)
+            .chain(&inventory.erased);
+        Ok(all
+            .filter(|one| !listed.contains(&one.id))
+            .cloned()
+            .collect())
+    }
+
     /// Deletes the catalog's copies of `backups`. For erased ones, these are the last evidence, so record their loss first.
     ///
     /// # Errors

@@ -15,6 +15,9 @@ use crate::{Error, Id, Repository, Snapshot, StoredFile, tree};
 /// How long a backup usually needs at most between its tree and its snapshot. A slower one may be reported as absent.
 const COMMIT_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 3 });
 
+/// Stands for the name in a `vm.json` that cannot be read. No VM can have it.
+pub(crate) const UNKNOWN_VM: &str = "unknown VM";
+
 #[derive(Default)]
 pub(crate) struct Orphans {
     /// The snapshots that a repair would write. Their data may be incomplete, perhaps only for a while.
@@ -110,8 +113,9 @@ fn describe_vm(content: &[u8]) -> (String, Vec<String>) {
             .filter_map(|disk| disk[field].as_u64())
             .fold(0, u64::saturating_add)
     };
-    let [name, id] = [&definition["guest"]["name"], &definition["id"]]
-        .map(|text| text.as_str().unwrap_or("unknown"));
+    let [name, id] =
+        [&definition["guest"]["name"], &definition["id"]].map(serde_json::Value::as_str);
+    let (name, id) = (name.unwrap_or(UNKNOWN_VM), id.unwrap_or("unknown"));
     let tags = vec![
         format!("godwit-vm={id}"),
         format!("size={}", total("size_bytes")),

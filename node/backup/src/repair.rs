@@ -3,13 +3,13 @@
 use std::collections::HashSet;
 
 use crate::index::{Index, IndexFile};
-use crate::orphans::while_unreadable;
+use crate::orphans::{UNKNOWN_VM, while_unreadable};
 use crate::pack::Packer;
 use crate::parallel::for_each;
 use crate::repository::{CONFIG, config};
 use crate::store::Folder;
 use crate::verify::Scan;
-use crate::{Error, Id, Progress, Repository, Verified, keys};
+use crate::{Error, Id, Progress, Repository, Snapshot, Verified, keys};
 
 impl Repository {
     /// Verifies and repairs everything but the key files. A new config file gets `id`.
@@ -50,7 +50,9 @@ impl Repository {
         for id in &inventory.only_in_catalog {
             self.copy_snapshot(*id, Folder::Catalog, Folder::Snapshots)?;
         }
-        for snapshot in std::mem::take(&mut inventory.orphans.backups) {
+        // The others stay absent, because they would lack their name even after its pack has returned.
+        let has_name = |one: &mut Snapshot| one.hostname != UNKNOWN_VM;
+        for snapshot in inventory.orphans.backups.extract_if(.., has_name) {
             lock.check()?;
             self.save_snapshot(&snapshot)?;
             inventory.unreadable.retain(|id| *id != snapshot.id);
@@ -103,6 +105,7 @@ impl Repository {
         bad_files.extend(remaining);
         Ok(Verified {
             bad_files,
+            absent: inventory.orphans.backups,
             erased: inventory.erased,
             catalog_warning,
             repaired,

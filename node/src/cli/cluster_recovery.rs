@@ -149,6 +149,25 @@ fn load(repository: &Repository, snapshot: &Snapshot) -> Result<ClusterBackup, E
         .map_err(|_| damaged())
 }
 
+/// A restore does not use such a backup, because restic may have deleted it on purpose.
+fn warn_of_missing(repository: &Repository, is_preferred: impl Fn(&Snapshot) -> bool) {
+    let found = repository.missing_snapshots().map(|all| {
+        all.into_iter()
+            .filter(is_preferred)
+            .max_by_key(|one| one.time)
+    });
+    let warning = match found {
+        Ok(None) => return,
+        Ok(Some(latest)) => format!(
+            "the latest backup, {}, is missing; to recover it if its data remains, make the repository \
+             a backup target of a temporary cluster, and run `godwit backup repair` there",
+            latest.label()
+        ),
+        Err(error) => format!("cannot check for missing backups: {}", coded(&error)),
+    };
+    Output::default().say(&format!("warning: {warning}"));
+}
+
 fn block_on<T>(work: impl Future<Output = Result<T, CodedError>>) -> Result<T, CodedError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -225,12 +244,16 @@ impl Restore {
                 id.short()
             ));
         }
-        all.retain(|found| {
+        let is_wanted = |found: &Snapshot| {
             found.tag(TAG).is_some_and(|name| {
                 self.cluster
                     .as_deref()
                     .is_none_or(|wanted| wanted == name || Some(wanted) == found.tag(ID_TAG))
             }) && self.at.is_none_or(|at| found.time <= at)
+        };
+        all.retain(is_wanted);
+        warn_of_missing(&repository, |found| {
+            is_wanted(found) && all.last().is_none_or(|last| last.time < found.time)
         });
         let latest = all.last().ok_or_else(|| {
             CodedError::new(

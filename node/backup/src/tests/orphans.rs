@@ -199,6 +199,7 @@ fn a_lost_cluster_backup_is_recovered_but_a_restored_vm_in_a_snapshot_of_restic_
     let committed = writer.commit("c.cluster", jiff::Timestamp::now(), tags, &files);
     let tree = lose(&repository, committed.unwrap().snapshot.id);
     assert_eq!(count_absent(&repository), 1);
+    assert_eq!(repository.missing_snapshots().unwrap()[0].tree, tree);
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let last = repository.snapshots().unwrap().0.pop().unwrap();
     assert!(last.tree == tree && last.tag("godwit-cluster") == Some("c"));
@@ -264,5 +265,12 @@ fn a_tree_of_format_version_3_is_recovered() {
         format!("{{\"nodes\":[{}]}}\n", nodes.join(",")).as_bytes(),
     );
     packer.flush().unwrap();
+    // Only this pack has the VM's name.
+    let pack = pack_of(&repository, Kind::Data, Id::of(definition));
+    let content = repository.read(&pack, None).unwrap();
+    repository.store.remove(&pack).unwrap();
+    let repaired = repository.clone().repair(Id::default(), &|_, _| {});
+    assert_eq!(repaired.unwrap().absent.len(), 1);
+    repository.store.put(&pack, &content).unwrap();
     assert_recovers(&repository, &[1]);
 }
