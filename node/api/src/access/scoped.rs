@@ -166,4 +166,9 @@ impl Access {
             .with_fix("choose that project with --project")),
         }
     }
+
+    /// Checks that the caller has the role that the request needs in the whole cluster.
+    pub(crate) fn require_in_cluster(&self, action: &'static str) -> Result<(), CodedError> {
+        self.require(action, self.role, None)
+    }
 }

@@ -9,13 +9,12 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Backup, BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup,
-    FileSearch, PoolRoom, ReadBackupFiles, RepairBackups, RestoreBackup, VerifyBackups,
-    VmDefinition, Written,
+    BackupId, BackupList, BootBackup, CONSOLE_PROTOCOL, ClusterDump, CreateBackup, FileSearch,
+    PoolRoom, ReadBackupFiles, RepairBackups, RestoreBackup, VerifyBackups, VmDefinition, Written,
 };
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, BackupTarget, BootTest, Command, Job, NewGuest, Node, PlannedVolume,
-    Pool, PoolKind, Project, Scheduling, Task, project_name,
+    Pool, PoolKind, Scheduling, Task, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -32,6 +31,7 @@ use super::super::response::json;
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
 use super::super::{find, placing};
+use super::backup_ownership::retain_owned;
 use super::console;
 use super::jobs::{queue, queues};
 use crate::access::Scoped;
@@ -177,21 +177,13 @@ async fn list(
         .cluster
         .list_backups(open(&api, &time, &name).await?)
         .await?;
-    api.look(|state| list.items.retain(|backup| is_visible(state, backup)));
-    list.damaged.retain(|_| !api.access.is_member());
+    list.items
+        .retain(|backup| api.access.sees_project(project_name::project(&backup.vm)));
+    if api.access.is_member() {
+        api.look(|state| retain_owned(state, &mut list.items));
+        list.damaged.clear();
+    }
     Ok(json(StatusCode::OK, &list))
-}
-
-fn is_visible(state: &Scoped<'_>, backup: &Backup) -> bool {
-    let project = project_name::project(&backup.vm);
-    // The backup may be of an earlier project with the same name.
-    let is_older = state.object_named::<Project>(project).is_some_and(|found| {
-        match &backup.source.project_id {
-            Some(id) => *id != found.id.to_string(),
-            None => backup.time.0 < found.meta.created,
-        }
-    });
-    state.access.sees_project(project) && !(is_older && state.access.is_member())
 }
 
 async fn forget(
@@ -277,15 +269,24 @@ async fn prune(
 async fn own_backup(api: &Api, target: TargetId, backup: Id) -> Result<VmDefinition, CodedError> {
     let definition = api.cluster.describe_backup(target, backup).await?;
     let project = project_name::project(&definition.guest.name);
-    let mut is_seen = api.access.sees_project(project);
-    if is_seen && api.access.is_member() {
-        // Only the list has the time of a backup.
-        let (list, id) = (api.cluster.list_backups(target).await?, backup.to_string());
-        let listed = list.items.iter().find(|listed| listed.id == id);
-        is_seen = listed.is_some_and(|listed| api.look(|state| is_visible(state, listed)));
+    let not_found = || CodedError::new(NotFound, "backup not found");
+    if !api.access.sees_project(project) {
+        return Err(not_found());
     }
-    if !is_seen {
-        return Err(CodedError::new(NotFound, "backup not found"));
+    if let Err(denied) = api
+        .access
+        .require_in_cluster("using a backup of another cluster or an earlier project")
+    {
+        // Only the list has the time and the source of a backup.
+        let (mut list, id) = (api.cluster.list_backups(target).await?, backup.to_string());
+        api.look(|state| retain_owned(state, &mut list.items));
+        if !list.items.iter().any(|listed| listed.id == id) {
+            return Err(if api.access.is_member() {
+                not_found()
+            } else {
+                denied
+            });
+        }
     }
     api.access.enter(project)?;
     api.access.concerns(Some(project), &definition.guest.name);

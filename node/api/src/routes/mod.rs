@@ -2,6 +2,7 @@
 
 mod audit;
 mod backup_deletion;
+mod backup_ownership;
 mod backup_targets;
 mod backups;
 mod certificates;

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostSpace, HostUsage,
-    NodeUsage, PoolRoom, SerialLog, Standing,
+    AuditPage, AuditQuery, AuditRecord, BackupSource, CephAccess, GuestUsage, History, HostSpace,
+    HostUsage, NodeUsage, PoolRoom, SerialLog, Standing, VmDefinition,
 };
 use godwit_proto::cluster::{
     AbortCause, Applied, Command, Entry, EntryHeader, FeatureLevel, Guest, GuestCommand,
@@ -87,8 +87,8 @@ pub(super) struct Fake {
     pub(super) authority: Mutex<[u8; 32]>,
     /// The audit log.
     pub(super) audited: Mutex<Vec<AuditRecord>>,
-    /// The backups in every target with their times, by ID.
-    pub(super) backups: Mutex<BTreeMap<String, (Timestamp, godwit_proto::api::VmDefinition)>>,
+    /// The backups in every target with their times and sources, by ID.
+    pub(super) backups: Mutex<BTreeMap<String, (Timestamp, VmDefinition, BackupSource)>>,
 }
 
 /// Time limits that a test can wait for.

@@ -1,9 +1,9 @@
 //! What the members of one project learn about the others.
 
-use godwit_proto::api::PROJECT;
+use godwit_proto::api::{BackupSource, Named, PROJECT};
 use godwit_proto::cluster::{BackupCommand, Command, Job, Task};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::Timestamp;
+use godwit_proto::id::{GuestId, Timestamp};
 use serde_json::{Value, json};
 
 use super::World;
@@ -227,7 +227,7 @@ async fn a_member_uses_only_the_backups_of_its_project() {
 async fn a_member_cannot_use_a_backup_that_is_older_than_its_project() {
     let world = World::with_teams().await;
     let admin = world.member("admin").await;
-    for (time, _) in world.fake.backups.lock().unwrap().values_mut() {
+    for (time, ..) in world.fake.backups.lock().unwrap().values_mut() {
         *time = Timestamp::from_millis(0);
     }
     let request = json!({"backup": backup_id(1)});
@@ -239,6 +239,84 @@ async fn a_member_cannot_use_a_backup_that_is_older_than_its_project() {
     }
     let confined = world.with_header(PROJECT, "red");
     confined.post(&path("forget"), request).await.ok();
+}
+
+const BACKUPS: &str = "/v1/backup-targets/offsite/backups";
+
+/// A VM that this cluster has no record of. Format version 3 names no cluster.
+fn unknown_source(cluster: Option<&str>) -> BackupSource {
+    BackupSource {
+        vm_id: GuestId::from_bytes([9; 16]).to_string(),
+        cluster: cluster.map(|name| Named {
+            id: name.into(),
+            name: name.into(),
+        }),
+        foreign: cluster == Some("other"),
+        ..Default::default()
+    }
+}
+
+/// Replaces the backup `to` with a copy of `from` that has another source.
+fn copy_backup(world: &World, from: u8, to: u8, source: BackupSource) {
+    let mut backups = world.fake.backups.lock().unwrap();
+    let (time, definition, _) = backups[&backup_id(from)].clone();
+    backups.insert(backup_id(to), (time, definition, source));
+}
+
+async fn count_backups(caller: &World) -> usize {
+    caller.get(BACKUPS).await.ok()["items"]
+        .as_array()
+        .unwrap()
+        .len()
+}
+
+#[tokio::test]
+async fn a_member_cannot_use_the_backups_of_another_cluster() {
+    for (project, number, cluster) in [
+        ("default", 3, Some("other")),
+        ("default", 3, None),
+        ("red", 1, None),
+    ] {
+        let world = World::with_teams().await;
+        let roles = json!([{"role": "admin", "project": project}]);
+        let member = world.with_token(&world.token("member", roles).await);
+        let roles = json!([{"role": "admin", "project": project}, {"role": "viewer"}]);
+        let viewer = world.with_token(&world.token("viewer", roles).await);
+        copy_backup(&world, number, 4, unknown_source(cluster));
+        assert_eq!(count_backups(&member).await, 1, "{project} {cluster:?}");
+        let path = |action: &str| format!("/v1/backup-targets/offsite/{action}");
+        for action in ["restore", "boot-test", "forget"] {
+            let request = json!({"backup": backup_id(4)});
+            viewer
+                .post(&path(action), request.clone())
+                .await
+                .refused(403, 82);
+            member.post(&path(action), request).await.refused(404, 60);
+        }
+        assert_eq!(count_backups(&world.with_header(PROJECT, project)).await, 2);
+    }
+}
+
+#[tokio::test]
+async fn a_member_keeps_the_backups_of_deleted_vms() {
+    let world = World::with_teams().await;
+    let member = world.member("operator").await;
+    let request = json!({"name": "gone", "start": false});
+    let created = member.post("/v1/guests", request).await.ok();
+    member.delete("/v1/guests/gone").await.ok();
+    member.get("/v1/guests/gone").await.refused(404, 60);
+    let source = BackupSource {
+        vm_id: created["object"]["id"].as_str().unwrap().into(),
+        ..Default::default()
+    };
+    copy_backup(&world, 1, 4, source);
+    assert_eq!(count_backups(&member).await, 2);
+
+    // After its events have expired, a later backup still shows whose VM it was.
+    copy_backup(&world, 1, 5, unknown_source(None));
+    assert_eq!(count_backups(&member).await, 2);
+    copy_backup(&world, 1, 6, unknown_source(Some("own")));
+    assert_eq!(count_backups(&member).await, 4);
 }
 
 #[tokio::test]

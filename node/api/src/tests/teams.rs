@@ -84,7 +84,11 @@ impl World {
         let guest = state.guest_named(&db).unwrap();
         let definition = crate::definition(&state, guest, &guest.template);
         let mut backups = self.fake.backups.lock().unwrap();
-        backups.insert(backup_id(number), (state.now(), definition));
+        let source = godwit_proto::api::BackupSource {
+            vm_id: guest.id.to_string(),
+            ..Default::default()
+        };
+        backups.insert(backup_id(number), (state.now(), definition, source));
     }
 
     /// Completes a job that copies one volume, as a node would.

@@ -39,7 +39,7 @@ impl Backups for Fake {
 
     fn list_backups(&self, _: TargetId) -> BoxFuture<'_, Result<api::BackupList, CodedError>> {
         let mut list = api::BackupList::default();
-        for (id, (time, definition)) in self.backups.lock().unwrap().iter() {
+        for (id, (time, definition, source)) in self.backups.lock().unwrap().iter() {
             list.items.push(api::Backup {
                 id: id.clone(),
                 vm: definition.guest.name.clone(),
@@ -48,7 +48,7 @@ impl Backups for Fake {
                 size_bytes: 0,
                 data_bytes: 0,
                 schedule: None,
-                source: Default::default(),
+                source: source.clone(),
             });
         }
         Box::pin(async { Ok(list) })
