@@ -38,7 +38,9 @@ version=${kernel#vmlinuz-}
 
 printf 'UUID=%s / ext4 rw,discard,errors=remount-ro 0 1\nUUID=%s /boot/efi vfat umask=0077 0 2\n' \
     "$root_uuid" "$esp_uuid" >"$root/etc/fstab"
-mkdir -p "$root/boot/efi" "$root/boot/grub"
+mkdir -p "$root/boot/efi" "$root/boot/grub" "$root/etc/systemd/system.conf.d"
+# Emulated on a busy host, udev can need more than systemd's 90 s to find the ESP. The boot then ends in emergency mode.
+printf '[Manager]\nDefaultDeviceTimeoutSec=10min\nDefaultTimeoutStartSec=10min\n' >"$root/etc/systemd/system.conf.d/slow-host.conf"
 echo debian >"$root/etc/hostname"
 printf '127.0.0.1 localhost\n::1 localhost\n' >"$root/etc/hosts"
 : >"$root/etc/machine-id"

@@ -54,12 +54,16 @@ impl Guest<'_> {
     fn until(&self, command: &str, is_so: impl Fn(&str) -> bool) -> String {
         let deadline = Instant::now() + BOOT;
         loop {
-            if let Some(text) = self.run(command)
-                && is_so(&text)
-            {
+            let output = self.ssh("60", command).output().unwrap();
+            let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+            if output.status.success() && is_so(&text) {
                 return text;
             }
-            assert!(Instant::now() < deadline, "not in time: {command}");
+            if Instant::now() >= deadline {
+                let log = self.cluster.ask(self.ask, &["vm", "logs", "web"]);
+                let console = log.document["text"].as_str().unwrap_or(&log.stderr);
+                panic!("`{command}` timed out; the last attempt: {output:?}\nconsole:\n{console}");
+            }
             thread::sleep(Duration::from_secs(1));
         }
     }
