@@ -21,6 +21,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const ATTACH_INTERVAL: Duration = Duration::from_millis(50);
 const KEPT_OUTPUT_BYTES: usize = 4096;
 const MAX_QUOTED_CHARS: usize = 200;
+/// What systemd prints when it gives up on a boot. The guest agent may run even then, and Enter would retry the boot.
+const EMERGENCY_MODE: &str = "You are in emergency mode";
 
 /// The last line of a console, for an error message.
 fn last_line(output: &[u8]) -> String {
@@ -43,6 +45,45 @@ fn check_alive(state: &State, test: &BootTest) -> Result<(), CodedError> {
         Some((RunIntent::Running, _)) => Ok(()),
         _ => Err(CodedError::new(ErrorCode::WrongState, "the VM has stopped")),
     }
+}
+
+fn contains(output: &[u8], text: &str) -> bool {
+    output
+        .windows(text.len())
+        .any(|part| part == text.as_bytes())
+}
+
+/// Returns what has shown that the VM is up, or `None` if the console closes first.
+async fn watch<F: Future<Output = bool>>(
+    mut console: Box<dyn Duplex>,
+    expected: &str,
+    output: &mut Vec<u8>,
+    agent_responds: impl Fn() -> F,
+) -> Result<Option<&'static str>, CodedError> {
+    let mut probed = Instant::now();
+    while !contains(output, expected) {
+        if contains(output, EMERGENCY_MODE) {
+            let message = "the guest has entered emergency mode";
+            return Err(CodedError::new(ErrorCode::WrongState, message));
+        }
+        if probed.elapsed() >= PROBE_INTERVAL {
+            if agent_responds().await {
+                return Ok(Some("its guest agent responded"));
+            }
+            probed = Instant::now();
+        }
+        output.drain(
+            ..output
+                .len()
+                .saturating_sub(KEPT_OUTPUT_BYTES + expected.len()),
+        );
+        match timeout(PROBE_INTERVAL, console.read_buf(output)).await {
+            Ok(Ok(1..)) => {}
+            Ok(_) => return Ok(None),
+            Err(_) => drop(timeout(PROBE_INTERVAL, console.write_all(b"\r")).await),
+        }
+    }
+    Ok(Some("its console showed the expected text"))
 }
 
 impl Jobs {
@@ -112,6 +153,13 @@ impl Jobs {
         test: &BootTest,
         output: &mut Vec<u8>,
     ) -> Result<&'static str, CodedError> {
+        let agent_responds = || async move {
+            test.new.template.guest_agent
+                && self
+                    .guest_agent(test.new.id)
+                    .await
+                    .is_ok_and(|agent| agent.responding)
+        };
         loop {
             self.log.with_state(|state| check_alive(state, test))?;
             // The console is unavailable while the VM starts or reboots.
@@ -119,45 +167,12 @@ impl Jobs {
                 .vm_requests
                 .console(test.new.id, ConsoleKind::Serial)
                 .await
-                && let Some(sign) = self.watch(test, console, output).await
+                && let Some(sign) = watch(console, &test.expect, output, agent_responds).await?
             {
                 return Ok(sign);
             }
             sleep(ATTACH_INTERVAL).await;
         }
-    }
-
-    /// Returns `None` if the console closes first.
-    async fn watch(
-        &self,
-        test: &BootTest,
-        mut console: Box<dyn Duplex>,
-        output: &mut Vec<u8>,
-    ) -> Option<&'static str> {
-        let (expected, mut probed) = (test.expect.as_bytes(), Instant::now());
-        while !output.windows(expected.len()).any(|text| text == expected) {
-            output.drain(
-                ..output
-                    .len()
-                    .saturating_sub(KEPT_OUTPUT_BYTES + expected.len()),
-            );
-            match timeout(PROBE_INTERVAL, console.read_buf(output)).await {
-                Ok(Ok(1..)) => {}
-                Ok(_) => return None,
-                Err(_) => drop(timeout(PROBE_INTERVAL, console.write_all(b"\r")).await),
-            }
-            if test.new.template.guest_agent && probed.elapsed() >= PROBE_INTERVAL {
-                if self
-                    .guest_agent(test.new.id)
-                    .await
-                    .is_ok_and(|agent| agent.responding)
-                {
-                    return Some("its guest agent responded");
-                }
-                probed = Instant::now();
-            }
-        }
-        Some("its console showed the expected text")
     }
 
     /// The leader's part, after a test was canceled or has lost its daemon. What fails is tried again.
@@ -181,5 +196,26 @@ impl Jobs {
                 tracing::debug!(%error, %vm, "cannot remove the VM of a boot test yet");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn watch_with_agent(text: &str) -> Result<Option<&'static str>, CodedError> {
+        // A small buffer splits the text across reads.
+        let (console, mut guest) = tokio::io::duplex(8);
+        let mut output = Vec::new();
+        let watched = watch(Box::new(console), "login:", &mut output, || async { true });
+        tokio::join!(watched, guest.write_all(text.as_bytes())).0
+    }
+
+    #[tokio::test]
+    async fn a_guest_in_emergency_mode_has_not_come_up_although_its_agent_responds() {
+        let failed = watch_with_agent("\r\nYou are in emergency mode. After logging in,").await;
+        assert!(failed.unwrap_err().to_string().contains("emergency mode"));
+        let booted = watch_with_agent("Started QEMU Guest Agent.").await;
+        assert_eq!(booted.unwrap(), Some("its guest agent responded"));
     }
 }
