@@ -7,6 +7,7 @@ use godwit_chaos_tests::nested::image::{GUEST_INITRD, GUEST_KERNEL};
 use godwit_chaos_tests::nested::vmm::GODWIT;
 use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
 
+use super::scripts::run_in_new_host;
 use super::{
     MAX_HOSTS, VMM_TESTS, all_passed, built, chain, godwit_binary, program, say, skipped, vmm_tests,
 };
@@ -22,14 +23,16 @@ const TOO_SLOW: [&str; 2] = ["access_test", "apic"];
 fn linux_keeps_its_enlightenments_across_migrations_resets_and_hot_plug() {
     let mut spec = HostSpec::new("hyperv");
     spec.content.programs.push(carried(vmm_tests(), VMM_TESTS));
-    let Some(host) = boot(spec) else { return };
-    let output = run(&host, &format!("{VMM_TESTS} --ignored kvm::hyperv"));
+    let Some(assets) = prepare(&mut spec) else {
+        return;
+    };
+    let run = |command: &str| run_in_new_host(&assets, &spec, command, LIMIT);
+    let output = run(&format!("{VMM_TESTS} --ignored kvm::hyperv"));
     assert!(all_passed(&output));
     for part in ["standalone", "cluster"] {
-        run(
-            &host,
-            &format!("sh {SCRIPT} {GODWIT} {part} {GUEST_KERNEL} {GUEST_INITRD}"),
-        );
+        run(&format!(
+            "sh {SCRIPT} {GODWIT} {part} {GUEST_KERNEL} {GUEST_INITRD}"
+        ));
     }
 }
 
@@ -86,15 +89,17 @@ fn the_programs_of_kvm_unit_tests_pass_as_under_qemu() {
 #[test]
 #[ignore = "boots an emulated host, and needs the disks that `.ci/run kvm_unit_tests` leaves in GODWIT_KUT_DIR"]
 fn the_programs_of_kvm_unit_tests_pass_across_migrations() {
-    let Some(spec) = with_suite("hyperv-unit-tests") else {
+    let Some(mut spec) = with_suite("hyperv-unit-tests") else {
         return;
     };
-    let Some(host) = boot(spec) else { return };
+    let Some(assets) = prepare(&mut spec) else {
+        return;
+    };
+    let run = |command: &str| run_in_new_host(&assets, &spec, command, LIMIT);
     for name in ["clock", "stimer", "stimer-direct"] {
-        run(
-            &host,
-            &format!("sh {SCRIPT} {GODWIT} unit_test /suite/hyperv_{name}.img"),
-        );
+        run(&format!(
+            "sh {SCRIPT} {GODWIT} unit_test /suite/hyperv_{name}.img"
+        ));
     }
 }
 
@@ -112,7 +117,7 @@ fn with_suite(name: &str) -> Option<HostSpec> {
     Some(spec)
 }
 
-fn boot(mut spec: HostSpec) -> Option<Host> {
+fn prepare(spec: &mut HostSpec) -> Option<Assets> {
     let assets = match Assets::fetch() {
         Ok(assets) => assets,
         Err(AssetsError::Unavailable(reason)) => {
@@ -125,14 +130,12 @@ fn boot(mut spec: HostSpec) -> Option<Host> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/nested/hyperv.sh");
     spec.content.files.push(carried(script.into(), SCRIPT));
     spec.content.programs.push(carried(godwit_binary(), GODWIT));
-    Some(Host::boot(&assets, &spec).unwrap_or_else(|error| panic!("{}", chain(&error))))
+    Some(assets)
 }
 
-fn run(host: &Host, command: &str) -> String {
-    let output = host.check(command, LIMIT);
-    let output = output.unwrap_or_else(|error| panic!("{}", chain(&error)));
-    say(&output);
-    output
+fn boot(mut spec: HostSpec) -> Option<Host> {
+    let assets = prepare(&mut spec)?;
+    Some(Host::boot(&assets, &spec).unwrap_or_else(|error| panic!("{}", chain(&error))))
 }
 
 fn carried(from: PathBuf, to: &str) -> Carried {

@@ -30,6 +30,7 @@ mod hyperv;
 mod load;
 mod numa;
 mod own_tests;
+mod scripts;
 mod vhost;
 
 use std::collections::VecDeque;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use godwit_chaos_tests::nested::process::quoted;
 use godwit_chaos_tests::nested::vmm::GODWIT;
-use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
+use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, HostSpec};
 
-use super::{chain, godwit_binary, say, skipped};
+use super::scripts::run_in_new_host;
+use super::{chain, godwit_binary, skipped};
 
 const SCRIPT: &str = include_str!("../../nested/numa.sh");
 const LIMIT: Duration = Duration::from_secs(600);
@@ -28,6 +29,5 @@ fn vms_prefer_one_numa_node_without_being_pinned() {
     // A command is a single line.
     let script = quoted(&SCRIPT.replace('\\', r"\\").replace('\n', r"\n"));
     let command = format!("printf %b {script} >/run/numa && sh /run/numa {GODWIT}");
-    let output = Host::boot(&assets, &spec).and_then(|host| host.check(&command, LIMIT));
-    say(&output.unwrap_or_else(|error| panic!("{}", chain(&error))));
+    run_in_new_host(&assets, &spec, &command, LIMIT);
 }

@@ -1,0 +1,57 @@
+//! Runs scripts that take minutes in an emulated host, which QEMU sometimes freezes (see `src/nested/host.rs`).
+
+use std::time::{Duration, Instant};
+
+use godwit_chaos_tests::nested::process::quoted;
+use godwit_chaos_tests::nested::{Assets, Host, HostError, HostSpec};
+
+use super::{QUERY, chain, say};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Returns the output of a command that must succeed. It is repeated only if the host itself is lost.
+pub(super) fn run_in_new_host(
+    assets: &Assets,
+    spec: &HostSpec,
+    command: &str,
+    limit: Duration,
+) -> String {
+    let mut attempt = 1;
+    loop {
+        match Host::boot(assets, spec).and_then(|host| run(&host, command, limit)) {
+            Ok(output) => {
+                say(&output);
+                return output;
+            }
+            Err(error) if error.is_host_lost() && attempt < MAX_ATTEMPTS => {
+                say(&format!("trying again on another host: {error}"));
+                attempt += 1;
+            }
+            Err(error) => panic!("{}", chain(&error)),
+        }
+    }
+}
+
+/// Polls, so that a frozen host is noticed long before `limit`.
+fn run(host: &Host, command: &str, limit: Duration) -> Result<String, HostError> {
+    let deadline = Instant::now() + host.scaled(limit);
+    let start = format!(
+        "(sh -c {}; echo $? >/run/script.status) >/run/script.output 2>&1 &",
+        quoted(command)
+    );
+    host.check(&start, QUERY)?;
+    while host.run("test -s /run/script.status", QUERY)?.status != 0 {
+        if Instant::now() >= deadline {
+            panic!(
+                "`{command}` timed out: {}",
+                host.check("cat /run/script.output", QUERY)?
+            );
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    host.check(
+        "cat /run/script.output; exit $(cat /run/script.status)",
+        QUERY,
+    )
+}
