@@ -130,6 +130,8 @@ fn a_buffer_that_waits_gets_input_as_it_comes() {
         assert_eq!(rig.handle.offer(&[n as u8]), 1);
         assert_eq!(driver.wait_used(&mut rings[0]), (n % 16, 1));
         assert_eq!(text(&rig.machine, BUFFERS, 1), [n as u8]);
+        // The device reads `used_event` after it has returned the buffer, so the next round must not move it before that.
+        assert!(rig.machine.msi.wait(|| driver.interrupts(1) > n.into()));
     }
     rig.machine.root.quiesce_all();
     assert_eq!(driver.interrupts(1), 50);
