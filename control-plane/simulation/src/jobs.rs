@@ -4,8 +4,8 @@
 use godwit_control_plane::agent::Action;
 use godwit_control_plane::state::JobPlace;
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, Command, GuestCommand, ImageContent, Job, JobPhase, JobSource,
-    Owner, RunIntent, Task,
+    BackupCommand, BackupTarget, Command, GuestCommand, ImageContent, Job, JobPhase, JobResult,
+    JobSource, Owner, RunIntent, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId};
@@ -227,11 +227,17 @@ impl World {
                 image,
             });
         }
+        let mut result = Box::<JobResult>::default();
+        if matches!(job.task, Task::Backup { .. }) && view.has_level_4() {
+            // Unlike the simulated clocks, revisions never repeat.
+            (result.backup, result.taken_ms) =
+                (Some(job.id.to_string()), Some(job.meta.revision.get()));
+        }
         Command::Backup(BackupCommand::FinishJob {
             job: job.id,
             attempt: job.attempt,
             sizes: vec![1 << 30; job.volumes.len()],
-            result: Box::default(),
+            result,
         })
     }
 }

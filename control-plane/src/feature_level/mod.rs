@@ -68,6 +68,8 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Backup(
             BackupCommand::ReportFindings { .. }
             | BackupCommand::ReportLost { .. }
+            | BackupCommand::ReportBackups { .. }
+            | BackupCommand::AnnounceDeletion { .. }
             | BackupCommand::ReportFound { .. }
             | BackupCommand::ChangeLastBackup(_),
         ) => (FeatureLevel::OPERATIONS, "recording damage to backups"),

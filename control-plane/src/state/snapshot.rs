@@ -9,9 +9,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Change, CommittedLevel, CpuBaseline, DoneRequest, DrainPlan, Event,
-    FeatureLevel, FormerNode, Lease, Object, ObjectRef, Owner, Released, RoomForNodeLoss, Settings,
-    StateHeader, limits,
+    AdmittedMachine, BackupRecord, Change, CommittedLevel, CpuBaseline, DoneRequest, DrainPlan,
+    Event, FeatureLevel, FormerNode, Lease, Object, ObjectRef, Owner, Released, RoomForNodeLoss,
+    Settings, StateHeader, limits,
 };
 use godwit_proto::record::{Kind, RawRecord, Record, RecordError, RecordReader, RecordWriter};
 
@@ -66,6 +66,7 @@ pub struct Frozen {
     former_nodes: Vec<FormerNode>,
     admitted: Vec<AdmittedMachine>,
     drain_plans: Vec<DrainPlan>,
+    backup_records: Vec<Arc<BackupRecord>>,
     changes: Vec<Change>,
     requests: Vec<DoneRequest>,
 }
@@ -93,6 +94,7 @@ impl State {
             former_nodes: self.former_nodes().cloned().collect(),
             admitted: self.admitted().cloned().collect(),
             drain_plans: self.drain_plans.values().cloned().collect(),
+            backup_records: self.backup_records.values().cloned().collect(),
             changes: self.journal.all_changes().cloned().collect(),
             requests: self.journal.requests().cloned().collect(),
         };
@@ -170,6 +172,9 @@ impl Frozen {
         }
         chunks.add_all(&self.events)?;
         chunks.add_all(&self.former_nodes)?;
+        for record in &self.backup_records {
+            chunks.add(&**record)?;
+        }
         chunks.add_all(&self.changes)?;
         chunks.add_all(&self.requests)?;
         for machine in &self.admitted {
@@ -196,6 +201,7 @@ impl Frozen {
             self.leases.len(),
             self.baselines.len(),
             self.former_nodes.len(),
+            self.backup_records.len(),
             self.events.len(),
             self.changes.len(),
             self.requests.len(),
@@ -405,6 +411,11 @@ impl Restore {
                 let baseline: CpuBaseline = record.decode()?;
                 insert(&mut state.baselines, baseline.id, baseline)
             }
+            Kind::BackupRecord => {
+                let backup: BackupRecord = record.decode()?;
+                !state.has_most_backup_records()
+                    && insert(&mut state.backup_records, backup.key(), backup.into())
+            }
             Kind::Event => {
                 state.journal.happened(record.decode()?);
                 true
@@ -433,7 +444,8 @@ fn max_objects(state: &State) -> u64 {
     let tables: usize = state.tables().map(|table| table.definition().max).sum();
     let leases = limits::MAX_NODES;
     let journal = limits::MAX_EVENTS + limits::MAX_CHANGES + limits::MAX_REQUESTS;
-    (tables + leases + limits::MAX_FORMER_NODES + journal + 10_000) as u64
+    let others = limits::MAX_FORMER_NODES + limits::MAX_BACKUP_RECORDS;
+    (tables + leases + others + journal + 10_000) as u64
 }
 
 /// Checks that counters can still be incremented.

@@ -1,13 +1,16 @@
 //! Looks for backups that only the cluster remembers (BAK-39).
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::orphans::UNKNOWN_VM_ID;
 use crate::parallel::for_each;
 use crate::store::Folder;
 use crate::{Error, Id, Repository, Snapshot};
 
-/// The last backup of a VM.
+/// A backup that the cluster has a record of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expected {
     /// The name of its snapshot file.
@@ -16,59 +19,59 @@ pub struct Expected {
     pub time: Timestamp,
     /// The ID of the VM.
     pub vm_id: String,
-    /// As [`Snapshot::label`].
-    pub label: String,
+    /// The name of the VM.
+    pub vm: String,
     /// Whether its loss was reported.
     pub is_missing: bool,
 }
 
 impl Expected {
-    fn is(&self, other: &Snapshot) -> bool {
-        other.time == self.time && self.is_replaced_by(other)
+    /// As [`Snapshot::label`].
+    #[must_use]
+    pub fn label(&self) -> String {
+        crate::snapshot::label(self.id, &self.vm, self.time)
     }
 
-    /// A schedule deletes a backup before the cluster learns of its successor, and `restic tag` renames it.
-    fn is_replaced_by(&self, other: &Snapshot) -> bool {
-        other.time >= self.time && other.tag("godwit-vm") == Some(&self.vm_id)
+    fn has_vm_of(&self, other: &Snapshot) -> bool {
+        match other.tag("godwit-vm") {
+            Some(UNKNOWN_VM_ID) => other.hostname == self.vm,
+            id => id == Some(&self.vm_id),
+        }
     }
-}
-
-/// What has become of the expected backups.
-#[derive(Debug, Default)]
-pub struct Lookup {
-    /// Those without a snapshot file, a usable copy of it, or a successor.
-    pub lost: Vec<Expected>,
-    /// Those that were missing, and are listed again.
-    pub found: Vec<Expected>,
 }
 
 impl Repository {
-    /// Looks for the `expected` backups. If all are listed, this reads nothing.
+    /// Those of the `expected` backups that have neither a snapshot file nor a usable copy of it. If all are listed, this reads
+    /// nothing.
     ///
     /// # Errors
     /// The repository is being pruned, or the target fails.
-    pub fn look_up(&self, mut expected: Vec<Expected>) -> Result<Lookup, Error> {
-        let mut result = Lookup::default();
+    pub fn lost(&self, mut expected: Vec<Expected>) -> Result<Vec<Expected>, Error> {
         if !expected.is_empty() {
             let listed = self.ids(Folder::Snapshots)?;
             expected.retain(|one| one.is_missing || !listed.contains(&one.id));
         }
         if expected.is_empty() {
-            return Ok(result);
+            return Ok(expected);
         }
         let _lock = self.lock_if_writable()?;
         let (inventory, _) = self.inventory()?;
-        for one in expected {
-            let mut known = inventory.snapshots.iter().chain(&inventory.absent);
-            let is_listed =
-                |other: &Snapshot| one.is(other) && !inventory.only_in_catalog.contains(&other.id);
-            if !known.any(|other| one.is_replaced_by(other)) {
-                result.lost.push(one);
-            } else if one.is_missing && inventory.snapshots.iter().any(is_listed) {
-                result.found.push(one);
-            }
+        // `restic tag` and repairs change the ID.
+        let mut by_time = BTreeMap::<_, Vec<_>>::new();
+        for snapshot in inventory.snapshots.iter().chain(&inventory.absent) {
+            by_time
+                .entry(snapshot.time.as_millisecond())
+                .or_default()
+                .push(snapshot);
         }
-        Ok(result)
+        expected.retain(|one| {
+            let mut known = by_time
+                .get(&one.time.as_millisecond())
+                .into_iter()
+                .flatten();
+            !known.any(|other| one.has_vm_of(other))
+        });
+        Ok(expected)
     }
 
     /// The backups that [`Repository::snapshots`] lacks, although the repository has a trace of them.

@@ -17,6 +17,8 @@ const COMMIT_TIME: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 3 }
 
 /// Stands for the name in a `vm.json` that cannot be read. No VM can have it.
 pub(crate) const UNKNOWN_VM: &str = "unknown VM";
+/// Stands for the ID that a `vm.json` of format version 3 lacks.
+pub(crate) const UNKNOWN_VM_ID: &str = "unknown";
 
 #[derive(Default)]
 pub(crate) struct Orphans {
@@ -115,7 +117,7 @@ fn describe_vm(content: &[u8]) -> (String, Vec<String>) {
     };
     let [name, id] =
         [&definition["guest"]["name"], &definition["id"]].map(serde_json::Value::as_str);
-    let (name, id) = (name.unwrap_or(UNKNOWN_VM), id.unwrap_or("unknown"));
+    let (name, id) = (name.unwrap_or(UNKNOWN_VM), id.unwrap_or(UNKNOWN_VM_ID));
     let tags = vec![
         format!("godwit-vm={id}"),
         format!("size={}", total("size_bytes")),

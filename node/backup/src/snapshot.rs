@@ -55,8 +55,7 @@ impl Snapshot {
 }
 
 /// How messages name a backup.
-#[must_use]
-pub fn label(id: Id, vm: &str, time: Timestamp) -> String {
+pub(crate) fn label(id: Id, vm: &str, time: Timestamp) -> String {
     format!("{} ({}, {time:.0})", id.short(), vm.escape_debug())
 }
 

@@ -301,6 +301,10 @@ pub struct BackupList {
     pub items: Vec<Backup>,
     /// The IDs of the snapshots whose file is damaged.
     pub damaged: Vec<String>,
+    /// For a member, how many further backups have the name of one of their projects, but may be from another cluster. Using
+    /// them needs a role in the whole cluster.
+    #[serde(default)]
+    pub withheld: u64,
 }
 
 /// Selects one backup.

@@ -136,10 +136,10 @@ pub struct TargetBackups {
     pub last_success: Option<Timestamp>,
     /// Why a backup has failed or was missed since.
     pub last_error: Option<String>,
-    /// The newest backup that the target should have.
+    /// Unused, but snapshots may contain it.
     #[rkyv(with = Required<{ field::name("backups.last") }, 4>)]
     pub last: Option<super::LastBackup>,
-    /// The times of the backups that users have begun to delete since the last good one. None of them may become `last`.
+    /// Unused, but snapshots may contain it.
     #[rkyv(with = Required<{ field::name("backups.deleted") }, 4>)]
     pub deleted: Vec<Timestamp>,
 }
@@ -281,7 +281,7 @@ pub enum BackupCommand {
         /// The backups.
         backups: Vec<super::LostBackup>,
     },
-    /// From the job's node: the last backup with this ID is no longer missing. Requires feature level 4.
+    /// Has no effect, but logs may contain it.
     ReportFound {
         /// The job.
         job: JobId,
@@ -290,8 +290,28 @@ pub enum BackupCommand {
         /// The ID.
         backup: String,
     },
-    /// A user deletes a backup of a VM. Requires feature level 4.
+    /// Has no effect, but logs may contain it.
     ChangeLastBackup(Box<super::LastBackupChange>),
+    /// From the job's node: its target has these backups. Requires feature level 4.
+    ReportBackups {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The backups.
+        backups: Vec<super::BackupRef>,
+        /// Whether the job is about to delete them.
+        are_expired: bool,
+    },
+    /// A user is about to delete a backup. Requires feature level 4.
+    AnnounceDeletion {
+        /// The target.
+        target: TargetId,
+        /// The backup.
+        backup: Box<super::BackupRef>,
+        /// Withdraws the announcement, because the backup is still there.
+        has_failed: bool,
+    },
 }
 
 record!(BackupCommand, Kind::BackupCommand, version = 1);

@@ -82,6 +82,8 @@ pub const MAX_MOVE_DETAIL_BYTES: usize = 256;
 pub const MAX_GUEST_SNAPSHOTS: usize = 32;
 /// Backup targets, and also backup schedules, of a cluster.
 pub const MAX_BACKUP_TARGETS: usize = 256;
+/// The most backups that the cluster keeps a record of.
+pub const MAX_BACKUP_RECORDS: usize = 500_000;
 /// Jobs of a cluster, including the finished ones.
 pub const MAX_JOBS: usize = 20_000;
 /// Finished jobs that are remembered.

@@ -4,33 +4,28 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::id::{GuestId, TargetId, Timestamp};
 
-/// The last backup of a VM in a target. A target that goes back in time keeps no trace of it.
+/// Unused, but logs and snapshots may contain it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LastBackup {
     /// Its ID.
     pub id: String,
     /// The time in its snapshot file, even if that comes from a wrong clock.
     pub time: Timestamp,
-    /// Whether its loss was reported. Jobs keep looking for it until a repair.
+    /// Whether its loss was reported.
     pub is_missing: bool,
 }
 
-/// Announces the deletion of a backup, or withdraws one that has failed.
+/// Unused, but logs may contain it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct LastBackupChange {
     /// The VM.
     pub guest: GuestId,
     /// The target.
     pub target: TargetId,
-    /// The time of the backup to delete, which outlasts a change of its ID. `None` withdraws the deletion of `remaining`.
+    /// The time of the backup to delete.
     pub deleted: Option<Timestamp>,
-    /// The VM's newest backups, newest first. Other requests may be deleting them.
+    /// The VM's newest backups.
     pub remaining: Vec<LastBackup>,
-}
-
-impl LastBackupChange {
-    /// The most backups in `remaining`, and the most deletions that are remembered between two backups of a VM.
-    pub const MAX: usize = 64;
 }
 
 /// A backup that a job did not find.
@@ -50,7 +45,7 @@ pub struct LostBackup {
     pub id: String,
     /// How messages name it: by its short ID, VM and time.
     pub label: String,
-    /// The VM's ID and the time of a [`LastBackup`], with which jobs keep looking for it. `None` if the catalog shows the loss.
+    /// The VM's ID and the time of its [record](super::BackupRecord). `None` if the catalog shows the loss.
     pub expected: Option<(String, Timestamp)>,
 }
 

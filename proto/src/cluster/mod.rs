@@ -46,6 +46,7 @@ mod admission;
 mod agent;
 mod arch_capabilities;
 mod backup;
+mod backup_record;
 mod certificate;
 mod command;
 mod cpu;
@@ -107,6 +108,7 @@ pub use backup::{
     BackupCommand, BackupSchedule, BackupTarget, GuestBackups, SchedulePlan, TargetAccess,
     TargetBackups, Tracking, VmSnapshot,
 };
+pub use backup_record::{BackupRecord, BackupRef, BackupStatus};
 pub use certificate::{
     CaReplacement, CertificateCommand, CertificateReport, ClusterCa, NodeCertificate,
 };

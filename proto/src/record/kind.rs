@@ -143,6 +143,7 @@ kinds! {
     SecurityGroup = 0x0139 => cluster::SecurityGroup,
     OperationRecord = 0x013a => cluster::OperationRecord,
     Roll = 0x013b => cluster::Roll,
+    BackupRecord = 0x013c => cluster::BackupRecord,
     RetainedCopy = 0x013d => cluster::RetainedCopy,
     NotifyCommand = 0x013e => cluster::NotifyCommand,
     Receiver = 0x013f => cluster::Receiver,

@@ -153,6 +153,17 @@ impl World {
                         "one moment: a copy of {guest} was read while another process ran"
                     ));
                 }
+                Some(Task::Backup { guest, target, .. }) => {
+                    if let Some(JobPhase::Succeeded(result)) = job.map(|job| &job.phase)
+                        && let Some(backup) = &result.backup
+                        && self
+                            .truth
+                            .backup_records(target, Some(guest))
+                            .all(|record| record.backup.id != *backup)
+                    {
+                        self.fail(format!("one moment: a backup of {guest} has no record"));
+                    }
+                }
                 Some(Task::Snapshot { .. }) => self.count("snapshots"),
                 Some(Task::Template { .. }) => self.count("templates"),
                 Some(Task::Rollback { guest, .. }) => {

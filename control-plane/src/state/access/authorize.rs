@@ -360,6 +360,9 @@ impl Author<'_> {
     fn backup(&self, command: &BackupCommand) -> Result<(), Refusal> {
         match command {
             BackupCommand::DeleteSnapshot(id) => self.operates(ObjectRef::Snapshot(*id)),
+            BackupCommand::AnnounceDeletion { backup, .. } => {
+                self.needs(THIS, Admin, Some(project_name::project(&backup.vm)))
+            }
             BackupCommand::ChangeLastBackup(change) => self.needs(
                 THIS,
                 Admin,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Guest, GuestBackups, Job, JobPhase, LastBackup,
-    ObjectRef, SchedulePlan, TargetBackups, Task, limits,
+    BackupSchedule, BackupTarget, EventKind, Guest, GuestBackups, Job, JobPhase, ObjectRef,
+    SchedulePlan, TargetBackups, Task, limits,
 };
 use godwit_proto::id::{GuestId, TargetId, Timestamp};
 
@@ -116,12 +116,12 @@ impl State {
             .max(health.guest.meta.created)
     }
 
-    /// Records that `job` has made the backup `id` of the moment `taken`.
+    /// Records that `job` has made a backup of the moment `taken`.
     pub(super) fn note_good_backup(
         &self,
         context: &Context<'_>,
         job: &Job,
-        (id, taken): (Option<String>, Timestamp),
+        taken: Timestamp,
         backups: &mut GuestBackups,
     ) {
         let Some(target) = job.task.target().filter(|_| self.has_level_4()) else {
@@ -130,12 +130,6 @@ impl State {
             return;
         };
         let status = status_in(backups, target);
-        status.deleted.clear();
-        status.last = id.map(|id| LastBackup {
-            id,
-            time: taken,
-            is_missing: false,
-        });
         // The clock of the job's node may be wrong.
         let taken = Some(taken.max(job.since).min(context.now));
         (status.last_success, status.last_error) = (taken, None);
@@ -164,6 +158,7 @@ impl State {
     }
 
     pub(super) fn forget_backups_in(&mut self, context: &Context<'_>, target: TargetId) {
+        self.remove_backup_records(target, None, |_| true);
         let has_status = |guest: &&Guest| {
             guest
                 .backups

@@ -1,29 +1,15 @@
 //! A lost backup may leave no trace in its target, so the log has the loss until an administrator's repair (BAK-39).
 
 use godwit_proto::cluster::{
-    BackupTarget, EventKind, Guest, LastBackup, LastBackupChange, LostBackup, ObjectRef,
-    TargetBackups, limits,
+    BackupRecord, BackupStatus, BackupTarget, EventKind, LostBackup, ObjectRef, TargetBackups,
+    limits,
 };
-use godwit_proto::id::{GuestId, JobId, TargetId};
+use godwit_proto::id::{GuestId, JobId, TargetId, Timestamp};
 
 use super::health::{remaining_error, status_in};
 use crate::state::{Context, Refusal, State, check};
 
 impl State {
-    /// The last backup that each VM should have in `target`.
-    pub fn last_backups(&self, target: TargetId) -> impl Iterator<Item = (&Guest, &LastBackup)> {
-        self.guests().filter_map(move |guest| {
-            let mut all = guest.backups.as_ref()?.targets.iter();
-            Some((guest, all.find(|one| one.target == target)?.last.as_ref()?))
-        })
-    }
-
-    /// The VM whose last backup in `target` is `backup`, and whether that is known to be missing.
-    fn guest_with_last_backup(&self, target: TargetId, backup: &str) -> Option<(GuestId, bool)> {
-        self.last_backups(target)
-            .find_map(|(guest, last)| (last.id == backup).then_some((guest.id, last.is_missing)))
-    }
-
     fn update_status(
         &mut self,
         context: &Context<'_>,
@@ -39,62 +25,52 @@ impl State {
         }
     }
 
-    pub(super) fn change_last_backup(
-        &mut self,
-        context: &Context<'_>,
-        change: &LastBackupChange,
-    ) -> Result<ObjectRef, Refusal> {
-        self.table::<BackupTarget>().want(change.target)?;
-        let mut remaining = change.remaining.iter().take(LastBackupChange::MAX);
-        remaining
-            .clone()
-            .try_for_each(|one| check::text("backup", &one.id))?;
-        self.update_status(context, change.guest, change.target, |status| {
-            let Some(time) = change.deleted else {
-                let all = remaining.cloned().chain(status.last.take());
-                status.last = all.max_by_key(|one| one.time);
-                return;
-            };
-            let knows_all = status.deleted.len() < LastBackupChange::MAX;
-            if knows_all && !status.deleted.contains(&time) {
-                status.deleted.push(time);
-            }
-            if status.last.as_ref().is_some_and(|last| last.time == time) {
-                status.last = remaining
-                    .find(|one| knows_all && !status.deleted.contains(&one.time))
-                    .cloned();
-            }
-        });
-        Ok(ObjectRef::Guest(change.guest))
-    }
-
-    pub(super) fn report_found(
-        &mut self,
-        context: &Context<'_>,
-        job: JobId,
-        attempt: u32,
-        backup: &str,
-    ) -> Result<ObjectRef, Refusal> {
-        let (_, mut target) = self.reporting_job(job, attempt)?;
-        let object = ObjectRef::Target(target.id);
-        if let Some((guest, true)) = self.guest_with_last_backup(target.id, backup) {
-            self.update_status(context, guest, target.id, |status| {
-                status
-                    .last
-                    .iter_mut()
-                    .for_each(|last| last.is_missing = false);
+    /// Ends the report of a missing backup that has returned.
+    pub(super) fn note_found(&mut self, context: &Context<'_>, record: &BackupRecord) {
+        let backup = &record.backup;
+        if self.is_last_backup(record) {
+            self.update_status(context, backup.guest, record.target, |status| {
                 // The failure of a later backup stays.
                 status
                     .last_error
-                    .take_if(|error| *error == missing_error(backup));
+                    .take_if(|error| *error == missing_error(&backup.id));
             });
         }
         // A full list may stand for further losses.
-        if target.lost.len() < LostBackup::MAX {
-            target.lost.retain(|one| one.id != backup);
+        if let Some(target) = self.object::<BackupTarget>(record.target)
+            && target.lost.len() < LostBackup::MAX
+        {
+            let mut target = target.clone();
+            target.lost.retain(|one| one.id != backup.id);
             self.update_target(context, target);
         }
-        Ok(object)
+    }
+
+    fn is_last_backup(&self, record: &BackupRecord) -> bool {
+        self.backup_records(record.target, Some(record.backup.guest))
+            .rfind(|other| other.is_expected())
+            .is_some_and(|last| last.key() == record.key())
+    }
+
+    /// Returns false if the backup was deleted while the job was looking, or was reported before.
+    fn note_missing(&mut self, context: &Context<'_>, key: (TargetId, GuestId, Timestamp)) -> bool {
+        let found = self.backup_records.get(&key);
+        let Some(record) = found
+            .filter(|record| record.status == BackupStatus::Stored)
+            .cloned()
+        else {
+            return false;
+        };
+        let backup = &record.backup;
+        self.put_backup_record(record.target, backup, BackupStatus::Missing);
+        if self.is_last_backup(&record) {
+            self.update_status(context, backup.guest, record.target, |status| {
+                status
+                    .last_error
+                    .get_or_insert_with(|| missing_error(&backup.id));
+            });
+        }
+        true
     }
 
     pub(super) fn report_lost(
@@ -116,24 +92,12 @@ impl State {
 
         let (object, known) = (ObjectRef::Target(target.id), target.lost.len());
         for backup in backups {
-            match self.guest_with_last_backup(target.id, &backup.id) {
-                Some((_, true)) => continue,
-                Some((guest, false)) => {
-                    self.update_status(context, guest, target.id, |status| {
-                        status
-                            .last
-                            .iter_mut()
-                            .for_each(|last| last.is_missing = true);
-                        status
-                            .last_error
-                            .get_or_insert_with(|| missing_error(&backup.id));
-                    });
-                }
-                // A user has deleted it while the job was looking, or it was reported before.
-                None if backup.expected.is_some() => continue,
-                None => {}
-            }
-            if target.lost.len() < LostBackup::MAX
+            let is_new = backup.expected.as_ref().is_none_or(|(vm, time)| {
+                vm.parse()
+                    .is_ok_and(|guest| self.note_missing(context, (target.id, guest, *time)))
+            });
+            if is_new
+                && target.lost.len() < LostBackup::MAX
                 && target.lost.iter().all(|one| one.id != backup.id)
             {
                 target.lost.push(backup.clone());
@@ -162,10 +126,7 @@ impl State {
             target.describe_lost()?
         );
         note.truncate(note.floor_char_boundary(limits::MAX_TEXT_BYTES));
-        let missing = self.last_backups(id).filter(|(_, last)| last.is_missing);
-        for guest in Vec::from_iter(missing.map(|(guest, _)| guest.id)) {
-            self.update_status(context, guest, id, |status| status.last = None);
-        }
+        self.remove_backup_records(id, None, |status| status == BackupStatus::Missing);
         target.lost.clear();
         self.update_target(context, target);
         Some(note)

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `targets` | targets and schedules |
 //! | `health` | the last good backup of each VM in each target |
+//! | `records` | the backups that each target should have |
+//! | `provenance` | which backups in a target are this cluster's |
 //! | `lost` | backups that are gone from their target |
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
@@ -22,6 +24,8 @@ mod health;
 mod jobs;
 mod lost;
 mod origins;
+mod provenance;
+mod records;
 mod redundancy;
 mod results;
 mod rollback;
@@ -37,6 +41,7 @@ use godwit_proto::id::VolumeId;
 
 pub use self::clones::ClonePlan;
 pub use self::health::BackupHealth;
+pub(super) use self::records::Records;
 pub use self::sources::{JobPlace, VolumeSource};
 use super::{Context, Refusal, State};
 
@@ -113,12 +118,19 @@ impl State {
                 attempt,
                 backups,
             } => self.report_lost(context, *job, *attempt, backups),
-            BackupCommand::ReportFound {
+            BackupCommand::ReportBackups {
                 job,
                 attempt,
+                backups,
+                are_expired,
+            } => self.report_backups(context, (*job, *attempt), backups, *are_expired),
+            BackupCommand::AnnounceDeletion {
+                target,
                 backup,
-            } => self.report_found(context, *job, *attempt, backup),
-            BackupCommand::ChangeLastBackup(change) => self.change_last_backup(context, change),
+                has_failed,
+            } => self.announce_deletion(context, *target, backup, *has_failed),
+            BackupCommand::ReportFound { job, .. } => Ok(ObjectRef::Job(*job)),
+            BackupCommand::ChangeLastBackup(change) => Ok(ObjectRef::Guest(change.guest)),
             BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,

@@ -91,14 +91,10 @@ impl State {
                     new.name
                 ))
             }
-            Task::Backup { guest, .. } => {
+            Task::Backup { guest, target, .. } => {
+                self.record_new_backup(context, (*target, *guest, taken), result)?;
                 let mut guest = self.guests.want(*guest)?.clone();
-                self.note_good_backup(
-                    context,
-                    job,
-                    (result.backup.clone(), taken),
-                    guest.backups.get_or_insert_default(),
-                );
+                self.note_good_backup(context, job, taken, guest.backups.get_or_insert_default());
                 let notes: String = result.notes.iter().flat_map(|note| ["; ", note]).collect();
                 let message = format!("backed up VM {}{notes}", guest.meta.name);
                 self.put_guest(context, guest);
@@ -116,7 +112,8 @@ impl State {
                     test.vm
                 ))
             }
-            Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. } => {
+            Task::Verify { target, .. } | Task::Repair { target } | Task::Prune { target } => {
+                self.expire_backup_records(context, *target, None);
                 if let Task::Repair { target } = job.task {
                     result.notes.extend(self.acknowledge_lost(context, target));
                 }

@@ -116,6 +116,9 @@ impl State {
             }
             _ if has_lost => "has missing backups; see `godwit cluster status`",
             Some(_) => "has missing files; see `godwit cluster status`",
+            None if self.has_most_backup_records() => {
+                "could lose a backup unnoticed, because the cluster can record no more backups; delete old ones"
+            }
             None => return None,
         };
         Some(format!(

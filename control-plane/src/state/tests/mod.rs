@@ -3,6 +3,7 @@
 mod access;
 mod admission;
 mod backup_health;
+mod backup_records;
 mod bad_input;
 mod baseline;
 mod certificates;

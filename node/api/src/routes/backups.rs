@@ -173,14 +173,12 @@ async fn list(
     Name(name): Name,
     _: NoQuery,
 ) -> Result<Response, ApiError> {
-    let mut list = api
-        .cluster
-        .list_backups(open(&api, &time, &name).await?)
-        .await?;
+    let target = open(&api, &time, &name).await?;
+    let mut list = api.cluster.list_backups(target).await?;
     list.items
         .retain(|backup| api.access.sees_project(project_name::project(&backup.vm)));
     if api.access.is_member() {
-        api.look(|state| retain_owned(state, &mut list.items));
+        api.look(|state| retain_owned(state, target, &mut list));
         list.damaged.clear();
     }
     Ok(json(StatusCode::OK, &list))
@@ -279,7 +277,7 @@ async fn own_backup(api: &Api, target: TargetId, backup: Id) -> Result<VmDefinit
     {
         // Only the list has the time and the source of a backup.
         let (mut list, id) = (api.cluster.list_backups(target).await?, backup.to_string());
-        api.look(|state| retain_owned(state, &mut list.items));
+        api.look(|state| retain_owned(state, target, &mut list));
         if !list.items.iter().any(|listed| listed.id == id) {
             return Err(if api.access.is_member() {
                 not_found()

@@ -284,6 +284,8 @@ async fn a_member_cannot_use_the_backups_of_another_cluster() {
         let viewer = world.with_token(&world.token("viewer", roles).await);
         copy_backup(&world, number, 4, unknown_source(cluster));
         assert_eq!(count_backups(&member).await, 1, "{project} {cluster:?}");
+        let withheld = u64::from(cluster.is_none());
+        assert_eq!(member.get(BACKUPS).await.ok()["withheld"], withheld);
         let path = |action: &str| format!("/v1/backup-targets/offsite/{action}");
         for action in ["restore", "boot-test", "forget"] {
             let request = json!({"backup": backup_id(4)});

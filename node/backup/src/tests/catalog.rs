@@ -230,22 +230,22 @@ fn expected(repository: &Repository, id: Id) -> Vec<crate::Expected> {
         id,
         time: repository.snapshot(id).unwrap().time,
         vm_id: "1".into(),
-        label: "web".into(),
+        vm: "web".into(),
         is_missing: true,
     }]
 }
 
 #[test]
-fn an_expected_backup_is_lost_unless_it_or_a_newer_one_is_known() {
+fn an_expected_backup_is_lost_unless_it_or_its_copy_remains() {
     let (_dir, repository) = repository();
     let [_, old, new] = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
-    let [replaced, last] = [old, new].map(|id| expected(&repository, id));
+    let [older, last] = [old, new].map(|id| expected(&repository, id));
     repository.forget(old).unwrap();
-    assert_eq!(repository.look_up(replaced).unwrap().lost, []);
+    assert_eq!(repository.lost(older.clone()).unwrap(), older);
     lose_snapshot(&*repository.store, &new.to_string()).unwrap();
-    assert_eq!(repository.look_up(last.clone()).unwrap().lost, [], "absent");
+    assert_eq!(repository.lost(last.clone()).unwrap(), [], "absent");
     repository.remove_copies(&[new]).unwrap();
-    assert_eq!(repository.look_up(last.clone()).unwrap().lost, last);
+    assert_eq!(repository.lost(last.clone()).unwrap(), last);
 }
 
 #[test]
@@ -257,13 +257,12 @@ fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune()
         for id in &ids[remaining..] {
             lose_both(&*repository.store, &id.to_string()).unwrap_err();
         }
-        assert_eq!(repository.look_up(last.clone()).unwrap().lost, last);
-        assert_eq!(repository.look_up(last.clone()).unwrap().found, []);
+        assert_eq!(repository.lost(last.clone()).unwrap(), last);
         back_up_small(&repository, 3);
         repository.prune(&|_, _| {}).unwrap();
         let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
         assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
-        assert_eq!(repository.look_up(last.clone()).unwrap().found, last);
+        assert_eq!(repository.lost(last).unwrap(), []);
     }
 }
 

@@ -41,13 +41,7 @@ impl Backups for ApiBackend {
         Box::pin(async move {
             let jobs = &self.0.jobs;
             let mut list: BackupList = jobs.query(&Order::List(jobs.access(target).await?)).await?;
-            let own = jobs.cluster.to_string();
-            for source in list.items.iter_mut().map(|backup| &mut backup.source) {
-                source.foreign = source
-                    .cluster
-                    .as_ref()
-                    .is_some_and(|cluster| cluster.id != own);
-            }
+            jobs.mark_foreign(&mut list.items);
             Ok(list)
         })
     }

@@ -193,7 +193,7 @@ impl Jobs {
                     }
                     worker.send(&()).await?;
                 }
-                Report::Question(Question::LastBackups) => {
+                Report::Question(Question::ExpectedBackups) => {
                     let expected = self
                         .log
                         .with_state(|state| super::expected::backups(state, &job.task));
@@ -211,14 +211,11 @@ impl Jobs {
                     }
                     worker.send(&()).await?;
                 }
-                Report::Question(Question::Found(backup)) => {
-                    let (job, attempt) = (job.id, job.attempt);
-                    self.commit(BackupCommand::ReportFound {
-                        job,
-                        attempt,
-                        backup,
-                    })
-                    .await?;
+                Report::Question(Question::Listed {
+                    backups,
+                    are_expired,
+                }) => {
+                    self.report_backups(job, backups, are_expired).await?;
                     worker.send(&()).await?;
                 }
                 Report::Question(Question::ShareBlocks) => {

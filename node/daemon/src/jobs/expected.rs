@@ -1,44 +1,70 @@
-//! The backups that a job looks for in its target (BAK-39).
+//! Keeps the cluster's records of backups in step with what a job finds in its target (BAK-39).
 
-use godwit_backup::{Expected, label};
+use godwit_backup::Expected;
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{BackupTarget, Task};
-use godwit_proto::id::Timestamp;
+use godwit_proto::api::Backup;
+use godwit_proto::cluster::{BackupCommand, BackupRef, BackupStatus, Job, Task};
+use godwit_proto::codes::CodedError;
 
-/// Those of the task's VM, or of all VMs. Lost ones remain even if their VM is deleted.
-pub(super) fn backups(state: &State, task: &Task) -> Vec<Expected> {
-    let Some(target) = task
-        .target()
-        .and_then(|id| state.object::<BackupTarget>(id))
-    else {
-        return Vec::new();
-    };
-    let convert =
-        |time: Timestamp| jiff::Timestamp::from_millisecond(time.as_millis().cast_signed()).ok();
-    let last = state.last_backups(target.id).filter_map(|(guest, last)| {
-        let (id, time) = (last.id.parse().ok()?, convert(last.time)?);
-        Some(Expected {
-            id,
-            time,
-            vm_id: guest.id.to_string(),
-            label: label(id, &guest.meta.name, time),
-            is_missing: last.is_missing,
-        })
-    });
-    let lost = target.lost.iter().filter_map(|lost| {
-        let (vm_id, time) = lost.expected.clone()?;
-        Some(Expected {
-            id: lost.id.parse().ok()?,
-            time: convert(time)?,
-            vm_id,
-            label: lost.label.clone(),
-            is_missing: true,
-        })
-    });
-    let vm = task.guest().map(|id| id.to_string());
-    let mut all = Vec::from_iter(lost.chain(last));
-    all.retain(|one| vm.as_ref().is_none_or(|vm| *vm == one.vm_id));
-    all.sort_by_key(|one| one.id);
-    all.dedup_by_key(|one| one.id);
-    all
+use super::Jobs;
+
+/// The backups that the target should have of the task's VM, or of all VMs. `None` if the cluster keeps no records.
+pub(super) fn backups(state: &State, task: &Task) -> Option<Vec<Expected>> {
+    let target = task.target().filter(|_| state.has_level_4())?;
+    let records = state.backup_records(target, task.guest());
+    let expected = records
+        .filter(|record| record.is_expected())
+        .filter_map(|record| {
+            let backup = &record.backup;
+            Some(Expected {
+                id: backup.id.parse().ok()?,
+                time: jiff::Timestamp::from_millisecond(backup.time.as_millis().cast_signed())
+                    .ok()?,
+                vm_id: backup.guest.to_string(),
+                vm: backup.vm.clone(),
+                is_missing: record.status == BackupStatus::Missing,
+            })
+        });
+    Some(expected.collect())
+}
+
+impl Jobs {
+    pub(super) fn mark_foreign(&self, backups: &mut [Backup]) {
+        let own = self.cluster.to_string();
+        for source in backups.iter_mut().map(|backup| &mut backup.source) {
+            source.foreign = source
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.id != own);
+        }
+    }
+
+    /// Commits what is new about the `listed` backups.
+    pub(super) async fn report_backups(
+        &self,
+        job: &Job,
+        mut listed: Vec<Backup>,
+        are_expired: bool,
+    ) -> Result<(), CodedError> {
+        self.mark_foreign(&mut listed);
+        let changed = self.log.with_state(|state| {
+            let target = job.task.target().filter(|_| state.has_level_4())?;
+            let mut own = state.own_backups(target, &listed);
+            own.retain(|one| {
+                job.task.guest().is_none_or(|guest| guest == one.guest)
+                    && (are_expired || state.needs_backup_report(target, one))
+            });
+            Some(own)
+        });
+        for part in changed.unwrap_or_default().chunks(BackupRef::MAX) {
+            self.commit(BackupCommand::ReportBackups {
+                job: job.id,
+                attempt: job.attempt,
+                backups: part.to_vec(),
+                are_expired,
+            })
+            .await?;
+        }
+        Ok(())
+    }
 }

@@ -145,12 +145,15 @@ pub(super) enum Question {
     FitsInRbd { needs: Vec<u64>, is_exact: bool },
     /// Record what the job has found in its target. The answer is empty.
     Findings(godwit_proto::cluster::TargetFindings),
-    /// Which backups of the job's VM, or of all VMs, should the target have? The answer is a `Vec` of `Expected`.
-    LastBackups,
+    /// Which backups of the job's VM, or of all VMs, should the target have? The answer is an `Option` of a `Vec` of `Expected`.
+    ExpectedBackups,
     /// Record that these backups are gone. The answer is empty.
     Lost(Vec<godwit_proto::cluster::LostBackup>),
-    /// Record that the last backup with this ID is back. The answer is empty.
-    Found(String),
+    /// Record that the target has these backups, or that the job is about to delete them. The answer is empty.
+    Listed {
+        backups: Vec<godwit_proto::api::Backup>,
+        are_expired: bool,
+    },
     /// Delete retained copies until this much fits. The answer is empty.
     Reclaim { file_system: u64, needed_bytes: u64 },
 }

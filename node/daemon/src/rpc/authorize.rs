@@ -70,7 +70,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             | BackupCommand::ReplicateJob { job, .. }
             | BackupCommand::StopForRollback { job, .. }
             | BackupCommand::ReportFindings { job, .. }
-            | BackupCommand::ReportFound { job, .. }
+            | BackupCommand::ReportBackups { job, .. }
             | BackupCommand::ReportLost { job, .. }
             | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {

@@ -201,7 +201,7 @@ impl Worker<'_> {
                 | BackupCommand::ReplicateJob { job, attempt, .. }
                 | BackupCommand::StopForRollback { job, attempt }
                 | BackupCommand::ReportFindings { job, attempt, .. }
-                | BackupCommand::ReportFound { job, attempt, .. }
+                | BackupCommand::ReportBackups { job, attempt, .. }
                 | BackupCommand::ReportLost { job, attempt, .. }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),

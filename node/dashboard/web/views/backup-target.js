@@ -78,10 +78,11 @@ export default function backupTarget([name], query) {
 
   /** @returns {Array<Node | null>} */
   function contents() {
-    const { items, damaged } = view.found;
+    const { items, damaged, withheld } = view.found;
     const shown = items.filter((backup) => isSelected({ name: backup.vm }) && backup.vm.includes(view.q.trim().toLowerCase())).reverse();
     return [
       damaged.length ? h('p', { class: 'note warn' }, icon('warn'), `${count(damaged.length, 'backup is', 'backups are')} damaged and cannot be listed: ${list(damaged.map(shortId))}`) : null,
+      withheld ? h('p', { class: 'note warn' }, icon('warn'), `Hidden: ${count(withheld, 'old backup', 'old backups')} that may be from another cluster. Ask an operator of the whole cluster for a restore.`) : null,
       shown.length ? table(['VM', 'Time', 'Consistency', 'Data', 'ID', ''], shown.slice(0, view.most).map(row), ['Data'])
         : h('p', { class: 'empty' }, items.length ? 'No backups match the filter.' : 'No backups yet.'),
       shown.length > view.most ? button('Show older backups', () => {

@@ -193,6 +193,7 @@ impl Command {
             } => {
                 let target = target.find(session)?;
                 let list = session.client.list_backups(&target).wait()?;
+                warn_of_withheld(session, &list);
                 let id = select::by_prefix(
                     list.items
                         .iter()
@@ -302,7 +303,17 @@ fn backups(session: &Session, target: &str) -> Result<BackupList, CodedError> {
     session.warn(&Vec::from_iter(list.damaged.iter().map(|id| {
         format!("backup {} is damaged, and cannot be listed", short(id))
     })));
+    warn_of_withheld(session, &list);
     Ok(list)
+}
+
+fn warn_of_withheld(session: &Session, list: &BackupList) {
+    if list.withheld > 0 {
+        session.warn(&[format!(
+            "old backups that may be from another cluster are hidden ({}); an operator of the whole cluster can restore them",
+            list.withheld
+        )]);
+    }
 }
 
 fn print_list(session: &Session, mut list: BackupList, vm: Option<&str>) -> Result<(), CodedError> {

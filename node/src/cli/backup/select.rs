@@ -70,7 +70,7 @@ impl Which {
                 None if self.vm_id.is_some() => {
                     "the target has no backup with this VM name and ID".into()
                 }
-                None => format!("the target has no backup of VM {}", vm.unwrap_or_default()),
+                None => format!("found no backup of VM {}", vm.unwrap_or_default()),
             })
         })
     }

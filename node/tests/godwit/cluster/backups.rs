@@ -155,8 +155,14 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
 #[test]
 fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     let cluster = Cluster::with_default_pool(1);
-    let [target, earlier] = ["backups", "earlier"].map(|name| cluster.lab.dir().join(name));
+    let [target, earlier, empty] =
+        ["backups", "earlier", "empty"].map(|name| cluster.lab.dir().join(name));
+    let copy_to = |copy| {
+        let copied = Command::new("cp").arg("-a").args([&target, copy]).status();
+        assert!(copied.unwrap().success());
+    };
     cluster.create_target(&target);
+    copy_to(&empty);
     cluster.import_volume();
     cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
     let back_up = || cluster.back_up()["backup"].as_str().unwrap().to_owned();
@@ -168,11 +174,7 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     back_up();
     assert_eq!(problem(), None);
 
-    let copied = Command::new("cp")
-        .arg("-a")
-        .args([&target, &earlier])
-        .status();
-    assert!(copied.unwrap().success());
+    copy_to(&earlier);
     let lost = back_up();
     cluster.run(0, &format!("backup delete {}", back_up()));
     fs::remove_dir_all(&target).unwrap();
@@ -205,6 +207,17 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     assert_eq!(
         cluster.run(0, "backup list")["items"][listed - 1]["id"],
         lost
+    );
+
+    // Every backup of the deleted VM is expected, not only its last.
+    let all = cluster.api(0).list_backups("offsite").wait().unwrap().items;
+    fs::remove_dir_all(&target).unwrap();
+    fs::rename(&empty, &target).unwrap();
+    cluster.run(0, "backup prune");
+    let detail = &problem().unwrap().affected[0].detail;
+    assert!(
+        all.iter().all(|one| detail.contains(&one.id[..8])),
+        "{detail}"
     );
 }
 

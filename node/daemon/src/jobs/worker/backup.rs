@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::disks::Moment;
 use super::lost::Lost;
-use super::repository::{DEFINITION, tags};
+use super::repository::{DEFINITION, tags, view};
 use super::{Daemon, damage};
 use crate::jobs::other_error;
 use crate::jobs::protocol::{
@@ -29,7 +29,7 @@ pub(super) fn run(
     order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
-    Lost::find(daemon, repository)?;
+    Lost::find_before_backup(daemon, repository)?;
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
     let (files, absent) = (
         writer.bad_files()?,
@@ -183,7 +183,7 @@ fn write(
     }
     if let Some(Err(error)) = order
         .schedule
-        .map(|schedule| expire(repository, &snapshot, &schedule))
+        .map(|schedule| expire(daemon, repository, &snapshot, &schedule))
     {
         result.notes.push(format!(
             "old backups were not deleted: {}",
@@ -241,7 +241,12 @@ fn plan(
 }
 
 /// Deletes the backups of the same VM and schedule that the schedule does not keep (BAK-17).
-fn expire(repository: &Repository, new: &Snapshot, schedule: &Retain) -> Result<(), JobError> {
+fn expire(
+    daemon: &Daemon,
+    repository: &Repository,
+    new: &Snapshot,
+    schedule: &Retain,
+) -> Result<(), JobError> {
     let zone = time_zone(&schedule.time_zone).ok_or_else(|| {
         other_error(std::io::Error::other(
             "this node lacks the schedule's time zone",
@@ -264,5 +269,12 @@ fn expire(repository: &Repository, new: &Snapshot, schedule: &Retain) -> Result<
         .iter()
         .zip(is_kept)
         .filter(|(snapshot, is_kept)| !is_kept && snapshot.id != new.id);
+    daemon.ask::<()>(Question::Listed {
+        backups: expired
+            .clone()
+            .map(|(snapshot, _)| view(snapshot))
+            .collect(),
+        are_expired: true,
+    })?;
     Ok(expired.try_for_each(|(snapshot, _)| repository.forget(snapshot.id))?)
 }

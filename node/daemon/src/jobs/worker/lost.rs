@@ -1,6 +1,6 @@
 //! Reports the backups that are gone from a target (BAK-39).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_backup::{Expected, Id, Repository, Snapshot, summarize};
 use godwit_proto::cluster::{LostBackup, limits};
@@ -16,31 +16,52 @@ pub(super) struct Lost<'a> {
 }
 
 impl<'a> Lost<'a> {
-    /// Reports the last backups that are gone. This comes first, because a new backup would hide the loss.
+    /// Records the backups that the cluster does not know yet, and reports those that are gone.
     pub(super) fn find(daemon: &'a Daemon, repository: &Repository) -> Result<Self, JobError> {
-        let lookup = repository.look_up(daemon.ask(Question::LastBackups)?)?;
-        for one in lookup.found {
-            daemon.ask::<()>(Question::Found(one.id.to_string()))?;
+        Self::compare(daemon, repository, true)
+    }
+
+    /// As [`Self::find`], but this usually reads no snapshot file.
+    pub(super) fn find_before_backup(
+        daemon: &'a Daemon,
+        repository: &Repository,
+    ) -> Result<(), JobError> {
+        Self::compare(daemon, repository, false).map(drop)
+    }
+
+    fn compare(
+        daemon: &'a Daemon,
+        repository: &Repository,
+        lists_always: bool,
+    ) -> Result<Self, JobError> {
+        let ask = || daemon.ask::<Option<Vec<Expected>>>(Question::ExpectedBackups);
+        let mut expected = ask()?;
+        if expected.as_ref().is_some_and(|all| {
+            lists_always || all.is_empty() || all.iter().any(|one| one.is_missing)
+        }) {
+            let backups = super::repository::list(repository)?.items;
+            daemon.ask::<()>(Question::Listed {
+                backups,
+                are_expired: false,
+            })?;
+            expected = ask()?;
         }
-        let mut expected = lookup.lost;
-        if expected.iter().any(|one| !one.is_missing) {
-            let lost = expected.iter().map(|one| {
-                let time = Timestamp::from_millis(one.time.as_millisecond().cast_unsigned());
-                LostBackup {
-                    id: one.id.to_string(),
-                    label: shortened(one.label.clone()),
-                    expected: Some((one.vm_id.clone(), time)),
-                }
-            });
-            report(daemon, &Vec::from_iter(lost))?;
-            // A user may have deleted one while the job was looking.
-            let current: Vec<Expected> = daemon.ask(Question::LastBackups)?;
-            expected.retain(|one| current.iter().any(|other| other.id == one.id));
+        let mut lost = repository.lost(expected.unwrap_or_default())?;
+        let new = Vec::from_iter(lost.iter().filter(|one| !one.is_missing).map(|one| {
+            let time = Timestamp::from_millis(one.time.as_millisecond().cast_unsigned());
+            LostBackup {
+                id: one.id.to_string(),
+                label: shortened(one.label()),
+                expected: Some((one.vm_id.clone(), time)),
+            }
+        }));
+        if !new.is_empty() {
+            report(daemon, &new)?;
+            // A user or a schedule may have deleted one while the job was looking.
+            let current = BTreeSet::from_iter(ask()?.into_iter().flatten().map(|one| one.id));
+            lost.retain(|one| current.contains(&one.id));
         }
-        let labels = expected
-            .iter()
-            .map(|one| (one.id, one.label.clone()))
-            .collect();
+        let labels = lost.iter().map(|one| (one.id, one.label())).collect();
         Ok(Self { daemon, labels })
     }
 

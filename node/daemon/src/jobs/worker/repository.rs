@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use godwit_backup::{Error, Id, Reader, Repository};
+use godwit_backup::{Error, Id, Reader, Repository, Snapshot};
 use godwit_proto::api::{Backup, BackupList, VmDefinition};
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -33,31 +33,33 @@ pub(super) fn list(repository: &Repository) -> Result<BackupList, JobError> {
     let (snapshots, damaged) = repository.snapshots()?;
     let backups = provenance::in_order(&snapshots)
         .filter(|snapshot| snapshot.tag(tags::VM).is_some())
-        .map(|snapshot| {
-            let number = |key| {
-                snapshot
-                    .tag(key)
-                    .and_then(|text| text.parse().ok())
-                    .unwrap_or(0)
-            };
-            Backup {
-                id: snapshot.id.to_string(),
-                vm: snapshot.hostname.clone(),
-                time: Timestamp::from_millis(snapshot.time.as_millisecond().max(0).cast_unsigned())
-                    .into(),
-                consistency: snapshot
-                    .tag(tags::CONSISTENCY)
-                    .and_then(|name| serde_json::from_value(name.into()).ok()),
-                size_bytes: number(tags::SIZE),
-                data_bytes: number(tags::DATA),
-                schedule: snapshot.tag(tags::SCHEDULE).map(Into::into),
-                source: provenance::source(snapshot),
-            }
-        });
+        .map(view);
     Ok(BackupList {
         items: backups.collect(),
         damaged: damaged.iter().map(Id::to_string).collect(),
+        withheld: 0,
     })
+}
+
+pub(super) fn view(snapshot: &Snapshot) -> Backup {
+    let number = |key| {
+        snapshot
+            .tag(key)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
+    };
+    Backup {
+        id: snapshot.id.to_string(),
+        vm: snapshot.hostname.clone(),
+        time: Timestamp::from_millis(snapshot.time.as_millisecond().max(0).cast_unsigned()).into(),
+        consistency: snapshot
+            .tag(tags::CONSISTENCY)
+            .and_then(|name| serde_json::from_value(name.into()).ok()),
+        size_bytes: number(tags::SIZE),
+        data_bytes: number(tags::DATA),
+        schedule: snapshot.tag(tags::SCHEDULE).map(Into::into),
+        source: provenance::source(snapshot),
+    }
 }
 
 /// Fails unless `backup` is that of a VM, or is damaged.

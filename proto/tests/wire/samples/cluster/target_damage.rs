@@ -1,8 +1,8 @@
 //! Samples of the records about damaged backup targets.
 
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, LastBackupChange, LostBackup, TargetAccess, TargetDamage,
-    TargetFindings, Task,
+    BackupCommand, BackupRecord, BackupRef, BackupStatus, BackupTarget, LastBackupChange,
+    LostBackup, TargetAccess, TargetDamage, TargetFindings, Task,
 };
 use godwit_proto::id::{GuestId, JobId, TargetId};
 
@@ -43,7 +43,7 @@ pub(super) fn records() -> Vec<Sample> {
         label: "1a2b3c4d (web)".into(),
         expected: Some(("b3".into(), NOW)),
     }];
-    vec![
+    let mut all = vec![
         record(
             "backup-target-with-lost-backups",
             BackupTarget {
@@ -87,6 +87,44 @@ pub(super) fn records() -> Vec<Sample> {
                 job,
                 attempt: 1,
                 findings,
+            },
+        ),
+    ];
+    all.extend(backup_records(job, target));
+    all
+}
+
+fn backup_records(job: JobId, target: TargetId) -> [Sample; 3] {
+    let backup = BackupRef {
+        guest: GuestId::from_bytes([0xb3; 16]),
+        time: NOW,
+        id: "1a2b3c4d".into(),
+        vm: "web".into(),
+    };
+    [
+        record(
+            "backup-command-report-backups",
+            BackupCommand::ReportBackups {
+                job,
+                attempt: 1,
+                backups: vec![backup.clone()],
+                are_expired: true,
+            },
+        ),
+        record(
+            "backup-command-announce-deletion",
+            BackupCommand::AnnounceDeletion {
+                target,
+                backup: backup.clone().into(),
+                has_failed: true,
+            },
+        ),
+        record(
+            "backup-record",
+            BackupRecord {
+                target,
+                backup,
+                status: BackupStatus::Deleted(NOW),
             },
         ),
     ]
