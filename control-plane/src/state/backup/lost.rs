@@ -1,8 +1,8 @@
 //! A lost backup may leave no trace in its target, so the log has the loss until an administrator's repair (BAK-39).
 
 use godwit_proto::cluster::{
-    BackupRecord, BackupStatus, BackupTarget, EventKind, LostBackup, ObjectRef, TargetBackups,
-    limits,
+    BackupRecord, BackupRef, BackupStatus, BackupTarget, EventKind, LostBackup, ObjectRef,
+    TargetBackups, limits,
 };
 use godwit_proto::id::{GuestId, JobId, TargetId, Timestamp};
 
@@ -25,25 +25,46 @@ impl State {
         }
     }
 
-    /// Ends the report of a missing backup that has returned.
-    pub(super) fn note_found(&mut self, context: &Context<'_>, record: &BackupRecord) {
-        let backup = &record.backup;
-        if self.is_last_backup(record) {
-            self.update_status(context, backup.guest, record.target, |status| {
-                // The failure of a later backup stays.
-                status
-                    .last_error
-                    .take_if(|error| *error == missing_error(&backup.id));
+    /// Ends any report that `backup` is missing.
+    pub(super) fn note_found(&mut self, context: &Context<'_>, id: TargetId, backup: &BackupRef) {
+        // The failure of a later backup stays.
+        let error = Some(missing_error(&backup.id));
+        let backups = self
+            .guest(backup.guest)
+            .and_then(|guest| guest.backups.as_ref());
+        if backups.is_some_and(|all| {
+            all.targets
+                .iter()
+                .any(|one| one.target == id && one.last_error == error)
+        }) {
+            self.update_status(context, backup.guest, id, |status| status.last_error = None);
+        }
+
+        let names = |target: &BackupTarget, backup: &BackupRef| {
+            target.lost.iter().any(|one| one.id == backup.id)
+        };
+        let Some(mut target) = self
+            .object(id)
+            .filter(|target| names(target, backup))
+            .cloned()
+        else {
+            return;
+        };
+        // A full list may stand for further losses.
+        if target.lost.len() == LostBackup::MAX
+            && let Some(BackupRecord { backup: next, .. }) =
+                self.backup_records(id, None).rfind(|record| {
+                    record.status == BackupStatus::Missing && !names(&target, &record.backup)
+                })
+        {
+            target.lost.push(LostBackup {
+                id: next.id.clone(),
+                label: format!("{:.8} ({})", next.id, next.vm),
+                expected: Some((next.guest.to_string(), next.time)),
             });
         }
-        // A full list may stand for further losses.
-        if let Some(target) = self.object::<BackupTarget>(record.target)
-            && target.lost.len() < LostBackup::MAX
-        {
-            let mut target = target.clone();
-            target.lost.retain(|one| one.id != backup.id);
-            self.update_target(context, target);
-        }
+        target.lost.retain(|one| one.id != backup.id);
+        self.update_target(context, target);
     }
 
     fn is_last_backup(&self, record: &BackupRecord) -> bool {

@@ -103,19 +103,14 @@ impl State {
         }
     }
 
-    /// Removes the records of the backups that were deleted long enough ago.
-    pub(super) fn expire_backup_records(
-        &mut self,
-        context: &Context<'_>,
-        target: TargetId,
-        guest: Option<GuestId>,
-    ) {
+    /// Removes the records of the backups that were deleted long enough ago, in every target.
+    pub(super) fn expire_backup_records(&mut self, context: &Context<'_>, guest: Option<GuestId>) {
         let limit = context.now.as_millis().saturating_sub(DELETED_MS);
-        self.remove_backup_records(
-            target,
-            guest,
-            |status| matches!(status, BackupStatus::Deleted(since) if since.as_millis() < limit),
-        );
+        let has_expired =
+            |status| matches!(status, BackupStatus::Deleted(since) if since.as_millis() < limit);
+        for target in Vec::from_iter(self.objects::<BackupTarget>().map(|target| target.id)) {
+            self.remove_backup_records(target, guest, has_expired);
+        }
     }
 
     pub(super) fn record_new_backup(
@@ -133,7 +128,7 @@ impl State {
                 vm,
             };
             check_backup(&backup)?;
-            self.expire_backup_records(context, target, Some(guest));
+            self.expire_backup_records(context, Some(guest));
             self.record_stored(context, target, &backup);
         }
         Ok(())
@@ -141,23 +136,46 @@ impl State {
 
     /// Records that `target` has `backup`, unless its deletion has begun.
     fn record_stored(&mut self, context: &Context<'_>, target: TargetId, backup: &BackupRef) {
-        match self.backup_record(target, backup).cloned() {
-            Some(old) if !old.is_expected() => return,
-            Some(old) if old.status == BackupStatus::Missing => self.note_found(context, &old),
-            _ => {}
+        if self
+            .backup_record(target, backup)
+            .is_none_or(BackupRecord::is_expected)
+        {
+            self.record_listed(context, target, backup, BackupStatus::Stored);
         }
-        self.put_backup_record(target, backup, BackupStatus::Stored);
     }
 
-    fn record_deleted(&mut self, context: &Context<'_>, target: &BackupTarget, backup: &BackupRef) {
-        // Another target may be the same repository, or a mirror of it.
+    /// Sets the status of a backup that `target` has, which ends any report of its loss.
+    fn record_listed(
+        &mut self,
+        context: &Context<'_>,
+        target: TargetId,
+        backup: &BackupRef,
+        status: BackupStatus,
+    ) {
+        let old = self
+            .backup_record(target, backup)
+            .map_or(backup, |old| &old.backup)
+            .clone();
+        self.put_backup_record(target, backup, status);
+        self.note_found(context, target, &old);
+    }
+
+    /// As [`Self::record_listed`], also for other names of `target`. A mirror has the same repository ID, but its own files.
+    fn record_deletion(
+        &mut self,
+        context: &Context<'_>,
+        target: &BackupTarget,
+        backup: &BackupRef,
+        status: BackupStatus,
+    ) {
+        let access = &target.access;
         let same = self.objects::<BackupTarget>().filter(|other| {
-            other.id == target.id
-                || other.access.repository == target.access.repository
-                    && self.backup_record(other.id, backup).is_some()
+            other.access.endpoint == access.endpoint
+                && other.access.location.trim_end_matches('/')
+                    == access.location.trim_end_matches('/')
         });
         for id in Vec::from_iter(same.map(|other| other.id)) {
-            self.put_backup_record(id, backup, BackupStatus::Deleted(context.now));
+            self.record_listed(context, id, backup, status);
         }
     }
 
@@ -187,7 +205,7 @@ impl State {
         let busy = BTreeSet::from_iter(concurrent.filter_map(|other| other.task.guest()));
         for backup in backups {
             if are_expired {
-                self.record_deleted(context, &target, backup);
+                self.record_deletion(context, &target, backup, BackupStatus::Deleted(context.now));
             } else if !busy.contains(&backup.guest)
                 || self.backup_record(target.id, backup).is_some()
             {
@@ -206,10 +224,11 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let target = self.table::<BackupTarget>().want(target)?.clone();
         check_backup(backup)?;
-        match has_failed {
-            true => self.put_backup_record(target.id, backup, BackupStatus::Stored),
-            false => self.record_deleted(context, &target, backup),
-        }
+        let status = match has_failed {
+            true => BackupStatus::Stored,
+            false => BackupStatus::Deleted(context.now),
+        };
+        self.record_deletion(context, &target, backup, status);
         Ok(ObjectRef::Target(target.id))
     }
 }

@@ -112,8 +112,8 @@ impl State {
                     test.vm
                 ))
             }
-            Task::Verify { target, .. } | Task::Repair { target } | Task::Prune { target } => {
-                self.expire_backup_records(context, *target, None);
+            Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. } => {
+                self.expire_backup_records(context, None);
                 if let Task::Repair { target } = job.task {
                     result.notes.extend(self.acknowledge_lost(context, target));
                 }

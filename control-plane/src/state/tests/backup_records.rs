@@ -173,6 +173,10 @@ fn a_lost_backup_is_reported_until_a_repair_and_its_vm_until_a_new_backup() {
         assert_eq!(rig.losses(), (lost, true));
     }
     assert_eq!(rig.with_status(BackupStatus::Missing), [].into());
+    let mut returned = rig.clone();
+    let job = returned.begin_verification();
+    returned.report(job, vec![backup(VM, 2)], false).unwrap();
+    assert_eq!(returned.losses(), (None, false));
     rig.back_up(3);
     assert_eq!(rig.losses(), (None, false));
 }
@@ -187,6 +191,51 @@ fn a_lost_backup_is_still_expected_and_may_return() {
         assert_eq!(rig.losses(), (Some("backup 1".into()), true));
         rig.report(job, vec![backup(VM, 1)], false).unwrap();
         assert_eq!(rig.losses(), (None, false));
+    }
+}
+
+#[test]
+fn the_report_of_many_losses_ends_when_the_last_has_returned_or_is_deleted() {
+    let mut rig = Rig::new();
+    rig.back_up(41);
+    let job = rig.begin_verification();
+    let up_to = |last| Vec::from_iter((1..=last).map(|number| backup(VM, number)));
+    rig.report(job, up_to(40), false).unwrap();
+    (1..=41).for_each(|number| rig.report_lost(job, number));
+    rig.report(job, up_to(40), false).unwrap();
+    assert_eq!(rig.losses(), (Some("backup 41 (guest-0)".into()), true));
+    rig.announce_deletion(41, false);
+    assert_eq!(rig.losses(), (None, false));
+}
+
+#[test]
+fn a_deletion_applies_to_each_name_of_a_target_but_not_to_its_mirror() {
+    for (suffix, remaining) in [("/", 0), ("-mirror", 1)] {
+        let mut rig = Rig::new();
+        rig.back_up(1);
+        let first = rig.cluster.state().object::<BackupTarget>(rig.target);
+        let (id, mut access) = (
+            TargetId::from_bytes([2; 16]),
+            Box::new(first.unwrap().access.clone()),
+        );
+        access.location.push_str(suffix);
+        rig.apply(BackupCommand::PutTarget {
+            id,
+            name: "second".into(),
+            access,
+            expected: None,
+        })
+        .unwrap();
+        for (has_failed, stored) in [(false, remaining), (true, 1)] {
+            let backup = backup(VM, 1).into();
+            rig.apply(BackupCommand::AnnounceDeletion {
+                target: id,
+                backup,
+                has_failed,
+            })
+            .unwrap();
+            assert_eq!(rig.with_status(BackupStatus::Stored).len(), stored);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Which backups a project role covers (ACC-15). A project's name is no proof of ownership: names can be reused, and several
 //! clusters can share a repository.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::BackupList;
@@ -31,4 +31,15 @@ pub(super) fn retain_owned(state: &State, target: TargetId, list: &mut BackupLis
         list.withheld += u64::from(!is_own);
         is_own
     });
+}
+
+/// Gives the backups that a repair has rebuilt the ID of their VM again, so that they do not look like another VM's.
+pub(super) fn identify_vms(state: &State, target: TargetId, list: &mut BackupList) {
+    let own = state.own_backups(target, &list.items).into_iter();
+    let guests = BTreeMap::from_iter(own.map(|one| (one.id, one.guest)));
+    for backup in &mut list.items {
+        if let Some(guest) = guests.get(&backup.id) {
+            backup.source.vm_id = guest.to_string();
+        }
+    }
 }

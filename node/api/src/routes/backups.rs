@@ -31,7 +31,7 @@ use super::super::response::json;
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
 use super::super::{find, placing};
-use super::backup_ownership::retain_owned;
+use super::backup_ownership::{identify_vms, retain_owned};
 use super::console;
 use super::jobs::{queue, queues};
 use crate::access::Scoped;
@@ -181,6 +181,7 @@ async fn list(
         api.look(|state| retain_owned(state, target, &mut list));
         list.damaged.clear();
     }
+    api.look(|state| identify_vms(state, target, &mut list));
     Ok(json(StatusCode::OK, &list))
 }
 
