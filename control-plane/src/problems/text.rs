@@ -333,9 +333,13 @@ fn capitalize(mut text: String) -> String {
     text
 }
 
-fn names<'a>(all: impl ExactSizeIterator<Item = &'a str>) -> String {
+fn names<'a>(sorted: impl Iterator<Item = &'a str>) -> String {
+    let mut all = Vec::from_iter(sorted);
+    // An object can have several problems of one kind.
+    all.dedup();
     let others = all.len().saturating_sub(MAX_NAMED);
-    let shown = all.take(MAX_NAMED).collect::<Vec<_>>().join(", ");
+    all.truncate(MAX_NAMED);
+    let shown = all.join(", ");
     match others {
         0 => format!("Affected: {shown}"),
         _ => format!("Affected: {shown} and {others} more"),
