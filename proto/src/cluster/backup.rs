@@ -303,7 +303,7 @@ pub enum BackupCommand {
         /// Whether the job is about to delete them.
         are_expired: bool,
     },
-    /// A user is about to delete a backup. Requires feature level 4.
+    /// A user is about to delete a backup, or has done so. Requires feature level 4.
     AnnounceDeletion {
         /// The target.
         target: TargetId,

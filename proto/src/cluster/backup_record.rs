@@ -33,7 +33,7 @@ pub enum BackupStatus {
     Stored,
     /// Its loss was reported. Jobs keep looking for it until a repair.
     Missing,
-    /// Its deletion began at this time.
+    /// Its deletion was last announced at this time.
     Deleted(Timestamp),
 }
 

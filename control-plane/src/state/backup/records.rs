@@ -28,6 +28,11 @@ fn keys(target: TargetId, guest: Option<GuestId>) -> RangeInclusive<Key> {
     key(0, 0)..=key(u8::MAX, u64::MAX)
 }
 
+fn address(target: &BackupTarget) -> [&str; 2] {
+    let endpoint = target.access.endpoint.as_deref().unwrap_or_default();
+    [endpoint, &target.access.location].map(|part| part.trim_end_matches('/'))
+}
+
 pub(super) fn check_backup(backup: &BackupRef) -> Result<(), Refusal> {
     [&backup.id, &backup.vm].into_iter().try_for_each(|text| {
         match text.len() <= BackupRef::MAX_TEXT_BYTES {
@@ -60,15 +65,15 @@ impl State {
         self.backup_records.len() >= limits::MAX_BACKUP_RECORDS
     }
 
-    /// Whether the records would change if a job reported that `target` has `backup`.
+    /// Whether the records may change if `job` reports that `target` has `backup`.
     #[must_use]
-    pub fn needs_backup_report(&self, target: TargetId, backup: &BackupRef) -> bool {
+    pub fn needs_backup_report(&self, job: &Job, target: TargetId, backup: &BackupRef) -> bool {
         match self.backup_record(target, backup) {
             None => !self.has_most_backup_records(),
             Some(record) => match record.status {
                 BackupStatus::Stored => record.backup.id != backup.id,
                 BackupStatus::Missing => true,
-                BackupStatus::Deleted(_) => false,
+                BackupStatus::Deleted(since) => since < job.since,
             },
         }
     }
@@ -129,19 +134,15 @@ impl State {
             };
             check_backup(&backup)?;
             self.expire_backup_records(context, Some(guest));
-            self.record_stored(context, target, &backup);
+            // A user may be deleting it already.
+            if self
+                .backup_record(target, &backup)
+                .is_none_or(BackupRecord::is_expected)
+            {
+                self.record_listed(context, target, &backup, BackupStatus::Stored);
+            }
         }
         Ok(())
-    }
-
-    /// Records that `target` has `backup`, unless its deletion has begun.
-    fn record_stored(&mut self, context: &Context<'_>, target: TargetId, backup: &BackupRef) {
-        if self
-            .backup_record(target, backup)
-            .is_none_or(BackupRecord::is_expected)
-        {
-            self.record_listed(context, target, backup, BackupStatus::Stored);
-        }
     }
 
     /// Sets the status of a backup that `target` has, which ends any report of its loss.
@@ -168,12 +169,9 @@ impl State {
         backup: &BackupRef,
         status: BackupStatus,
     ) {
-        let access = &target.access;
-        let same = self.objects::<BackupTarget>().filter(|other| {
-            other.access.endpoint == access.endpoint
-                && other.access.location.trim_end_matches('/')
-                    == access.location.trim_end_matches('/')
-        });
+        let same = self
+            .objects::<BackupTarget>()
+            .filter(|other| address(other) == address(target));
         for id in Vec::from_iter(same.map(|other| other.id)) {
             self.record_listed(context, id, backup, status);
         }
@@ -196,7 +194,7 @@ impl State {
             return Err(Refusal::invalid("backups", "do not fit the job"));
         }
         backups.iter().try_for_each(check_backup)?;
-        // A backup that fails removes its snapshot file, which this job may have seen.
+        // A backup job deletes expired backups, and its own if it fails. This job may have seen them.
         let concurrent = self.objects::<Job>().filter(|other| {
             other.id != job.id
                 && other.task.target() == Some(target.id)
@@ -206,10 +204,17 @@ impl State {
         for backup in backups {
             if are_expired {
                 self.record_deletion(context, &target, backup, BackupStatus::Deleted(context.now));
-            } else if !busy.contains(&backup.guest)
-                || self.backup_record(target.id, backup).is_some()
-            {
-                self.record_stored(context, target.id, backup);
+                continue;
+            }
+            let is_idle = !busy.contains(&backup.guest);
+            let is_stored = match self.backup_record(target.id, backup).map(|one| one.status) {
+                None => is_idle,
+                // The deletion has failed, or else it is announced again when it completes.
+                Some(BackupStatus::Deleted(since)) => is_idle && since < job.since,
+                Some(BackupStatus::Stored | BackupStatus::Missing) => true,
+            };
+            if is_stored {
+                self.record_listed(context, target.id, backup, BackupStatus::Stored);
             }
         }
         Ok(ObjectRef::Target(target.id))

@@ -240,6 +240,21 @@ fn a_deletion_applies_to_each_name_of_a_target_but_not_to_its_mirror() {
 }
 
 #[test]
+fn an_interrupted_deletion_is_withdrawn_by_a_job_that_begins_later() {
+    let mut rig = Rig::new();
+    rig.back_up(1);
+    let earlier = rig.begin_verification();
+    rig.announce_deletion(1, false);
+    rig.report(earlier, vec![backup(VM, 1)], false).unwrap();
+    assert_eq!(rig.with_status(BackupStatus::Stored), [].into());
+    rig.cluster.finish(earlier).unwrap();
+
+    let later = rig.begin_verification();
+    rig.report(later, vec![backup(VM, 1)], false).unwrap();
+    assert_eq!(rig.with_status(BackupStatus::Stored), [1].into());
+}
+
+#[test]
 fn the_record_of_a_deleted_backup_stays_for_a_day() {
     for (hours, records) in [(23, 2), (25, 1)] {
         let mut rig = Rig::new();
@@ -313,6 +328,8 @@ struct Model {
     good: BTreeSet<u64>,
     lost: BTreeSet<u64>,
     deleting: BTreeSet<u64>,
+    /// The backups that the running backup job is deleting.
+    expiring: BTreeSet<u64>,
     backup: Option<(JobId, u64)>,
     /// The job, the backups that it has expected, and the files that it has listed afterwards.
     verification: Option<(JobId, BTreeSet<u64>, Option<BTreeSet<u64>>)>,
@@ -336,6 +353,7 @@ impl Model {
                 }
             }
         }
+        self.deleting = &self.deleting - &std::mem::take(&mut self.expiring);
     }
 
     fn advance_verification(&mut self) {
@@ -362,18 +380,23 @@ impl Model {
         if self.deleting.insert(number) {
             self.good.remove(&number);
             match self.backup.filter(|_| random.one_in(2)) {
-                Some((job, _)) => self
-                    .rig
-                    .report(job, vec![backup(VM, number)], true)
-                    .unwrap(),
+                Some((job, _)) => {
+                    self.expiring.insert(number);
+                    self.rig
+                        .report(job, vec![backup(VM, number)], true)
+                        .unwrap();
+                }
                 None => self.rig.announce_deletion(number, false),
             }
+        } else if self.expiring.contains(&number) {
+            self.files.remove(&number);
         } else if self.backup.is_none() && random.one_in(3) {
             self.rig.announce_deletion(number, true);
             self.deleting.remove(&number);
             self.good.insert(number);
         } else {
             self.files.remove(&number);
+            self.rig.announce_deletion(number, false);
         }
     }
 }
@@ -389,6 +412,7 @@ fn every_loss_and_no_deletion_is_reported_in_any_order_of_steps() {
             good: [].into(),
             lost: [].into(),
             deleting: [].into(),
+            expiring: [].into(),
             backup: None,
             verification: None,
         };
@@ -404,7 +428,12 @@ fn every_loss_and_no_deletion_is_reported_in_any_order_of_steps() {
                 _ => model.advance_backup(step, random.one_in(4)),
             }
         }
+        if model.backup.is_some() {
+            model.advance_backup(0, false);
+        }
         (0..6).for_each(|_| model.advance_verification());
+        let stored = model.rig.with_status(BackupStatus::Stored);
+        assert_eq!(stored, model.files, "seed {seed}");
         assert_eq!(
             model.rig.with_status(BackupStatus::Missing),
             model.lost,

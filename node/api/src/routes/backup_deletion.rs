@@ -20,12 +20,14 @@ pub(super) async fn delete(
     };
     announce(api, asked, (target, &backup), false).await?;
     let deleted = api.cluster.delete_backup(target, id).await;
-    // If this fails too, the user knows from the first error that the backup may be gone.
-    if deleted.is_err()
-        && find_own(api, target, id)
-            .await
-            .is_ok_and(|kept| kept.is_some())
+    if deleted.is_ok() {
+        // A job that has listed the backup meanwhile expects it again. Without this, the worst case is a false warning.
+        let _ = announce(api, asked, (target, &backup), false).await;
+    } else if find_own(api, target, id)
+        .await
+        .is_ok_and(|kept| kept.is_some())
     {
+        // Otherwise the next verification or prune does it.
         let _ = announce(api, asked, (target, &backup), true).await;
     }
     deleted

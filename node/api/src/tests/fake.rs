@@ -89,6 +89,8 @@ pub(super) struct Fake {
     pub(super) audited: Mutex<Vec<AuditRecord>>,
     /// The backups in every target with their times and sources, by ID.
     pub(super) backups: Mutex<BTreeMap<String, (Timestamp, VmDefinition, BackupSource)>>,
+    /// Whether the targets reject deletions.
+    pub(super) are_targets_read_only: Mutex<bool>,
 }
 
 /// Time limits that a test can wait for.
@@ -167,6 +169,7 @@ impl Fake {
             authority: Mutex::default(),
             audited: Mutex::default(),
             backups: Mutex::default(),
+            are_targets_read_only: Mutex::default(),
         }
     }
 

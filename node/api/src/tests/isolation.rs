@@ -1,7 +1,7 @@
 //! What the members of one project learn about the others.
 
 use godwit_proto::api::{BackupSource, Named, PROJECT};
-use godwit_proto::cluster::{BackupCommand, Command, Job, Task};
+use godwit_proto::cluster::{BackupCommand, BackupRecord, BackupTarget, Command, Job, Task};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Timestamp};
 use serde_json::{Value, json};
@@ -319,6 +319,23 @@ async fn a_member_keeps_the_backups_of_deleted_vms() {
     assert_eq!(count_backups(&member).await, 2);
     copy_backup(&world, 1, 6, unknown_source(Some("own")));
     assert_eq!(count_backups(&member).await, 4);
+}
+
+#[tokio::test]
+async fn a_backup_is_expected_until_a_retry_of_its_deletion_succeeds() {
+    let world = World::with_teams().await;
+    let path = "/v1/backup-targets/offsite/forget";
+    for is_read_only in [true, false] {
+        *world.fake.are_targets_read_only.lock().unwrap() = is_read_only;
+        let request = json!({"backup": backup_id(1)});
+        let response = world.post(path, request).await;
+        assert_eq!(response.status.is_success(), !is_read_only);
+        let state = world.fake.state();
+        let target = state.object_named::<BackupTarget>("offsite").unwrap().id;
+        let records = state.backup_records(target, None);
+        let expected = Vec::from_iter(records.map(BackupRecord::is_expected));
+        assert_eq!(expected, [is_read_only]);
+    }
 }
 
 #[tokio::test]

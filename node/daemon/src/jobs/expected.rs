@@ -52,7 +52,7 @@ impl Jobs {
             let mut own = state.own_backups(target, &listed);
             own.retain(|one| {
                 job.task.guest().is_none_or(|guest| guest == one.guest)
-                    && (are_expired || state.needs_backup_report(target, one))
+                    && (are_expired || state.needs_backup_report(job, target, one))
             });
             Some(own)
         });

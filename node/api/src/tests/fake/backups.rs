@@ -78,6 +78,9 @@ impl Backups for Fake {
     }
 
     fn delete_backup(&self, _: TargetId, id: Id) -> BoxFuture<'_, Result<(), CodedError>> {
+        if *self.are_targets_read_only.lock().unwrap() {
+            return Box::pin(async { Err(CodedError::new(ErrorCode::Disk, "permission denied")) });
+        }
         let found = self.backups.lock().unwrap().remove(&id.to_string());
         Box::pin(async { found.map(drop).ok_or_else(missing) })
     }
