@@ -14,7 +14,7 @@ pub const ABSENT_DAYS: i64 = 14;
 pub(crate) const ABSENT: &str = "catalog/absent";
 
 impl Repository {
-    /// Makes the snapshots obsolete that have been absent for long enough. This needs the exclusive lock.
+    /// Gives up the snapshots that have been absent for long enough. This needs the exclusive lock.
     pub(crate) fn expire_absent(&self, inventory: &mut Inventory) -> Result<(), Error> {
         if !inventory.damage().is_empty() {
             // The prune fails, so it starts no period.
@@ -32,8 +32,9 @@ impl Repository {
         let period = SignedDuration::from_hours(24 * ABSENT_DAYS);
         let has_expired = |one: &mut Snapshot| now.duration_since(since(one.id)) > period;
         for copy in inventory.absent.extract_if(.., has_expired) {
-            inventory.obsolete.push(copy.id);
             inventory.expired.push(copy.tree);
+            // The copy stays until the loss is in the log.
+            inventory.erased.push(copy);
         }
         let orphans = inventory.orphans.backups.extract_if(.., has_expired);
         inventory.expired.extend(orphans.map(|one| one.tree));

@@ -48,7 +48,7 @@ pub use absent::ABSENT_DAYS;
 pub use error::{Error, summarize};
 pub use godwit_backup_crypto::MasterKey;
 pub use id::Id;
-pub use lost::Expected;
+pub use lost::{Expected, Missing};
 pub use prune::Pruned;
 pub use random_access::RandomAccess;
 pub use reader::Reader;

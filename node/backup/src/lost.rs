@@ -1,6 +1,6 @@
 //! Looks for backups that only the cluster remembers (BAK-39).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -40,22 +40,32 @@ impl Expected {
     }
 }
 
+/// The expected backups that have no snapshot file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Missing {
+    /// Those without a usable copy of it.
+    pub lost: Vec<Expected>,
+    /// The catalog's copies of the others.
+    pub absent: Vec<Snapshot>,
+}
+
 impl Repository {
-    /// Those of the `expected` backups that have neither a snapshot file nor a usable copy of it. If all are listed, this reads
-    /// nothing.
+    /// Looks for the `expected` backups. If all are listed, this reads nothing.
     ///
     /// # Errors
     /// The repository is being pruned, or the target fails.
-    pub fn lost(&self, mut expected: Vec<Expected>) -> Result<Vec<Expected>, Error> {
+    pub fn missing(&self, mut expected: Vec<Expected>) -> Result<Missing, Error> {
         if !expected.is_empty() {
             let listed = self.ids(Folder::Snapshots)?;
             expected.retain(|one| one.is_missing || !listed.contains(&one.id));
         }
         if expected.is_empty() {
-            return Ok(expected);
+            return Ok(Missing::default());
         }
         let _lock = self.lock_if_writable()?;
         let (inventory, _) = self.inventory()?;
+        let absent = inventory.absent.iter().map(|copy| &copy.id);
+        let copies = HashSet::<&Id>::from_iter(absent.chain(&inventory.only_in_catalog));
         // `restic tag` and repairs change the ID.
         let mut by_time = BTreeMap::<_, Vec<_>>::new();
         for snapshot in inventory.snapshots.iter().chain(&inventory.absent) {
@@ -64,14 +74,16 @@ impl Repository {
                 .or_default()
                 .push(snapshot);
         }
-        expected.retain(|one| {
-            let mut known = by_time
-                .get(&one.time.as_millisecond())
-                .into_iter()
-                .flatten();
-            !known.any(|other| one.has_vm_of(other))
-        });
-        Ok(expected)
+        let mut missing = Missing::default();
+        for one in expected {
+            let same_time = by_time.get(&one.time.as_millisecond()).into_iter();
+            match same_time.flatten().find(|other| one.has_vm_of(other)) {
+                None => missing.lost.push(one),
+                Some(&copy) if copies.contains(&copy.id) => missing.absent.push(copy.clone()),
+                Some(_) => {}
+            }
+        }
+        Ok(missing)
     }
 
     /// The backups that [`Repository::snapshots`] lacks, although the repository has a trace of them.

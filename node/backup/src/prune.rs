@@ -34,8 +34,10 @@ pub struct Pruned {
     pub unfinished: Option<Error>,
     /// The backups whose snapshot files are gone, and whose data is still kept.
     pub absent: Vec<Snapshot>,
-    /// The backups that were gone with their data, although Godwit did not delete them.
+    /// The backups that are gone with their data, although no user deleted them. Their copies remain.
     pub erased: Vec<Snapshot>,
+    /// Whether only the data of deleted backups was freed, because others are lost.
+    pub is_limited: bool,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
 }
@@ -73,9 +75,12 @@ enum Batch {
 impl Repository {
     /// Deletes unused packs, and rewrites those that are mostly unused. It deletes nothing if any snapshot is damaged.
     ///
+    /// Nothing shows which data a lost backup needs, and its files may be returning. So if the target `has_lost` one, or one is
+    /// erased, this frees only the data of deleted backups.
+    ///
     /// # Errors
     /// The repository is in use or damaged, or the target fails.
-    pub fn prune(&self, progress: Progress<'_>) -> Result<Pruned, Error> {
+    pub fn prune(&self, has_lost: bool, progress: Progress<'_>) -> Result<Pruned, Error> {
         let lock = self.lock(true)?;
         let total = || {
             Ok::<u64, Error>(
@@ -87,12 +92,25 @@ impl Repository {
         };
         let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
         let (mut absent, mut erased) = (Vec::new(), Vec::new());
-        for _ in 0..MAX_BATCHES {
+        let mut deletable = None;
+        for batch in 0..MAX_BATCHES {
             let (mut inventory, index) = self.inventory()?;
+            // The first batch may remove the trees of the deleted backups.
+            let is_limited = batch == 0 && (has_lost || !inventory.erased.is_empty());
             self.expire_absent(&mut inventory)?;
+            if is_limited {
+                deletable = Some(self.deleted_blobs(&inventory, &index)?);
+            }
             absent = inventory.recoverable().cloned().collect();
             erased.clone_from(&inventory.erased);
-            match self.prune_batch(&lock, &inventory, index, limit, progress)? {
+            match self.prune_batch(
+                &lock,
+                &inventory,
+                index,
+                deletable.as_ref(),
+                limit,
+                progress,
+            )? {
                 Batch::Last => {
                     unfinished = None;
                     break;
@@ -112,22 +130,31 @@ impl Repository {
             unfinished,
             absent,
             erased,
+            is_limited: deletable.is_some(),
             catalog_warning,
         })
     }
 
-    /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones.
+    /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones. If `deletable` is given, all other
+    /// blobs stay.
     fn prune_batch(
         &self,
         lock: &Lock,
         inventory: &Inventory,
         mut index: Index,
+        deletable: Option<&HashSet<Key>>,
         limit: u64,
         progress: Progress<'_>,
     ) -> Result<Batch, Error> {
         let used = self.used_blobs(inventory, &index)?;
-        let (orphaned, spared) = self.orphaned_blobs(inventory, &index)?;
         let has_snapshot = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
+        let mut orphaned = self.orphaned_blobs(inventory, &index)?;
+        if let Some(deletable) = deletable {
+            let all = index.blobs.iter().map(|(blob, _)| blob);
+            let unused = all.filter(|blob| !has_snapshot(blob)).map(key);
+            orphaned.extend(unused.filter(|key| !deletable.contains(key)));
+        }
+        let spared = spared_packs(&index, &orphaned, deletable.is_some());
         let is_used = |blob: &Blob| has_snapshot(blob) || orphaned.contains(&key(blob));
         let mut spare = index.remove_unlisted();
         spare.retain(has_snapshot);
@@ -159,7 +186,8 @@ impl Repository {
         })?;
         self.delete(lock, Folder::Catalog, &inventory.obsolete)?;
         // These go first, which makes room on a full target.
-        self.delete_except(lock, Folder::Data, &spared)?;
+        let unlisted = index.sizes.keys().filter(|id| !spared.contains(id));
+        self.delete(lock, Folder::Data, &Vec::from_iter(unlisted.copied()))?;
 
         let Plan {
             mut kept,
@@ -203,7 +231,7 @@ impl Repository {
             Ok(false) => return Ok(batch),
             Err(error) => {
                 // Otherwise a prune that fails would leave the target fuller than it was.
-                let cleaned = self.delete_except(lock, Folder::Data, &spared);
+                let cleaned = self.delete_except(lock, Folder::Data, &Vec::from_iter(spared));
                 let Some(attempted) = sums.last().filter(|_| error.is_unwritable()) else {
                     return Err(error);
                 };
@@ -414,13 +442,9 @@ impl Repository {
         }
     }
 
-    /// The blobs of the backups without a snapshot or a copy, and the packs that are listed or have any of those. Such a backup
-    /// may only have been interrupted, so it is no damage if the index lacks its packs.
-    fn orphaned_blobs(
-        &self,
-        inventory: &Inventory,
-        index: &Index,
-    ) -> Result<(HashSet<Key>, Vec<Id>), Error> {
+    /// The blobs of the backups without a snapshot or a copy. Such a backup may only have been interrupted, so it is no damage if the
+    /// index lacks its packs.
+    fn orphaned_blobs(&self, inventory: &Inventory, index: &Index) -> Result<HashSet<Key>, Error> {
         let mut blobs = HashSet::new();
         let mut unreadable = inventory.orphans.unreadable.clone();
         for backup in &inventory.orphans.backups {
@@ -430,15 +454,16 @@ impl Repository {
         if !unreadable.is_empty() {
             return Err(Error::NeedsRepair(index.packs_of(&unreadable)));
         }
-        let copies = blobs.iter().flat_map(|(kind, id)| index.find(*kind, *id));
-        let places: HashSet<usize> = copies
-            .map(|(_, pack)| *pack as usize)
-            .chain(0..index.listed)
-            .collect();
-        Ok((
-            blobs,
-            places.into_iter().map(|place| index.packs[place]).collect(),
-        ))
+        Ok(blobs)
+    }
+
+    /// The blobs of the backups that were deleted or given up.
+    fn deleted_blobs(&self, inventory: &Inventory, index: &Index) -> Result<HashSet<Key>, Error> {
+        let mut blobs = HashSet::new();
+        for tree in self.deleted_trees()?.iter().chain(&inventory.expired) {
+            if_intact(index.walk(self, *tree, |kind, id| blobs.extend([(kind, id)])))?;
+        }
+        Ok(blobs)
     }
 
     fn delete(&self, lock: &Lock, folder: Folder, files: &[Id]) -> Result<(), Error> {
@@ -447,6 +472,20 @@ impl Repository {
             for_each(batch, |id| self.store.remove(&folder.path(*id)))
         })
     }
+}
+
+/// The packs that are listed or have any of `blobs`, and optionally those without a readable header, such as incomplete copies.
+fn spared_packs(index: &Index, blobs: &HashSet<Key>, spares_unreadable: bool) -> HashSet<Id> {
+    let copies = blobs.iter().flat_map(|(kind, id)| index.find(*kind, *id));
+    let places = copies
+        .map(|(_, pack)| *pack as usize)
+        .chain(0..index.listed);
+    let mut spared = HashSet::from_iter(places.map(|place| index.packs[place]));
+    if spares_unreadable {
+        let readable = HashSet::<&Id>::from_iter(&index.packs);
+        spared.extend(index.sizes.keys().filter(|id| !readable.contains(id)));
+    }
+    spared
 }
 
 fn size(pack: &Pack) -> u64 {

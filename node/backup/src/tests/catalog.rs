@@ -1,5 +1,6 @@
 //! A backup that is reported as complete cannot vanish unnoticed (BAK-33).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::damage::{Faulty, back_up_small};
@@ -93,7 +94,7 @@ fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
     }
     for fault in [damage_snapshot, lose_locks] {
         failed_backup(&repository, "snapshots/", fault);
-        let pruned = repository.prune(&|_, _| {});
+        let pruned = repository.prune(false, &|_, _| {});
         assert!(matches!(pruned, Err(Error::NeedsRepair(_))));
     }
 }
@@ -130,7 +131,7 @@ fn jobs_warn_while_a_target_allows_no_catalog() {
     assert!(committed.warning.unwrap().contains("permission denied"));
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     assert!(verify().catalog_warning.is_some());
-    let pruned = repository.prune(&|_, _| {}).unwrap();
+    let pruned = repository.prune(false, &|_, _| {}).unwrap();
     assert!(pruned.catalog_warning.is_some());
     store.denied.lock().unwrap().push("write ");
     assert!(verify().catalog_warning.is_some(), "without a lock");
@@ -188,7 +189,7 @@ fn the_deletion_of_the_last_backup_does_not_explain_the_loss_of_a_later_one() {
     let tree = repository.snapshot(lost).unwrap().tree;
     lose_snapshot(&*repository.store, &lost.to_string()).unwrap();
 
-    let pruned = repository.prune(&|_, _| {});
+    let pruned = repository.prune(false, &|_, _| {});
     assert!(matches!(pruned, Err(Error::NeedsRepair(_))), "{pruned:?}");
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let (recovered, _) = repository.snapshots().unwrap();
@@ -202,7 +203,10 @@ fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
     lose_snapshot(&*store, &lost.to_string()).unwrap();
     store.put(EMPTIED, &[]).unwrap();
     *store.denied.lock().unwrap() = vec!["write catalog/", "remove catalog/"];
-    assert_eq!(ids(&repository.prune(&|_, _| {}).unwrap().absent), [lost]);
+    assert_eq!(
+        ids(&repository.prune(false, &|_, _| {}).unwrap().absent),
+        [lost]
+    );
 }
 
 #[test]
@@ -219,10 +223,61 @@ fn a_backup_that_vanishes_with_its_data_is_reported_until_its_copy_is_removed() 
     }
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     let lost = [lost];
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().erased, lost);
+    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().erased, lost);
     assert_eq!(verify().erased, lost);
     repository.remove_copies(&[lost[0].id]).unwrap();
     assert!(verify().erased.is_empty());
+}
+
+#[test]
+fn a_prune_spares_a_lost_backup_whose_files_return_in_any_order() {
+    const FOLDERS: [Folder; 4] = [
+        Folder::Snapshots,
+        Folder::Catalog,
+        Folder::Index,
+        Folder::Data,
+    ];
+    let files = |repository: &Repository| {
+        let paths = |folder: Folder| {
+            let ids = repository.ids(folder).unwrap();
+            ids.into_iter().map(move |id| folder.path(id))
+        };
+        BTreeSet::from_iter(FOLDERS.into_iter().flat_map(paths))
+    };
+    // The bits select the files that are back before the prune.
+    for early in 0..1 << 5 {
+        let (_dir, repository) = repository();
+        back_up_small(&repository, 1);
+        let (store, old) = (&repository.store, files(&repository));
+        let id = back_up_small(&repository, 2);
+        let expected = expected(&repository, id);
+        let new = &files(&repository) - &old;
+        assert_eq!(new.len(), 5);
+        let mut late = Vec::new();
+        for (_, path) in new.iter().enumerate().filter(|(n, _)| early >> n & 1 == 0) {
+            late.push((path, store.get(path, None).unwrap()));
+            store.remove(path).unwrap();
+        }
+        let lost = repository.missing(expected).unwrap().lost;
+        let _ = repository.prune(!lost.is_empty(), &|_, _| {});
+        for (path, content) in late {
+            store.put(path, &content).unwrap();
+        }
+        restore(&repository, id).unwrap();
+    }
+}
+
+#[test]
+fn a_lost_backup_limits_a_prune_to_the_data_of_deleted_backups() {
+    let (_dir, repository) = repository();
+    let [_, deleted] = [1, 2].map(|seed| back_up_small(&repository, seed));
+    repository.forget(deleted).unwrap();
+    // A file that is still being copied.
+    let partial = Folder::Data.path(Id::of(b"partial"));
+    repository.store.put(&partial, &[1; 100]).unwrap();
+    let freed = |has_lost| repository.prune(has_lost, &|_, _| {}).unwrap().freed_bytes;
+    assert!(freed(true) > 100);
+    assert_eq!((freed(true), freed(false)), (0, 100));
 }
 
 fn expected(repository: &Repository, id: Id) -> Vec<crate::Expected> {
@@ -238,14 +293,22 @@ fn expected(repository: &Repository, id: Id) -> Vec<crate::Expected> {
 #[test]
 fn an_expected_backup_is_lost_unless_it_or_its_copy_remains() {
     let (_dir, repository) = repository();
-    let [_, old, new] = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
+    let [first, old, new] = [1, 2, 3].map(|seed| back_up_small(&repository, seed));
     let [older, last] = [old, new].map(|id| expected(&repository, id));
     repository.forget(old).unwrap();
-    assert_eq!(repository.lost(older.clone()).unwrap(), older);
-    lose_snapshot(&*repository.store, &new.to_string()).unwrap();
-    assert_eq!(repository.lost(last.clone()).unwrap(), [], "absent");
+    assert_eq!(repository.missing(older.clone()).unwrap().lost, older);
+    assert_eq!(
+        repository.missing(last.clone()).unwrap(),
+        Missing::default()
+    );
+    // The loss of all snapshot files is a special case.
+    for id in [new, first] {
+        lose_snapshot(&*repository.store, &id.to_string()).unwrap();
+        let missing = repository.missing(last.clone()).unwrap();
+        assert_eq!((missing.lost, ids(&missing.absent)), (vec![], vec![new]));
+    }
     repository.remove_copies(&[new]).unwrap();
-    assert_eq!(repository.lost(last.clone()).unwrap(), last);
+    assert_eq!(repository.missing(last.clone()).unwrap().lost, last);
 }
 
 #[test]
@@ -257,12 +320,12 @@ fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune()
         for id in &ids[remaining..] {
             lose_both(&*repository.store, &id.to_string()).unwrap_err();
         }
-        assert_eq!(repository.lost(last.clone()).unwrap(), last);
+        assert_eq!(repository.missing(last.clone()).unwrap().lost, last);
         back_up_small(&repository, 3);
-        repository.prune(&|_, _| {}).unwrap();
+        repository.prune(false, &|_, _| {}).unwrap();
         let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
         assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
-        assert_eq!(repository.lost(last).unwrap(), []);
+        assert_eq!(repository.missing(last).unwrap(), Missing::default());
     }
 }
 
@@ -275,7 +338,7 @@ fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
     // As if the power had failed right after the removal.
     store.denied.lock().unwrap().clear();
     lose_both(&*store, &id.to_string()).unwrap_err();
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
+    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes, 0);
 }
 
 #[test]
@@ -287,8 +350,8 @@ fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
     });
     assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
     for _ in 0..2 {
-        assert_eq!(repository.prune(&|_, _| {}).unwrap().absent.len(), 2);
+        assert_eq!(repository.prune(false, &|_, _| {}).unwrap().absent.len(), 2);
     }
     let repository = repository.with_catalog(false);
-    assert_eq!(repository.prune(&|_, _| {}).unwrap().stored_bytes, 0);
+    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes, 0);
 }

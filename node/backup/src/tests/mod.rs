@@ -124,6 +124,18 @@ fn ids(snapshots: &[Snapshot]) -> Vec<Id> {
     snapshots.iter().map(|snapshot| snapshot.id).collect()
 }
 
+/// As if a prune had first missed the backup `id` that long ago.
+fn miss_for_days(repository: &Repository, id: Id, days: i64) {
+    let since = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * days);
+    let sealed = repository
+        .key
+        .seal(&crate::repository::json(&[(id, since)]));
+    repository
+        .store
+        .put(crate::absent::ABSENT, &sealed)
+        .unwrap();
+}
+
 fn largest_pack(dir: &Path, repository: &Repository) -> PathBuf {
     let (id, _) = repository
         .store
@@ -187,7 +199,7 @@ fn restic_checks_restores_and_prunes_what_was_written_and_its_own_snapshots_surv
     fs::write(files.path().join("notes"), "not a VM").unwrap();
     restic(dir, &["backup", files.path().to_str().unwrap()]);
     repository.forget(second).unwrap();
-    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 4 << 20);
+    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 4 << 20);
     restic(dir, &["check", "--read-data"]);
     assert_eq!(
         restic(
@@ -277,7 +289,7 @@ fn a_missing_or_damaged_pack_names_its_backups_and_the_next_backup_heals_them() 
             Err(Error::Lost(_))
         ));
         assert!(matches!(
-            repository.prune(&|_, _| {}),
+            repository.prune(false, &|_, _| {}),
             Err(Error::Lost(_) | Error::NeedsRepair(_))
         ));
 
@@ -303,7 +315,7 @@ fn backups_share_a_repository_but_exclude_a_prune() {
     let (disk, writer) = (disk(2), Writer::begin(&repository).unwrap());
     back_up(&repository, &disk, 0..0);
     assert!(matches!(
-        repository.prune(&|_, _| {}),
+        repository.prune(false, &|_, _| {}),
         Err(Error::Locked(_))
     ));
 
@@ -409,7 +421,7 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
         outcomes.push((
             made.is_ok(),
             Failing::wrap(&repository, left, kind)
-                .prune(&|_, _| {})
+                .prune(false, &|_, _| {})
                 .is_ok(),
         ));
         assert!(
@@ -429,5 +441,5 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
             repository.forget(id).unwrap();
         }
     }
-    assert!(repository.prune(&|_, _| {}).unwrap().stored_bytes < 6 << 20);
+    assert!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes < 6 << 20);
 }

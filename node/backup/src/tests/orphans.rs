@@ -4,7 +4,6 @@ use std::io::ErrorKind;
 
 use super::damage::{Faulty, back_up_small, pack_of, small_disk};
 use super::*;
-use crate::absent::ABSENT;
 use crate::pack::{Encoder, Kind, Packer};
 
 fn lose(repository: &Repository, id: Id) -> Id {
@@ -16,7 +15,7 @@ fn lose(repository: &Repository, id: Id) -> Id {
 }
 
 fn prune(repository: &Repository) -> Pruned {
-    repository.prune(&|_, _| {}).unwrap()
+    repository.prune(false, &|_, _| {}).unwrap()
 }
 
 fn count_absent(repository: &Repository) -> usize {
@@ -90,7 +89,7 @@ fn a_lost_backup_outlasts_prunes_that_cannot_read_its_tree() {
     let request = format!("read {}", pack_of(&repository, Kind::Tree, tree));
     store.denied.lock().unwrap().push(request.leak());
     for _ in 0..2 {
-        repository.prune(&|_, _| {}).unwrap_err();
+        repository.prune(false, &|_, _| {}).unwrap_err();
         repository
             .clone()
             .repair(Id::default(), &|_, _| {})
@@ -107,7 +106,7 @@ fn a_backup_that_has_also_lost_its_tree_stops_prunes_until_a_repair() {
     let tree = lose(&repository, back_up_small(&repository, 2));
     let pack = pack_of(&repository, Kind::Tree, tree);
     repository.store.remove(&pack).unwrap();
-    let pruned = repository.prune(&|_, _| {});
+    let pruned = repository.prune(false, &|_, _| {});
     assert!(matches!(pruned, Err(Error::NeedsRepair(files)) if files == [pack.as_str()]));
     let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
     assert_eq!(verified.bad_files, [pack.as_str()]);
@@ -123,11 +122,7 @@ fn the_data_of_a_lost_backup_is_freed_after_its_period() {
     let lost = back_up_small(&repository, 2);
     lose(&repository, lost);
     for (days, absent) in [(13, 1), (15, 0)] {
-        let since = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(24 * days);
-        let sealed = repository
-            .key
-            .seal(&crate::repository::json(&[(lost, since)]));
-        repository.store.put(ABSENT, &sealed).unwrap();
+        miss_for_days(&repository, lost, days);
         assert_eq!(prune(&repository).freed_bytes == 0, absent == 1);
         assert_eq!(count_absent(&repository), absent);
     }
@@ -146,7 +141,7 @@ fn a_crash_at_any_step_of_a_deletion_a_prune_or_a_repair_neither_loses_nor_reviv
         if repository.snapshot(deleted).is_ok() {
             repository.forget(deleted).unwrap();
         }
-        let is_pruned = crashing().prune(&|_, _| {}).is_ok();
+        let is_pruned = crashing().prune(false, &|_, _| {}).is_ok();
         assert_eq!(count_absent(&repository), 2, "after {left} steps");
         let is_repaired = crashing().repair(Id::default(), &|_, _| {}).is_ok();
         completed.push([is_deleted, is_pruned, is_repaired]);
@@ -216,7 +211,7 @@ fn a_lost_backup_returns_with_its_id_and_tags_although_a_pack_was_missing_for_a_
         let content = repository.read(&pack, None).unwrap();
         repository.store.remove(&pack).unwrap();
         for _ in 0..2 {
-            let pruned = repository.prune(&|_, _| {});
+            let pruned = repository.prune(false, &|_, _| {});
             assert_eq!(
                 pruned.ok().map(|one| one.absent.len()),
                 (kind == Kind::Data).then_some(1)

@@ -13,7 +13,7 @@ fn a_prune_does_not_follow_a_link_into_another_repository() {
         )
         .unwrap();
     }
-    assert!(pruned.prune(&|_, _| {}).is_err());
+    assert!(pruned.prune(false, &|_, _| {}).is_err());
     assert!(restore(&kept, backup).unwrap() == disk(1));
 }
 
@@ -68,7 +68,7 @@ fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
     let new = back_up(&repository, &disk, 0..disk.len()).0;
     repository.forget(old).unwrap();
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 10 << 20);
+    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 10 << 20);
     assert!(restore(&repository, new).unwrap() == disk);
 }
 
@@ -118,7 +118,7 @@ fn a_prune_deletes_duplicates_without_free_space() {
     let (_dir, mut repository) = repository();
     let backup = back_up_twice(&repository, &disk(8));
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 7 << 20);
+    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 7 << 20);
     assert!(restore(&repository, backup).unwrap() == disk(8));
 }
 
@@ -134,10 +134,10 @@ fn of_two_copies_a_prune_keeps_the_intact_one() {
             &dir.path()
                 .join(Folder::Data.path(large.nth(damaged).unwrap().0)),
         );
-        assert!(repository.prune(&|_, _| {}).unwrap().stored_bytes < 9 << 20);
+        assert!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes < 9 << 20);
         assert!(restore(&repository, backup).unwrap() == disk(8));
         let before = packs(&repository);
-        repository.prune(&|_, _| {}).unwrap();
+        repository.prune(false, &|_, _| {}).unwrap();
         assert_eq!(packs(&repository), before);
     }
 }
@@ -154,7 +154,7 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
     damage(&pack);
     let before = packs(&repository);
     assert!(
-        matches!(repository.prune(&|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
+        matches!(repository.prune(false, &|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
     );
     assert_eq!(packs(&repository), before);
 }
@@ -176,7 +176,7 @@ fn a_prune_works_in_batches_on_a_nearly_full_target_or_says_that_it_is_unfinishe
     for (free_mib, is_unfinished, stored_mib) in [(1, true, 24), (5, false, 8)] {
         let mut full = repository.clone();
         full.store = std::sync::Arc::new(Full(repository.store.clone(), (free_mib * MIB).into()));
-        let pruned = full.prune(&|_, _| {}).unwrap();
+        let pruned = full.prune(false, &|_, _| {}).unwrap();
         assert_eq!(
             (pruned.unfinished.is_some(), pruned.stored_bytes >> 20),
             (is_unfinished, stored_mib),
@@ -203,7 +203,7 @@ fn a_prune_keeps_the_packs_of_a_damaged_index_while_the_other_copy_is_damaged_to
     damage(&dir.path().join(Folder::Data.path(data.id)));
     let before = packs(&repository);
     assert!(matches!(
-        repository.prune(&|_, _| {}),
+        repository.prune(false, &|_, _| {}),
         Err(Error::NeedsRepair(_))
     ));
     assert_eq!(packs(&repository), before);

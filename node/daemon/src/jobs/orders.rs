@@ -163,7 +163,13 @@ impl Jobs {
                 let id = parse(&found.ok_or_else(vanished)?.access.repository)?;
                 Order::Repair(self.access(*target).await?, id)
             }
-            Task::Prune { target } => Order::Prune(self.access(*target).await?),
+            Task::Prune { target } => Order::Prune {
+                access: self.access(*target).await?,
+                has_lost: self.log.with_state(|state| {
+                    let target = state.object::<BackupTarget>(*target);
+                    target.is_some_and(|target| !target.lost.is_empty())
+                }),
+            },
         })
     }
 

@@ -40,7 +40,11 @@ pub(super) enum Order {
         vm: Option<String>,
         backup: Option<Id>,
     },
-    Prune(Access),
+    Prune {
+        access: Access,
+        /// Whether earlier jobs have reported lost backups.
+        has_lost: bool,
+    },
     /// With the repository's ID.
     Repair(Access, Id),
     /// Copy each disk to an output, and the memory to one more if there is one.

@@ -260,7 +260,11 @@ impl Verify {
             .map(|vm| session.stored_name(vm))
             .transpose()?;
         let (target, vm) = (self.target.find(session)?, stored.as_deref());
-        let list = backups(session, &target)?;
+        // If the target is broken, the job must fail, which the cluster reports as a problem.
+        let list = match self.which.is_given() || self.boot.is_wanted() {
+            true => backups(session, &target)?,
+            false => BackupList::default(),
+        };
         let only = self
             .which
             .is_given()

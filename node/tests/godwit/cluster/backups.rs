@@ -166,10 +166,11 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     cluster.import_volume();
     cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
     let back_up = || cluster.back_up()["backup"].as_str().unwrap().to_owned();
-    let problem = || {
+    let problem_of = |kind| {
         let mut all = cluster.api(0).problems().wait().unwrap().items.into_iter();
-        all.find(|problem| problem.kind == ProblemKind::BackupLost)
+        all.find(|problem| problem.kind == kind)
     };
+    let problem = || problem_of(ProblemKind::BackupLost);
     cluster.run(0, &format!("backup delete {}", back_up()));
     back_up();
     assert_eq!(problem(), None);
@@ -183,6 +184,8 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
         cluster.run(0, command);
         assert!(problem().unwrap().affected[0].detail.contains(&lost[..8]));
     }
+    let prune = || cluster.run(0, "backup prune").to_string();
+    assert!(prune().contains("only the data of deleted backups"));
     assert!(
         cluster
             .run(0, "backup repair")
@@ -191,6 +194,19 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     );
     cluster.run(0, "backup verify");
     assert_eq!(problem(), None);
+    assert!(!prune().contains("only the data of deleted backups"));
+
+    // Backups and verifications of something else also notice a missing snapshot file.
+    for command in [
+        "backup create g".into(),
+        format!("backup verify --backup {}", back_up()),
+    ] {
+        fs::remove_file(target.join("snapshots").join(back_up())).unwrap();
+        cluster.run(0, &command);
+        assert!(problem_of(ProblemKind::RepositoryFileMissing).is_some());
+        cluster.run(0, "backup repair");
+        assert_eq!(problem_of(ProblemKind::RepositoryFileMissing), None);
+    }
 
     // If the data remains, it outlasts the VM and a prune.
     let lost = back_up();
@@ -215,10 +231,12 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     fs::rename(&empty, &target).unwrap();
     cluster.run(0, "backup prune");
     let detail = &problem().unwrap().affected[0].detail;
-    assert!(
-        all.iter().all(|one| detail.contains(&one.id[..8])),
-        "{detail}"
-    );
+    let count = format!("{} backups", all.len());
+    assert!(detail.starts_with(&count), "{detail}");
+
+    fs::remove_dir_all(&target).unwrap();
+    cluster.fails(0, "backup verify", "there is no repository");
+    assert!(problem_of(ProblemKind::BackupMaintenanceFailed).is_some());
 }
 
 #[test]

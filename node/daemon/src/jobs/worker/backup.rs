@@ -29,11 +29,11 @@ pub(super) fn run(
     order: BackupOrder,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("reading the repository's index", 0);
-    Lost::find_before_backup(daemon, repository)?;
+    let lost = Lost::find_before_backup(daemon, repository)?;
     let writer = Writer::begin(repository).map_err(|error| damage::failure(daemon, error))?;
     let (files, absent) = (
         writer.bad_files()?,
-        damage::absent_files(repository, &[], false)?,
+        damage::absent_files(repository, &lost.absent, false)?,
     );
     if !files.is_empty() || !absent.is_empty() {
         damage::report(daemon, &[], &files, &absent)?;

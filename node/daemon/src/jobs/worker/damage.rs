@@ -24,10 +24,12 @@ pub(super) fn verify(
     };
     daemon.begin_step("verifying", 0);
     let mut lost = Lost::find(daemon, repository)?;
-    let verified = repository.verify(is_selected, &|done, total| {
+    let mut verified = repository.verify(is_selected, &|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
     lost.add(&verified.erased)?;
+    let unselected = lost.absent.iter().filter(|one| !is_selected(one));
+    verified.absent.extend(unselected.cloned());
     let outcome = conclude(daemon, repository, &verified, &lost, None)?;
     if vm.is_some() || backup.is_some() {
         // Other backups may need them.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use godwit_backup::{Expected, Id, Repository, Snapshot, summarize};
+use godwit_backup::{Expected, Id, Missing, Repository, Snapshot, summarize};
 use godwit_proto::cluster::{LostBackup, limits};
 use godwit_proto::id::Timestamp;
 
@@ -13,6 +13,8 @@ use crate::jobs::protocol::{JobError, Question};
 pub(super) struct Lost<'a> {
     daemon: &'a Daemon,
     labels: BTreeMap<Id, String>,
+    /// Further backups that the cluster expects, and that have only the catalog's copy of their snapshot file.
+    pub(super) absent: Vec<Snapshot>,
 }
 
 impl<'a> Lost<'a> {
@@ -25,8 +27,8 @@ impl<'a> Lost<'a> {
     pub(super) fn find_before_backup(
         daemon: &'a Daemon,
         repository: &Repository,
-    ) -> Result<(), JobError> {
-        Self::compare(daemon, repository, false).map(drop)
+    ) -> Result<Self, JobError> {
+        Self::compare(daemon, repository, false)
     }
 
     fn compare(
@@ -46,7 +48,7 @@ impl<'a> Lost<'a> {
             })?;
             expected = ask()?;
         }
-        let mut lost = repository.lost(expected.unwrap_or_default())?;
+        let Missing { mut lost, absent } = repository.missing(expected.unwrap_or_default())?;
         let new = Vec::from_iter(lost.iter().filter(|one| !one.is_missing).map(|one| {
             let time = Timestamp::from_millis(one.time.as_millisecond().cast_unsigned());
             LostBackup {
@@ -62,7 +64,15 @@ impl<'a> Lost<'a> {
             lost.retain(|one| current.contains(&one.id));
         }
         let labels = lost.iter().map(|one| (one.id, one.label())).collect();
-        Ok(Self { daemon, labels })
+        Ok(Self {
+            daemon,
+            labels,
+            absent,
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.labels.is_empty()
     }
 
     /// Reports backups of which only the catalog's copy remains.

@@ -100,7 +100,9 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             let url = access.location.url.clone();
             json!(open(access)?.repair_keys(&url, &password)?)
         }
-        Order::Prune(access) => json!(repository::prune(daemon, &open(access)?)?),
+        Order::Prune { access, has_lost } => {
+            json!(repository::prune(daemon, &open(access)?, has_lost)?)
+        }
         Order::Copy {
             disks,
             outputs,

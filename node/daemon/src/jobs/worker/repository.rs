@@ -142,15 +142,23 @@ pub(super) fn restore(
     Ok(outcome)
 }
 
-pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome, JobError> {
+pub(super) fn prune(
+    daemon: &Daemon,
+    repository: &Repository,
+    has_lost: bool,
+) -> Result<Outcome, JobError> {
     daemon.begin_step("pruning", 0);
     let mut lost = Lost::find(daemon, repository)?;
     let pruned = repository
-        .prune(&|done, total| {
+        .prune(has_lost || !lost.is_empty(), &|done, total| {
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
         })
         .map_err(|error| damage::failure(daemon, error))?;
-    lost.take(repository, &pruned.erased)?;
+    if !pruned.erased.is_empty() {
+        lost.take(repository, &pruned.erased)?;
+        // The backups that this prune has given up were not lost at its start.
+        Lost::find(daemon, repository)?;
+    }
     let absent =
         damage::absent_files(repository, &pruned.absent, pruned.catalog_warning.is_some())?;
     damage::report(daemon, &[], &[], &absent)?;
@@ -160,7 +168,10 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
     )];
     let warnings = damage::describe_missing(&pruned.absent, &lost)
         .into_iter()
-        .chain(pruned.catalog_warning);
+        .chain(pruned.catalog_warning)
+        .chain(pruned.is_limited.then(|| {
+            "only the data of deleted backups was freed; missing backups may need the rest, until `godwit backup repair`".into()
+        }));
     notes.extend(warnings.map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
         let reason: String = super::coded(&error)
