@@ -2,7 +2,7 @@
 
 use godwit_backup::Id;
 use godwit_proto::cluster::{BackupCommand, BackupRef, Command};
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::TargetId;
 
 use crate::access::Scoped;
@@ -18,6 +18,19 @@ pub(super) async fn delete(
     let Some(backup) = find_own(api, target, id).await? else {
         return api.cluster.delete_backup(target, id).await;
     };
+    // The deletion continues if the client disconnects, so its outcome must be committed then too.
+    let (api, asked) = (api.clone(), asked.clone());
+    let task = tokio::spawn(async move { delete_own(&api, &asked, (target, id), backup).await });
+    task.await
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+}
+
+async fn delete_own(
+    api: &Api,
+    asked: &ChangeRequest,
+    (target, id): (TargetId, Id),
+    backup: BackupRef,
+) -> Result<(), CodedError> {
     announce(api, asked, (target, &backup), false).await?;
     let deleted = api.cluster.delete_backup(target, id).await;
     if deleted.is_ok() {
