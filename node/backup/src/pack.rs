@@ -1,5 +1,6 @@
 //! Packs: files of compressed and encrypted blobs, followed by a header that lists them.
 
+use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -133,6 +134,8 @@ pub(crate) struct Packer {
     /// Whether new packs stay out of the index, so that they can still be deleted.
     is_tentative: bool,
     stored_bytes: AtomicU64,
+    /// The packs whose write has begun. One that has failed may exist too.
+    attempted: Mutex<HashSet<Id>>,
 }
 
 impl Packer {
@@ -143,6 +146,7 @@ impl Packer {
             unindexed: Mutex::new((Vec::new(), Instant::now())),
             is_tentative: false,
             stored_bytes: AtomicU64::new(0),
+            attempted: Mutex::default(),
         }
     }
 
@@ -160,6 +164,10 @@ impl Packer {
 
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_attempted(&self, pack: &Id) -> bool {
+        locked(&self.attempted).contains(pack)
     }
 
     pub(crate) fn add(
@@ -287,6 +295,7 @@ impl Packer {
         bytes.extend_from_slice(&header);
         bytes.extend((header.len() as u32).to_le_bytes());
         let id = Id::of(&bytes);
+        locked(&self.attempted).insert(id);
         self.repository.store.put(&Folder::Data.path(id), &bytes)?;
         self.stored_bytes
             .fetch_add(bytes.len() as u64, Ordering::Relaxed);

@@ -92,25 +92,15 @@ impl Repository {
         };
         let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
         let (mut absent, mut erased) = (Vec::new(), Vec::new());
-        let mut deletable = None;
+        let mut is_limited = has_lost;
         for batch in 0..MAX_BATCHES {
             let (mut inventory, index) = self.inventory()?;
-            // The first batch may remove the trees of the deleted backups.
-            let is_limited = batch == 0 && (has_lost || !inventory.erased.is_empty());
+            // Later batches also see the backups that the first has given up.
+            is_limited |= batch == 0 && !inventory.erased.is_empty();
             self.expire_absent(&mut inventory)?;
-            if is_limited {
-                deletable = Some(self.deleted_blobs(&inventory, &index)?);
-            }
             absent = inventory.recoverable().cloned().collect();
             erased.clone_from(&inventory.erased);
-            match self.prune_batch(
-                &lock,
-                &inventory,
-                index,
-                deletable.as_ref(),
-                limit,
-                progress,
-            )? {
+            match self.prune_batch(&lock, &inventory, index, is_limited, limit, progress)? {
                 Batch::Last => {
                     unfinished = None;
                     break;
@@ -130,32 +120,32 @@ impl Repository {
             unfinished,
             absent,
             erased,
-            is_limited: deletable.is_some(),
+            is_limited,
             catalog_warning,
         })
     }
 
-    /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones. If `deletable` is given, all other
-    /// blobs stay.
+    /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones.
     fn prune_batch(
         &self,
         lock: &Lock,
         inventory: &Inventory,
         mut index: Index,
-        deletable: Option<&HashSet<Key>>,
+        is_limited: bool,
         limit: u64,
         progress: Progress<'_>,
     ) -> Result<Batch, Error> {
         let used = self.used_blobs(inventory, &index)?;
         let has_snapshot = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
-        let mut orphaned = self.orphaned_blobs(inventory, &index)?;
-        if let Some(deletable) = deletable {
+        let mut spared_blobs = self.orphaned_blobs(inventory, &index)?;
+        if is_limited {
+            let deletable = self.deleted_data(inventory, &index)?;
             let all = index.blobs.iter().map(|(blob, _)| blob);
             let unused = all.filter(|blob| !has_snapshot(blob)).map(key);
-            orphaned.extend(unused.filter(|key| !deletable.contains(key)));
+            spared_blobs.extend(unused.filter(|key| !deletable.contains(key)));
         }
-        let spared = spared_packs(&index, &orphaned, deletable.is_some());
-        let is_used = |blob: &Blob| has_snapshot(blob) || orphaned.contains(&key(blob));
+        let spared = spared_packs(&index, &spared_blobs, is_limited);
+        let is_used = |blob: &Blob| has_snapshot(blob) || spared_blobs.contains(&key(blob));
         let mut spare = index.remove_unlisted();
         spare.retain(has_snapshot);
         if spare
@@ -231,7 +221,7 @@ impl Repository {
             Ok(false) => return Ok(batch),
             Err(error) => {
                 // Otherwise a prune that fails would leave the target fuller than it was.
-                let cleaned = self.delete_except(lock, Folder::Data, &Vec::from_iter(spared));
+                let cleaned = self.delete_if(lock, Folder::Data, |id| packer.has_attempted(id));
                 let Some(attempted) = sums.last().filter(|_| error.is_unwritable()) else {
                     return Err(error);
                 };
@@ -278,11 +268,8 @@ impl Repository {
                 .and_then(|()| packer.flush());
             // What cannot be deleted goes with the next index.
             written.inspect_err(|_| {
-                drop(self.delete_except(
-                    lock,
-                    Folder::Index,
-                    &[&old.files[..], &old.damaged_files].concat(),
-                ));
+                let old = HashSet::<&Id>::from_iter(old.files.iter().chain(&old.damaged_files));
+                drop(self.delete_if(lock, Folder::Index, |id| !old.contains(id)));
             })
         };
         match write() {
@@ -325,14 +312,14 @@ impl Repository {
         Error::NeedsRepair(damaged.iter().map(|id| Folder::Data.path(*id)).collect())
     }
 
-    fn delete_except(&self, lock: &Lock, folder: Folder, kept: &[Id]) -> Result<(), Error> {
-        let kept = HashSet::<&Id>::from_iter(kept);
-        let files = self.store.list(folder)?.into_iter().map(|(id, _)| id);
-        self.delete(
-            lock,
-            folder,
-            &Vec::from_iter(files.filter(|id| !kept.contains(id))),
-        )
+    fn delete_if(
+        &self,
+        lock: &Lock,
+        folder: Folder,
+        is_selected: impl Fn(&Id) -> bool,
+    ) -> Result<(), Error> {
+        let files = self.ids(folder)?.into_iter().filter(is_selected);
+        self.delete(lock, folder, &Vec::from_iter(files))
     }
 
     fn plan(
@@ -457,12 +444,14 @@ impl Repository {
         Ok(blobs)
     }
 
-    /// The blobs of the backups that were deleted or given up.
-    fn deleted_blobs(&self, inventory: &Inventory, index: &Index) -> Result<HashSet<Key>, Error> {
+    /// The data blobs of the backups that were deleted or given up. Their trees must stay, because a later batch or prune may need
+    /// them to find the rest.
+    fn deleted_data(&self, inventory: &Inventory, index: &Index) -> Result<HashSet<Key>, Error> {
         let mut blobs = HashSet::new();
         for tree in self.deleted_trees()?.iter().chain(&inventory.expired) {
             if_intact(index.walk(self, *tree, |kind, id| blobs.extend([(kind, id)])))?;
         }
+        blobs.retain(|(kind, _)| *kind == Kind::Data);
         Ok(blobs)
     }
 

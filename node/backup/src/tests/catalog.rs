@@ -268,6 +268,28 @@ fn a_prune_spares_a_lost_backup_whose_files_return_in_any_order() {
 }
 
 #[test]
+fn a_prune_that_fails_removes_its_own_packs_but_none_that_arrived_meanwhile() {
+    let (_dir, mut repository) = repository();
+    let mut disk = disk(2);
+    let (old, _) = back_up(&repository, &disk, 0..0);
+    disk[..MIB].fill(0);
+    back_up(&repository, &disk, 0..MIB);
+    repository.forget(old).unwrap();
+    let mut packs = repository.ids(Folder::Data).unwrap();
+    packs.insert(Id::of(b"returned"));
+    repository.store = Arc::new(Lossy {
+        inner: repository.store,
+        folder: "data/",
+        fault: |store, name| {
+            store.put(&Folder::Data.path(Id::of(b"returned")), b"returned")?;
+            Err(Error::Missing(name.into()))
+        },
+    });
+    repository.prune(true, &|_, _| {}).unwrap_err();
+    assert_eq!(repository.ids(Folder::Data).unwrap(), packs);
+}
+
+#[test]
 fn a_lost_backup_limits_a_prune_to_the_data_of_deleted_backups() {
     let (_dir, repository) = repository();
     let [_, deleted] = [1, 2].map(|seed| back_up_small(&repository, seed));
@@ -277,7 +299,9 @@ fn a_lost_backup_limits_a_prune_to_the_data_of_deleted_backups() {
     repository.store.put(&partial, &[1; 100]).unwrap();
     let freed = |has_lost| repository.prune(has_lost, &|_, _| {}).unwrap().freed_bytes;
     assert!(freed(true) > 100);
-    assert_eq!((freed(true), freed(false)), (0, 100));
+    repository.store.get(&partial, None).unwrap();
+    assert!(freed(false) > 100);
+    repository.store.get(&partial, None).unwrap_err();
 }
 
 fn expected(repository: &Repository, id: Id) -> Vec<crate::Expected> {

@@ -161,6 +161,15 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
 
 #[test]
 fn a_prune_works_in_batches_on_a_nearly_full_target_or_says_that_it_is_unfinished() {
+    prune_in_batches(false);
+}
+
+#[test]
+fn a_prune_completes_an_unfinished_one_while_a_backup_is_lost() {
+    prune_in_batches(true);
+}
+
+fn prune_in_batches(has_lost: bool) {
     let (_dir, repository) = repository();
     let mut disk = vec![0; 24 * MIB];
     // Each backup adds a pack of 6 MiB, of which the last one needs 2.
@@ -176,7 +185,7 @@ fn a_prune_works_in_batches_on_a_nearly_full_target_or_says_that_it_is_unfinishe
     for (free_mib, is_unfinished, stored_mib) in [(1, true, 24), (5, false, 8)] {
         let mut full = repository.clone();
         full.store = std::sync::Arc::new(Full(repository.store.clone(), (free_mib * MIB).into()));
-        let pruned = full.prune(false, &|_, _| {}).unwrap();
+        let pruned = full.prune(has_lost, &|_, _| {}).unwrap();
         assert_eq!(
             (pruned.unfinished.is_some(), pruned.stored_bytes >> 20),
             (is_unfinished, stored_mib),
