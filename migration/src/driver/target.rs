@@ -237,9 +237,14 @@ impl Driver {
             {
                 return;
             }
-            Happening::FromLink(_, Event::LinkLost) | Happening::Closed(_) => {
+            Happening::FromLink(_, lost @ (Event::LinkLost | Event::LinkFailed(_))) => {
                 self.disconnect();
-                Event::LinkLost
+                lost
+            }
+            Happening::Closed(_) => {
+                self.disconnect();
+                let cause = "the source closed it before the migration was complete";
+                Event::LinkFailed(CodedError::new(ErrorCode::LinkLost, cause))
             }
             Happening::FromLink(_, Event::Malformed(_)) if self.ready => {
                 self.disconnect();
@@ -630,6 +635,7 @@ async fn send(stream: &mut FrameSender, events: &Events, message: &FromTarget) {
     };
     if let Err(error) = sent {
         tracing::debug!(error, "the source cannot be told");
-        events.tell(Happening::FromLink(events.number, Event::LinkLost));
+        let failed = Event::LinkFailed(CodedError::new(ErrorCode::LinkLost, error));
+        events.tell(Happening::FromLink(events.number, failed));
     }
 }

@@ -245,10 +245,10 @@ pub(super) async fn listen(mut control: FrameReceiver, events: Events) {
             ) => return events.tell(Happening::Closed(events.number)),
             Err(error) => {
                 tracing::debug!(%error, "the link to the source has ended");
-                Event::LinkLost
+                Event::LinkFailed(CodedError::from_error(ErrorCode::LinkLost, &error))
             }
         };
-        let over = matches!(event, Event::LinkLost);
+        let over = matches!(event, Event::LinkFailed(_));
         events.tell_of_control(event);
         if over {
             return;

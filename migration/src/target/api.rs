@@ -58,6 +58,8 @@ pub enum Event {
     Malformed(CodedError),
     /// The connection is lost.
     LinkLost,
+    /// As [`Event::LinkLost`], with the cause that the transport knows.
+    LinkFailed(CodedError),
     /// The source has connected again and has not sent anything yet.
     LinkRestored,
     /// The user cancels the migration.

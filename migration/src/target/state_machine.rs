@@ -153,7 +153,7 @@ impl Target {
             // The source may have relinquished: try a new connection instead of giving up (MIG-36).
             (
                 Phase::Ready(_) | Phase::Starting(_) | Phase::Running(_) | Phase::Finished(_),
-                Event::Malformed(_),
+                Event::Malformed(_) | Event::LinkFailed(_),
             ) => Event::LinkLost,
             (_, event) => event,
         };
@@ -162,7 +162,7 @@ impl Target {
                 return vec![Command::SendControl(FromTarget::Pong { nonce })];
             }
             Event::Control(FromSource::Pong { .. }) => return Vec::new(),
-            Event::LinkLost => core.link_up = false,
+            Event::LinkLost | Event::LinkFailed(_) => core.link_up = false,
             Event::GuestEnded => core.guest_ended = core.may_run,
             Event::Control(FromSource::Recover { .. }) => core.link_up = true,
             _ => {}
@@ -228,10 +228,8 @@ impl Target {
                     "the migration was canceled",
                 ))
             }
-            Event::LinkLost => Some(
-                CodedError::new(ErrorCode::LinkLost, "the connection to the source was lost")
-                    .with_fix("check the source's log and the network between the hosts"),
-            ),
+            Event::LinkLost => Some(link_lost(None)),
+            Event::LinkFailed(ref cause) => Some(link_lost(Some(cause.clone()))),
             Event::Failed { ref error, .. }
             | Event::Malformed(ref error)
             | Event::Control(FromSource::Abort(ref error)) => Some(error.clone()),
@@ -263,6 +261,18 @@ impl Target {
             other => other,
         }
     }
+}
+
+/// The error of a migration whose link ends before the target is ready.
+fn link_lost(cause: Option<CodedError>) -> CodedError {
+    let lost = "the connection to the source was lost";
+    let error = match cause {
+        Some(cause) => cause.causing(lost),
+        None => CodedError::new(ErrorCode::LinkLost, lost),
+    };
+    error.with_fix(
+        "check the source's log and the network between the hosts, then retry the migration",
+    )
 }
 
 fn awaiting_offer(deadline: Duration, event: Event, core: &mut Core) -> Phase {

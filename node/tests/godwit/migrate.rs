@@ -279,6 +279,37 @@ fn a_target_that_is_killed_while_memory_is_copied_costs_nothing() {
     assert_healthy(&mut source);
 }
 
+#[test]
+fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut source = run(dir, "a.sock", "1", CHECK);
+    assert_healthy(&mut source);
+    let (target, to, token) = receive(dir, "token", &[]);
+    let mover = move_slowly(dir, "a.sock", &to, &token);
+    // Before the first round, the target may still be in its handshake, which has other errors.
+    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
+    loop {
+        let progress = client.migration_progress().unwrap();
+        let progress = progress.expect("the migration is running");
+        if serde_json::from_str::<serde_json::Value>(&progress).unwrap()["round"] != 0 {
+            break;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    let pid = Pid::from_raw(source.pid()).unwrap();
+    rustix::process::kill_process(pid, Signal::STOP).unwrap();
+    let ended = target.end();
+    rustix::process::kill_process(pid, Signal::CONT).unwrap();
+    let link_lost = Some(i32::from(ErrorCode::LinkLost.exit_code()));
+    assert_eq!(ended.code, link_lost, "{}", ended.stderr);
+    let cause = "peer is dead or unreachable";
+    assert!(ended.stderr.contains(cause), "{}", ended.stderr);
+    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
+    assert!(!moved, "{receipt}");
+    assert_healthy(&mut source);
+}
+
 fn terminate(process: &Running) {
     let pid = Pid::from_raw(process.pid()).unwrap();
     rustix::process::kill_process(pid, Signal::TERM).unwrap();
