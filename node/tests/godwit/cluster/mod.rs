@@ -264,7 +264,8 @@ impl Cluster {
     fn answered(&self, index: usize, arguments: &[&str]) -> Said {
         self.until("a quorum", |cluster| {
             let said = cluster.ask(index, arguments);
-            let again = matches!(said.code, Some(23 | 71));
+            let was_silent = said.stderr.contains("peer is dead or unreachable");
+            let again = matches!(said.code, Some(23 | 71)) || said.code == Some(45) && was_silent;
             if again {
                 eprintln!("{arguments:?} is tried again: {}", said.stderr);
             }
