@@ -207,15 +207,22 @@ fn echo_disk(dir: &Path, name: char) -> String {
 }
 
 /// The bytes outside escape sequences, and where each ends in `output`. At each tick of its timer, the BIOS moves the cursor,
-/// also in the middle of a word.
+/// also in the middle of a word, and to the first column with a carriage return.
 fn without_escapes(output: &[u8]) -> (Vec<usize>, Vec<u8>) {
     let mut is_escaped = false;
     let plain = (1_usize..).zip(output.iter().copied()).filter(|(_, byte)| {
         let is_plain = !is_escaped && *byte != 0x1b;
         is_escaped = !is_plain && !byte.is_ascii_alphabetic();
-        is_plain
+        is_plain && *byte != b'\r'
     });
     plain.unzip()
+}
+
+#[test]
+fn a_word_is_found_across_cursor_movements() {
+    let (ends, plain) = without_escapes(b"g\r\x1b[09;02Hru\x1b[09;04Hb>");
+    assert_eq!(plain, b"grub>");
+    assert_eq!(ends, [1, 11, 12, 21, 22]);
 }
 
 #[test]
