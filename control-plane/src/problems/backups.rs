@@ -50,7 +50,7 @@ pub(super) fn add(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
                 ),
                 _ => (
                     "file",
-                    "is gone, so a prune will delete the data of that backup",
+                    "is gone, so a later prune may delete the data of that backup",
                 ),
             };
             let mut problem = Problem::of(Kind::RepositoryFileMissing, target);

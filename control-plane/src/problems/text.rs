@@ -142,7 +142,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "Backups are missing from backup target %",
             "Backups are missing from % backup targets",
-            "Unless another program or cluster deleted them, check the target and make new backups. `godwit backup repair` recovers what it can, and ends this warning.",
+            "Make new backups, copy the missing files back, and run `godwit backup repair`. Add `--accept-loss` if they are gone for good, or another program or cluster deleted them. Until then, prunes free no space.",
         ),
         Kind::BackupOld => (
             Warning,

@@ -143,7 +143,7 @@ impl Error {
             }
             Self::Io { source, .. } => match source.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    "free up space on the target, for example with `godwit backup delete` and `godwit backup prune`; a prune itself needs a few KiB"
+                    "free up space on the target, for example with `godwit backup delete` and `godwit backup prune`; a prune itself needs a few KiB and an undamaged repository, so otherwise enlarge the target or move other files off it"
                 }
                 _ => "check that the target is mounted and writable on every node",
             },

@@ -49,7 +49,7 @@ pub use error::{Error, summarize};
 pub use godwit_backup_crypto::MasterKey;
 pub use id::Id;
 pub use lost::{Expected, Missing};
-pub use prune::Pruned;
+pub use prune::{PruneOptions, PruneScope, Pruned};
 pub use random_access::RandomAccess;
 pub use reader::Reader;
 pub use repository::Repository;

@@ -23,6 +23,27 @@ const DELETIONS_PER_CHECK: usize = 64;
 /// On a target that is nearly full, packs are rewritten in batches, each of which makes room for the next.
 const MAX_BATCHES: usize = 16;
 
+/// What a prune cannot learn from the repository.
+#[derive(Clone, Copy, Debug)]
+pub struct PruneOptions {
+    /// Whether the cluster knows of a lost backup in the target.
+    pub has_lost: bool,
+    /// Whether to free the data of deleted backups even then, although the lost one may share it.
+    pub is_forced: bool,
+}
+
+/// Which unused data a prune frees.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PruneScope {
+    /// All of it.
+    #[default]
+    Unused,
+    /// That of deleted backups.
+    Deleted,
+    /// None of it. Even a damaged file stays, because it may be an incomplete copy.
+    Nothing,
+}
+
 /// The result of a prune.
 #[derive(Debug, Default)]
 pub struct Pruned {
@@ -36,8 +57,8 @@ pub struct Pruned {
     pub absent: Vec<Snapshot>,
     /// The backups that are gone with their data, although no user deleted them. Their copies remain.
     pub erased: Vec<Snapshot>,
-    /// Whether only the data of deleted backups was freed, because others are lost.
-    pub is_limited: bool,
+    /// Lost backups limit this.
+    pub scope: PruneScope,
     /// What to tell the user if the catalog lacks copies that cannot be written.
     pub catalog_warning: Option<String>,
 }
@@ -75,12 +96,12 @@ enum Batch {
 impl Repository {
     /// Deletes unused packs, and rewrites those that are mostly unused. It deletes nothing if any snapshot is damaged.
     ///
-    /// Nothing shows which data a lost backup needs, and its files may be returning. So if the target `has_lost` one, or one is
-    /// erased, this frees only the data of deleted backups.
+    /// Nothing shows which data a lost backup needs, and its files may be returning. So while one is lost or erased,
+    /// this deletes nothing unless it is forced.
     ///
     /// # Errors
     /// The repository is in use or damaged, or the target fails.
-    pub fn prune(&self, has_lost: bool, progress: Progress<'_>) -> Result<Pruned, Error> {
+    pub fn prune(&self, options: PruneOptions, progress: Progress<'_>) -> Result<Pruned, Error> {
         let lock = self.lock(true)?;
         let total = || {
             Ok::<u64, Error>(
@@ -92,15 +113,22 @@ impl Repository {
         };
         let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
         let (mut absent, mut erased) = (Vec::new(), Vec::new());
-        let mut is_limited = has_lost;
+        let mut scope = PruneScope::Unused;
         for batch in 0..MAX_BATCHES {
             let (mut inventory, index) = self.inventory()?;
             // Later batches also see the backups that the first has given up.
-            is_limited |= batch == 0 && !inventory.erased.is_empty();
-            self.expire_absent(&mut inventory)?;
+            if batch == 0 && (options.has_lost || !inventory.erased.is_empty()) {
+                scope = match options.is_forced {
+                    true => PruneScope::Deleted,
+                    false => PruneScope::Nothing,
+                };
+            }
+            if scope != PruneScope::Nothing {
+                self.expire_absent(&mut inventory)?;
+            }
             absent = inventory.recoverable().cloned().collect();
             erased.clone_from(&inventory.erased);
-            match self.prune_batch(&lock, &inventory, index, is_limited, limit, progress)? {
+            match self.prune_batch(&lock, &inventory, index, scope, limit, progress)? {
                 Batch::Last => {
                     unfinished = None;
                     break;
@@ -111,7 +139,9 @@ impl Repository {
             }
         }
         let snapshots = self.snapshots()?.0;
-        self.remove_obsolete_records(&snapshots)?;
+        if scope != PruneScope::Nothing {
+            self.remove_obsolete_records(&snapshots)?;
+        }
         let catalog_warning = self.complete_catalog(&snapshots)?;
         let stored_bytes = total()?;
         Ok(Pruned {
@@ -120,7 +150,7 @@ impl Repository {
             unfinished,
             absent,
             erased,
-            is_limited,
+            scope,
             catalog_warning,
         })
     }
@@ -131,13 +161,14 @@ impl Repository {
         lock: &Lock,
         inventory: &Inventory,
         mut index: Index,
-        is_limited: bool,
+        scope: PruneScope,
         limit: u64,
         progress: Progress<'_>,
     ) -> Result<Batch, Error> {
         let used = self.used_blobs(inventory, &index)?;
         let has_snapshot = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
         let mut spared_blobs = self.orphaned_blobs(inventory, &index)?;
+        let is_limited = scope == PruneScope::Deleted;
         if is_limited {
             let deletable = self.deleted_data(inventory, &index)?;
             let all = index.blobs.iter().map(|(blob, _)| blob);
@@ -158,6 +189,10 @@ impl Repository {
                 files.push("index/".into());
             }
             return Err(Error::NeedsRepair(files));
+        }
+        // Only here, so that the damage above is still reported.
+        if scope == PruneScope::Nothing {
+            return Ok(Batch::Last);
         }
         // An unlisted pack may have the only good copy of a blob. Only a damaged index file may know what some of them have.
         let doubtful = [Kind::Data, Kind::Tree].map(|kind| match index.damaged_files.is_empty() {

@@ -91,7 +91,8 @@ impl<T> Call<T> {
         self.flag("stale", stale)
     }
 
-    /// For the operations that accept it: proceed even if this uses failover capacity, or removes a node that has VMs.
+    /// For the operations that accept it: proceed even if this uses failover capacity, removes a node that has VMs, or prunes data
+    /// that a lost backup may need.
     pub fn force(self, force: bool) -> Self {
         self.flag("force", force)
     }

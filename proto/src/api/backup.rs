@@ -54,6 +54,9 @@ pub struct RepairBackups {
     /// The password for a new key file, if one is lost. Otherwise it is only checked. It is not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// Give up the backups that remain missing. This ends their problem, and lets prunes delete their data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept_loss: bool,
 }
 
 impl fmt::Debug for RepairBackups {

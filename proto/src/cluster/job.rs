@@ -144,6 +144,9 @@ pub enum Task {
     Prune {
         /// The target.
         target: TargetId,
+        /// Whether to free it even if lost backups may need it (BAK-15).
+        #[rkyv(with = Required<{ field::name("prune.forced") }, 4>)]
+        is_forced: bool,
     },
     /// Create an image from a disk of a VM. The image gets the job's ID.
     Template {
@@ -160,6 +163,9 @@ pub enum Task {
     Repair {
         /// The target.
         target: TargetId,
+        /// Whether to give up the backups that remain lost (BAK-39).
+        #[rkyv(with = Required<{ field::name("repair.accepts") }, 4>)]
+        accepts_loss: bool,
     },
 }
 
@@ -315,8 +321,8 @@ impl Task {
             Self::Backup { target, .. }
             | Self::Restore { target, .. }
             | Self::Verify { target, .. }
-            | Self::Repair { target }
-            | Self::Prune { target } => Some(*target),
+            | Self::Repair { target, .. }
+            | Self::Prune { target, .. } => Some(*target),
             Self::BootTest(test) => Some(test.target),
             Self::Snapshot { .. }
             | Self::Rollback { .. }

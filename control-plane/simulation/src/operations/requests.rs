@@ -164,8 +164,14 @@ impl World {
                 expect: "login:".into(),
                 timeout_seconds: 60,
             }))),
-            Type::Repair => job(Task::Repair { target }),
-            Type::Prune => job(Task::Prune { target }),
+            Type::Repair => job(Task::Repair {
+                target,
+                accepts_loss: false,
+            }),
+            Type::Prune => job(Task::Prune {
+                target,
+                is_forced: false,
+            }),
             Type::VolumeMove => {
                 let pool = POOLS
                     .into_iter()

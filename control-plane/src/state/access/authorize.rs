@@ -376,7 +376,10 @@ impl Author<'_> {
                     .map_or(Ok(()), |new| self.new_guest(new, task.guest()))?;
                 match &**task {
                     Task::Template { image, .. } => self.creates(image),
-                    Task::Repair { .. } => self.needs(THIS, Admin, None),
+                    Task::Repair { .. }
+                    | Task::Prune {
+                        is_forced: true, ..
+                    } => self.needs(THIS, Admin, None),
                     Task::Verify { .. } | Task::Prune { .. } => self.needs(THIS, Operator, None),
                     // The project of a backup is in its repository, so only the API can check it.
                     Task::Restore { .. } | Task::BootTest(_) => Ok(()),

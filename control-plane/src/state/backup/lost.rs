@@ -1,4 +1,4 @@
-//! A lost backup may leave no trace in its target, so the log has the loss until an administrator's repair (BAK-39).
+//! A lost backup may leave no trace in its target, so the log has the loss until an administrator accepts it (BAK-39).
 
 use godwit_proto::cluster::{
     BackupRecord, BackupRef, BackupStatus, BackupTarget, EventKind, LostBackup, ObjectRef,

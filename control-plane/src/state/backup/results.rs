@@ -114,10 +114,23 @@ impl State {
             }
             Task::Verify { .. } | Task::Repair { .. } | Task::Prune { .. } => {
                 self.expire_backup_records(context, None);
-                if let Task::Repair { target } = job.task {
+                if let Task::Repair {
+                    target,
+                    accepts_loss: true,
+                } = job.task
+                {
                     result.notes.extend(self.acknowledge_lost(context, target));
                 }
-                Ok(format!("job {} has succeeded", job.meta.name))
+                let option = match job.task {
+                    Task::Repair {
+                        accepts_loss: true, ..
+                    } => " with --accept-loss",
+                    Task::Prune {
+                        is_forced: true, ..
+                    } => " with --force",
+                    _ => "",
+                };
+                Ok(format!("job {} has succeeded{option}", job.meta.name))
             }
         }
     }

@@ -109,7 +109,14 @@ impl State {
     /// What the user of a job that succeeds should know about its target.
     pub(super) fn target_warning(&self, job: &Job) -> Option<String> {
         let target = self.object::<BackupTarget>(job.task.target()?)?;
-        let has_lost = !target.lost.is_empty() && !matches!(job.task, Task::Repair { .. });
+        let has_lost = !target.lost.is_empty()
+            && !matches!(
+                job.task,
+                Task::Repair {
+                    accepts_loss: true,
+                    ..
+                }
+            );
         let advice = match &target.damage {
             Some(damage) if damage.is_certain() => {
                 "is marked as damaged; run `godwit backup repair`"

@@ -181,9 +181,9 @@ impl State {
             .filter_map(|job| job.task.guest())
             .collect();
         let prunes = schedule.plan.keep != [0; 6]
-            && !self
-                .unfinished_jobs()
-                .any(|job| job.task == Task::Prune { target });
+            && !self.unfinished_jobs().any(
+                |job| matches!(job.task, Task::Prune { target: other, .. } if other == target),
+            );
         self.table_mut::<BackupSchedule>().put(schedule);
         self.changed(context, object);
         if let Some(missed) = missed {
@@ -236,7 +236,14 @@ impl State {
         }
         if prunes {
             // With too many jobs, the next run prunes.
-            let _ = self.queue_job(context, job_id(&[]), Task::Prune { target });
+            let _ = self.queue_job(
+                context,
+                job_id(&[]),
+                Task::Prune {
+                    target,
+                    is_forced: false,
+                },
+            );
         }
         Ok(object)
     }

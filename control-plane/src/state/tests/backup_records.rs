@@ -141,7 +141,7 @@ impl Rig {
 }
 
 #[test]
-fn a_lost_backup_is_reported_until_a_repair_and_its_vm_until_a_new_backup() {
+fn a_lost_backup_is_reported_until_that_is_accepted_and_its_vm_until_a_new_backup() {
     let mut rig = Rig::new();
     rig.back_up(1);
     rig.back_up(2);
@@ -165,8 +165,27 @@ fn a_lost_backup_is_reported_until_a_repair_and_its_vm_until_a_new_backup() {
     .unwrap();
     rig.cluster.finish(job).unwrap();
     for (task, lost) in [
-        (Task::Prune { target }, Some("3 backups: 1, 2, x".into())),
-        (Task::Repair { target }, None),
+        (
+            Task::Prune {
+                target,
+                is_forced: false,
+            },
+            Some("3 backups: 1, 2, x".into()),
+        ),
+        (
+            Task::Repair {
+                target,
+                accepts_loss: false,
+            },
+            Some("3 backups: 1, 2, x".into()),
+        ),
+        (
+            Task::Repair {
+                target,
+                accepts_loss: true,
+            },
+            None,
+        ),
     ] {
         let job = rig.cluster.begin(task).unwrap();
         rig.cluster.finish(job).unwrap();

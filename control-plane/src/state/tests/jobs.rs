@@ -428,6 +428,7 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
     assert!(recovered.volume(written).unwrap().erasing);
     let prune = Task::Prune {
         target: cluster.job(job).task.target().unwrap(),
+        is_forced: false,
     };
     let prune = Job {
         id: JobId::from_bytes([0x78; 16]),

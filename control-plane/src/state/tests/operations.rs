@@ -148,7 +148,13 @@ fn only_finished_records_are_forgotten() {
     for _ in 0..limits::MAX_FINISHED_RECORDS + 2 {
         let id = JobId::from_bytes(cluster.new_id());
         for command in [
-            BackupCommand::CreateJob(id, Box::new(Task::Prune { target })),
+            BackupCommand::CreateJob(
+                id,
+                Box::new(Task::Prune {
+                    target,
+                    is_forced: false,
+                }),
+            ),
             BackupCommand::CancelJob(id),
         ] {
             cluster.workload.apply(Command::Backup(command)).unwrap();

@@ -45,9 +45,21 @@ fn damage_stays_until_a_later_job_has_read_everything() {
     let target = cluster.create_target();
     for (task, clears) in [
         (verify(target, Some("web")), false),
-        (Task::Prune { target }, false),
+        (
+            Task::Prune {
+                target,
+                is_forced: false,
+            },
+            false,
+        ),
         (verify(target, None), true),
-        (Task::Repair { target }, true),
+        (
+            Task::Repair {
+                target,
+                accepts_loss: false,
+            },
+            true,
+        ),
     ] {
         let earlier = cluster.begin(verify(target, None)).unwrap();
         let finder = cluster.begin(verify(target, Some("db"))).unwrap();
@@ -67,12 +79,38 @@ fn an_absent_file_stays_until_a_job_has_looked_for_all() {
     let target = cluster.create_target();
     for (task, files, stays) in [
         (verify(target, Some("web")), vec![], true),
-        (Task::Prune { target }, vec![], false),
-        (Task::Prune { target }, vec!["index/"], true),
+        (
+            Task::Prune {
+                target,
+                is_forced: false,
+            },
+            vec![],
+            false,
+        ),
+        (
+            Task::Prune {
+                target,
+                is_forced: false,
+            },
+            vec!["index/"],
+            true,
+        ),
         (verify(target, None), vec!["index/"], false),
-        (Task::Repair { target }, vec![], false),
+        (
+            Task::Repair {
+                target,
+                accepts_loss: false,
+            },
+            vec![],
+            false,
+        ),
     ] {
-        let job = cluster.begin(Task::Prune { target }).unwrap();
+        let job = cluster
+            .begin(Task::Prune {
+                target,
+                is_forced: false,
+            })
+            .unwrap();
         let findings = Box::new(TargetFindings {
             absent: vec!["snapshots/1a2b3c4d".into()],
             ..TargetFindings::default()

@@ -22,6 +22,8 @@ use godwit_proto::codes::ErrorCode::{
 };
 use godwit_proto::id::{GuestId, JobId, NodeId, TargetId};
 use godwit_system::random;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
@@ -243,22 +245,36 @@ async fn repair(
     {
         api.cluster.repair_keys(target, password).await?;
     }
-    queue(&api, &requester.request(&()), |_| {
-        Ok(Task::Repair { target })
+    let accepts_loss = request.accept_loss;
+    queue(&api, &requester.request(&accepts_loss), |_| {
+        Ok(Task::Repair {
+            target,
+            accepts_loss,
+        })
     })
     .await
+}
+
+/// Query parameters for a prune.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct PruneQuery {
+    /// Free the space even if lost backups may need that data. Requires the cluster's `admin` role and feature level 4.
+    #[serde(default)]
+    force: bool,
 }
 
 async fn prune(
     api: Api,
     Name(name): Name,
     requester: Requester,
-    _: NoQuery,
+    Query(query): Query<PruneQuery>,
     _: NoBody,
 ) -> Result<Response, ApiError> {
     queue(&api, &requester.request(&()), |state| {
         Ok(Task::Prune {
             target: state.resolve::<BackupTarget>(&name)?.id,
+            is_forced: query.force,
         })
     })
     .await

@@ -318,6 +318,19 @@ async fn every_operation_is_denied_exactly_to_those_without_its_role() {
 }
 
 #[tokio::test]
+async fn only_an_administrator_forces_a_prune() {
+    let world = World::with_teams().await;
+    let mut row = Row::all().find(|row| row.path.ends_with("/prune")).unwrap();
+    row.path = "/v1/backup-targets/offsite/prune?force=true";
+    for (role, status) in [("operator", 403), ("admin", 202)] {
+        let name = format!("pruning-{role}");
+        let token = world.token(&name, json!([{"role": role}])).await;
+        let answer = world.send_unchecked(row.request(&token)).await;
+        assert_eq!(answer.status, status, "{role}: {}", answer.body);
+    }
+}
+
+#[tokio::test]
 async fn a_member_gets_nothing_that_reaches_beyond_its_project() {
     let world = World::with_teams().await;
     let admin = world.member("admin").await;

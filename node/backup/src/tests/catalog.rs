@@ -94,7 +94,7 @@ fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
     }
     for fault in [damage_snapshot, lose_locks] {
         failed_backup(&repository, "snapshots/", fault);
-        let pruned = repository.prune(false, &|_, _| {});
+        let pruned = repository.prune(NO_LOSS, &|_, _| {});
         assert!(matches!(pruned, Err(Error::NeedsRepair(_))));
     }
 }
@@ -131,7 +131,7 @@ fn jobs_warn_while_a_target_allows_no_catalog() {
     assert!(committed.warning.unwrap().contains("permission denied"));
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     assert!(verify().catalog_warning.is_some());
-    let pruned = repository.prune(false, &|_, _| {}).unwrap();
+    let pruned = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
     assert!(pruned.catalog_warning.is_some());
     store.denied.lock().unwrap().push("write ");
     assert!(verify().catalog_warning.is_some(), "without a lock");
@@ -189,7 +189,7 @@ fn the_deletion_of_the_last_backup_does_not_explain_the_loss_of_a_later_one() {
     let tree = repository.snapshot(lost).unwrap().tree;
     lose_snapshot(&*repository.store, &lost.to_string()).unwrap();
 
-    let pruned = repository.prune(false, &|_, _| {});
+    let pruned = repository.prune(NO_LOSS, &|_, _| {});
     assert!(matches!(pruned, Err(Error::NeedsRepair(_))), "{pruned:?}");
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let (recovered, _) = repository.snapshots().unwrap();
@@ -204,7 +204,7 @@ fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
     store.put(EMPTIED, &[]).unwrap();
     *store.denied.lock().unwrap() = vec!["write catalog/", "remove catalog/"];
     assert_eq!(
-        ids(&repository.prune(false, &|_, _| {}).unwrap().absent),
+        ids(&repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent),
         [lost]
     );
 }
@@ -223,7 +223,7 @@ fn a_backup_that_vanishes_with_its_data_is_reported_until_its_copy_is_removed() 
     }
     let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     let lost = [lost];
-    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().erased, lost);
+    assert_eq!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().erased, lost);
     assert_eq!(verify().erased, lost);
     repository.remove_copies(&[lost[0].id]).unwrap();
     assert!(verify().erased.is_empty());
@@ -244,12 +244,16 @@ fn a_prune_spares_a_lost_backup_whose_files_return_in_any_order() {
         };
         BTreeSet::from_iter(FOLDERS.into_iter().flat_map(paths))
     };
+    let mut disk = vec![0; 2 * MIB];
+    fill(&mut disk[..4096], 2);
+    fill(&mut disk[MIB..][..4096], 3);
     // The bits select the files that are back before the prune.
-    for early in 0..1 << 5 {
+    for (early, is_forced) in (0..1 << 5).flat_map(|early| [(early, false), (early, true)]) {
         let (_dir, repository) = repository();
         back_up_small(&repository, 1);
+        let (sharing, _) = back_up(&repository, &disk[..MIB], 0..MIB);
         let (store, old) = (&repository.store, files(&repository));
-        let id = back_up_small(&repository, 2);
+        let (id, _) = back_up(&repository, &disk, 0..disk.len());
         let expected = expected(&repository, id);
         let new = &files(&repository) - &old;
         assert_eq!(new.len(), 5);
@@ -258,12 +262,47 @@ fn a_prune_spares_a_lost_backup_whose_files_return_in_any_order() {
             late.push((path, store.get(path, None).unwrap()));
             store.remove(path).unwrap();
         }
-        let lost = repository.missing(expected).unwrap().lost;
-        let _ = repository.prune(!lost.is_empty(), &|_, _| {});
+        if !is_forced {
+            repository.forget(sharing).unwrap();
+        }
+        let has_lost = !repository.missing(expected).unwrap().lost.is_empty();
+        let _ = repository.prune(
+            PruneOptions {
+                has_lost,
+                is_forced,
+            },
+            &|_, _| {},
+        );
         for (path, content) in late {
             store.put(path, &content).unwrap();
         }
-        restore(&repository, id).unwrap();
+        let is_whole = restore(&repository, id).map(|restored| restored == disk);
+        assert!(
+            matches!(is_whole, Ok(true)),
+            "{early:05b}, forced: {is_forced}: {is_whole:?}"
+        );
+    }
+}
+
+#[test]
+fn a_prune_keeps_incomplete_copies_while_a_backup_is_lost() {
+    let (_dir, repository) = repository();
+    back_up_small(&repository, 1);
+    let paths = [Folder::Catalog, Folder::Index, Folder::Data]
+        .map(|folder| folder.path(Id::of(b"partial")));
+    for path in &paths {
+        repository.store.put(path, &[1; 100]).unwrap();
+    }
+    let options = PruneOptions {
+        has_lost: true,
+        is_forced: false,
+    };
+    assert_eq!(
+        repository.prune(options, &|_, _| {}).unwrap().scope,
+        PruneScope::Nothing
+    );
+    for path in &paths {
+        repository.store.get(path, None).unwrap();
     }
 }
 
@@ -285,22 +324,22 @@ fn a_prune_that_fails_removes_its_own_packs_but_none_that_arrived_meanwhile() {
             Err(Error::Missing(name.into()))
         },
     });
-    repository.prune(true, &|_, _| {}).unwrap_err();
+    repository.prune(FORCED, &|_, _| {}).unwrap_err();
     assert_eq!(repository.ids(Folder::Data).unwrap(), packs);
 }
 
 #[test]
-fn a_lost_backup_limits_a_prune_to_the_data_of_deleted_backups() {
+fn a_lost_backup_limits_a_forced_prune_to_the_data_of_deleted_backups() {
     let (_dir, repository) = repository();
     let [_, deleted] = [1, 2].map(|seed| back_up_small(&repository, seed));
     repository.forget(deleted).unwrap();
     // A file that is still being copied.
     let partial = Folder::Data.path(Id::of(b"partial"));
     repository.store.put(&partial, &[1; 100]).unwrap();
-    let freed = |has_lost| repository.prune(has_lost, &|_, _| {}).unwrap().freed_bytes;
-    assert!(freed(true) > 100);
+    let freed = |options| repository.prune(options, &|_, _| {}).unwrap().freed_bytes;
+    assert!(freed(FORCED) > 100);
     repository.store.get(&partial, None).unwrap();
-    assert!(freed(false) > 100);
+    assert!(freed(NO_LOSS) > 100);
     repository.store.get(&partial, None).unwrap_err();
 }
 
@@ -346,7 +385,7 @@ fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune()
         }
         assert_eq!(repository.missing(last.clone()).unwrap().lost, last);
         back_up_small(&repository, 3);
-        repository.prune(false, &|_, _| {}).unwrap();
+        repository.prune(NO_LOSS, &|_, _| {}).unwrap();
         let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
         assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
         assert_eq!(repository.missing(last).unwrap(), Missing::default());
@@ -362,7 +401,10 @@ fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
     // As if the power had failed right after the removal.
     store.denied.lock().unwrap().clear();
     lose_both(&*store, &id.to_string()).unwrap_err();
-    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes, 0);
+    assert_eq!(
+        repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
+        0
+    );
 }
 
 #[test]
@@ -374,8 +416,14 @@ fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
     });
     assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
     for _ in 0..2 {
-        assert_eq!(repository.prune(false, &|_, _| {}).unwrap().absent.len(), 2);
+        assert_eq!(
+            repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent.len(),
+            2
+        );
     }
     let repository = repository.with_catalog(false);
-    assert_eq!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes, 0);
+    assert_eq!(
+        repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
+        0
+    );
 }

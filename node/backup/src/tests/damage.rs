@@ -213,7 +213,7 @@ fn check_damage(part: Part, fault: Fault, seed: usize, asks_restic: bool) {
         store.denied.lock().unwrap().clear();
     }
     if part != Part::UnusedPack {
-        let _ = own.prune(false, &|_, _| {});
+        let _ = own.prune(NO_LOSS, &|_, _| {});
     }
 
     own.repair_keys("", PASSWORD).unwrap();
@@ -231,7 +231,7 @@ fn check_damage(part: Part, fault: Fault, seed: usize, asks_restic: bool) {
         _ => backups.push((backup, 2)),
     }
     let new = unlock().unwrap();
-    new.prune(false, &|_, _| {}).unwrap();
+    new.prune(NO_LOSS, &|_, _| {}).unwrap();
     assert!(new.id() == old.id() && is_clean(&verify(&new)));
     for (id, seed) in backups {
         assert!(restore(&new, id).unwrap() == small_disk(seed));
@@ -298,7 +298,7 @@ fn a_prune_deletes_nothing_while_folders_are_missing_and_a_repair_rebuilds_them(
         assert_eq!(is_clean(&verify(&repository)), missing == 1);
         assert_eq!(
             matches!(
-                repository.prune(false, &|_, _| {}),
+                repository.prune(NO_LOSS, &|_, _| {}),
                 Err(Error::NeedsRepair(_))
             ),
             missing != 1
@@ -312,7 +312,10 @@ fn a_prune_deletes_nothing_while_folders_are_missing_and_a_repair_rebuilds_them(
             assert!(restore(&repository, snapshot.id).unwrap() == small_disk(seed));
             repository.forget(snapshot.id).unwrap();
         }
-        assert_eq!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes, 0);
+        assert_eq!(
+            repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
+            0
+        );
     }
 }
 
@@ -367,7 +370,7 @@ fn files_that_were_unreadable_for_a_while_cost_no_backup() {
         for denied in [vec![denied], vec![]] {
             *store.denied.lock().unwrap() = denied;
             let _ = repository.verify(|_| true, &|_, _| {});
-            let _ = repository.prune(false, &|_, _| {});
+            let _ = repository.prune(NO_LOSS, &|_, _| {});
             let _ = repository.repair(repository.id(), &|_, _| {});
         }
         assert!(is_clean(&verify(&repository)), "{denied}");
@@ -385,7 +388,7 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
         let found = verify(&repository);
         assert!(ids(&found.absent) == [gone] && found.bad_files.is_empty());
         assert_eq!(
-            ids(&repository.prune(false, &|_, _| {}).unwrap().absent),
+            ids(&repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent),
             [gone]
         );
 
@@ -393,7 +396,7 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
         miss_for_days(&repository, gone, days);
         // If the job fails before it has reported the loss, the next one does.
         for frees in [!is_kept, false] {
-            let pruned = repository.prune(false, &|_, _| {}).unwrap();
+            let pruned = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
             assert_eq!(pruned.freed_bytes > 0, frees);
             let reported = if is_kept {
                 pruned.absent
@@ -431,7 +434,7 @@ fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
                 );
             }
             assert!(
-                repository.prune(false, &|_, _| {}).is_err(),
+                repository.prune(NO_LOSS, &|_, _| {}).is_err(),
                 "{fault:?} {kind:?}"
             );
         }
@@ -446,7 +449,7 @@ fn an_earlier_deletion_of_all_backups_does_not_explain_a_later_loss() {
     back_up_small(&repository, 2);
     fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
     assert!(matches!(
-        repository.prune(false, &|_, _| {}),
+        repository.prune(NO_LOSS, &|_, _| {}),
         Err(Error::NeedsRepair(_))
     ));
 }

@@ -21,6 +21,14 @@ use crate::*;
 
 const MIB: usize = 1 << 20;
 const PASSWORD: &str = "correct horse";
+const NO_LOSS: PruneOptions = PruneOptions {
+    has_lost: false,
+    is_forced: false,
+};
+const FORCED: PruneOptions = PruneOptions {
+    has_lost: true,
+    is_forced: true,
+};
 
 struct Bytes<'a>(&'a [u8]);
 
@@ -199,7 +207,11 @@ fn restic_checks_restores_and_prunes_what_was_written_and_its_own_snapshots_surv
     fs::write(files.path().join("notes"), "not a VM").unwrap();
     restic(dir, &["backup", files.path().to_str().unwrap()]);
     repository.forget(second).unwrap();
-    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 4 << 20);
+    // What restic has pruned looks like a loss, until the cluster has recorded it and a user has acknowledged it.
+    let limited = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+    assert_eq!((limited.freed_bytes, limited.erased.len()), (0, 1));
+    repository.remove_copies(&ids(&limited.erased)).unwrap();
+    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 4 << 20);
     restic(dir, &["check", "--read-data"]);
     assert_eq!(
         restic(
@@ -289,7 +301,7 @@ fn a_missing_or_damaged_pack_names_its_backups_and_the_next_backup_heals_them() 
             Err(Error::Lost(_))
         ));
         assert!(matches!(
-            repository.prune(false, &|_, _| {}),
+            repository.prune(NO_LOSS, &|_, _| {}),
             Err(Error::Lost(_) | Error::NeedsRepair(_))
         ));
 
@@ -315,7 +327,7 @@ fn backups_share_a_repository_but_exclude_a_prune() {
     let (disk, writer) = (disk(2), Writer::begin(&repository).unwrap());
     back_up(&repository, &disk, 0..0);
     assert!(matches!(
-        repository.prune(false, &|_, _| {}),
+        repository.prune(NO_LOSS, &|_, _| {}),
         Err(Error::Locked(_))
     ));
 
@@ -421,7 +433,7 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
         outcomes.push((
             made.is_ok(),
             Failing::wrap(&repository, left, kind)
-                .prune(false, &|_, _| {})
+                .prune(NO_LOSS, &|_, _| {})
                 .is_ok(),
         ));
         assert!(
@@ -441,5 +453,5 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
             repository.forget(id).unwrap();
         }
     }
-    assert!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes < 6 << 20);
+    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes < 6 << 20);
 }

@@ -15,7 +15,7 @@ fn lose(repository: &Repository, id: Id) -> Id {
 }
 
 fn prune(repository: &Repository) -> Pruned {
-    repository.prune(false, &|_, _| {}).unwrap()
+    repository.prune(NO_LOSS, &|_, _| {}).unwrap()
 }
 
 fn count_absent(repository: &Repository) -> usize {
@@ -89,7 +89,7 @@ fn a_lost_backup_outlasts_prunes_that_cannot_read_its_tree() {
     let request = format!("read {}", pack_of(&repository, Kind::Tree, tree));
     store.denied.lock().unwrap().push(request.leak());
     for _ in 0..2 {
-        repository.prune(false, &|_, _| {}).unwrap_err();
+        repository.prune(NO_LOSS, &|_, _| {}).unwrap_err();
         repository
             .clone()
             .repair(Id::default(), &|_, _| {})
@@ -106,7 +106,7 @@ fn a_backup_that_has_also_lost_its_tree_stops_prunes_until_a_repair() {
     let tree = lose(&repository, back_up_small(&repository, 2));
     let pack = pack_of(&repository, Kind::Tree, tree);
     repository.store.remove(&pack).unwrap();
-    let pruned = repository.prune(false, &|_, _| {});
+    let pruned = repository.prune(NO_LOSS, &|_, _| {});
     assert!(matches!(pruned, Err(Error::NeedsRepair(files)) if files == [pack.as_str()]));
     let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
     assert_eq!(verified.bad_files, [pack.as_str()]);
@@ -141,7 +141,7 @@ fn a_crash_at_any_step_of_a_deletion_a_prune_or_a_repair_neither_loses_nor_reviv
         if repository.snapshot(deleted).is_ok() {
             repository.forget(deleted).unwrap();
         }
-        let is_pruned = crashing().prune(false, &|_, _| {}).is_ok();
+        let is_pruned = crashing().prune(NO_LOSS, &|_, _| {}).is_ok();
         assert_eq!(count_absent(&repository), 2, "after {left} steps");
         let is_repaired = crashing().repair(Id::default(), &|_, _| {}).is_ok();
         completed.push([is_deleted, is_pruned, is_repaired]);
@@ -211,7 +211,7 @@ fn a_lost_backup_returns_with_its_id_and_tags_although_a_pack_was_missing_for_a_
         let content = repository.read(&pack, None).unwrap();
         repository.store.remove(&pack).unwrap();
         for _ in 0..2 {
-            let pruned = repository.prune(false, &|_, _| {});
+            let pruned = repository.prune(NO_LOSS, &|_, _| {});
             assert_eq!(
                 pruned.ok().map(|one| one.absent.len()),
                 (kind == Kind::Data).then_some(1)

@@ -13,7 +13,7 @@ fn a_prune_does_not_follow_a_link_into_another_repository() {
         )
         .unwrap();
     }
-    assert!(pruned.prune(false, &|_, _| {}).is_err());
+    assert!(pruned.prune(NO_LOSS, &|_, _| {}).is_err());
     assert!(restore(&kept, backup).unwrap() == disk(1));
 }
 
@@ -68,7 +68,7 @@ fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
     let new = back_up(&repository, &disk, 0..disk.len()).0;
     repository.forget(old).unwrap();
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 10 << 20);
+    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 10 << 20);
     assert!(restore(&repository, new).unwrap() == disk);
 }
 
@@ -118,7 +118,7 @@ fn a_prune_deletes_duplicates_without_free_space() {
     let (_dir, mut repository) = repository();
     let backup = back_up_twice(&repository, &disk(8));
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(false, &|_, _| {}).unwrap().freed_bytes > 7 << 20);
+    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 7 << 20);
     assert!(restore(&repository, backup).unwrap() == disk(8));
 }
 
@@ -134,10 +134,10 @@ fn of_two_copies_a_prune_keeps_the_intact_one() {
             &dir.path()
                 .join(Folder::Data.path(large.nth(damaged).unwrap().0)),
         );
-        assert!(repository.prune(false, &|_, _| {}).unwrap().stored_bytes < 9 << 20);
+        assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes < 9 << 20);
         assert!(restore(&repository, backup).unwrap() == disk(8));
         let before = packs(&repository);
-        repository.prune(false, &|_, _| {}).unwrap();
+        repository.prune(NO_LOSS, &|_, _| {}).unwrap();
         assert_eq!(packs(&repository), before);
     }
 }
@@ -154,22 +154,22 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
     damage(&pack);
     let before = packs(&repository);
     assert!(
-        matches!(repository.prune(false, &|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
+        matches!(repository.prune(NO_LOSS, &|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
     );
     assert_eq!(packs(&repository), before);
 }
 
 #[test]
 fn a_prune_works_in_batches_on_a_nearly_full_target_or_says_that_it_is_unfinished() {
-    prune_in_batches(false);
+    prune_in_batches(NO_LOSS);
 }
 
 #[test]
-fn a_prune_completes_an_unfinished_one_while_a_backup_is_lost() {
-    prune_in_batches(true);
+fn a_forced_prune_completes_an_unfinished_one_while_a_backup_is_lost() {
+    prune_in_batches(FORCED);
 }
 
-fn prune_in_batches(has_lost: bool) {
+fn prune_in_batches(options: PruneOptions) {
     let (_dir, repository) = repository();
     let mut disk = vec![0; 24 * MIB];
     // Each backup adds a pack of 6 MiB, of which the last one needs 2.
@@ -185,7 +185,7 @@ fn prune_in_batches(has_lost: bool) {
     for (free_mib, is_unfinished, stored_mib) in [(1, true, 24), (5, false, 8)] {
         let mut full = repository.clone();
         full.store = std::sync::Arc::new(Full(repository.store.clone(), (free_mib * MIB).into()));
-        let pruned = full.prune(has_lost, &|_, _| {}).unwrap();
+        let pruned = full.prune(options, &|_, _| {}).unwrap();
         assert_eq!(
             (pruned.unfinished.is_some(), pruned.stored_bytes >> 20),
             (is_unfinished, stored_mib),
@@ -212,7 +212,7 @@ fn a_prune_keeps_the_packs_of_a_damaged_index_while_the_other_copy_is_damaged_to
     damage(&dir.path().join(Folder::Data.path(data.id)));
     let before = packs(&repository);
     assert!(matches!(
-        repository.prune(false, &|_, _| {}),
+        repository.prune(NO_LOSS, &|_, _| {}),
         Err(Error::NeedsRepair(_))
     ));
     assert_eq!(packs(&repository), before);

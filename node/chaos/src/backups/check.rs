@@ -241,6 +241,7 @@ impl Workload {
         let may_not_open = has(FileKind::Key) || has(FileKind::Config);
         let request = RepairBackups {
             password: has(FileKind::Key).then(|| TARGET.into()),
+            accept_loss: true,
         };
         let repair = |api: Client| api.repair_backups(TARGET, &request);
         let first = run(target, timeout, &repair)?;

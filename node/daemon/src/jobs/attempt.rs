@@ -199,6 +199,12 @@ impl Jobs {
                         .with_state(|state| super::expected::backups(state, &job.task));
                     worker.send(&expected).await?;
                 }
+                Report::Question(Question::HasLost) => {
+                    let has_lost = self
+                        .log
+                        .with_state(|state| super::expected::has_lost(state, &job.task));
+                    worker.send(&has_lost).await?;
+                }
                 Report::Question(Question::Lost(backups)) => {
                     if self.log.with_state(State::has_level_4) {
                         let (job, attempt) = (job.id, job.attempt);

@@ -3,7 +3,7 @@
 use godwit_backup::Expected;
 use godwit_control_plane::state::State;
 use godwit_proto::api::Backup;
-use godwit_proto::cluster::{BackupCommand, BackupRef, BackupStatus, Job, Task};
+use godwit_proto::cluster::{BackupCommand, BackupRef, BackupStatus, BackupTarget, Job, Task};
 use godwit_proto::codes::CodedError;
 
 use super::Jobs;
@@ -26,6 +26,14 @@ pub(super) fn backups(state: &State, task: &Task) -> Option<Vec<Expected>> {
             })
         });
     Some(expected.collect())
+}
+
+/// Whether any backup in the task's target is reported as lost, even one without a record.
+pub(super) fn has_lost(state: &State, task: &Task) -> bool {
+    let target = task
+        .target()
+        .and_then(|id| state.object::<BackupTarget>(id));
+    target.is_some_and(|target| !target.lost.is_empty())
 }
 
 impl Jobs {

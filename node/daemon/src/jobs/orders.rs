@@ -156,19 +156,23 @@ impl Jobs {
                 vm: vm.clone(),
                 backup: backup.as_deref().map(parse).transpose()?,
             },
-            Task::Repair { target } => {
+            Task::Repair {
+                target,
+                accepts_loss,
+            } => {
                 let found = self
                     .log
                     .with_state(|state| state.object::<BackupTarget>(*target).cloned());
                 let id = parse(&found.ok_or_else(vanished)?.access.repository)?;
-                Order::Repair(self.access(*target).await?, id)
+                Order::Repair {
+                    access: self.access(*target).await?,
+                    id,
+                    accepts_loss: *accepts_loss,
+                }
             }
-            Task::Prune { target } => Order::Prune {
+            Task::Prune { target, is_forced } => Order::Prune {
                 access: self.access(*target).await?,
-                has_lost: self.log.with_state(|state| {
-                    let target = state.object::<BackupTarget>(*target);
-                    target.is_some_and(|target| !target.lost.is_empty())
-                }),
+                is_forced: *is_forced,
             },
         })
     }

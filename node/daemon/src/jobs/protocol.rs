@@ -42,11 +42,14 @@ pub(super) enum Order {
     },
     Prune {
         access: Access,
-        /// Whether earlier jobs have reported lost backups.
-        has_lost: bool,
+        is_forced: bool,
     },
-    /// With the repository's ID.
-    Repair(Access, Id),
+    Repair {
+        access: Access,
+        /// The repository's ID.
+        id: Id,
+        accepts_loss: bool,
+    },
     /// Copy each disk to an output, and the memory to one more if there is one.
     Copy {
         disks: Disks,
@@ -151,6 +154,8 @@ pub(super) enum Question {
     Findings(godwit_proto::cluster::TargetFindings),
     /// Which backups of the job's VM, or of all VMs, should the target have? The answer is an `Option` of a `Vec` of `Expected`.
     ExpectedBackups,
+    /// Is any backup in the target reported as lost? The answer is a `bool`.
+    HasLost,
     /// Record that these backups are gone. The answer is empty.
     Lost(Vec<godwit_proto::cluster::LostBackup>),
     /// Record that the target has these backups, or that the job is about to delete them. The answer is empty.

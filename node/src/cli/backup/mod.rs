@@ -85,6 +85,9 @@ enum Command {
     Prune {
         #[command(flatten)]
         target: target::Choice,
+        /// Free it even while backups are missing; those that share this data can then never be recovered
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -210,9 +213,13 @@ impl Command {
                     &format!("deleted {what}"),
                 )
             }
-            Self::Prune { target, wait } => {
+            Self::Prune {
+                target,
+                force,
+                wait,
+            } => {
                 let call = session.client.prune_backups(&target.find(session)?);
-                job::run(session, call, *wait, |result| {
+                job::run(session, call.force(*force), *wait, |result| {
                     format!("freed {}", bytes(result.stored_bytes))
                 })
             }

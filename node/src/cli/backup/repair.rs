@@ -12,7 +12,7 @@ use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::target::{Choice, read_password};
 
-/// Verify all backups, rebuild missing or damaged files, and acknowledge lost backups; this deletes none
+/// Verify all backups, and rebuild missing or damaged files; this deletes no backup
 #[derive(Args, Debug)]
 pub(super) struct Repair {
     #[command(flatten)]
@@ -20,6 +20,9 @@ pub(super) struct Repair {
     /// File with the password for a new key file if one is lost, or - for stdin; otherwise the password is only checked
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
+    /// Give up the backups that remain missing: end their warning, and let prunes delete their data
+    #[arg(long)]
+    accept_loss: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -36,9 +39,13 @@ impl Repair {
         } else {
             ""
         };
+        let request = RepairBackups {
+            password,
+            accept_loss: self.accept_loss,
+        };
         let call = session
             .client
-            .repair_backups(&self.target.find(session)?, &RepairBackups { password });
+            .repair_backups(&self.target.find(session)?, &request);
         job::run(session, call, self.wait, |result| {
             format!(
                 "the listed backups are intact{opens}; read {}",

@@ -180,21 +180,28 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     cluster.run(0, &format!("backup delete {}", back_up()));
     fs::remove_dir_all(&target).unwrap();
     fs::rename(&earlier, &target).unwrap();
-    for command in ["backup create g", "backup prune", "backup verify"] {
+    for command in [
+        "backup create g",
+        "backup prune",
+        "backup verify",
+        "backup repair",
+    ] {
         cluster.run(0, command);
         assert!(problem().unwrap().affected[0].detail.contains(&lost[..8]));
     }
     let prune = || cluster.run(0, "backup prune").to_string();
-    assert!(prune().contains("only the data of deleted backups"));
+    assert!(prune().contains("unused data was kept"));
+    let forced = cluster.run(0, "backup prune --force").to_string();
+    assert!(forced.contains("only the data of deleted backups"));
     assert!(
         cluster
-            .run(0, "backup repair")
+            .run(0, "backup repair --accept-loss")
             .to_string()
             .contains(&lost[..8])
     );
     cluster.run(0, "backup verify");
     assert_eq!(problem(), None);
-    assert!(!prune().contains("only the data of deleted backups"));
+    assert!(!prune().contains("missing backups"));
 
     // Backups and verifications of something else also notice a missing snapshot file.
     for command in [
@@ -224,6 +231,7 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
         cluster.run(0, "backup list")["items"][listed - 1]["id"],
         lost
     );
+    assert_eq!(problem(), None);
 
     // Every backup of the deleted VM is expected, not only its last.
     let all = cluster.api(0).list_backups("offsite").wait().unwrap().items;

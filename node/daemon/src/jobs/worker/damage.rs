@@ -8,7 +8,7 @@ use super::lost::{Lost, shortened};
 use super::{Daemon, coded};
 use crate::jobs::protocol::{JobError, Outcome, Question};
 
-const LOST_FIX: &str = "check that the target's files are all there and readable, and make a new backup of each VM, which stores \
+const LOST_FIX: &str = "check that the target has free space and that its files are all there and readable, and make a new backup of each VM, which stores \
     the affected data again if the VM still has it; then run `godwit backup repair`, and delete the backups that remain damaged";
 const UNREPAIRED_FIX: &str = "check the permissions of these files, and delete damaged ones with other credentials if the target \
     allows no deletions; `restic recover` rebuilds snapshots that are not of VMs";
@@ -51,6 +51,7 @@ pub(super) fn repair(
     daemon: &Daemon,
     mut repository: Repository,
     id: Id,
+    accepts_loss: bool,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("repairing", 0);
     Lost::find(daemon, &repository)?;
@@ -58,7 +59,10 @@ pub(super) fn repair(
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
     let mut lost = Lost::find(daemon, &repository)?;
-    lost.take(&repository, &verified.erased)?;
+    match accepts_loss {
+        true => lost.take(&repository, &verified.erased)?,
+        false => lost.add(&verified.erased)?,
+    }
     let needs_password = verified
         .bad_files
         .iter()

@@ -95,13 +95,17 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             vm.as_deref(),
             backup
         )?),
-        Order::Repair(access, id) => json!(damage::repair(daemon, open(access)?, id)?),
+        Order::Repair {
+            access,
+            id,
+            accepts_loss,
+        } => json!(damage::repair(daemon, open(access)?, id, accepts_loss)?),
         Order::RepairKeys(access, password) => {
             let url = access.location.url.clone();
             json!(open(access)?.repair_keys(&url, &password)?)
         }
-        Order::Prune { access, has_lost } => {
-            json!(repository::prune(daemon, &open(access)?, has_lost)?)
+        Order::Prune { access, is_forced } => {
+            json!(repository::prune(daemon, &open(access)?, is_forced)?)
         }
         Order::Copy {
             disks,

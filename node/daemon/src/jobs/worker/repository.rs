@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use godwit_backup::{Error, Id, Reader, Repository, Snapshot};
+use godwit_backup::{Error, Id, PruneOptions, PruneScope, Reader, Repository, Snapshot};
 use godwit_proto::api::{Backup, BackupList, VmDefinition};
 use godwit_proto::cluster::JobResult;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -12,7 +12,7 @@ use godwit_system::size::bytes;
 use super::lost::Lost;
 use super::output::NewVolume;
 use super::{Daemon, damage, provenance, restore_space};
-use crate::jobs::protocol::{JobError, Outcome, Output};
+use crate::jobs::protocol::{JobError, Outcome, Output, Question};
 
 /// The file of a backup that has the VM's configuration.
 pub(super) const DEFINITION: &str = "vm.json";
@@ -145,16 +145,23 @@ pub(super) fn restore(
 pub(super) fn prune(
     daemon: &Daemon,
     repository: &Repository,
-    has_lost: bool,
+    is_forced: bool,
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("pruning", 0);
     let mut lost = Lost::find(daemon, repository)?;
+    let has_lost = !lost.is_empty() || daemon.ask(Question::HasLost)?;
+    let options = PruneOptions {
+        has_lost,
+        is_forced,
+    };
     let pruned = repository
-        .prune(has_lost || !lost.is_empty(), &|done, total| {
+        .prune(options, &|done, total| {
             daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
         })
         .map_err(|error| damage::failure(daemon, error))?;
-    if !pruned.erased.is_empty() {
+    if pruned.scope == PruneScope::Nothing {
+        lost.add(&pruned.erased)?;
+    } else if !pruned.erased.is_empty() {
         lost.take(repository, &pruned.erased)?;
         // The backups that this prune has given up were not lost at its start.
         Lost::find(daemon, repository)?;
@@ -169,9 +176,7 @@ pub(super) fn prune(
     let warnings = damage::describe_missing(&pruned.absent, &lost)
         .into_iter()
         .chain(pruned.catalog_warning)
-        .chain(pruned.is_limited.then(|| {
-            "only the data of deleted backups was freed; missing backups may need the rest, until `godwit backup repair`".into()
-        }));
+        .chain(scope_warning(pruned.scope).map(Into::into));
     notes.extend(warnings.map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
         let reason: String = super::coded(&error)
@@ -190,4 +195,17 @@ pub(super) fn prune(
         },
         ..Outcome::default()
     })
+}
+
+const fn scope_warning(scope: PruneScope) -> Option<&'static str> {
+    match scope {
+        PruneScope::Unused => None,
+        PruneScope::Deleted => Some(
+            "only the data of deleted backups was freed; missing backups may need the rest, until `godwit backup repair --accept-loss`",
+        ),
+        PruneScope::Nothing => Some(
+            "unused data was kept, because missing backups may need it; copy their files back and run `godwit backup repair`, \
+             or give them up with its --accept-loss; if the target is too full for that, enlarge it or run `godwit backup prune --force`",
+        ),
+    }
 }

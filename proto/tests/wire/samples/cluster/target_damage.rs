@@ -78,8 +78,34 @@ pub(super) fn records() -> Vec<Sample> {
         ),
         record("backup-target-damaged", damaged),
         record(
+            "backup-command-forced-prune",
+            BackupCommand::CreateJob(
+                job,
+                Box::new(Task::Prune {
+                    target,
+                    is_forced: true,
+                }),
+            ),
+        ),
+        record(
+            "backup-command-accept-loss",
+            BackupCommand::CreateJob(
+                job,
+                Box::new(Task::Repair {
+                    target,
+                    accepts_loss: true,
+                }),
+            ),
+        ),
+        record(
             "backup-command-repair",
-            BackupCommand::CreateJob(job, Box::new(Task::Repair { target })),
+            BackupCommand::CreateJob(
+                job,
+                Box::new(Task::Repair {
+                    target,
+                    accepts_loss: false,
+                }),
+            ),
         ),
         record(
             "backup-command-report-findings",
