@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 
 import { browse, tools } from './browser.mjs';
 import { ask, end, sharedPath, start, until } from './cluster.mjs';
-import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, tab } from './page.mjs';
+import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, showsCursor, tab } from './page.mjs';
 
 const GUESTS = 1000;
 const PHASES = ['preparing', 'copying', 'opening-window', 'switching', 'handed-over', 'post-copy', 'recovering', 'unwinding'];
@@ -25,6 +25,44 @@ async function makeGuest(page) {
   check('the form creates a VM', true);
   check('its heading has the focus', (await focused(page)) === 'web-1', await focused(page));
   await page.locator('.title .state', { hasText: 'Running' }).waitFor();
+}
+
+/** A mock guest's console, in a window too low for all its rows. @type {(context: import('playwright-core').BrowserContext, url: string) => Promise<void>} */
+async function scrollConsole(context, url) {
+  const page = await tab(context);
+  await page.setViewportSize({ width: 1366, height: 625 });
+  let socket;
+  await page.routeWebSocket(/\/ui\/console\//, (opened) => (socket = opened).send(JSON.stringify({ type: 'screen', cols: 80, rows: 24 })));
+  const print = async (text, row) => {
+    socket.send(JSON.stringify({ type: 'rows', gone: Array(50).fill([['earlier']]), rows: [[row, [[text]]]], cursor: [text.length, row] }));
+    await shows(page, '.terminal .screen', text);
+  };
+  await page.goto(url);
+  await page.locator('.terminal .screen div').first().waitFor();
+  check('a console without output has a cursor', await showsCursor(page));
+  for (const row of [23, 0, 22]) {
+    await print(`row ${row}`, row);
+    check(`the console follows the cursor to row ${row}`, await showsCursor(page));
+  }
+  await page.locator('.terminal').evaluate((box) => box.scrollTo(0, 0));
+  await print('more', 23);
+  check('it stays where the user has scrolled to', !await showsCursor(page));
+  await page.keyboard.press('Enter');
+  check('until the user types', await showsCursor(page));
+  await page.close();
+}
+
+/** @type {(page: import('playwright-core').Page) => Promise<void>} */
+async function keepFocus(page) {
+  check('an element keeps the focus when notes above it disappear', await page.evaluate(async () => {
+    const { h, morph } = await import('/dom.js');
+    const view = (...notes) => h('div', {}, notes, h('input', { key: 'field' }));
+    const shown = document.body.appendChild(view(h('p', { key: 'note' }), h('p', {})));
+    shown.lastChild.focus();
+    const hasFocus = morph(shown, view()).firstChild === document.activeElement;
+    shown.remove();
+    return hasFocus;
+  }));
 }
 
 async function useConsole(page) {
@@ -400,6 +438,8 @@ try {
   check('the first stop leads to the content', (await focused(page)) === 'Skip to content');
   await makeGuest(page);
   await useConsole(page);
+  await scrollConsole(context, page.url());
+  await keepFocus(page);
   await moveAndDrain(page);
   await makeVolumeAndRule(page);
   await showHostileText(page);

@@ -59,6 +59,12 @@ export async function open(context, address, hash) {
 export const shows = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
 export const press = (page, name) => page.getByRole('button', { name, exact: true }).click();
 
+/** Whether the console is scrolled so that its cursor is visible. @type {(page: import('playwright-core').Page) => Promise<boolean>} */
+export const showsCursor = (page) => page.evaluate(() => {
+  const [box, cursor] = ['.terminal', '.terminal .caret'].map((selector) => document.querySelector(selector)?.getBoundingClientRect());
+  return cursor?.top >= box.top && cursor.bottom <= box.bottom;
+});
+
 /** Prints the result, and sets the exit code. @type {() => void} */
 export function finish() {
   console.log(failed ? `${failed} failed` : 'all checks passed');

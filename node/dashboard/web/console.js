@@ -11,6 +11,7 @@ import { h } from './dom.js';
 import { span } from './format.js';
 
 const KEPT = 2000;
+const NO_OUTPUT = 'Connected, with no output yet. Press Enter for a prompt, or Ctrl+A, then X to leave the console.';
 const KEYS = {
   Enter: '\r', Backspace: '\x7f', Tab: '\t', Escape: '\x1b', ArrowUp: '\x1b[A', ArrowDown: '\x1b[B', ArrowRight: '\x1b[C', ArrowLeft: '\x1b[D',
   Home: '\x1b[H', End: '\x1b[F', PageUp: '\x1b[5~', PageDown: '\x1b[6~', Delete: '\x1b[3~', Insert: '\x1b[2~',
@@ -80,7 +81,8 @@ export function openConsole(place, { id, name }) {
   const hint = (text) => (note.textContent = text ?? `Press Ctrl+A, then X to leave the console. Press Ctrl+A twice to send Ctrl+A. Size: ${size[0]} × ${size[1]}`);
 
   const draw = (n) => divs[n]?.replaceChildren(...(cursor?.[1] === n ? withCursor(screen[n], cursor[0]) : screen[n].map(run)));
-  const atEnd = () => box.scrollHeight - box.scrollTop - box.clientHeight < 30;
+  /** The scroll position that shows the latest output. In a low window, the end may hide the cursor. @type {() => number} */
+  const latest = () => Math.min(box.scrollHeight - box.clientHeight, (divs[cursor?.[1]]?.offsetTop ?? Infinity) - above.offsetTop);
 
   function take(line) {
     if (line.type === 'screen') {
@@ -89,11 +91,16 @@ export function openConsole(place, { id, name }) {
       divs = screen.map(() => h('div', {}));
       rows.replaceChildren(...divs);
       box.style.setProperty('--rows', line.rows);
-      hint();
+      cursor = [0, 0];
+      draw(0);
+      box.scrollTop = latest();
+      // A VM's earlier output does not migrate with it.
+      hint(NO_OUTPUT);
       return;
     }
     if (line.type !== 'rows') return;
-    const follow = atEnd();
+    if (note.textContent === NO_OUTPUT) hint();
+    const follow = latest() - box.scrollTop < 30;
     for (const gone of line.gone ?? []) above.append(h('div', {}, gone.map(run)));
     while (above.childElementCount > KEPT) above.firstChild.remove();
     const dirty = new Set(line.rows.map(([n]) => n));
@@ -102,14 +109,18 @@ export function openConsole(place, { id, name }) {
     for (const [n, runs] of line.rows) screen[n] = runs;
     cursor = line.cursor;
     for (const n of dirty) draw(n);
-    if (follow) box.scrollTop = box.scrollHeight;
+    if (follow) box.scrollTop = latest();
     const text = line.rows.map(([, runs]) => runs.map(([part]) => part).join('').trim()).filter(Boolean);
     // A screen that is full of news is for eyes; a few lines can be read out.
     if (text.length && text.length < 5) spoken.textContent = text.join('\n');
   }
 
   let connected = null;
-  const type = (text) => (connected ? connected(text) : hint('Input not sent: the console is disconnected'));
+  const type = (text) => {
+    box.scrollTop = latest();
+    if (connected) connected(text);
+    else hint('Input not sent: the console is disconnected');
+  };
 
   input.addEventListener('keydown', (event) => {
     const text = keyBytes(event);
