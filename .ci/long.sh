@@ -16,7 +16,7 @@ exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_f
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
-    debian_standby sealed_secret emulated_host hyperv_host migration_modes
+    debian_first_hour debian_standby sealed_secret emulated_host hyperv_host migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || concurrent_steps+=(debian_cloudhv)
@@ -209,6 +209,14 @@ debian_installer() {
     install_dashboard_tools
     cargo build --locked
     timeout --verbose 30m node chaos-tests/dashboard/check-installer.mjs
+}
+
+debian_first_hour() {
+    apt_install seabios chromium iproute2 nftables
+    install_dashboard_tools
+    build_once "$cloud_image" build_cloud_image
+    cargo build --locked
+    GODWIT_CLOUD_IMAGE=$cloud_image timeout --verbose 30m node chaos-tests/dashboard/check-first-hour.mjs
 }
 
 build_tpm_image() {

@@ -1,15 +1,17 @@
 // From an empty cluster to an HA VM, a drain and a restore, in the browser alone. SCREENSHOTS=DIR saves the new pages.
+// With GODWIT_CLOUD_IMAGE=FILE, the VM runs that raw Debian image, and the script logs in to it.
 import './own-network.mjs';
 
 import { createHash, randomBytes } from 'node:crypto';
 import { once } from 'node:events';
-import { existsSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { createServer, request as httpRequest } from 'node:http';
 import { basename, join } from 'node:path';
 import { gzipSync } from 'node:zlib';
 
 import { browse, tools } from './browser.mjs';
 import { ask, cli, end, freePort, joinNode, openFiles, sharedPath, start, until } from './cluster.mjs';
+import { GUEST_TIMEOUT_MS, logIn, runCommand } from './guest-shell.mjs';
 import { HOSTILE, audit, check, finish, go, heading, live, messages, open, press, shows, tab } from './page.mjs';
 
 /** @typedef {import('playwright-core').Page} Page */
@@ -21,6 +23,9 @@ DISK.set([0x55, 0xaa], 510);
 /** Larger than what an upload has in flight, and no multiple of its parts. */
 const ISO = Buffer.concat([Buffer.alloc(2 ** 16), randomBytes(9 * 2 ** 20)]);
 ISO.write('CD001', 0x8001);
+const DEBIAN = process.env.GODWIT_CLOUD_IMAGE && readFileSync(process.env.GODWIT_CLOUD_IMAGE);
+const TIMEOUT_MS = DEBIAN ? GUEST_TIMEOUT_MS : 60_000;
+const PASSWORD = 'it\'s $HOME: "#1"';
 
 /** @type {(data: Buffer, kind?: string) => string} */
 const digest = (data, kind = 'sha256') => createHash(kind).update(data).digest('hex');
@@ -114,9 +119,11 @@ async function pulls(page, mirror) {
   await ask('PATCH', '/v1/cluster/settings', { image_mirror: root });
   const { url, checksum_url: sums } = (await ask('GET', '/v1/image-catalog')).items.find(({ name }) => name === 'debian-13');
   if (![url, sums].every((one) => one.startsWith(root))) throw new Error(`the mirror is not used for ${url}`);
-  mirror.on('request', (request, response) => response.end(root + request.url === sums ? `${digest(DISK, 'sha512')}  ${basename(url)}\n` : DISK));
+  const files = { [url]: DEBIAN || DISK };
+  files[sums] = `${digest(files[url], 'sha512')}  ${basename(url)}\n`;
+  mirror.on('request', (request, response) => response.end(files[root + request.url] ?? DISK));
   await addImage(page, { distribution: 'debian-13' });
-  await hasImage(page, 'debian-13', DISK);
+  await hasImage(page, 'debian-13', files[url]);
   await addImage(page, { from: 'url', url: `${root}/custom.img`, checksum: digest(ISO) });
   await shows(page, '.jobs li', 'checksum mismatch');
   await inspect(page, 'images');
@@ -141,13 +148,35 @@ async function addNode(page, name, role) {
 }
 
 /** @type {(page: Page) => Promise<void>} */
+async function loseBackups(page) {
+  for (const folder of ['snapshots', 'catalog', 'index', 'data'].map((name) => sharedPath(`repository/${name}`))) {
+    rmSync(folder, { recursive: true });
+    mkdirSync(folder);
+  }
+  await press(page, 'Repair shelf');
+  await shows(page, '.jobs li', 'Repair of shelfSucceeded');
+  const warning = page.getByText('Backups are missing, so prunes free no space.');
+  await warning.waitFor();
+  await inspect(page, 'lost-backups');
+  await press(page, 'Accept loss in shelf');
+  await press(page, 'Give up backups');
+  await warning.waitFor({ state: 'detached' });
+}
+
+/** @type {(page: Page) => Promise<void>} */
 async function protectVm(page) {
   await follow(page, 'Images');
   await follow(page, 'New VM from debian-13');
-  await submit(page, { name: 'web', memory: '0.125', disk: '0.1', failover: '10' });
+  if (DEBIAN) await shows(page, 'form', 'For console login as debian.');
+  await submit(page, { name: 'web', failover: '10', ...(DEBIAN ? { password: PASSWORD } : { memory: '0.125', disk: '0.1' }) });
   await shows(page, '.title .state', 'Running');
+  if (DEBIAN) {
+    await logIn(page, 'web', 'debian', PASSWORD);
+    await runCommand(page, 'web', 'word=kept; echo set-$word', /set-kept/);
+    await inspect(page, 'login');
+  }
   await until('its disks have two replicas', async () =>
-    (await ask('GET', '/v1/volumes')).items.every(({ replication }) => replication.state === 'in-sync' && replication.replicas.length === 2));
+    (await ask('GET', '/v1/volumes')).items.every(({ replication }) => replication.state === 'in-sync' && replication.replicas.length === 2), TIMEOUT_MS);
   const { node } = await ask('GET', '/v1/guests/web');
   await go(page, `#/nodes/${node.name}/drain`);
   await page.locator('button.primary:not([disabled])').click();
@@ -155,7 +184,9 @@ async function protectVm(page) {
   const moved = await ask('GET', '/v1/guests/web');
   check('an HA VM runs on after a drain', moved.state === 'running' && moved.node.id !== node.id);
   await press(page, 'Migrate VMs back');
-  await until('the VM is back', async () => (await ask('GET', '/v1/migrations')).items.filter(({ phase }) => phase === 'completed').length === 2);
+  await until('the VM is back', async () => (await ask('GET', '/v1/migrations')).items.filter(({ phase }) => phase === 'completed').length === 2, TIMEOUT_MS);
+  // The variable shows that this is still the same shell.
+  if (DEBIAN) await runCommand(page, 'web', 'echo file-$word | tee note && sync && echo synced-$word', /synced-kept/);
 
   await follow(page, /^Overview/);
   await shows(page, '[aria-current=step]', 'Set up backups');
@@ -170,6 +201,13 @@ async function protectVm(page) {
   await press(page, 'Restore VM');
   await shows(page, '.jobs li', 'Restore of web-restoredSucceeded');
   check('its backup is restored', (await ask('GET', '/v1/guests/web-restored')).disks.length === moved.disks.length);
+  await loseBackups(page);
+  if (DEBIAN) {
+    await go(page, '#/guests/web-restored');
+    await press(page, 'Start');
+    await logIn(page, 'web-restored', 'debian', PASSWORD);
+    await runCommand(page, 'web-restored', 'cat note', /file-kept/);
+  }
 
   await follow(page, 'Images');
   await follow(page, 'New VM from setup');
@@ -209,6 +247,7 @@ try {
   const address = await start({ others: [], options: ['--dashboard-listen', secure] });
   const context = await browser.newContext({ bypassCSP: true, ignoreHTTPSErrors: true });
   const page = await tab(context);
+  page.setDefaultTimeout(TIMEOUT_MS);
   await page.goto(address);
   await live(page);
   await shows(page, '[aria-current=step]', 'Add an image');

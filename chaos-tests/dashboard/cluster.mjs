@@ -75,8 +75,8 @@ export function ask(method, path, body, name = 'alpha', token = null) {
 }
 
 /** Calls `look` until it answers something true. */
-export async function until(what, look) {
-  const deadline = Date.now() + 60_000;
+export async function until(what, look, timeoutMs = 60_000) {
+  const deadline = Date.now() + timeoutMs;
   let last = null;
   while (Date.now() < deadline) {
     const found = await look().catch((error) => void (last = error));

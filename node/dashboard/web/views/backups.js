@@ -19,6 +19,16 @@ async function removeTarget(target) {
   if (sure !== null) act('DELETE', `/v1/backup-targets/${target.id}`, null, `Deleted target ${target.name}`);
 }
 
+/** @type {(target: Target) => Promise<void>} */
+async function acceptLoss(target) {
+  const text = 'This repairs the target, and lets prunes delete the data of the backups that remain missing. If you can copy their files back, do that instead.';
+  const sure = await ask({ title: `Give up the missing backups in ${target.name}?`, text, yes: 'Give up backups', danger: true });
+  if (sure !== null) startJob(`/v1/backup-targets/${target.id}/repair`, { accept_loss: true });
+}
+
+/** @type {(target: Target) => boolean} */
+const hasLost = (target) => (db.cluster.problems ?? []).some(({ kind, affected }) => kind === 'backup-lost' && affected.some(({ object }) => object.id === target.id));
+
 /** @type {(schedule: Schedule) => Promise<void>} */
 async function removeSchedule(schedule) {
   const sure = await ask({ title: `Delete schedule ${schedule.name}?`, text: 'It will make no more backups. Its existing backups are kept.', yes: 'Delete schedule', danger: true });
@@ -29,11 +39,14 @@ async function removeSchedule(schedule) {
 function targetRow(target) {
   const path = `/v1/backup-targets/${target.id}`;
   return h('li', { key: target.id },
-    h('div', {}, h('b', {}, target.name), h('small', {}, [target.location, target.endpoint, target.region].filter(Boolean).join(', '))),
+    h('div', {}, h('b', {}, target.name), h('small', {}, [target.location, target.endpoint, target.region].filter(Boolean).join(', ')),
+      hasLost(target) ? h('p', { class: 'warn' }, 'Backups are missing, so prunes free no space.') : null),
     h('span', { class: 'buttons' },
       h('a', { class: 'button', href: to.target(target), 'aria-label': `List backups in ${target.name}` }, 'List backups'),
       may('operator') && button('Verify', () => startJob(`${path}/verify`, {}), { 'aria-label': `Verify ${target.name}`, title: 'Read all backups and check their data' }),
       may('operator') && button('Prune', () => startJob(`${path}/prune`), { 'aria-label': `Prune ${target.name}`, title: 'Free the space of deleted backups' }),
+      may('admin') && button('Repair', () => startJob(`${path}/repair`, {}), { 'aria-label': `Repair ${target.name}`, title: 'Verify, and rebuild missing or damaged files' }),
+      may('admin') && hasLost(target) && button('Accept loss', () => acceptLoss(target), { 'aria-label': `Accept loss in ${target.name}` }),
       may('admin') && button('Delete', () => removeTarget(target), { 'aria-label': `Delete target ${target.name}` })));
 }
 

@@ -108,7 +108,8 @@ export default function newGuest(_, query) {
             ] : null,
             image && !values.installer ? [
               entry('SSH key', lines(values, 'key', { placeholder: 'ssh-ed25519 AAAA… you@example' }), ['One public key per line, for example from ', h('code', {}, '~/.ssh/id_ed25519.pub')]),
-              entry('Password', text(values, 'password', { type: 'password', autocomplete: 'new-password' }), 'For console login. Without a password, you can log in only with an SSH key.'),
+              entry('Password', text(values, 'password', { type: 'password', autocomplete: 'new-password' }),
+                `For console login as ${image.provisioning?.default_user ?? 'the default user'}. Without a password, you can log in only with an SSH key.`),
             ] : null,
             h('div', { class: 'entries' },
               entry('vCPUs', text(values, 'vcpus', { type: 'number', min: 1, max: 64, required: true })),
