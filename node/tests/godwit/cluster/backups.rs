@@ -193,6 +193,11 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
     assert!(prune().contains("unused data was kept"));
     let forced = cluster.run(0, "backup prune --force").to_string();
     assert!(forced.contains("only the data of deleted backups"));
+    let damaged = target.join("snapshots").join("0".repeat(64));
+    fs::write(&damaged, "damaged").unwrap();
+    cluster.fails(0, "backup repair --accept-loss", "no loss was accepted");
+    assert!(problem().is_some());
+    fs::remove_file(damaged).unwrap();
     assert!(
         cluster
             .run(0, "backup repair --accept-loss")

@@ -8,8 +8,10 @@ use super::lost::{Lost, shortened};
 use super::{Daemon, coded};
 use crate::jobs::protocol::{JobError, Outcome, Question};
 
-const LOST_FIX: &str = "check that the target has free space and that its files are all there and readable, and make a new backup of each VM, which stores \
-    the affected data again if the VM still has it; then run `godwit backup repair`, and delete the backups that remain damaged";
+const LOST_FIX: &str = "make these files readable or copy them back, and enlarge the target if it is full; make a new backup of \
+    each VM, which stores the affected data again if the VM still has it; then run `godwit backup repair`, and delete the backups \
+    that remain damaged only if their files are gone for good";
+const NOT_ACCEPTED: &str = "no loss was accepted; repeat --accept-loss when no damage remains";
 const UNREPAIRED_FIX: &str = "check the permissions of these files, and delete damaged ones with other credentials if the target \
     allows no deletions; `restic recover` rebuilds snapshots that are not of VMs";
 
@@ -59,21 +61,20 @@ pub(super) fn repair(
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
     let mut lost = Lost::find(daemon, &repository)?;
-    match accepts_loss {
-        true => lost.take(&repository, &verified.erased)?,
-        false => lost.add(&verified.erased)?,
-    }
+    lost.add(&verified.erased)?;
     let needs_password = verified
         .bad_files
         .iter()
         .any(|file| file.starts_with("keys/"));
-    conclude(
-        daemon,
-        &repository,
-        &verified,
-        &lost,
-        (!needs_password).then_some(UNREPAIRED_FIX),
-    )
+    let fix = (!needs_password).then_some(UNREPAIRED_FIX);
+    let mut outcome = conclude(daemon, &repository, &verified, &lost, fix);
+    if accepts_loss && !lost.is_empty() {
+        match &mut outcome {
+            Ok(_) => lost.take(&repository, &verified.erased)?,
+            Err(failed) => failed.error.causes.push(NOT_ACCEPTED.into()),
+        }
+    }
+    outcome
 }
 
 /// The warnings about backups that are gone, although Godwit did not delete them.
