@@ -47,7 +47,11 @@ pub(crate) fn enter_mount_namespace() -> io::Result<()> {
     // SAFETY: the call takes no pointer, and this flag leaves the descriptor table shared.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
-    Ok(mount_change("/", private)?)
+    mount_change("/", private)?;
+    // As under systemd, unmounts must reach the namespaces of helpers such as swtpm, or a disk would outlive its power cut.
+    // These are new peer groups, so nothing reaches the host.
+    let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
+    Ok(mount_change("/", shared)?)
 }
 
 /// Moves this thread into a new network namespace whose only link is a TUN device with `address`/24. Returns the
