@@ -19,7 +19,9 @@ const HANDLER: &[&[u8]] = &[
     b"\xba\xf8\x03\xb0\x69\xee",     // mov dx, 0x3f8; mov al, 'i'; out dx, al
     b"\xb2\xfd\xec\xa8\x01\x74\xfb", // mov dl, 0xfd; wait: in al, dx; test al, 1; jz wait
     b"\xb2\xf8\xec\x64\x67\xa2\x10\x01\x10\xc0", // mov dl, 0xf8; in al, dx; mov fs:[PxIS], al
-    b"\x64\x67\x66\x89\x1d\xb0\x00\xe0\xfe\xcf", // mov fs:[EOI], ebx; iret
+    b"\x64\x67\x66\x89\x1d\xb0\x00\xe0\xfe", // mov fs:[EOI], ebx
+    // A KVM that emulates real mode repeats the interrupt a few instructions late, so always return to the one after `hlt`.
+    b"\x58\x6a\x2e\xcf", // pop ax; push idle + 1; iret
 ];
 /// A GDT with a flat data segment, and its own address in the first entry.
 const GDT: &[u8] = b"\x0f\x00\x00\x01\x0f\x00\x00\x00\xff\xff\x00\x00\x00\x93\xcf\x00";
