@@ -31,7 +31,7 @@ impl BackupRef {
 pub enum BackupStatus {
     /// Its target should have it.
     Stored,
-    /// Its loss was reported. Jobs keep looking for it until a repair.
+    /// Its loss was reported. Jobs keep looking for it until an administrator accepts that.
     Missing,
     /// Its deletion was last announced at this time.
     Deleted(Timestamp),

@@ -153,7 +153,7 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
 }
 
 #[test]
-fn a_target_that_goes_back_in_time_is_a_problem_until_a_repair() {
+fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
     let cluster = Cluster::with_default_pool(1);
     let [target, earlier, empty] =
         ["backups", "earlier", "empty"].map(|name| cluster.lab.dir().join(name));
