@@ -32,6 +32,7 @@ pub mod agent;
 pub mod controller;
 pub mod feature_level;
 pub mod grace;
+pub mod health;
 pub mod history;
 pub mod invariants;
 pub mod lease;

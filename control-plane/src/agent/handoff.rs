@@ -323,6 +323,7 @@ impl World {
                 true => vec![MIGRATION],
                 false => Vec::new(),
             },
+            extension: None,
         };
         let Host { agent, now, .. } = &mut self.hosts[host];
         agent.answered(*now, &answer).unwrap();

@@ -147,6 +147,7 @@ impl Agent {
             sequence,
             incarnation: incarnation.unwrap_or(Incarnation::new(0)),
             seen: desired.map_or(Revision::new(0), |desired| desired.revision),
+            extended: self.lease.extension(),
         }
     }
 
@@ -170,6 +171,10 @@ impl Agent {
                 valid_for,
             };
             self.lease.renewed(asked, grant);
+            let pause = self.desired.as_ref().and_then(|desired| desired.ha_pause);
+            if let Some(extension) = answer.extension.filter(|it| Some(it.request) == pause) {
+                self.lease.extended(asked, incarnation, extension);
+            }
         }
         self.informed.extend(&answer.informed);
         match &answer.desired {
@@ -193,6 +198,7 @@ impl Agent {
             });
         }
         self.seen = desired.revision;
+        self.lease.keep_extension_for(desired.ha_pause);
         let moves = desired.guests.iter().filter_map(|guest| match &guest.role {
             Role::Owner => None,
             Role::Standby => Some(Standby::session(guest.id, guest.epoch)),
@@ -203,6 +209,13 @@ impl Agent {
         self.prepared.retain(|migration| moves.contains(migration));
         self.desired = Some(desired.clone());
         Ok(())
+    }
+
+    /// During an HA pause, renews the lease without the leader. Returns whether there are new [proofs](Self::proofs).
+    pub fn renew_from_extension(&mut self, now: Duration) -> bool {
+        let before = self.lease.until();
+        self.lease.renew_from_extension(now);
+        self.lease.until() != before
     }
 
     /// The proofs for this node's guest processes. The daemon passes them on after each renewal and

@@ -87,6 +87,7 @@ fn state(revision: u64, guests: Vec<DesiredGuest>) -> DesiredState {
         lease: LeaseProfile::DEFAULT,
         guests,
         serves: Vec::new(),
+        ha_pause: None,
     }
 }
 
@@ -354,6 +355,7 @@ fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
         renew_ms: 2_000,
         desired: None,
         informed: Vec::new(),
+        extension: None,
     };
     agent.answered(s(10), &renewed(1)).unwrap();
     assert_eq!(agent.proofs().count(), 0, "nothing is known to be its own");
@@ -388,6 +390,7 @@ fn a_target_has_a_proof_from_the_opening_of_the_window_on() {
         renew_ms: 2_000,
         desired: None,
         informed: Vec::new(),
+        extension: None,
     };
     agent.answered(s(10), &renewed).unwrap();
     for (revision, window, proofs) in [(5, Window::Closed, 0), (6, Window::Open, 1)] {
@@ -426,6 +429,7 @@ fn a_source_sends_when_the_target_is_ready_and_switches_when_the_target_knows_th
         renew_ms: 2_000,
         desired: None,
         informed: vec![MIGRATION],
+        extension: None,
     };
     agent.answered(s(1), &informed).unwrap();
     let actions = again(&mut agent, &wants);

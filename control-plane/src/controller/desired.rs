@@ -26,6 +26,7 @@ pub fn desired(state: &State, node: NodeId) -> DesiredState {
         revision: state.revision(),
         incarnation: held.map(|lease| lease.incarnation),
         lease: state.settings().lease,
+        ha_pause: state.ha_pause().and_then(|pause| pause.extension()),
         guests: guests
             .into_iter()
             .flat_map(|guest| {

@@ -20,6 +20,8 @@ pub(super) const MAX_IN_FLIGHT: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Lease(NodeId),
+    Node(NodeId),
+    HaPause,
     Guest(GuestId),
     Migration(MigrationId),
     Operation(OperationId),
@@ -86,6 +88,12 @@ impl InFlight {
 fn revision(state: &State, subject: Subject) -> Revision {
     let meta = match subject {
         Subject::Lease(id) => state.lease(id).map(|lease| &lease.meta),
+        Subject::Node(id) => state.node(id).map(|node| &node.meta),
+        Subject::HaPause => {
+            return state
+                .ha_pause()
+                .map_or(Revision::new(0), |pause| pause.request);
+        }
         Subject::Volume(id) => state.volume(id).map(|volume| &volume.meta),
         Subject::Rebalance(id) => state
             .object::<Rebalance>(id)

@@ -24,6 +24,7 @@ mod boot_order;
 mod desired;
 mod drains;
 mod failover;
+mod ha_pause;
 mod in_flight;
 mod jobs;
 mod migrations;
@@ -67,6 +68,10 @@ pub struct Controller {
     reign: Revision,
     elected_at: Duration,
     table: LeaseTable,
+    bound: ClockBound,
+    /// The longest time between two rounds with a quorum that does not count as an outage.
+    max_quorum_gap: Duration,
+    ha_pause: Option<ha_pause::PauseTimer>,
     /// The disk leases of the VMs on silent nodes.
     disk_leases: BTreeMap<GuestId, failover::LeaseWatch>,
     /// When the first postponed failover is due.
@@ -117,9 +122,13 @@ impl Controller {
     /// machine's monotonic clock, as in all methods.
     #[must_use]
     pub fn elected(now: Duration, bound: ClockBound, state: &State) -> Self {
-        Self {
+        let table = LeaseTable::elected(now, bound, held(state));
+        let mut controller = Self {
             reign: state.reign(),
-            table: LeaseTable::elected(now, bound, held(state)),
+            max_quorum_gap: max_quorum_gap(&table),
+            table,
+            bound,
+            ha_pause: None,
             elected_at: now,
             disk_leases: BTreeMap::new(),
             failover_at: None,
@@ -142,6 +151,16 @@ impl Controller {
             tell_at: None,
             space: Some(Space::default()),
             volume_blocker: None,
+        };
+        controller.adopt_ha_pause(now, state);
+        controller
+    }
+
+    /// Tells a new leader that its own node has not been renewed for `outage`. If that outlasted a lease, the whole network
+    /// may have been down, and the other nodes get time to reconnect.
+    pub fn elected_after(&mut self, outage: Duration) {
+        if self.table.shortest().is_some_and(|lease| outage > lease) {
+            self.table.postpone(outage);
         }
     }
 
@@ -152,9 +171,13 @@ impl Controller {
     }
 
     /// Records that a quorum answered a round that began at `began`, in the term of this election:
-    /// no newer leader was elected before that.
+    /// no newer leader was elected before that. To be called before each [`Controller::tick`].
     pub fn confirmed(&mut self, began: Duration) {
+        let gap = began.saturating_sub(self.table.last_confirmed());
         self.table.confirmed(began);
+        if gap > self.max_quorum_gap {
+            self.table.postpone(gap);
+        }
     }
 
     /// Whether a heartbeat reports the same desired state as the node's last one. Then there is
@@ -180,6 +203,7 @@ impl Controller {
             renew_ms: state.settings().lease.renew_ms,
             desired: None,
             informed: Vec::new(),
+            extension: None,
         };
         let Some(lease) = state.lease(id) else {
             answer.desired = self.farewell(heartbeat, state);
@@ -192,6 +216,9 @@ impl Controller {
         }
         self.heard.insert(id, Heard { at: now, seen });
         answer.lease = self.renew(now, heartbeat, state);
+        if matches!(answer.lease, LeaseAnswer::Renewed { .. }) {
+            answer.extension = self.extend_lease(now, heartbeat, state);
+        }
         answer.renew_ms = lease.profile.renew_ms;
         answer.desired = self.push(id, state);
         answer.informed = self.informed(id, state);
@@ -274,8 +301,13 @@ impl Controller {
         let is_news = self.acted_on != Some(state.revision());
         if is_news {
             self.table.follow(now, held(state));
+            self.max_quorum_gap = max_quorum_gap(&self.table);
         }
-        self.lapse(now, state, &mut commands);
+        // Without a quorum, silence says nothing about a node, and the command would be committed when the quorum is back.
+        if now <= self.table.last_confirmed() + self.max_quorum_gap {
+            self.run_ha_pause(now, state, &mut commands);
+            self.lapse(now, state, &mut commands);
+        }
         self.grant(now, state, &mut commands);
         if (is_news || self.is_due(now)) && now >= self.plan_again {
             self.plan_again = now + PLAN_EVERY;
@@ -316,7 +348,8 @@ impl Controller {
             is_news.then_some(self.plan_again),
         ];
         let first = deadlines.into_iter().flatten().min();
-        let longest = now + IDLE;
+        // Often enough that a gap between two confirmations means that there was no quorum.
+        let longest = now + self.max_quorum_gap / 4;
         first.map_or(longest, |first| first.min(longest).max(now))
     }
 
@@ -390,8 +423,12 @@ impl Controller {
 /// The minimum time between plans. Plans look at all guests and nodes, so they are not made for
 /// every single change.
 const PLAN_EVERY: Duration = Duration::from_millis(20);
-/// How long the controller sleeps when it waits for nothing.
-const IDLE: Duration = Duration::from_secs(5);
+
+/// A third of a lease: a node that misses renewals for that long still has time for another one.
+fn max_quorum_gap(table: &LeaseTable) -> Duration {
+    let default = Duration::from_millis(LeaseProfile::DEFAULT.duration_ms.into());
+    table.shortest().unwrap_or(default) / 3
+}
 
 /// The leases that are committed as held.
 fn held(state: &State) -> impl Iterator<Item = (NodeId, Incarnation, LeaseProfile)> {

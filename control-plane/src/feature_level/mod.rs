@@ -10,9 +10,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl, Identity,
-    Image, Job, MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
-    ReplicaChange, SecurityGroup, SecurityGroupCommand, Task, WriterReport,
+    BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl,
+    HealthCommand, Identity, Image, Job, MigrationCommand, MigrationReason, Node, NodeCommand,
+    NodeProcessor, Object, RaiseLevel, Rebalance, ReplicaChange, SecurityGroup,
+    SecurityGroupCommand, Task, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -86,6 +87,10 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         }
         Command::Roll(_) => godwit_proto::cluster::Roll::REQUIRES.unwrap_or(NOTHING),
         Command::Notify(_) => godwit_proto::cluster::Receiver::REQUIRES.unwrap_or(NOTHING),
+        Command::Health(HealthCommand::Report(..)) => {
+            (FeatureLevel::HEALTH, "reporting a node's conditions")
+        }
+        Command::Health(_) => (FeatureLevel::HEALTH, "pausing HA"),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
         Command::SecurityGroup(SecurityGroupCommand::ConfirmOpen(_)) => {
             (FeatureLevel::OPERATIONS, "confirming an open VM")
@@ -131,6 +136,17 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             FeatureLevel::COMMITTED,
             "pausing, rebooting, renaming, protecting or changing a running VM",
         ),
+        Command::Migration(
+            MigrationCommand::Prepare { reason, .. }
+            | MigrationCommand::PrepareWithVolumes { reason, .. }
+            | MigrationCommand::PrepareOffline { reason, .. },
+        ) if matches!(
+            reason,
+            MigrationReason::HostFault | MigrationReason::PlacementRule
+        ) =>
+        {
+            (FeatureLevel::HEALTH, "migrating a VM off a faulty host")
+        }
         Command::Migration(MigrationCommand::PrepareInPlace { .. }) => {
             (FeatureLevel::COMMITTED, "upgrading a VM in place")
         }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use godwit_proto::id::Incarnation;
+use godwit_proto::cluster::LeaseExtension;
+use godwit_proto::id::{Incarnation, Revision};
 
 use super::bound::ClockBound;
 use super::table::Grant;
@@ -13,6 +14,14 @@ pub struct NodeLease {
     bound: ClockBound,
     incarnation: Incarnation,
     until: Option<Duration>,
+    extension: Option<Extension>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Extension {
+    request: Revision,
+    until: Duration,
+    step: Duration,
 }
 
 impl NodeLease {
@@ -23,6 +32,7 @@ impl NodeLease {
             bound,
             incarnation: Incarnation::new(0),
             until: None,
+            extension: None,
         }
     }
 
@@ -35,9 +45,40 @@ impl NodeLease {
         if grant.incarnation > self.incarnation {
             self.incarnation = grant.incarnation;
             self.until = None;
+            self.extension = None;
         }
         let until = asked + self.bound.hold(grant.valid_for);
         self.until = self.until.max(Some(until));
+    }
+
+    /// Records an extension for an HA pause, which was requested at `asked`.
+    pub fn extended(&mut self, asked: Duration, incarnation: Incarnation, granted: LeaseExtension) {
+        let hold = |ms: u32| self.bound.hold(Duration::from_millis(ms.into()));
+        if incarnation == self.incarnation {
+            self.extension = Some(Extension {
+                request: granted.request,
+                until: asked + hold(granted.valid_for_ms),
+                step: hold(granted.step_ms),
+            });
+        }
+    }
+
+    /// Gives up the extension, unless it is for the HA pause `request`.
+    pub fn keep_extension_for(&mut self, request: Option<Revision>) {
+        self.extension.take_if(|held| Some(held.request) != request);
+    }
+
+    /// The HA pause for which the lease is extended.
+    #[must_use]
+    pub fn extension(&self) -> Option<Revision> {
+        self.extension.map(|held| held.request)
+    }
+
+    /// Renews the lease from its extension, by one step. VM processes never get more than that, because a proof cannot be
+    /// withdrawn when the pause ends early.
+    pub fn renew_from_extension(&mut self, now: Duration) {
+        let until = self.extension.map(|held| held.until.min(now + held.step));
+        self.until = self.until.max(until);
     }
 
     /// The incarnation of the current lease.

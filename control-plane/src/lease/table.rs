@@ -8,6 +8,9 @@ use godwit_proto::id::{Incarnation, NodeId};
 
 use super::bound::ClockBound;
 
+/// After a long time without a quorum, nodes get this long to reconnect, in addition to a whole lease.
+const MAX_RECONNECT_TIME: Duration = Duration::from_secs(10);
+
 /// The leases of all nodes, as one leader counts them by its own clock.
 ///
 /// A renewal is valid for the lease's length from the moment at which the leader last *knew* that
@@ -33,6 +36,8 @@ struct Held {
     expires: Duration,
     /// The lease was reported as lapsed. It is never renewed, even if the lapse is not committed.
     lapsing: bool,
+    /// No node relies on an extension for an HA pause after this, by any clock.
+    extended_until: Duration,
 }
 
 /// A renewal of a node's lease.
@@ -87,6 +92,58 @@ impl LeaseTable {
         self.confirmed = self.confirmed.max(began);
     }
 
+    /// The start of the last round that a quorum answered.
+    #[must_use]
+    pub const fn last_confirmed(&self) -> Duration {
+        self.confirmed
+    }
+
+    /// The length of the shortest lease.
+    #[must_use]
+    pub fn shortest(&self) -> Option<Duration> {
+        self.leases.values().map(|held| held.length).min()
+    }
+
+    /// Gives nodes time to reconnect after `outage` without a quorum, in which no lease could be renewed. The time doubles,
+    /// because connections back off while they are down. Waiting longer than a lease is always safe.
+    pub fn postpone(&mut self, outage: Duration) {
+        for held in self.leases.values_mut() {
+            let latest = self.confirmed + held.length + outage.min(MAX_RECONNECT_TIME);
+            held.expires = held.expires.max(latest.min(held.expires + outage * 2));
+        }
+    }
+
+    /// Records until when `node` may rely on an extension, instead of an earlier one that it has given up. It may have renewed
+    /// its lease from that one until `now`. Returns the length of the lease.
+    pub fn set_extension(
+        &mut self,
+        node: NodeId,
+        now: Duration,
+        until: Duration,
+    ) -> Option<Duration> {
+        let held = self.leases.get_mut(&node)?;
+        if std::mem::replace(&mut held.extended_until, until) > now {
+            held.expires = held.expires.max(now + held.length);
+        }
+        Some(held.length)
+    }
+
+    /// The nodes that may rely on an extension at `now`, each with whether its lease would have expired otherwise.
+    pub fn extended(&self, now: Duration) -> impl Iterator<Item = (NodeId, bool)> {
+        let extended = self
+            .leases
+            .iter()
+            .filter(move |(_, held)| held.extended_until > now);
+        extended.map(move |(node, held)| (*node, now >= unextended_end(self.bound, held)))
+    }
+
+    /// Forgets the extension of a node that is known to be powered off.
+    pub fn revoke_extension(&mut self, node: NodeId) {
+        if let Some(held) = self.leases.get_mut(&node) {
+            held.extended_until = Duration::ZERO;
+        }
+    }
+
     /// Records a lease whose grant was committed.
     pub fn granted(
         &mut self,
@@ -101,6 +158,7 @@ impl LeaseTable {
             length,
             expires: now + length,
             lapsing: false,
+            extended_until: Duration::ZERO,
         };
         self.leases.insert(node, held);
     }
@@ -191,10 +249,14 @@ impl LeaseTable {
     }
 }
 
+fn lapses_at(bound: ClockBound, held: &Held) -> Duration {
+    unextended_end(bound, held).max(held.extended_until)
+}
+
 /// The end of the lease, plus what clock drift can add. A deposed leader's clock may have drifted
 /// from this one for a whole lease length, so the drift is that of the whole length, not of the
 /// rest.
-fn lapses_at(bound: ClockBound, held: &Held) -> Duration {
+fn unextended_end(bound: ClockBound, held: &Held) -> Duration {
     let drift = bound.outlast(held.length).saturating_sub(held.length);
     held.expires + drift + bound.margin
 }

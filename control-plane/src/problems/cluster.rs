@@ -61,6 +61,7 @@ pub fn of_cluster(
         found
             .extend(error.map(|error| Problem::of(Kind::ReceiverFailing, receiver).because(error)));
     }
+    found.retain(|problem| problem.key.kind.level() <= state.feature_level());
     found.sort_by(|a, b| a.key.cmp(&b.key));
     found.dedup_by(|a, b| a.key == b.key);
     found

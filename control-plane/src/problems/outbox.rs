@@ -34,8 +34,10 @@ const fn delay(kind: Kind) -> Duration {
         | Kind::VmUnprotected
         | Kind::NoFailoverCapacity
         | Kind::VmOpen
-        | Kind::PoolFailed => 30,
-        Kind::DrainBlocked | Kind::ReceiverFailing => 60,
+        | Kind::PoolFailed
+        | Kind::NetworkDegraded => 30,
+        Kind::PoolUnavailable | Kind::NetworkDown | Kind::VmUnreachable => 10,
+        Kind::DrainBlocked | Kind::ReceiverFailing | Kind::ClockSkew | Kind::RuleBroken => 60,
         Kind::VolumeDegraded | Kind::StandbyMissing => 300,
         _ => 0,
     })

@@ -186,6 +186,60 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs have no armed standby",
             "A failover would reboot the guest; see `godwit vm show`.",
         ),
+        Kind::PoolUnavailable => (
+            Critical,
+            "Pool % is unavailable",
+            "% pools are unavailable",
+            "Check its disk or server, and the host's kernel log. The node gets no VMs or replicas that need the pool.",
+        ),
+        Kind::NetworkDown => (
+            Critical,
+            "Network % is down",
+            "% networks are down",
+            "Check the bridge, its cable and the switch port. The node gets no VMs that need the network.",
+        ),
+        Kind::VmUnreachable => (
+            Critical,
+            "VM % is cut off from its network or storage",
+            "% VMs are cut off from their network or storage",
+            "Repair the host; see `godwit node show`.",
+        ),
+        Kind::NetworkDegraded => (
+            Warning,
+            "The network of node % drops packets",
+            "The networks of % nodes drop packets",
+            "Check the NIC, its cable and the switch port; see `godwit node show`.",
+        ),
+        Kind::CpuBelowBaseline => (
+            Warning,
+            "The CPU of node % is below the cluster's baseline",
+            "The CPUs of % nodes are below the cluster's baseline",
+            "Check its firmware settings, microcode and kernel. The node gets no VMs until the features are back.",
+        ),
+        Kind::ClockSkew => (
+            Warning,
+            "The clock of node % is wrong",
+            "The clocks of % nodes are wrong",
+            "Synchronize all hosts with NTP.",
+        ),
+        Kind::NodeSilent => (
+            Critical,
+            "Node % does not respond",
+            "% nodes do not respond",
+            "Its VMs cannot fail over before the HA pause ends. If the host is powered off, run `godwit cluster ha resume --force`.",
+        ),
+        Kind::HaPaused => (
+            Warning,
+            "HA is paused",
+            "HA is paused",
+            "End the pause with `godwit cluster ha resume`.",
+        ),
+        Kind::RuleBroken => (
+            Warning,
+            "VM % breaks a required placement rule",
+            "% VMs break a required placement rule",
+            "Add or uncordon a node that satisfies the rule; see `godwit cluster rebalance`.",
+        ),
         Kind::Unknown => (Warning, "% has a problem", "% objects have a problem", ""),
     }
 }

@@ -21,6 +21,7 @@ impl State {
             Command::Rebalance(command) => self.apply_rebalance(context, command),
             Command::Roll(command) => self.apply_roll(context, command),
             Command::Notify(command) => self.apply_notify(context, command),
+            Command::Health(command) => self.apply_health(context, command),
             Command::Backup(command) => self.apply_backup(context, command),
             Command::Access(command) => self.apply_access(context, command),
             Command::SecurityGroup(command) => self.apply_security_group(context, command),

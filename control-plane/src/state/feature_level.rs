@@ -19,6 +19,12 @@ impl State {
         self.feature_level >= FeatureLevel::OPERATIONS
     }
 
+    /// Whether the rules of level 5 apply.
+    #[must_use]
+    pub fn has_level_5(&self) -> bool {
+        self.feature_level >= FeatureLevel::HEALTH
+    }
+
     pub(super) fn raise_level(
         &mut self,
         context: &Context<'_>,

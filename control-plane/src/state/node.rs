@@ -183,6 +183,7 @@ impl State {
             keys: None,
             pool_reports: Vec::new(),
             findings: Vec::new(),
+            conditions: Vec::new(),
         });
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    Operation, OperationState, Replication, Scheduling, Volume, VolumeReplica,
+    Guest, Operation, OperationState, Owner, Replication, Scheduling, Volume, VolumeReplica,
 };
 use godwit_proto::id::NodeId;
 
@@ -14,6 +14,16 @@ impl State {
     #[must_use]
     pub fn is_replica_working(&self, replica: &VolumeReplica) -> bool {
         replica.is_usable() && self.holds_lease(replica.node)
+    }
+
+    /// Whether a running VM has a disk whose replica on its own node has failed.
+    #[must_use]
+    pub fn runs_without_local_replica(&self, guest: &Guest) -> bool {
+        let Owner::Node { node, .. } = guest.ownership.owner else {
+            return false;
+        };
+        self.replicated_volumes(guest)
+            .any(|(_, found)| found.on(node).is_some_and(|replica| !replica.is_in_sync()))
     }
 
     /// The nodes with a working replica, each once.

@@ -275,6 +275,7 @@ async fn serve(
     tasks.spawn(node.jobs.clone().lead());
     tasks.spawn(node.jobs.clone().maintain());
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
+    tasks.spawn(agent.clone().renew_from_extension());
     if !is_witness {
         tasks.spawn(node.volumes.clone().run(node.pools.clone()));
         tasks.spawn(node.peer_rpc.rbd.clone().run());

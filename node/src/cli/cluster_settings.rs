@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
-use godwit_proto::cluster::{LeaseProfile, NatTunnel, RebalanceMode};
+use godwit_proto::cluster::{HostFaultPolicy, LeaseProfile, NatTunnel, RebalanceMode};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::{Size, bytes};
 
@@ -46,6 +46,9 @@ pub(super) struct SettingsArgs {
     /// Mirror for `godwit image pull NAME`, which has the catalog's files at URL/HOST/PATH; "" for none
     #[arg(long, value_name = "URL")]
     image_mirror: Option<String>,
+    /// What happens to VMs whose network or storage has failed on their node
+    #[arg(long, value_enum, value_name = "POLICY")]
+    on_host_fault: Option<HostFaultArg>,
     /// Duration of newly granted leases
     #[arg(long, value_enum, value_name = "PROFILE")]
     leases: Option<LeasesArg>,
@@ -283,9 +286,21 @@ impl SettingsArgs {
                 TunnelArg::Off => NatTunnel::Off,
             }),
             image_mirror: self.image_mirror.clone(),
+            on_host_fault: self.on_host_fault.map(|policy| match policy {
+                HostFaultArg::Migrate => HostFaultPolicy::Migrate,
+                HostFaultArg::Alert => HostFaultPolicy::Alert,
+            }),
             revision: None,
         })
     }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum HostFaultArg {
+    /// Report the problem, and migrate the VMs to a healthy node
+    Migrate,
+    /// Only report the problem
+    Alert,
 }
 
 fn facts(settings: &Settings) -> String {
@@ -333,6 +348,15 @@ fn facts(settings: &Settings) -> String {
                 }
                 false => "no failover capacity is reserved",
             },
+        )
+        .add(
+            "host faults",
+            settings.on_host_fault.map_or("", |policy| match policy {
+                HostFaultPolicy::Migrate => {
+                    "VMs that lose their network or storage migrate to a healthy node"
+                }
+                HostFaultPolicy::Alert => "reported only; VMs do not migrate",
+            }),
         )
         .add("replicas", replication(settings).unwrap_or_default())
         .add("rebalancing", rebalancing(settings).unwrap_or_default())

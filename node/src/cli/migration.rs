@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use godwit_proto::api::{Guest, Migration, Reason};
+use godwit_proto::api::{Guest, Migration, Reason, RepairCause};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 
@@ -117,7 +117,11 @@ fn facts(migration: &Migration) -> String {
     let reason = match migration.reason {
         Reason::Asked => format!("requested by {}", migration.asked_by),
         Reason::Drain { .. } => format!("drain of node {}", migration.source.name),
-        Reason::Rebalance => "rebalancing".into(),
+        Reason::Rebalance => match migration.repairs {
+            Some(RepairCause::HostFault) => format!("a fault of node {}", migration.source.name),
+            Some(RepairCause::PlacementRule) => "a required placement rule".into(),
+            Some(RepairCause::Unknown) | None => "rebalancing".into(),
+        },
     };
     let error = migration
         .failure

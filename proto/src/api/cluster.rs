@@ -106,6 +106,9 @@ pub struct ClusterStatus {
     /// The current problems, as in `GET /v1/problems`. Absent from older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<super::Problem>>,
+    /// The HA pause, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ha_pause: Option<super::HaPause>,
 }
 
 /// A slow link from the responding node to another one.
@@ -222,6 +225,9 @@ pub struct Settings {
     /// requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_mirror: Option<String>,
+    /// What happens to VMs whose network or storage has failed on their node. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_host_fault: Option<cluster::HostFaultPolicy>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default)]
@@ -301,6 +307,9 @@ pub struct Configure {
     /// requires feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_mirror: Option<String>,
+    /// What happens to VMs whose network or storage has failed on their node. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_host_fault: Option<cluster::HostFaultPolicy>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -399,6 +408,7 @@ impl Settings {
             nat_tunnel: Some(settings.nat_tunnel),
             migration_transport: Some(settings.migration_transport),
             image_mirror: Some(settings.image_mirror.clone()),
+            on_host_fault: Some(settings.on_host_fault),
             cpu_baseline: baseline.map(|baseline| CpuBaseline {
                 vendor: baseline.features.vendor.clone(),
                 features: baseline.features.features.clone(),
@@ -471,6 +481,9 @@ impl Configure {
                 .image_mirror
                 .clone()
                 .filter(|new| *new != settings.image_mirror),
+            on_host_fault: self
+                .on_host_fault
+                .filter(|new| *new != settings.on_host_fault),
         }
     }
 }

@@ -30,6 +30,9 @@ pub struct Migration {
     pub successor: u64,
     /// The reason for the migration.
     pub reason: Reason,
+    /// What the cluster repairs with this migration. Its `reason` is then `rebalance`, which older clients know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub repairs: Option<RepairCause>,
     /// The user or component that requested the migration: a user, a client name, or `controller` for the cluster itself.
     pub asked_by: String,
     /// The options that differ from their defaults.
@@ -82,6 +85,20 @@ pub enum Reason {
     },
     /// The cluster is rebalancing load across its nodes.
     Rebalance,
+}
+
+/// What the cluster repairs by migrating a VM. Later versions may add causes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum RepairCause {
+    /// The VM has lost its network or its storage on its node.
+    HostFault,
+    /// The VM breaks a required placement rule on its node.
+    PlacementRule,
+    /// A cause that this version does not know.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The phase of a migration.

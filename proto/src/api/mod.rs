@@ -39,6 +39,7 @@ mod event;
 mod guest;
 mod guest_conversions;
 mod hardware;
+mod health;
 mod image;
 mod image_pull;
 mod job;
@@ -97,10 +98,11 @@ pub use guest::{
     MigrateAndResize, MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use hardware::*;
+pub use health::{ConditionKind, HaPause, HaStatus, NodeCondition, PauseHa, ResumeHa};
 pub use image::{Image, Seed, Startup};
 pub use image_pull::{CatalogImage, ImageCatalog, ImagePull, ImagePulls, PullImage, PullPhase};
 pub use job::*;
-pub use migration::{Migration, MigrationPhase, Reason};
+pub use migration::{Migration, MigrationPhase, Reason, RepairCause};
 pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
     Cordon, LeaseState, NatPath, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels,

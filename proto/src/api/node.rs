@@ -70,6 +70,9 @@ pub struct Node {
     pub pools: Vec<Named>,
     /// Networks that exist on the node.
     pub networks: Vec<Named>,
+    /// The node's partial failures. Empty while it holds no lease.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<super::NodeCondition>,
     /// Current load. Present only when a single node is requested and that node reports its load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<NodeUsage>,

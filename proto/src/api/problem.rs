@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::ObjectName;
+use crate::cluster::FeatureLevel;
 
 /// `GET /v1/problems`: the current problems, as the responding node sees them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,7 +130,36 @@ pub enum ProblemKind {
     StandbyMissing,
     /// Backups are gone from a target, although this cluster did not delete them.
     BackupLost,
+    /// A pool hangs, fails, is read-only or is unreachable on a node.
+    PoolUnavailable,
+    /// The bridge of a VM network is down, or has no carrier, on a node.
+    NetworkDown,
+    /// A running VM is cut off from its network or its storage.
+    VmUnreachable,
+    /// A node loses packets to other nodes, or its VM network drops large frames.
+    NetworkDegraded,
+    /// A node's CPU lacks features of the cluster's baseline.
+    CpuBelowBaseline,
+    /// A node's clock differs from those of the other nodes.
+    ClockSkew,
+    /// A node does not respond during an HA pause.
+    NodeSilent,
+    /// HA is paused.
+    HaPaused,
+    /// A VM runs where a required placement rule forbids it.
+    RuleBroken,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
+}
+
+impl ProblemKind {
+    /// The feature level from which it is listed. A node below that level could not read an alert of this kind.
+    #[must_use]
+    pub fn level(self) -> FeatureLevel {
+        match self > Self::BackupLost {
+            true => FeatureLevel::HEALTH,
+            false => FeatureLevel::INITIAL,
+        }
+    }
 }

@@ -36,6 +36,9 @@ pub struct Heartbeat {
     pub incarnation: Incarnation,
     /// The revision of the desired state that the node follows; 0 if it has none.
     pub seen: Revision,
+    /// The [HA pause](super::HaPause::request) for which the node has an extended lease.
+    #[rkyv(with = Optional<{ field::name("beat.extended") }>)]
+    pub extended: Option<Revision>,
 }
 record!(Heartbeat, Kind::Heartbeat, version = 1);
 
@@ -53,6 +56,9 @@ pub struct HeartbeatAnswer {
     /// Migrations away from the node whose window is open and whose target knows that: the target
     /// is ready to run the guest as soon as it is handed over.
     pub informed: Vec<MigrationId>,
+    /// The extension of a renewed lease, during an HA pause.
+    #[rkyv(with = Optional<{ field::name("answer.extension") }>)]
+    pub extension: Option<super::LeaseExtension>,
 }
 record!(HeartbeatAnswer, Kind::HeartbeatAnswer, version = 1; converted);
 
@@ -96,6 +102,9 @@ pub struct DesiredState {
     /// The volumes with a replica on the node. They are sent here because the node's copy of the log may lag or fail.
     #[rkyv(with = Required<{ field::name("desired.volumes") }, 3>)]
     pub volumes: Vec<super::DesiredVolume>,
+    /// The only [HA pause](super::HaPause::request) for which the node may use an extended lease.
+    #[rkyv(with = Optional<{ field::name("desired.pause") }>)]
+    pub ha_pause: Option<Revision>,
 }
 
 /// A guest that a node owns or will receive.

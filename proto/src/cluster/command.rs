@@ -98,6 +98,8 @@ families! {
     Roll(super::RollCommand),
     /// Commands about notifications.
     Notify(super::NotifyCommand),
+    /// Commands about the conditions of nodes, and the HA pause.
+    Health(super::HealthCommand),
 }
 
 impl Command {

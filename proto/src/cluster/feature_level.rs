@@ -22,8 +22,10 @@ impl FeatureLevel {
     pub const COMMITTED: Self = Self(3);
     /// Confirmed removal of replicas, data generations, scrub conflicts, replicas of jobs, and the release of fenced VMs.
     pub const OPERATIONS: Self = Self(4);
+    /// The conditions of nodes, evacuation, and the HA pause.
+    pub const HEALTH: Self = Self(5);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self::OPERATIONS;
+    pub const SUPPORTED: Self = Self::HEALTH;
 
     /// Checks that this version may go on reading a log or a snapshot that has reached this level.
     ///

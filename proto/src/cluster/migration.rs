@@ -121,6 +121,10 @@ pub enum MigrationReason {
     Drain(OperationId),
     /// The cluster balances the load of its nodes.
     Rebalance,
+    /// The VM has lost its network or its storage on its node. Requires feature level 5.
+    HostFault,
+    /// The VM breaks a required placement rule on its node. Requires feature level 5.
+    PlacementRule,
 }
 
 /// The phase of a migration.

@@ -61,6 +61,7 @@ mod guest_note;
 mod guest_options;
 mod guest_preferences;
 mod guest_tuning;
+mod health;
 mod image;
 mod inbound_rule;
 mod job;
@@ -137,6 +138,10 @@ pub use guest_note::{Forced, GuestFact, GuestNote, GuestStall};
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use guest_preferences::GuestPreferences;
 pub use guest_tuning::{GuestTuning, ResourceLimits};
+pub use health::{
+    Condition, Fault, HaPause, HaPausePhase, HealthCommand, HostFaultPolicy, LeaderReport,
+    LeaseExtension, NetworkFault, PoolFault,
+};
 pub use image::{Image, ImageCommand};
 pub use inbound_rule::InboundRuleError;
 pub use job::{

@@ -47,6 +47,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// The problems that the node has found on its host.
     #[rkyv(with = Required<{ field::name("node.findings") }, 4>)]
     pub findings: Vec<super::HostFinding>,
+    /// Its partial failures, by fault. They are outdated while the node holds no lease.
+    #[rkyv(with = Required<{ field::name("node.conditions") }, 5>)]
+    pub conditions: Vec<super::Condition>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

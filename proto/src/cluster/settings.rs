@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{LeaseProfile, Meta};
+use super::{HaPause, HostFaultPolicy, LeaseProfile, Meta};
 use crate::field::{self, Required};
 use crate::id::BaselineId;
 use crate::migrate::Transport;
@@ -51,6 +51,12 @@ pub struct Settings {
     /// The URL under which the catalog's images are found; empty for the distributions' own servers.
     #[rkyv(with = Required<{ field::name("settings.mirror") }, 4>)]
     pub image_mirror: String,
+    /// What happens to VMs whose network or storage has failed on their node.
+    #[rkyv(with = Required<{ field::name("settings.faults") }, 5>)]
+    pub on_host_fault: HostFaultPolicy,
+    /// The HA pause. Only [`HealthCommand`](super::HealthCommand) changes it.
+    #[rkyv(with = Required<{ field::name("settings.pause") }, 5>)]
+    pub ha_pause: Option<HaPause>,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -90,6 +96,9 @@ pub struct Desired {
     /// See [`Settings::image_mirror`].
     #[rkyv(with = Required<{ field::name("desired.mirror") }, 4>)]
     pub image_mirror: Option<String>,
+    /// See [`Settings::on_host_fault`].
+    #[rkyv(with = Required<{ field::name("desired.faults") }, 5>)]
+    pub on_host_fault: Option<HostFaultPolicy>,
 }
 
 /// The kernel tunnel between VMs of the NAT network on different nodes. Nodes that cannot use it fall back to their
@@ -224,6 +233,7 @@ impl Settings {
             nat_tunnel: None,
             migration_transport: None,
             image_mirror: None,
+            on_host_fault: None,
         }
     }
 
@@ -242,6 +252,8 @@ impl Settings {
             lease: desired.lease,
             baseline: self.baseline,
             ca: self.ca.clone(),
+            ha_pause: self.ha_pause,
+            on_host_fault: desired.on_host_fault.unwrap_or(self.on_host_fault),
             replication: desired.replication.unwrap_or(self.replication),
             rebalance: desired.rebalance.unwrap_or(self.rebalance),
             boot: desired.boot.unwrap_or(self.boot),
@@ -304,6 +316,8 @@ impl Default for Settings {
             nat_tunnel: NatTunnel::default(),
             migration_transport: Transport::default(),
             image_mirror: String::new(),
+            on_host_fault: HostFaultPolicy::default(),
+            ha_pause: None,
         }
     }
 }

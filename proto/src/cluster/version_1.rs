@@ -85,6 +85,7 @@ impl<Cpu> Node<Cpu> {
             keys: self.keys,
             pool_reports: self.pool_reports,
             findings: self.findings,
+            conditions: self.conditions,
         }
     }
 }

@@ -155,6 +155,7 @@ kinds! {
     RaftLogFiles = 0x0145 => raft::LogFiles,
     RaftRequest = 0x0148 => raft::RaftRequest,
     RaftReply = 0x0149 => raft::RaftReply,
+    HealthCommand = 0x0150 => cluster::HealthCommand,
 }
 
 impl fmt::Display for Kind {

@@ -177,6 +177,7 @@ impl World {
                 sequence: self.now,
                 incarnation: lease.incarnation,
                 seen: state.revision(),
+                extended: None,
             };
             controller.heard(now, &heartbeat, &state);
         }

@@ -3,6 +3,7 @@
 
 mod boot_order;
 mod drains;
+mod outages;
 mod parking;
 mod rebalances;
 mod replicas;
@@ -104,6 +105,7 @@ impl World {
             sequence: 1,
             incarnation: lease.map_or(Incarnation::new(9), |lease| lease.incarnation),
             seen,
+            extended: None,
         };
         self.controller
             .heard(self.now, &heartbeat, &self.workload.state)

@@ -49,6 +49,7 @@ fn heartbeats_and_desired_states_of_5000_nodes_with_100000_guests() {
                     sequence: 1,
                     incarnation: workload.state.lease(node).unwrap().incarnation,
                     seen: seen[number],
+                    extended: None,
                 };
                 let answer = controller.heard(now, &heartbeat, &workload.state);
                 if let Some(desired) = answer.desired {

@@ -27,7 +27,8 @@ impl VmAction {
         match reason {
             MigrationReason::Asked => Self::Migrate,
             MigrationReason::Drain(_) => Self::of_drain(guest, Some(terms)),
-            MigrationReason::Rebalance => Self::Rebalance,
+            MigrationReason::Rebalance | MigrationReason::PlacementRule => Self::Rebalance,
+            MigrationReason::HostFault => Self::Evacuate,
         }
     }
 

@@ -192,6 +192,7 @@ impl State {
                     .map(|roll| roll.id)
                     .filter(|id| upgrade_migration_id(*id, migration.guest) == migration.id),
                 MigrationReason::Drain(drain) => Some(drain),
+                MigrationReason::HostFault | MigrationReason::PlacementRule => None,
                 MigrationReason::Rebalance => self
                     .active_rebalance()
                     .map(|found| OperationId::from_bytes(*found.id.as_bytes())),

@@ -121,6 +121,7 @@ pub(in super::super) async fn status(api: Api) -> Response {
             held_up: status.held_up.clone().filter(|_| sees_hosts),
             fault: status.fault.clone().filter(|_| sees_hosts),
             problems: Some(crate::problems::visible(&api, state, &status, MAX_AFFECTED)),
+            ha_pause: view::ha_pause(state),
         }
     });
     as_of(json(StatusCode::OK, &document), status.revision, true)

@@ -21,7 +21,7 @@ use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, VolumeId};
 pub(super) use cluster::settings;
 pub(super) use drain::{drain_plan, returns, survival};
 pub(super) use guest::{guest, guests, is_cdrom, mac};
-pub(super) use node::{admitted, node};
+pub(super) use node::{admitted, ha_pause, node};
 pub(super) use placement::explanation;
 pub(super) use rebalance::{rebalance, rebalance_plan};
 pub(super) use replication::{disk_copy, replication};

@@ -1,12 +1,13 @@
 //! Nodes.
 
+use godwit_control_plane::health;
 use godwit_control_plane::plan::rebalance::ROLL_LABEL;
 use godwit_control_plane::state::State;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
-use godwit_proto::cluster::{AdmittedMachine, CpuLevel, Node};
+use godwit_proto::cluster::{AdmittedMachine, CpuLevel, Fault, Node};
 
-use super::{named_network, named_pool};
+use super::{named_network, named_node, named_pool};
 
 pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
     let guests = state.guests_on(node.id).count() as u64;
@@ -56,8 +57,36 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
             .iter()
             .map(|id| named_network(state, *id))
             .collect(),
+        conditions: conditions(state, node),
         usage: None,
     }
+}
+
+fn conditions(state: &State, node: &Node) -> Vec<api::NodeCondition> {
+    let current = node
+        .conditions
+        .iter()
+        .filter(|_| state.holds_lease(node.id));
+    let documents = current.map(|condition| api::NodeCondition {
+        kind: condition.fault.into(),
+        subject: match condition.fault {
+            Fault::Pool(id, _) => Some(named_pool(state, id)),
+            Fault::Network(id, _) => Some(named_network(state, id)),
+            Fault::Link(id) => Some(named_node(state, id)),
+            Fault::Cpu | Fault::Clock | Fault::Silent => None,
+        },
+        message: health::describe(state, condition),
+        since: condition.since.into(),
+    });
+    documents.collect()
+}
+
+pub(in super::super) fn ha_pause(state: &State) -> Option<api::HaPause> {
+    state.ha_pause().map(|pause| api::HaPause {
+        phase: pause.phase,
+        until: pause.until.into(),
+        message: health::describe_pause(&pause),
+    })
 }
 
 pub(in super::super) fn admitted(machine: &AdmittedMachine) -> api::Admitted {

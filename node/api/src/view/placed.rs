@@ -82,6 +82,8 @@ impl<'a> Placements<'a> {
             MigrationReason::Asked => "",
             MigrationReason::Drain(_) => ", which was drained",
             MigrationReason::Rebalance => " to balance the load",
+            MigrationReason::HostFault => ", where its network or storage had failed",
+            MigrationReason::PlacementRule => " to satisfy a required placement rule",
         };
         Some(Placed {
             at: at.into(),

@@ -44,10 +44,17 @@ pub(in super::super) fn migration(state: &State, migration: &Migration) -> api::
         transport: migration.terms.transport,
         reason: match &migration.reason {
             MigrationReason::Asked => api::Reason::Asked,
-            MigrationReason::Rebalance => api::Reason::Rebalance,
+            MigrationReason::Rebalance
+            | MigrationReason::HostFault
+            | MigrationReason::PlacementRule => api::Reason::Rebalance,
             MigrationReason::Drain(operation) => api::Reason::Drain {
                 operation: operation.to_string(),
             },
+        },
+        repairs: match migration.reason {
+            MigrationReason::HostFault => Some(api::RepairCause::HostFault),
+            MigrationReason::PlacementRule => Some(api::RepairCause::PlacementRule),
+            _ => None,
         },
         asked_by: migration.asked_by.clone(),
         phase,

@@ -81,6 +81,7 @@ impl ClusterLog {
 
     /// Records that a leader with a majority has renewed this node's lease, and will do so again after `renewal`.
     fn has_majority(&self, renewal: Duration) {
+        self.leadership.lease_renewed();
         let until = Instant::now() + 2 * renewal + HEARTBEAT_TIME;
         *self.majority.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
     }

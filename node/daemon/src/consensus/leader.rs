@@ -50,6 +50,8 @@ pub(crate) struct Leadership {
     looked: Notify,
     /// Signaled when [`Leadership::awaits_space`] may have become true.
     pub(crate) space_requested: Notify,
+    /// When any leader last renewed the lease of this node.
+    renewed_at: Mutex<Option<Duration>>,
     /// The settings for a new cluster.
     new: Option<NewCluster>,
 }
@@ -76,6 +78,7 @@ impl Leadership {
             reign: Mutex::default(),
             looked: Notify::new(),
             space_requested: Notify::new(),
+            renewed_at: Mutex::default(),
             new,
         })
     }
@@ -95,6 +98,14 @@ impl Leadership {
             self.looked.notify_one();
         }
         Some(answer)
+    }
+
+    /// Records that a leader has renewed the lease of this node.
+    pub(crate) fn lease_renewed(&self) {
+        *self
+            .renewed_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(boot_time());
     }
 
     /// Whether the controller needs a measurement to place a replica.
@@ -258,6 +269,13 @@ impl Leadership {
         let elected = |state: &_| Controller::elected(boot_time(), ClockBound::DEFAULT, state);
         let mut controller = self.replica.with_state(elected);
         controller.set_space(None);
+        if let Some(at) = *self
+            .renewed_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+        {
+            controller.elected_after(boot_time().saturating_sub(at));
+        }
         tracing::info!(term, "this node is now the cluster leader");
         *self.reign() = Some(Reign {
             term,

@@ -4,8 +4,9 @@
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
-    GuestControl, Job, MigrationCommand, NodeCommand, NotifyCommand, PoolChange, RebalanceCommand,
-    ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange, StandbyChange,
+    GuestControl, HealthCommand, Job, MigrationCommand, NodeCommand, NotifyCommand, PoolChange,
+    RebalanceCommand, ReplicaChange, ReplicaCommand, ResourceCommand, RetentionChange, RollChange,
+    StandbyChange,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -93,6 +94,8 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             itself(*node, "report a clock")
         }
         Command::Notify(NotifyCommand::Report(node, _)) => itself(*node, "report"),
+        Command::Health(HealthCommand::Report(node, _)) => itself(*node, "report"),
+        Command::Health(HealthCommand::Leader(..)) => leader("report on an HA pause"),
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

@@ -6,9 +6,9 @@ mod tests;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, CertificateCommand, ClusterCommand, Command, CordonCause, Entry, GuestCommand,
-    GuestControl, GuestFact, Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand,
-    NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange, ResourceCommand,
-    RetentionChange, Task, released_text,
+    GuestControl, GuestFact, HealthCommand, Job, JobPhase, Labels, MigrationCommand, Node,
+    NodeCommand, NotifyCommand, OperationKind, OwnCordon, PoolChange, ReplicaChange,
+    ResourceCommand, RetentionChange, Task, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -153,6 +153,7 @@ impl Worker<'_> {
         match command {
             Command::Node(command) => self.may_change_node(command),
             Command::Notify(NotifyCommand::Report(node, _)) => *node == self.id,
+            Command::Health(HealthCommand::Report(node, _)) => *node == self.id,
             Command::Certificate(CertificateCommand::Report(node, _)) => *node == self.id,
             Command::Guest(GuestCommand::Report(report)) => report.node == self.id,
             Command::Guest(GuestCommand::Control { guest, control, .. }) => {

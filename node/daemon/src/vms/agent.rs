@@ -44,6 +44,9 @@ const SOON: Duration = Duration::from_millis(5);
 /// The pause between heartbeats while a guest waits for the switch of its migration.
 const WORD: Duration = Duration::from_millis(20);
 
+/// How often the lease is renewed from its extension: half of the shortest lease.
+const EXTENSION_INTERVAL: Duration = Duration::from_millis(500);
+
 /// How often the taps of guests are checked for their bridges.
 const REPLUG: Duration = Duration::from_secs(2);
 
@@ -182,6 +185,16 @@ impl AgentLoop {
                 let _ = timeout(pause, self.woken.notified()).await;
             } else {
                 sleep(WORD).await;
+            }
+        }
+    }
+
+    /// Keeps HA VMs running during an HA pause. A separate task, because a heartbeat can wait longer than a lease.
+    pub(crate) async fn renew_from_extension(self: Arc<Self>) {
+        loop {
+            sleep(EXTENSION_INTERVAL).await;
+            if self.agent().renew_from_extension(boot_time()) {
+                self.prove();
             }
         }
     }

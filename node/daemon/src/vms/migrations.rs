@@ -42,6 +42,8 @@ pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
             MigrationReason::Asked => String::new(),
             MigrationReason::Drain(_) => "node drain".into(),
             MigrationReason::Rebalance => "load rebalancing".into(),
+            MigrationReason::HostFault => "host fault".into(),
+            MigrationReason::PlacementRule => "placement rule".into(),
         },
         terms,
         ..MigrateRequest::default()

@@ -209,6 +209,7 @@ mod tests {
             standing: Standing::Member,
             held_up: None,
             fault: None,
+            ha_pause: None,
         }
     }
 

@@ -257,6 +257,7 @@ fn a_node_speaks_for_nobody_but_itself() {
         sequence: 1 << 40,
         incarnation: Incarnation::new(1),
         seen: Revision::new(0),
+        extended: None,
     };
     heartbeat.push(&of_victim).unwrap();
     let report = GuestReport {

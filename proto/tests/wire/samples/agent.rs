@@ -31,6 +31,7 @@ pub(super) fn records() -> Vec<Sample> {
                 sequence: 77,
                 incarnation: Incarnation::new(4),
                 seen: REVISION,
+                extended: None,
             },
         ),
         record("heartbeat-answer-renewed", answer(renewed, Some(desired()))),
@@ -67,6 +68,7 @@ fn answer(lease: LeaseAnswer, desired: Option<DesiredState>) -> HeartbeatAnswer 
         renew_ms: 2_000,
         desired,
         informed: vec![MIGRATION],
+        extension: None,
     }
 }
 
@@ -95,6 +97,7 @@ pub(super) fn desired() -> DesiredState {
             ),
         ],
         serves: vec![MIGRATION],
+        ha_pause: None,
     }
 }
 

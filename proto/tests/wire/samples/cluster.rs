@@ -30,6 +30,7 @@ mod commands;
 mod controls;
 mod damage;
 mod growth;
+mod health;
 mod migration_resize;
 mod notify;
 mod operation_records;
@@ -81,6 +82,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(rolls::records());
     samples.push(rolls::with_outage());
     samples.extend(notify::records());
+    samples.extend(health::records());
     samples.extend(operation_records::records());
     samples.extend(restores::records());
     samples.extend(retained::records());
@@ -201,6 +203,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         keys: None,
         pool_reports: Vec::new(),
         findings: Vec::new(),
+        conditions: Vec::new(),
     }
 }
 

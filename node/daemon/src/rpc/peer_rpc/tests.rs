@@ -381,6 +381,7 @@ fn request(
                 sequence: 1,
                 incarnation: Incarnation::new(0),
                 seen: Revision::new(0),
+                extended: None,
             };
             writer.push(&heartbeat).unwrap();
             PeerRequest::Heartbeat(writer.finish().unwrap())

@@ -350,6 +350,7 @@ pub(super) fn heartbeat_answer() -> HeartbeatAnswer {
         renew_ms: 2000,
         desired: Some(desired),
         informed: Vec::new(),
+        extension: None,
     }
 }
 

@@ -1,0 +1,69 @@
+//! The words for conditions and the HA pause, which events, problems, plans, the CLI and the dashboard share.
+
+use godwit_proto::api::Time;
+use godwit_proto::cluster::{Condition, Fault, HaPause, HaPausePhase, NetworkFault, PoolFault};
+
+use crate::state::State;
+
+/// A fault as a phrase, such as `pool ssd is hanging`.
+#[must_use]
+pub fn summary(state: &State, fault: Fault) -> String {
+    const DELETED: &str = "(deleted)";
+    match fault {
+        Fault::Pool(id, how) => {
+            let name = state.pool(id).map_or(DELETED, |pool| &pool.meta.name);
+            let how = match how {
+                PoolFault::Hanging => "is hanging",
+                PoolFault::Errors => "has I/O errors",
+                PoolFault::ReadOnly => "is read-only",
+                PoolFault::Unreachable => "is unreachable",
+            };
+            format!("pool {name} {how}")
+        }
+        Fault::Network(id, how) => {
+            let name = state
+                .network(id)
+                .map_or(DELETED, |network| &network.meta.name);
+            let how = match how {
+                NetworkFault::NoBridge => "has no working bridge",
+                NetworkFault::NoCarrier => "has no carrier",
+                NetworkFault::Mtu => "drops large frames",
+            };
+            format!("network {name} {how}")
+        }
+        Fault::Link(id) => {
+            let name = state.node(id).map_or(DELETED, |node| &node.meta.name);
+            format!("the link to node {name} loses packets")
+        }
+        Fault::Cpu => "its CPU is below the cluster's baseline".into(),
+        Fault::Clock => "its clock is wrong".into(),
+        Fault::Silent => "it does not respond".into(),
+    }
+}
+
+/// A condition as a phrase, with what was measured.
+#[must_use]
+pub fn describe(state: &State, condition: &Condition) -> String {
+    let summary = summary(state, condition.fault);
+    match condition.detail.as_str() {
+        "" => summary,
+        detail => format!("{summary} ({detail})"),
+    }
+}
+
+/// What an HA pause means in its current phase.
+#[must_use]
+pub fn describe_pause(pause: &HaPause) -> String {
+    let until = Time(pause.until);
+    match pause.phase {
+        HaPausePhase::Starting => {
+            "not every node has confirmed the pause yet; do not interrupt the network".into()
+        }
+        HaPausePhase::Active => {
+            format!("until {until}, HA VMs keep running without a quorum, and do not fail over")
+        }
+        HaPausePhase::Ending | HaPausePhase::EndingByForce => {
+            format!("HA resumes when every node has confirmed that, and at {until} at the latest")
+        }
+    }
+}

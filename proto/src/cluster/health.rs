@@ -1,0 +1,182 @@
+//! The conditions of nodes, and the HA pause (`docs/spec/health.md`).
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::id::{NetworkId, NodeId, PoolId, Revision, Timestamp};
+use crate::record;
+use crate::record::Kind;
+
+/// A fault that a node has.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// What is wrong.
+    pub fault: Fault,
+    /// What was measured, for people.
+    pub detail: String,
+    /// When it was first committed.
+    pub since: Timestamp,
+}
+
+impl Condition {
+    /// The most conditions of a node.
+    pub const MAX: usize = 256;
+}
+
+/// A partial failure of a host.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// A pool does not work.
+    Pool(PoolId, PoolFault),
+    /// The bridge of a VM network does not work.
+    Network(NetworkId, NetworkFault),
+    /// The link to this peer loses many packets. Either end may be the cause.
+    Link(NodeId),
+    /// The CPU lacks features of the cluster's baseline.
+    Cpu,
+    /// The clock differs from those of the other nodes.
+    Clock,
+    /// Only an HA pause keeps the node's lease from expiring. The leader reports this.
+    Silent,
+}
+
+/// How a pool fails.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PoolFault {
+    /// I/O does not complete.
+    Hanging,
+    /// I/O fails.
+    Errors,
+    /// Its file system has become read-only.
+    ReadOnly,
+    /// Its server does not respond, or it is no longer mounted.
+    Unreachable,
+}
+
+/// How a VM network fails.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NetworkFault {
+    /// The bridge is gone or down.
+    NoBridge,
+    /// No uplink of the bridge has a carrier.
+    NoCarrier,
+    /// An uplink drops frames that the bridge allows.
+    Mtu,
+}
+
+/// What the cluster does with a VM whose network or storage has failed on its node.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum HostFaultPolicy {
+    /// Report the problem, and migrate the VM to a healthy node.
+    #[default]
+    Migrate,
+    /// Only report the problem.
+    Alert,
+}
+
+/// A period in which HA VMs keep running without a quorum, and do not fail over.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HaPause {
+    /// The revision of the last request to pause or resume. It identifies the leases that were extended for it.
+    pub request: Revision,
+    /// Its progress.
+    pub phase: HaPausePhase,
+    /// No extended lease lasts longer than this, counted from any time after the commit.
+    pub remaining_ms: u32,
+    /// When it is expected to end. No lease depends on this.
+    pub until: Timestamp,
+}
+
+impl HaPause {
+    /// The shortest pause.
+    pub const MIN_SECONDS: u32 = 10;
+    /// The longest pause.
+    pub const MAX_SECONDS: u32 = 4 * 3600;
+
+    /// The request for which leases are extended. `None` once HA is resuming.
+    #[must_use]
+    pub fn extension(&self) -> Option<Revision> {
+        (self.phase != HaPausePhase::Ending && self.phase != HaPausePhase::EndingByForce)
+            .then_some(self.request)
+    }
+}
+
+/// The progress of an HA pause.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum HaPausePhase {
+    /// Not every node has confirmed its extended lease yet.
+    Starting,
+    /// No lease can expire.
+    Active,
+    /// HA is resuming, and not every node has given up its extended lease yet.
+    Ending,
+    /// The same, but an administrator has stated that the silent nodes are powered off.
+    EndingByForce,
+}
+
+/// The extension of a node's lease for an HA pause.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseExtension {
+    /// [`HaPause::request`].
+    pub request: Revision,
+    /// The validity in milliseconds, from the sending of the heartbeat.
+    pub valid_for_ms: u32,
+    /// How far ahead the node may renew its lease from it, in milliseconds.
+    pub step_ms: u32,
+}
+
+/// Commands about conditions and the HA pause. They require feature level 5.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum HealthCommand {
+    /// Replace the faults that a node has measured, with their details.
+    Report(NodeId, Vec<(Fault, String)>),
+    /// Pause HA for at least this many seconds.
+    PauseHa(u32),
+    /// End the HA pause early.
+    ResumeHa {
+        /// The author knows that the silent nodes are powered off.
+        force: bool,
+    },
+    /// A step of the leader that was elected at this revision.
+    Leader(Revision, LeaderReport),
+}
+record!(HealthCommand, Kind::HealthCommand, version = 1);
+
+/// What only the leader knows about an HA pause. Each step names its [`HaPause::request`].
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderReport {
+    /// Whether a node has [`Fault::Silent`].
+    Silent(NodeId, bool),
+    /// Every node has confirmed its extended lease.
+    PauseActive(Revision),
+    /// The new [`HaPause::remaining_ms`].
+    PauseRemaining(Revision, u32),
+    /// No extended lease is valid any more.
+    PauseEnded(Revision),
+}
