@@ -10,6 +10,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use godwit_proto::cluster::Pool;
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::kernel::LoopMount;
@@ -132,7 +133,9 @@ pub(crate) fn stop(dir: &Path) -> io::Result<()> {
             .map(|found| format!("/proc/{}/root", found.pid));
         for root in roots.chain(["/".into()]) {
             let path = Path::new(&root).join(path.strip_prefix("/").unwrap_or(&path));
-            let _ = LoopMount::open(&path).and_then(|mount| mount.set_frozen(false));
+            for path in [path.join(Pool::IN_DATA_DIR), path] {
+                let _ = LoopMount::open(&path).and_then(|mount| mount.set_frozen(false));
+            }
         }
         processes::kill_below(&path);
         if has_failed || LoopMount::open(&path).is_ok() {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setfla
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::kernel::LoopMount;
+use crate::tools::{run, tool};
 
 /// The image is sparse, so the size costs nothing. It leaves space above the reserve that a node keeps free.
 const SIZE_BYTES: u64 = 16 << 30;
@@ -37,6 +37,8 @@ pub struct Disk {
     full: bool,
     failed: bool,
     unwritable: BTreeSet<PathBuf>,
+    /// A separate disk under the node's pool. It shares the faults of this one, and can also fail alone.
+    pool: Option<Box<Self>>,
 }
 
 impl Disk {
@@ -62,10 +64,28 @@ impl Disk {
             full: false,
             failed: false,
             unwritable: BTreeSet::new(),
+            pool: None,
         };
         disk.mount()?;
         LoopMount::open(dir)?;
         Ok(disk)
+    }
+
+    /// Mounts a second file system at the directory of the node's own pool.
+    pub(crate) fn add_pool(&mut self, image: PathBuf) -> io::Result<()> {
+        let pool = Self::create(image, &self.dir.join(Pool::IN_DATA_DIR), self.format)?;
+        self.pool = Some(Box::new(pool));
+        // The mount point must survive a power cut.
+        File::open(&self.dir)?.sync_all()
+    }
+
+    /// The disk under the node's pool, if that is a separate one.
+    pub fn pool(&mut self) -> Option<&mut Self> {
+        self.pool.as_deref_mut()
+    }
+
+    fn working_pool(&mut self) -> Option<&mut Self> {
+        self.pool().filter(|pool| !pool.failed)
     }
 
     /// Whether the file system is mounted.
@@ -87,6 +107,7 @@ impl Disk {
     pub fn fail(&mut self) -> io::Result<()> {
         if self.powered && !self.failed {
             self.set_stalled(false)?;
+            self.pool().map_or(Ok(()), Self::fail)?;
             // The file system in a pool file has a separate cache, which would still serve reads and accept writes.
             let pools = fs::read_dir(self.dir.join(Pool::FILES_DIR));
             for entry in pools.into_iter().flatten().flatten() {
@@ -106,7 +127,8 @@ impl Disk {
     /// # Errors
     /// The kernel's error.
     pub fn set_unwritable(&mut self, files: BTreeSet<PathBuf>) -> io::Result<()> {
-        if !self.powered || files == self.unwritable {
+        let has_failed_pool = self.pool().is_some_and(|pool| pool.failed);
+        if !self.powered || has_failed_pool || files == self.unwritable {
             return Ok(());
         }
         self.set_stalled(false)?;
@@ -133,6 +155,10 @@ impl Disk {
             self.fail()?;
             unmount(&self.dir, UnmountFlags::DETACH)?;
             (self.powered, self.failed) = (false, false);
+            // It was unmounted too.
+            if let Some(pool) = self.pool() {
+                (pool.powered, pool.failed) = (false, false);
+            }
         }
         Ok(())
     }
@@ -159,7 +185,7 @@ impl Disk {
             }
         }
         self.full = self.dir.join(FILLER).exists();
-        Ok(())
+        self.working_pool().map_or(Ok(()), Self::restore_power)
     }
 
     /// Blocks all writes, or lets them continue. Does nothing without power.
@@ -167,6 +193,17 @@ impl Disk {
     /// # Errors
     /// The kernel's error.
     pub fn set_stalled(&mut self, stalled: bool) -> io::Result<()> {
+        self.set_stalls(stalled, stalled)
+    }
+
+    /// As [`Self::set_stalled`], with a separate value for [`Self::pool`].
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn set_stalls(&mut self, stalled: bool, is_pool_stalled: bool) -> io::Result<()> {
+        if let Some(pool) = self.working_pool() {
+            pool.set_stalled(is_pool_stalled)?;
+        }
         if self.powered && stalled != self.stalled {
             LoopMount::open(&self.dir)?.set_frozen(stalled)?;
             self.stalled = stalled;
@@ -179,6 +216,9 @@ impl Disk {
     /// # Errors
     /// The filler file cannot be created or removed.
     pub fn set_full(&mut self, full: bool) -> io::Result<()> {
+        if let Some(pool) = self.working_pool() {
+            pool.set_full(full)?;
+        }
         if !self.powered || full == self.full {
             return Ok(());
         }
@@ -213,26 +253,5 @@ impl Disk {
         };
         let options = ["-n", "-t", kind, "-o", options];
         run(tool("mount").args(options).arg(&self.image).arg(&self.dir))
-    }
-}
-
-fn tool(name: &str) -> Command {
-    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    path.push(":/usr/sbin:/sbin");
-    let mut command = Command::new(name);
-    command.env("PATH", path);
-    command
-}
-
-fn run(command: &mut Command) -> io::Result<()> {
-    let name = command.get_program().display().to_string();
-    let output = command.output().map_err(|error| match error.kind() {
-        ErrorKind::NotFound => io::Error::other(format!("{name} is not installed")),
-        _ => error,
-    })?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("{name}: {}", stderr.trim()))),
     }
 }

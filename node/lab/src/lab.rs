@@ -37,6 +37,7 @@ pub(crate) struct Node {
     daemon: Option<Child>,
     /// Stands in for the boot ID of the kernel, which all nodes share.
     boots: u32,
+    pub(crate) is_cable_pulled: bool,
 }
 
 /// A cluster on this machine. Dropping it kills its processes and removes its files.
@@ -50,6 +51,8 @@ pub struct Lab {
     /// Ceph's own namespace if there is a router, so that a node's network faults do not cut the others off from it.
     pub(crate) ceph_site: Option<Site>,
     pub(crate) ceph: Option<Ceph>,
+    /// The namespace of clients and receivers, if there is a router.
+    pub(crate) outside: Option<Site>,
     claim: Option<Claim>,
     pub(crate) has_second_pool: bool,
     /// The directory of the pool `default`, in each node's.
@@ -104,6 +107,7 @@ impl Lab {
             links: Arc::default(),
             ceph_site: None,
             ceph: None,
+            outside: None,
             claim: Some(claim),
             has_second_pool: false,
             default_pool: godwit_proto::cluster::Pool::IN_DATA_DIR.into(),
@@ -115,8 +119,9 @@ impl Lab {
         let sites = match lab.options.faults {
             false => network::direct(count),
             true => root()
-                .and_then(|()| network::routed(count + 1, &lab.links))
+                .and_then(|()| network::routed(count + 2, &lab.links))
                 .map(|mut sites| {
+                    lab.outside = sites.pop();
                     lab.ceph_site = sites.pop();
                     sites
                 })
@@ -169,7 +174,23 @@ impl Lab {
             command,
             daemon: None,
             boots: 0,
+            is_cable_pulled: false,
         });
+        Ok(())
+    }
+
+    /// Puts the pool of each node that has a [`Disk`] on a second one. Call it before the nodes are created.
+    ///
+    /// # Errors
+    /// The file system cannot be created.
+    pub fn add_pool_disks(&mut self) -> Result<(), CodedError> {
+        for index in 0..self.nodes.len() {
+            let name = format!("{}.pool.img", self.names()[index]);
+            self.claim_entry(&name)?;
+            let image = self.dir.join(name);
+            let added = self.disk(index).map_or(Ok(()), |disk| disk.add_pool(image));
+            added.map_err(|error| failed("cannot create a disk for a pool", &error))?;
+        }
         Ok(())
     }
 
@@ -260,6 +281,10 @@ impl Lab {
         command.arg("--data-dir").arg(&node.dir);
         command.arg("--socket").arg(self.socket(index));
         command.env(NODE_VARIABLE, &node.dir);
+        // No proxy can be reached from a namespace.
+        if node.site.namespace.is_some() {
+            command.env("NO_PROXY", "*").env("no_proxy", "*");
+        }
         command.env("GODWIT_BOOT_ID", format!("lab-{}", node.boots));
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = node.site.spawn(command.stderr(log));

@@ -14,12 +14,14 @@ mod lab;
 pub mod links;
 mod network;
 mod options;
+mod outside;
 mod port;
 pub mod processes;
 mod relay;
 mod router;
 mod s3;
 mod setup;
+mod tools;
 
 use std::fmt::Display;
 
@@ -30,6 +32,7 @@ pub use disk::Disk;
 pub use kernel::{cpu_time, open_tun};
 pub use lab::{Lab, api, sleep};
 pub use options::{Host, Options, Place};
+pub use outside::{LAN, LAN_PREFIX};
 pub use port::ReservedPort;
 pub use s3::S3Server;
 pub use setup::{RBD_POOL, SECOND_POOL, SHARED_POOL, file_pool};
