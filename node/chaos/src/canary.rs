@@ -12,6 +12,7 @@ use godwit_proto::api::Guest;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::process::DeviceStats;
 
+use crate::claims::Activity;
 use crate::journal::{Check, Journal};
 use crate::ledger::{Ledger, Replies};
 use crate::spare_disk::SpareDisk;
@@ -64,6 +65,7 @@ struct Canary {
     /// The disks after the first, by ID.
     spares: BTreeMap<String, SpareDisk>,
     ledger: Option<Ledger>,
+    activity: Activity,
     reported: BTreeSet<Check>,
 }
 
@@ -162,6 +164,7 @@ impl Canaries {
 
     /// Until [`Self::settle_rollback`], a boot need only find the writes up to `kept` on each permanent disk.
     pub(crate) fn expect_rollback(&self, id: &str, kept: &[u64]) {
+        self.expect_boot(id);
         let mut all = lock(&self.all);
         let canary = all.entry(key(id)).or_default();
         let (earlier, _) = canary
@@ -233,6 +236,23 @@ impl Canaries {
         access(spares.entry(disk.into()).or_default())
     }
 
+    /// Reads or changes what has been seen of a VM from outside the cluster.
+    pub(crate) fn with_activity<V>(&self, id: &str, access: impl FnOnce(&mut Activity) -> V) -> V {
+        access(&mut lock(&self.all).entry(key(id)).or_default().activity)
+    }
+
+    /// The VMs that the scenario has created, as pairs of ID and name.
+    pub(crate) fn named(&self) -> Vec<(String, String)> {
+        let all = lock(&self.all);
+        let named = |(id, canary): (&String, &Canary)| Some((id.clone(), canary.name.clone()?));
+        all.iter().filter_map(named).collect()
+    }
+
+    /// Call it before a request that may boot the VM, now or later.
+    pub(crate) fn expect_boot(&self, id: &str) {
+        self.with_activity(id, |activity| activity.is_boot_requested = true);
+    }
+
     /// Takes the devices of a process on `node`, which was running its VM when it was `asked`.
     pub(crate) fn saw_devices(
         &self,
@@ -301,6 +321,7 @@ impl Canary {
                 .or_default()
                 .read(instance, &line);
         }
+        self.activity.read(Instant::now(), instance, node, line);
         let (kind, fields) = parse(line)?;
         let field = |name: &str| fields.get(name).copied();
         let progress = &mut self.progress;

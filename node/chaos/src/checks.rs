@@ -231,8 +231,17 @@ impl Workload {
                 stalled = Some(format!("{}, but is not making progress", describe(vm)));
             }
         }
-        let running = vms.iter().filter(|vm| vm.intent == Intent::Running).count();
-        stalled.map_or(Ok(running), |why| Err(Failure::Step(why)))
+        if let Some(why) = stalled {
+            return Err(Failure::Step(why));
+        }
+        let running = vms.iter().filter(|vm| vm.intent == Intent::Running);
+        // The boots that were requested have happened, or never will.
+        for vm in running.clone() {
+            let is_open = vm.rebooting || self.in_doubt.contains(&vm.name);
+            self.canaries
+                .with_activity(&vm.id, |activity| activity.is_boot_requested &= is_open);
+        }
+        Ok(running.count())
     }
 }
 

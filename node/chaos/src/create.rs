@@ -36,7 +36,7 @@ impl Workload {
         target: &mut impl Target,
         vm: &str,
         (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
-        node: Option<&str>,
+        (node, is_on_lan): (Option<&str>, bool),
         (dirty_rate, is_unthrottled): (u64, bool),
         (has_hot_plug, has_tpm, has_standby): (bool, bool, bool),
     ) -> Result<String, Failure> {
@@ -95,8 +95,9 @@ impl Workload {
         if self.creations % 3 == 2 {
             guest.huge_pages = Some(HugePages::None);
         }
-        if self.with_nics {
-            let (nic, words) = echo::nic(self.creations);
+        let is_on_lan = is_on_lan && self.has_lan;
+        if self.with_nics || is_on_lan {
+            let (nic, words) = echo::nic(self.creations, is_on_lan);
             guest.networks.push(nic);
             cmdline += &format!(" {words}");
         }

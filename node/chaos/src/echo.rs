@@ -1,11 +1,12 @@
 //! Checks that canaries echo UDP on the NAT network: from their own node, and through the cluster from the others.
+//! Those on the LAN must echo to the outside host.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use godwit_lab::Lab;
+use godwit_lab::{LAN, LAN_PREFIX, Lab};
 use godwit_proto::api::{Guest, GuestState, NewNetworkCard, Node};
 
 use crate::host;
@@ -13,21 +14,33 @@ use crate::workload::{Failure, require};
 
 /// The NAT network of a new cluster.
 const NETWORK: &str = "default";
-const ECHO_PORT: u16 = 7;
+const NAT_PREFIX: [u8; 2] = [10, 86];
+pub(crate) const ECHO_PORT: u16 = 7;
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The NIC of canary number `number`, and the words that tell the built-in guest, which has no DHCP client, its address.
 /// On a NAT network the last two bytes of the MAC address choose the IP address.
-pub(crate) fn nic(number: usize) -> (NewNetworkCard, String) {
+pub(crate) fn nic(number: usize, is_on_lan: bool) -> (NewNetworkCard, String) {
     let (high, low) = (number / 250 % 250, 2 + number % 250);
     let mac = format!("52:54:67:77:{high:02x}:{low:02x}");
-    let words = format!("net=ip:10.86.{high}.{low}/16");
+    let (network, [first, second]) = match is_on_lan {
+        true => (LAN, LAN_PREFIX),
+        false => (NETWORK, NAT_PREFIX),
+    };
+    let words = format!("net=ip:{first}.{second}.{high}.{low}/16");
     let nic = NewNetworkCard {
-        network: NETWORK.into(),
+        network: network.into(),
         mac: Some(mac),
         ..NewNetworkCard::default()
     };
     (nic, words)
+}
+
+/// The address of a canary on the LAN.
+pub(crate) fn lan_address(vm: &Guest) -> Option<Ipv4Addr> {
+    vm.networks.first().filter(|nic| nic.network.name == LAN)?;
+    let (_, rest) = vm.boot.cmdline.as_ref()?.split_once("net=ip:")?;
+    rest.split_once('/')?.0.parse().ok()
 }
 
 /// Whether this node, as the API shows it, can have the network.
@@ -67,6 +80,19 @@ pub(crate) fn check(
                     ));
                 }
             }
+        }
+    }
+    for vm in vms.iter().filter(|vm| vm.state == GuestState::Running) {
+        let Some(address) = lan_address(vm) else {
+            continue;
+        };
+        match lab.in_outside_network(|| echo(address, &vm.id)) {
+            Ok(()) => drop(passed.insert((lab.names().len(), address))),
+            Err(error) => silent.push(format!(
+                "VM {} on {} does not respond to UDP echo requests from the LAN ({error})",
+                vm.name,
+                host(vm)
+            )),
         }
     }
     require(silent.is_empty(), || silent.join("; "))

@@ -11,14 +11,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_client::Client;
-use godwit_lab::Lab;
 use godwit_lab::links::Impaired;
 use godwit_lab::processes::{Process, Role};
+use godwit_lab::{Disk, Lab};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::unix_path;
 use rustix::process::Signal;
 
 use crate::canary::key;
+use crate::claims::{Claims, Episode};
 use crate::journal::{Journal, Kind};
 use crate::maintenance::Roll;
 use crate::replicas;
@@ -45,6 +46,24 @@ struct Active {
     /// `godwit node prepare-shutdown`, until it has exited.
     shutdown: Option<Child>,
     event: usize,
+    episode: usize,
+}
+
+impl Active {
+    fn is_present(&self) -> bool {
+        // Any other fault lasts until it is removed, which may include more than its effect on the node.
+        self.fault.flap.is_none() || self.fault.is_present(self.since.elapsed(), Duration::ZERO)
+    }
+
+    fn is_stalling(&self, kind: FaultKind) -> bool {
+        let phase = self.since.elapsed().as_millis() % STALL_PERIOD_MS;
+        self.fault.kind == kind && self.is_present() && phase < STALL_MS
+    }
+}
+
+/// How much later than the port of node `first` that of `node` returns.
+fn port_delay(fault: &Fault, first: usize, node: usize, nodes: usize) -> Duration {
+    fault.spread * ((node + nodes - first) % nodes) as u32 / (nodes as u32 - 1)
 }
 
 /// A lab and its active faults.
@@ -60,10 +79,12 @@ pub(crate) struct FaultyLab {
     pub(crate) power_cuts: u64,
     /// The roll that is in progress.
     pub(crate) roll: Option<Roll>,
+    roll_episode: Option<usize>,
+    pub(crate) claims: Arc<Claims>,
 }
 
 impl FaultyLab {
-    pub(crate) fn new(lab: Lab, journal: Arc<Journal>) -> Self {
+    pub(crate) fn new(lab: Lab, journal: Arc<Journal>, claims: Arc<Claims>) -> Self {
         Self {
             restart_at: vec![Instant::now(); lab.names().len()],
             lab,
@@ -73,6 +94,8 @@ impl FaultyLab {
             healed: None,
             power_cuts: 0,
             roll: None,
+            roll_episode: None,
+            claims,
         }
     }
 
@@ -124,6 +147,7 @@ impl FaultyLab {
                 format!("the VM has no process on node {name}")
             })?;
         }
+        let episode = self.announce(workload, fault, node, peer)?;
         let (mut shutdown, began) = (None, Instant::now());
         match fault.kind {
             FaultKind::Reboot if self.lab.has_daemon(node) => {
@@ -158,10 +182,52 @@ impl FaultyLab {
             frozen: hit,
             failing,
             shutdown,
+            episode,
             event: self.journal.record(Kind::Fault, now, text, Ok(&detail)),
         });
         self.apply()?;
         Ok(detail)
+    }
+
+    /// Tells the checks of a fault that is about to begin.
+    fn announce(
+        &self,
+        workload: &Workload,
+        fault: &Fault,
+        node: usize,
+        peer: Option<usize>,
+    ) -> Result<usize, Failure> {
+        let names = self.lab.names();
+        let has_failed = |index: &usize| match fault.kind {
+            FaultKind::RebootSwitch => {
+                port_delay(fault, node, *index, names.len()) > Fault::USUAL_SPREAD
+            }
+            kind => !kind.is_partial() && (*index == node || Some(*index) == peer),
+        };
+        let failed = (0..names.len()).filter(has_failed);
+        let vm = fault.vm.as_ref().map(|vm| workload.id(self, vm));
+        let episode = Episode {
+            kind: fault.kind,
+            failed_nodes: failed.map(|index| names[index].clone()).collect(),
+            vm: vm.transpose()?.as_deref().map(key),
+            is_flapping: fault.flap.is_some(),
+        };
+        Ok(self.claims.begin(episode, || self.api()))
+    }
+
+    /// A roll may reboot any node.
+    fn track_roll(&mut self) {
+        match (&self.roll, self.roll_episode) {
+            (Some(_), None) => {
+                let episode = Episode::reboot(self.lab.names());
+                self.roll_episode = Some(self.claims.begin(episode, || self.api()));
+            }
+            (None, Some(episode)) => {
+                self.claims.end(episode);
+                self.roll_episode = None;
+            }
+            _ => {}
+        }
     }
 
     /// The node and the start of the oldest active fault.
@@ -190,6 +256,7 @@ impl FaultyLab {
                 hit.iter().for_each(|process| process.signal(Signal::KILL));
             }
             self.journal.extend(one.event);
+            self.claims.end(one.episode);
             self.healed = Some(Instant::now());
             let still_frozen = |pid| {
                 let mut all = self.active.iter().flat_map(|other| &other.frozen);
@@ -203,6 +270,7 @@ impl FaultyLab {
 
     fn apply(&mut self) -> Result<(), CodedError> {
         self.lab.set_links(self.impaired());
+        self.track_roll();
         if let Some(roll) = &mut self.roll
             && roll.advance(&mut self.lab, &self.journal)?
         {
@@ -217,11 +285,23 @@ impl FaultyLab {
         }
         for node in 0..self.lab.names().len() {
             let here = || self.active.iter().filter(move |one| one.node == node);
-            let has = |kind| here().any(|one| one.fault.kind == kind);
-            let stalled = here().any(|one| {
-                let phase = one.since.elapsed().as_millis() % STALL_PERIOD_MS;
-                one.fault.kind == FaultKind::SlowDisk && phase < STALL_MS
-            });
+            let has = |kind| here().any(|one| one.fault.kind == kind && one.is_present());
+            let stalled = here().any(|one| one.is_stalling(FaultKind::SlowDisk));
+            let is_pool_stalled = stalled
+                || has(FaultKind::HangPool)
+                || here().any(|one| one.is_stalling(FaultKind::SlowPool));
+            self.lab.set_cable_pulled(node, has(FaultKind::PullCable))?;
+            match self.lab.disk(node).and_then(Disk::pool) {
+                Some(pool) if has(FaultKind::FailPool) => pool.fail().map_err(disk_error)?,
+                // The file system can be mounted again only when no process holds it.
+                Some(pool) if pool.has_failed() && !has(FaultKind::FailDisk) => {
+                    let reboot = Episode::reboot(&self.lab.names()[node..=node]);
+                    let episode = self.claims.begin(reboot, || self.api());
+                    self.lab.cut_power(node).map_err(disk_error)?;
+                    self.claims.end(episode);
+                }
+                _ => {}
+            }
             match self.lab.disk(node) {
                 Some(disk) if has(FaultKind::FailDisk) => disk.fail().map_err(disk_error)?,
                 Some(disk) if disk.has_failed() => self.lab.cut_power(node).map_err(disk_error)?,
@@ -234,7 +314,8 @@ impl FaultyLab {
                 disk.set_unwritable(failing.collect()).map_err(disk_error)?;
                 disk.set_full(has(FaultKind::FullDisk))
                     .map_err(disk_error)?;
-                disk.set_stalled(stalled).map_err(disk_error)?;
+                disk.set_stalls(stalled, is_pool_stalled)
+                    .map_err(disk_error)?;
             }
             if let Some(status) = self.lab.exited(node) {
                 let name = &self.lab.names()[node];
@@ -267,11 +348,23 @@ impl FaultyLab {
 
     fn impaired(&self) -> Impaired {
         let mut impaired = Impaired::new();
-        for Active {
-            fault, node, peer, ..
-        } in &self.active
-        {
-            let others = (0..self.lab.names().len()).filter(|other| other != node);
+        let nodes = self.lab.names().len();
+        for one in &self.active {
+            let Active {
+                fault, node, peer, ..
+            } = one;
+            if fault.kind == FaultKind::RebootSwitch {
+                let elapsed = one.since.elapsed();
+                let is_off =
+                    |port| fault.is_present(elapsed, port_delay(fault, *node, port, nodes));
+                let pairs = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
+                for pair in pairs.filter(|(from, to)| from != to && (is_off(*from) || is_off(*to)))
+                {
+                    impaired.entry(pair).or_default().loss_percent = 100;
+                }
+                continue;
+            }
+            let others = (0..nodes).filter(|other| other != node && one.is_present());
             for other in others.filter(|other| peer.is_none_or(|peer| peer == *other)) {
                 let (incoming, outgoing) = fault.directions;
                 let pairs = [(incoming, (other, *node)), (outgoing, (*node, other))];
@@ -284,11 +377,9 @@ impl FaultyLab {
         }
         impaired
     }
-}
 
-impl Target for FaultyLab {
     /// Rotates over the nodes that listen and have no fault, other than workers.
-    fn api(&self) -> Client {
+    pub(crate) fn healthy_node(&self) -> usize {
         let all = self.lab.api_nodes();
         let count = all.len();
         let first = self.next_api.replace((self.next_api.get() + 1) % count);
@@ -298,7 +389,13 @@ impl Target for FaultyLab {
                 && self.active.iter().all(|one| one.node != *node)
                 && unix_path::connect(&self.lab.socket(*node)).is_ok()
         });
-        self.lab.api(healthy.unwrap_or(all[first]))
+        healthy.unwrap_or(all[first])
+    }
+}
+
+impl Target for FaultyLab {
+    fn api(&self) -> Client {
+        self.lab.api(self.healthy_node())
     }
 
     fn sleep(&mut self, time: Duration) -> Result<(), CodedError> {
@@ -309,7 +406,7 @@ impl Target for FaultyLab {
             self.end(|one| {
                 one.fault
                     .duration
-                    .is_some_and(|time| one.since.elapsed() >= time)
+                    .is_some_and(|time| one.since.elapsed() >= time + one.fault.spread)
             });
             self.apply()?;
             if left <= TICK {

@@ -44,6 +44,14 @@ pub enum Check {
     Replies,
     /// Every image is intact on two nodes, and no partial file remains.
     Images,
+    /// A VM that does not reply or write for 45 s is named by a problem, which a receiver has.
+    Alerts,
+    /// A VM that is shown as protected is reachable again after its host is killed.
+    Protection,
+    /// No VM boots unless its host has failed or a step has asked for it.
+    Boots,
+    /// During an HA pause, a switch outage pauses no VM that needs no other node.
+    HaPause,
 }
 
 impl Check {
@@ -66,6 +74,10 @@ impl Check {
             Self::Backups => "every good backup restores",
             Self::Replies => "no reply is contradicted",
             Self::Images => "every image is intact",
+            Self::Alerts => "every outage is alerted",
+            Self::Protection => "protected VMs fail over",
+            Self::Boots => "no VM boots without cause",
+            Self::HaPause => "VMs run during an HA pause",
             Self::Probe => "the probe succeeds",
         }
     }

@@ -11,9 +11,12 @@ use godwit_proto::api::{Guest, Node, RetainedCopy, Volume};
 use godwit_proto::cluster::OperationType;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use crate::claims::{Claims, Monitor};
 use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
-use crate::generate::{AllOperations, BackupRounds, Generator, Seed, standby_faults};
+use crate::generate::{
+    AllOperations, BackupRounds, Seed, mixed_faults, standby_faults, switch_outages,
+};
 use crate::history::Clients;
 use crate::images::Images;
 use crate::journal::{Check, Journal, Kind};
@@ -25,13 +28,15 @@ use crate::scenario::{
     Step, unthrottle,
 };
 use crate::workload::{Failure, Target, Workload, require, retry};
-use crate::{echo, orphans, pool_files, preflight};
+use crate::{echo, ha_pause, orphans, pool_files, preflight};
 
 /// How to run a throwaway cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The `godwit` binary that the nodes run.
+    /// This `godwit` binary.
     pub program: PathBuf,
+    /// The `godwit` binary that the nodes run.
+    pub node_program: PathBuf,
     /// The value of `--processor` for the daemons.
     pub processor: String,
     /// The run creates its directory below this one.
@@ -65,6 +70,8 @@ pub enum Plan {
         backups: Option<u64>,
         /// Replaces `duration` and `vms`: this many faults hit one VM with a standby.
         standby: Option<u64>,
+        /// Replaces `duration`, `vms` and `faults`: the switch reboots this many times.
+        switch_outages: Option<u64>,
         /// How many of the VMs write as fast as they can.
         unthrottled: usize,
         /// What the nodes keep their files on.
@@ -82,12 +89,30 @@ impl Plan {
         matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
     }
 
-    fn may_inject(&self, kind: FaultKind) -> bool {
-        let is_it =
-            |step: &Step| matches!(&step.action, Action::Fault(fault) if fault.kind == kind);
+    /// Whether the plan has a fault for which `is_wanted` holds.
+    fn has_fault(&self, is_wanted: impl Fn(FaultKind) -> bool) -> bool {
         match self {
-            Self::Random { .. } => true,
-            Self::Scenario(scenario) => scenario.steps.iter().any(is_it),
+            Self::Random { seed, faults, .. } => {
+                (faults.iter()).any(|kind| seed.has_fault(*kind) && is_wanted(*kind))
+            }
+            Self::Scenario(scenario) => scenario
+                .steps
+                .iter()
+                .any(|step| matches!(&step.action, Action::Fault(fault) if is_wanted(fault.kind))),
+        }
+    }
+
+    fn needs_lan(&self) -> bool {
+        let is_on_lan = |step: &Step| match step.action {
+            Action::Operation(Operation::Create { is_on_lan, .. }) => is_on_lan,
+            _ => false,
+        };
+        match self {
+            Self::Random { .. } => self.has_fault(FaultKind::is_partial),
+            Self::Scenario(scenario) => {
+                scenario.steps.iter().any(is_on_lan)
+                    || self.has_fault(|kind| kind == FaultKind::PullCable)
+            }
         }
     }
 
@@ -132,7 +157,10 @@ impl Plan {
         match self {
             Self::Random {
                 seed, nodes, vms, ..
-            } => (*nodes, *vms + usize::from(seed.has_hot_plug())),
+            } => (
+                *nodes,
+                *vms + usize::from(seed.has_hot_plug()) + usize::from(self.needs_lan()),
+            ),
             Self::Scenario(scenario) => {
                 let names = scenario.steps.iter().filter_map(|step| match &step.action {
                     Action::Operation(Operation::Create { vm, .. }) => Some(vm),
@@ -163,7 +191,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     if plan.needs_tcp() {
         daemon_options.push("--allow-tcp-migration".into());
     }
-    let lab = Lab::new(godwit_lab::Options {
+    let mut lab = Lab::new(godwit_lab::Options {
         daemon_options,
         place: Place::Below(options.dir.clone()),
         workers,
@@ -172,6 +200,9 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         interruptible: true,
         ..godwit_lab::Options::new(&options.program, "chaos", &NODE_NAMES[..nodes])
     })?;
+    for node in 0..nodes {
+        lab.set_command(node, vec![options.node_program.clone().into()]);
+    }
     let seed = match plan {
         Plan::Random { seed, .. } => Some(seed.to_string()),
         Plan::Scenario(_) => None,
@@ -183,14 +214,17 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         "starting {nodes} nodes in {}{with}",
         lab.dir().display()
     ));
+    let workload = Workload::new(&journal);
+    let timeout = options.recovery_timeout + plan.restart_backoff();
+    let claims = Claims::new(workload.canaries.clone(), timeout);
     let mut run = Run {
-        workload: Workload::new(&journal),
-        target: FaultyLab::new(lab, journal.clone()),
-        timeout: options.recovery_timeout + plan.restart_backoff(),
+        workload,
+        target: FaultyLab::new(lab, journal.clone(), claims),
+        timeout,
         file_system,
         damage: Damage::default(),
         images: Images::default(),
-        binaries: Binaries::new(&options.program),
+        binaries: Binaries::new(&options.node_program),
         executed: Vec::new(),
         api_calls: 0,
         echoes: 0,
@@ -204,6 +238,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     run.check_panics();
     let total = run.workload.canaries.total();
     let operations = run.executed.len() as u64;
+    let evidence = run.target.claims.evidence();
     let checks = [
         (Check::SingleInstance, samples, "VM process samples"),
         (Check::DurableWrites, total.flushed_writes, "flushed writes"),
@@ -240,6 +275,10 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             "replies",
         ),
         (Check::Images, run.images.verified_files, "files"),
+        (Check::Alerts, evidence.outages, "outages of 45 s"),
+        (Check::Protection, evidence.failovers, "failovers"),
+        (Check::Boots, evidence.boots, "boots"),
+        (Check::HaPause, evidence.spared_vms, "VMs in switch outages"),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -261,14 +300,17 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     ))
 }
 
-fn can_inject(lab: &Lab, file_system: FileSystem, fault: FaultKind) -> bool {
-    file_system.supports(fault) && (!fault.needs_disk() || lab.no_disks.is_none())
+fn can_inject(lab: &Lab, file_system: FileSystem, has_lan: bool, fault: FaultKind) -> bool {
+    file_system.supports(fault)
+        && (!fault.needs_disk() || lab.no_disks.is_none())
+        && (fault != FaultKind::PullCable || has_lan)
 }
 
 fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
     let disks = lab.no_disks.iter();
-    let disks = disks
-        .map(|why| format!("power-cut, full-disk, slow-disk, fail-disk and fail-replica ({why})"));
+    let disks = disks.map(|why| {
+        format!("power-cut, full-disk, slow-disk, fail-disk, fail-replica and pool faults ({why})")
+    });
     let router = lab.no_router.iter();
     let router = router.map(|why| format!("network faults on migration traffic ({why})"));
     let why = lab.no_router.as_deref().unwrap_or("requires nft and ip");
@@ -299,6 +341,15 @@ impl Run {
         if plan.needs(OperationType::Upgrade) {
             self.binaries.install_next(lab)?;
         }
+        let file_system = self.file_system;
+        if plan.has_fault(|kind| kind.needs_pool_disk() && file_system.supports(kind)) {
+            lab.add_pool_disks()?;
+        }
+        let lan = plan.needs_lan().then(|| match &lab.no_router {
+            Some(why) => Err(why.clone()),
+            None => lab.connect_lan().map_err(|error| error.to_string()),
+        });
+        self.workload.has_lan = lan == Some(Ok(()));
         if plan.needs(OperationType::VolumeMove) {
             lab.form_with_second_pool()?;
         } else {
@@ -308,6 +359,9 @@ impl Run {
             lab.use_pool_files()?;
         }
         lab.create_shared_pool()?;
+        if self.workload.has_lan {
+            lab.create_lan()?;
+        }
         self.workload.backups.directory = lab.dir().join("backups");
         if plan.needs_ceph() {
             self.workload.journal.note("starting Ceph");
@@ -319,10 +373,19 @@ impl Run {
         })?;
         self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
         self.left_out = left_out(lab, self.workload.with_nics);
-        if plan.may_inject(FaultKind::FailReplica)
-            && !self.file_system.supports(FaultKind::FailReplica)
-        {
+        let lacks = |is_wanted: fn(FaultKind) -> bool| {
+            plan.has_fault(|kind| is_wanted(kind) && !file_system.supports(kind))
+        };
+        if lacks(|kind| kind == FaultKind::FailReplica) {
             self.left_out.push("fail-replica (requires ext4)".into());
+        }
+        if lacks(FaultKind::needs_pool_disk) {
+            self.left_out
+                .push("pool faults (not available with pool-file)".into());
+        }
+        if let Some(Err(why)) = lan {
+            self.left_out
+                .push(format!("pull-cable and net=lan ({why})"));
         }
         for what in &self.left_out {
             self.workload.journal.note(&format!("not tested: {what}"));
@@ -333,6 +396,8 @@ impl Run {
             .map(|node| lab.socket(node))
             .collect();
         let clients = Clients::start(&sockets);
+        let (claims, journal) = (self.target.claims.clone(), self.workload.journal.clone());
+        let monitor = Monitor::start(lab, &sockets, claims, journal.clone())?;
         let mut wanted_backups = None;
         let steps: Box<dyn Iterator<Item = Step>> = match plan.clone() {
             Plan::Scenario(scenario) => Box::new(scenario.steps.into_iter()),
@@ -345,27 +410,33 @@ impl Run {
                 all_operations,
                 backups,
                 standby,
+                switch_outages: outages,
                 unthrottled,
                 ..
             } => {
-                faults.retain(|kind| can_inject(lab, self.file_system, *kind));
+                let has_lan = self.workload.has_lan;
+                faults.retain(|kind| {
+                    seed.has_fault(*kind) && can_inject(lab, file_system, has_lan, *kind)
+                });
                 wanted_backups = backups;
                 let deadline = Instant::now() + duration;
                 let mut steps: Box<dyn Iterator<Item = Step>> = match (standby, all_operations) {
                     (Some(count), _) => Box::new(standby_faults(seed, count, faults)),
                     _ if backups.is_some() => Box::new(BackupRounds::new(seed, nodes, vms, faults)),
                     (_, true) => Box::new(AllOperations::new(seed, nodes, vms, faults)),
-                    (_, false) => Box::new(Generator::new(seed, nodes, vms, faults)),
+                    (_, false) => match outages {
+                        Some(count) => Box::new(switch_outages(seed, nodes, count)),
+                        None => Box::new(mixed_faults(seed, nodes, vms, faults)),
+                    },
                 };
                 if self.file_system == FileSystem::PoolFile {
                     steps = Box::new(pool_files::interleave(steps));
                 }
                 Box::new(unthrottle(steps, unthrottled).take_while(move |_| {
-                    backups.or(standby).is_some() || Instant::now() < deadline
+                    backups.or(standby).or(outages).is_some() || Instant::now() < deadline
                 }))
             }
         };
-        let journal = self.workload.journal.clone();
         for step in steps.take_while(|_| !journal.has_violations()) {
             self.executed.push(step.clone());
             self.step(&step)?;
@@ -387,6 +458,7 @@ impl Run {
         self.check_orphans()?;
         self.workload
             .check_spares(&mut self.target, self.timeout, true)?;
+        drop(monitor);
         if !journal.has_violations() {
             let deleted = self.workload.delete_all(&mut self.target, self.timeout);
             self.workload.judge(deleted, Check::Orphans, self.timeout)?;
@@ -448,6 +520,18 @@ impl Run {
             Action::WaitTakeover(vm) => {
                 workload.step(target, step, Kind::Check, |w, t| w.wait_takeover(t, vm))
             }
+            Action::WaitReachable(vm) => {
+                workload.step(target, step, Kind::Check, |w, t| w.wait_reachable(t, vm))
+            }
+            Action::WaitProtectedVms => {
+                workload.step(target, step, Kind::Check, |w, t| w.wait_protected_vms(t))
+            }
+            Action::PauseHa(time) => workload.step(target, step, Kind::Operation, |_, t| {
+                ha_pause::pause(t, *time)
+            }),
+            Action::ResumeHa => {
+                workload.step(target, step, Kind::Operation, |_, t| ha_pause::resume(t))
+            }
             Action::WaitFailover(vm) => {
                 let fault = target.oldest_fault();
                 workload.step(target, step, Kind::Check, |w, t| {
@@ -465,7 +549,9 @@ impl Run {
                     self.damage.perform(w, t, replica, &step.text, self.timeout)
                 })
             }
-            Action::Fault(fault) if !can_inject(&target.lab, self.file_system, fault.kind) => {
+            Action::Fault(fault)
+                if !can_inject(&target.lab, self.file_system, workload.has_lan, fault.kind) =>
+            {
                 self.has_skipped_fault = true;
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())
@@ -489,6 +575,11 @@ impl Run {
         });
         self.workload.judge(rolled, Check::Recovery, timeout)?;
         self.target.roll = None;
+        if self.target.claims.is_ha_paused() {
+            let resumed = retry(&mut self.target, self.timeout, ha_pause::resume);
+            self.workload
+                .judge(resumed, Check::Recovery, self.timeout)?;
+        }
         self.workload
             .restore_resync_rate(&mut self.target, self.timeout)?;
         self.workload
@@ -518,7 +609,8 @@ impl Run {
             self.workload
                 .judge(complete, Check::Recovery, self.timeout)?;
         }
-        if recovered.is_none() || !self.workload.with_nics {
+        self.target.claims.set_recovered();
+        if recovered.is_none() || !(self.workload.with_nics || self.workload.has_lan) {
             return Ok(());
         }
         let mut passed = BTreeSet::new();

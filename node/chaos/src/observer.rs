@@ -100,6 +100,9 @@ fn watch(nodes: &[PathBuf], shared: &Arc<Shared>) {
         offsets.retain(|process, _| processes.contains(process));
         samplers.retain(|_, sampler| !sampler.is_finished());
         for process in processes {
+            if !offsets.contains_key(&process) {
+                shared.saw(&process, false);
+            }
             let position = offsets.entry(process.clone()).or_default();
             read_log(&process, position, &shared.canaries);
             samplers.entry(process).or_insert_with_key(|process| {
@@ -153,7 +156,11 @@ fn sample(process: &VmProcess, shared: &Arc<Shared>) {
     let mut talker: Option<JoinHandle<_>> = None;
     while !shared.stop.load(Ordering::Relaxed) {
         let asked = Instant::now();
-        match client.stats() {
+        let stats = client.stats();
+        if let Ok(stats) = &stats {
+            shared.saw(process, stats.state == GuestState::Paused);
+        }
+        match stats {
             Ok(stats) if stats.state == GuestState::Running => {
                 shared.ran(process, asked);
                 if shared.canaries.has_ledger(&process.vm)
@@ -177,6 +184,12 @@ fn sample(process: &VmProcess, shared: &Arc<Shared>) {
 }
 
 impl Shared {
+    fn saw(&self, process: &VmProcess, is_paused: bool) {
+        self.canaries.with_activity(&process.vm, |activity| {
+            activity.saw_process(Instant::now(), process.epoch, &process.node, is_paused);
+        });
+    }
+
     fn talk(&self, process: &VmProcess) -> Option<()> {
         let VmProcess {
             vm,

@@ -19,7 +19,7 @@ use crate::hot_plug::Spare;
 use crate::journal::{Check, Journal, Kind};
 use crate::operations::{self, Operations};
 use crate::retained::Retained;
-use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
+use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Request, Stage, Step};
 use crate::{ca, data_disks, host, maintenance, replicas, standby};
 
 /// The label of canaries.
@@ -116,6 +116,8 @@ pub(crate) struct Workload {
     pub(crate) in_doubt: BTreeSet<String>,
     /// Whether new canaries get a NIC.
     pub(crate) with_nics: bool,
+    /// Whether there is a bridged network for canaries.
+    pub(crate) has_lan: bool,
     /// The ids of the migrations from before this run.
     pub(crate) earlier_migrations: BTreeSet<String>,
     /// The VMs that have completed a migration.
@@ -153,6 +155,7 @@ impl Workload {
             should_run: BTreeMap::new(),
             in_doubt: BTreeSet::new(),
             with_nics: false,
+            has_lan: false,
             earlier_migrations: BTreeSet::new(),
             migrated: BTreeSet::new(),
             downtimes_ms: BTreeMap::new(),
@@ -249,13 +252,14 @@ impl Workload {
                 is_unthrottled,
                 has_tpm,
                 has_standby,
+                is_on_lan,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
                     target,
                     vm,
                     (*disk, *data_disks, *bus),
-                    node.as_deref(),
+                    (node.as_deref(), *is_on_lan),
                     (*dirty_rate, *is_unthrottled),
                     (*has_hot_plug, *has_tpm, *has_standby),
                 )?;
@@ -307,7 +311,12 @@ impl Workload {
                     Ok(migration.phase.name().into())
                 })
             }
-            Operation::Request(vm, request) => operations::request(&target.api(), vm, *request),
+            Operation::Request(vm, request) => {
+                if *request == Request::Reboot {
+                    self.canaries.expect_boot(&self.id(target, vm)?);
+                }
+                operations::request(&target.api(), vm, *request)
+            }
             Operation::RestoreRetained(vm) => self.restore_retained(&target.api(), vm),
             Operation::CancelAny(index) => operations::cancel(&target.api(), *index),
             Operation::Drain {
@@ -409,7 +418,9 @@ impl Workload {
     }
 
     pub(crate) fn start(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        if show(target, vm).wait()?.intent != Intent::Running {
+        let found = show(target, vm).wait()?;
+        if found.intent != Intent::Running {
+            self.canaries.expect_boot(&found.id);
             self.change(vm, &target.api().start_guest(vm, &StartGuest::default()))?;
         }
         self.should_run.insert(vm.into(), true);
@@ -422,7 +433,9 @@ impl Workload {
     }
 
     pub(crate) fn stop(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        if show(target, vm).wait()?.intent != Intent::Stopped {
+        let found = show(target, vm).wait()?;
+        if found.intent != Intent::Stopped {
+            self.canaries.expect_boot(&found.id);
             self.change(vm, &target.api().stop_guest(vm, StopMode::Force))?;
         }
         self.should_run.insert(vm.into(), false);

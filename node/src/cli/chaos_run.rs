@@ -41,7 +41,8 @@ pub(super) struct Run {
     #[arg(long, value_name = "SEED")]
     seed: Option<Seed>,
     /// Comma-separated faults to inject: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node, reboot,
-    /// kill-replica, partition, delay, loss; as root, also power-cut, full-disk, slow-disk, fail-disk, fail-replica [default: all]
+    /// kill-replica, partition, delay, loss, reboot-switch; as root, also power-cut, full-disk, slow-disk, fail-disk,
+    /// fail-replica, hang-pool, slow-pool, fail-pool, pull-cable [default: all]
     #[arg(
         long,
         value_name = "LIST",
@@ -62,6 +63,11 @@ pub(super) struct Run {
     #[arg(long, value_name = "N", conflicts_with_all = ["cluster", "all_operations", "backups", "duration", "canaries"])]
     #[arg(value_parser = value_parser!(u64).range(1..))]
     standby: Option<u64>,
+    /// Reboot the switch between the nodes N times, for 1 to 120 seconds each, and half of the time during an HA pause
+    #[arg(long, value_name = "N")]
+    #[arg(conflicts_with_all = ["cluster", "all_operations", "backups", "standby", "duration", "canaries", "faults"])]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
+    switch_outages: Option<u64>,
     /// Number of nodes
     #[arg(
         long,
@@ -89,7 +95,7 @@ pub(super) struct Run {
     common: Common,
     /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node, the only faults are canceled and
     /// timed-out migrations
-    #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink"])]
+    #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink", "node_binary"])]
     cluster: bool,
     /// Print the plan without changing anything
     #[arg(long, help_heading = "Your own cluster", requires = "cluster")]
@@ -153,6 +159,9 @@ struct Common {
     /// Parent directory for the run's files [default: the temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// The `godwit` binary that the nodes run, such as another release [default: this one]
+    #[arg(long, value_name = "FILE")]
+    node_binary: Option<PathBuf>,
     #[command(flatten)]
     processor: ProcessorArg,
     #[command(flatten)]
@@ -187,12 +196,18 @@ impl Run {
             all_operations: self.all_operations,
             backups: self.backups,
             standby: self.standby,
+            switch_outages: self.switch_outages,
             unthrottled: self.unthrottled.into(),
             file_system: self.file_system,
             faults: match self.faults.is_empty() {
                 true if self.all_operations => vec![FaultKind::PowerCut],
                 true if self.standby.is_some() => FaultKind::OUTAGES.into(),
-                true => FaultKind::NAMES.map(|(_, kind)| kind).into(),
+                true if self.switch_outages.is_some() => vec![FaultKind::RebootSwitch],
+                true => {
+                    let all = FaultKind::NAMES.into_iter().map(|(_, kind)| kind);
+                    all.filter(|kind| self.backups.is_none() || !kind.is_partial())
+                        .collect()
+                }
                 false => self.faults.clone(),
             },
         })
@@ -270,6 +285,11 @@ impl Common {
         let processor = self.processor.for_lab(self.output())?;
         let options = local::Options {
             program: own_binary()?,
+            node_program: match &self.node_binary {
+                Some(path) => fs::canonicalize(path)
+                    .map_err(|error| file_error("cannot read", path, &error))?,
+                None => own_binary()?,
+            },
             processor: processor.name().into(),
             dir: self.dir.clone().unwrap_or_else(std::env::temp_dir),
             recovery_timeout: self.recovery_timeout,

@@ -2,6 +2,7 @@
 
 mod all_operations;
 mod backups;
+mod partial;
 mod standby;
 
 use std::collections::VecDeque;
@@ -15,10 +16,13 @@ use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 pub(crate) use all_operations::AllOperations;
 pub(crate) use backups::BackupRounds;
+pub(crate) use partial::{mixed_faults, switch_outages};
 pub(crate) use standby::standby_faults;
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
+/// The version before partial faults. Its seeds still produce their original steps.
+const WITHOUT_PARTIAL_FAULTS: u32 = 9;
 /// The version before certificate rotation. Its seeds still produce their original steps.
 const WITHOUT_ROTATION: u32 = 8;
 /// The version before projects. Its seeds still produce their original steps.
@@ -65,6 +69,10 @@ impl Seed {
     /// Whether there is one more canary, whose hardware changes.
     pub(crate) const fn has_hot_plug(self) -> bool {
         self.version > WITHOUT_HOT_PLUG
+    }
+
+    pub(crate) fn has_fault(self, kind: FaultKind) -> bool {
+        self.version > WITHOUT_PARTIAL_FAULTS || !kind.is_partial()
     }
 
     /// The name of a canary. Every other one is in a project.
@@ -129,7 +137,7 @@ impl Generator {
             FaultKind::FailReplica,
             FaultKind::KillReplica,
         ];
-        faults.retain(|kind| has_replicas || !added.contains(kind));
+        faults.retain(|kind| seed.has_fault(*kind) && (has_replicas || !added.contains(kind)));
         // It is the only fault that tests whether data is durable.
         if faults.contains(&FaultKind::PowerCut) {
             faults.extend([FaultKind::PowerCut; 5]);
@@ -452,6 +460,7 @@ impl Generator {
                 FaultKind::Partition => format!("{node} direction={direction}"),
                 FaultKind::Delay => format!("{node} by={}ms", 10 + self.random.below(200)),
                 FaultKind::Loss => format!("{node} percent={}", 2 + self.random.below(30)),
+                FaultKind::RebootSwitch => format!("first={node}"),
                 _ => node,
             };
             let duration = match kind {

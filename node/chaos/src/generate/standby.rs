@@ -43,6 +43,7 @@ pub(crate) fn standby_faults(
                 let direction = random.one_of(&["in", "out", "both"]);
                 format!("{node} peer={other} direction={direction} for={time}ms")
             }
+            FaultKind::RebootSwitch => format!("first={node} for={time}ms"),
             _ => format!("{node} for={time}ms"),
         };
         lines.push(format!("try {} {arguments}", kind.name()));

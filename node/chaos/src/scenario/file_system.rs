@@ -36,9 +36,12 @@ impl FileSystem {
         }
     }
 
-    /// Only ext4 fails writes to a file that became immutable while it was open.
+    /// Only ext4 fails writes to a file that became immutable while it was open. A pool file has no disk of its own.
     pub(crate) fn supports(self, fault: FaultKind) -> bool {
-        self == Self::Ext4 || fault != FaultKind::FailReplica
+        match fault {
+            FaultKind::FailReplica => self == Self::Ext4,
+            _ => self != Self::PoolFile || !fault.needs_pool_disk(),
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod file_system;
 mod parse;
+mod parse_fault;
 #[cfg(test)]
 mod tests;
 
@@ -103,6 +104,10 @@ pub(crate) enum Action {
     WaitFailover(String),
     WaitStandby(String),
     WaitTakeover(String),
+    WaitReachable(String),
+    WaitProtectedVms,
+    PauseHa(Duration),
+    ResumeHa,
     Roll,
     UpgradeCluster,
     Heal,
@@ -129,6 +134,8 @@ pub(crate) enum Operation {
         has_tpm: bool,
         /// Whether the canary has a standby, and answers a client.
         has_standby: bool,
+        /// Whether its NIC is on the bridged network, where a client outside the cluster reaches it.
+        is_on_lan: bool,
     },
     Start(String),
     Stop(String),
@@ -348,6 +355,7 @@ pub(crate) enum NodeRef {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) kind: FaultKind,
+    /// For a switch, the node whose port returns first.
     pub(crate) node: NodeRef,
     /// The VM whose process or replica on `node` is hit.
     pub(crate) vm: Option<String>,
@@ -358,6 +366,23 @@ pub(crate) struct Fault {
     pub(crate) link: godwit_lab::links::Link,
     /// How long the fault lasts; until the next `heal` or `check` by default.
     pub(crate) duration: Option<Duration>,
+    /// The fault is present and absent in turn, each for this time.
+    pub(crate) flap: Option<Duration>,
+    /// The time from the return of a switch's first port to that of its last.
+    pub(crate) spread: Duration,
+}
+
+impl Fault {
+    /// Shorter than a lease. A node whose port returns later than this was partitioned.
+    pub(crate) const USUAL_SPREAD: Duration = Duration::from_secs(2);
+
+    /// Whether the fault is present at the age `elapsed`, at a place where it always ends `delay` later.
+    pub(crate) fn is_present(&self, elapsed: Duration, delay: Duration) -> bool {
+        let is_on = |flap: Duration| {
+            elapsed.as_millis() % (2 * flap.as_millis()) < (flap + delay).as_millis()
+        };
+        self.duration.is_none_or(|time| elapsed < time + delay) && self.flap.is_none_or(is_on)
+    }
 }
 
 /// A step on one replica of a VM's volume. It is not a [`FaultKind`], because seeds draw from all of those.
@@ -421,11 +446,21 @@ pub enum FaultKind {
     FailReplica,
     /// SIGKILL for a replica's server.
     KillReplica,
+    /// All writes to a node's pool block, while its system disk works.
+    HangPool,
+    /// A node's pool stalls again and again.
+    SlowPool,
+    /// All I/O on a node's pool fails, and unsynced writes are discarded. The node reboots when the fault ends.
+    FailPool,
+    /// The uplink of a node's bridge for VMs has no carrier.
+    PullCable,
+    /// All links between nodes are off, and return one by one.
+    RebootSwitch,
 }
 
 impl FaultKind {
     /// All kinds, with their names.
-    pub const NAMES: [(&str, Self); 16] = [
+    pub const NAMES: [(&str, Self); 21] = [
         ("kill-daemon", Self::KillDaemon),
         ("freeze-daemon", Self::FreezeDaemon),
         ("kill-vm", Self::KillVm),
@@ -442,6 +477,11 @@ impl FaultKind {
         ("fail-disk", Self::FailDisk),
         ("fail-replica", Self::FailReplica),
         ("kill-replica", Self::KillReplica),
+        ("hang-pool", Self::HangPool),
+        ("slow-pool", Self::SlowPool),
+        ("fail-pool", Self::FailPool),
+        ("pull-cable", Self::PullCable),
+        ("reboot-switch", Self::RebootSwitch),
     ];
 
     /// The kills, freezes, partitions and power cuts.
@@ -459,12 +499,30 @@ impl FaultKind {
         found.map_or("", |(name, _)| name)
     }
 
+    /// Whether the fault leaves every host running, so that it is no reason to boot a VM.
+    #[must_use]
+    pub fn is_partial(self) -> bool {
+        self.needs_pool_disk() || matches!(self, Self::PullCable | Self::RebootSwitch)
+    }
+
+    pub(crate) fn needs_pool_disk(self) -> bool {
+        matches!(self, Self::HangPool | Self::SlowPool | Self::FailPool)
+    }
+
+    pub(crate) fn can_flap(self) -> bool {
+        self.is_partial()
+            || matches!(
+                self,
+                Self::Partition | Self::Loss | Self::Delay | Self::SlowDisk | Self::FullDisk
+            )
+    }
+
     /// Whether the fault needs a node with a loop device, and so root.
     pub(crate) fn needs_disk(self) -> bool {
         matches!(
             self,
             Self::PowerCut | Self::FullDisk | Self::SlowDisk | Self::FailDisk | Self::FailReplica
-        )
+        ) || self.needs_pool_disk()
     }
 }
 

@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
-use godwit_lab::links::Link;
 use godwit_proto::api::{CaStage, ReplicationState};
 use godwit_proto::cluster::{Replication, project_name};
 use godwit_proto::device::DiskBus;
@@ -14,7 +13,7 @@ use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
-    Action, CopyKind, DiskKind, Fault, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
+    Action, CopyKind, DiskKind, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
     NodeRef, Operation, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step,
     Transfer, VERSION,
 };
@@ -28,10 +27,12 @@ const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, r
     clone, restore-backup, verify-backups, repair-backups, prune-backups, reboot-vm, rebalance-vm, move-volume, scrub, \
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
-    plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, heal, check";
+    plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, \
+    wait-reachable, wait-protected-vms, pause-ha, resume-ha, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
+const DEFAULT_HA_PAUSE: Duration = Duration::from_mins(30);
 const DEFAULT_DIRTY_RATE: u64 = 200 << 10;
 /// The guest uses no more.
 const MAX_DISKS: usize = 5;
@@ -209,14 +210,14 @@ pub(super) fn choice<T: Copy>(what: &str, name: &str, all: &[(&str, T)]) -> Resu
 }
 
 /// The names that a step may use.
-struct Known<'a> {
+pub(super) struct Known<'a> {
     nodes: &'a [&'a str],
     /// `None` allows any.
     vms: Option<&'a BTreeSet<String>>,
 }
 
 /// The words after a step's verb.
-struct Arguments<'a> {
+pub(super) struct Arguments<'a> {
     verb: &'a str,
     subject: Option<&'a str>,
     options: BTreeMap<&'a str, &'a str>,
@@ -241,12 +242,12 @@ impl<'a> Arguments<'a> {
         })
     }
 
-    fn subject(&mut self, what: &str) -> Result<&'a str, String> {
+    pub(super) fn subject(&mut self, what: &str) -> Result<&'a str, String> {
         let subject = self.subject.take();
         subject.ok_or_else(|| format!("`{}` requires {what}", self.verb))
     }
 
-    fn option<T>(
+    pub(super) fn option<T>(
         &mut self,
         key: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
@@ -346,6 +347,13 @@ impl Known<'_> {
             "wait-failover" => Action::WaitFailover(self.vm(args.subject("a VM")?)?),
             "wait-standby" => Action::WaitStandby(self.vm(args.subject("a VM")?)?),
             "wait-takeover" => Action::WaitTakeover(self.vm(args.subject("a VM")?)?),
+            "wait-reachable" => Action::WaitReachable(self.vm(args.subject("a VM")?)?),
+            "wait-protected-vms" => Action::WaitProtectedVms,
+            "pause-ha" => {
+                let time = args.option("for", parse_duration)?;
+                Action::PauseHa(time.unwrap_or(DEFAULT_HA_PAUSE))
+            }
+            "resume-ha" => Action::ResumeHa,
             "rot-replica" => self.replica_step(ReplicaStepKind::Rot, &mut args)?,
             "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
             "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
@@ -432,8 +440,12 @@ impl Known<'_> {
                     ("scsi", Some(DiskBus::Scsi)),
                     ("nvme", Some(DiskBus::Nvme)),
                 ];
+                let networks = [("nat", false), ("lan", true)];
                 Operation::Create {
                     vm,
+                    is_on_lan: args
+                        .option("net", |name| choice("network", name, &networks))?
+                        .unwrap_or(false),
                     bus: args
                         .option("bus", |name| choice("bus", name, &buses))?
                         .flatten(),
@@ -556,62 +568,6 @@ impl Known<'_> {
         })
     }
 
-    fn fault(&self, kind: FaultKind, args: &mut Arguments<'_>) -> Result<Fault, String> {
-        let (vm, node) = match kind {
-            FaultKind::KillVm | FaultKind::FreezeVm => {
-                let vm = self.vm(args.subject("a VM")?)?;
-                let node = args.option("node", |name| self.node(name))?;
-                (Some(vm.clone()), node.unwrap_or(NodeRef::Host(vm)))
-            }
-            FaultKind::FailReplica | FaultKind::KillReplica => {
-                let vm = self.vm(args.subject("a VM")?)?;
-                let node = args.option("node", |name| self.node(name))?;
-                (Some(vm.clone()), node.unwrap_or(NodeRef::Replica(vm)))
-            }
-            _ => (None, self.node(args.subject("a node")?)?),
-        };
-        let percent = |text: &str| {
-            let percent = text.parse().ok().filter(|n| (1..=100).contains(n));
-            percent.ok_or_else(|| format!("invalid value {text:?}; use a number from 1 to 100"))
-        };
-        let mut link = Link::default();
-        match kind {
-            FaultKind::Partition => link.loss_percent = 100,
-            FaultKind::Loss => link.loss_percent = args.option("percent", percent)?.unwrap_or(10),
-            FaultKind::Delay => {
-                let delay = args.option("by", parse_duration)?;
-                link.delay = delay.unwrap_or(Duration::from_millis(50));
-            }
-            _ => {}
-        }
-        let (mut peer, mut directions) = (None, None);
-        if matches!(
-            kind,
-            FaultKind::Partition | FaultKind::Loss | FaultKind::Delay
-        ) {
-            let all = [
-                ("in", (true, false)),
-                ("out", (false, true)),
-                ("both", (true, true)),
-            ];
-            peer = args.option("peer", |name| self.node(name))?;
-            directions = args.option("direction", |name| choice("direction", name, &all))?;
-        }
-        let duration = match kind {
-            FaultKind::KillVm | FaultKind::KillReplica => Some(Duration::ZERO),
-            _ => args.option("for", parse_duration)?,
-        };
-        Ok(Fault {
-            kind,
-            node,
-            vm,
-            peer,
-            directions: directions.unwrap_or((true, true)),
-            link,
-            duration,
-        })
-    }
-
     fn replica_step(
         &self,
         kind: ReplicaStepKind,
@@ -636,14 +592,14 @@ impl Known<'_> {
         count.ok_or_else(|| format!("invalid number of replicas {text:?}; use {least} to {most}"))
     }
 
-    fn vm(&self, name: &str) -> Result<String, String> {
+    pub(super) fn vm(&self, name: &str) -> Result<String, String> {
         match self.vms.is_none_or(|vms| vms.contains(name)) {
             true => Ok(name.into()),
             false => Err(format!("unknown VM {name:?}; no earlier line creates it")),
         }
     }
 
-    fn node(&self, name: &str) -> Result<NodeRef, String> {
+    pub(super) fn node(&self, name: &str) -> Result<NodeRef, String> {
         match name.split_once(':') {
             Some(("host", vm)) => self.vm(vm).map(NodeRef::Host),
             Some(("replica", vm)) => self.vm(vm).map(NodeRef::Replica),

@@ -16,6 +16,19 @@ fn repeat_expands_to_a_bounded_number_of_steps() {
 }
 
 #[test]
+fn a_fault_flaps_and_a_late_port_returns_late_each_time() {
+    let Action::Fault(fault) = Step::generated("reboot-switch for=9s flap=4s").action else {
+        unreachable!();
+    };
+    let seconds_off = |delay| {
+        let is_off = |at: &u64| fault.is_present(Duration::from_secs(*at), delay);
+        Vec::from_iter((0..20).filter(is_off))
+    };
+    assert_eq!(seconds_off(Duration::ZERO), [0, 1, 2, 3, 8]);
+    assert_eq!(seconds_off(fault.spread), [0, 1, 2, 3, 4, 5, 8, 9, 10]);
+}
+
+#[test]
 fn a_mistake_is_reported_with_its_line() {
     for (line, message) in [
         ("meteor a", "unknown operation or fault \"meteor\""),
@@ -58,6 +71,11 @@ fn a_mistake_is_reported_with_its_line() {
         ("drain a until=copying", "use one of started, finished"),
         ("file-system xfs", "must precede the steps"),
         ("create db disk=none unthrottled=yes", "requires a disk"),
+        ("kill-node a flap=1s", "does not accept \"flap\""),
+        ("pull-cable a flap=0", "at least 200ms"),
+        ("reboot-switch a", "does not accept \"a\""),
+        ("reboot-switch flap=2s spread=2s", "at most half"),
+        ("create db net=wan", "use one of nat, lan"),
         ("repeat 0", "requires a count"),
         ("repeat 2", "without `end`"),
         ("end", "without `repeat`"),
