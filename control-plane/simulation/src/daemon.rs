@@ -170,6 +170,10 @@ impl World {
                 }
             }
         }
+        let daemon = self.hosts[host].daemon.as_mut();
+        if daemon.is_some_and(|daemon| daemon.agent.renew_from_extension(clock)) {
+            self.prove(host);
+        }
         let due = self.hosts[host].daemon.as_ref();
         if due.is_some_and(|daemon| clock >= daemon.heartbeat_at) {
             self.beat(host);

@@ -17,6 +17,7 @@
 //! | `projects` | a project with a quota, and the requests of its member |
 //! | `standby` | VMs with a standby and a replicated disk, and what their clients see |
 //! | `faults` | faults, and the requests of users in the meantime |
+//! | `partial_faults` | switch outages, HA pauses, and nodes that report faults |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
@@ -46,6 +47,7 @@ mod log;
 mod lost_peer_tests;
 mod offline;
 mod operations;
+mod partial_faults;
 mod pool;
 mod process;
 mod projects;

@@ -37,7 +37,7 @@ struct Failures<'a> {
 /// A drain, the way out or home, and a guest.
 type Attempt = (OperationId, DrainWay, GuestId);
 
-/// Whether a drain, a restore or a rebalance has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
+/// Whether a drain, a restore, a rebalance or an evacuation has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
 #[must_use]
 pub fn needs_space(state: &State) -> bool {
     let running = state
@@ -63,6 +63,7 @@ pub fn needs_space(state: &State) -> bool {
         .chain(returning)
         .any(|guest| has_local_volumes(state, guest))
         || super::rebalance::needs_space(state)
+        || super::evacuation::needs_space(state)
 }
 
 impl Controller {
@@ -305,7 +306,7 @@ fn told(failures: &Failures<'_>) -> CodedError {
 /// An id that is the same for the same attempt: if a deposed leader proposed the migration as well,
 /// the second proposal is refused as a duplicate. Each attempt reserves an epoch, so different
 /// attempts have different ids.
-fn migration_id(operation: OperationId, step: &Step, epoch: Epoch) -> MigrationId {
+pub(super) fn migration_id(operation: OperationId, step: &Step, epoch: Epoch) -> MigrationId {
     let mut bytes = [0; 40];
     bytes[..16].copy_from_slice(operation.as_bytes());
     bytes[16..32].copy_from_slice(step.guest.as_bytes());

@@ -16,13 +16,14 @@
 //! lapsed. It therefore carries the leader's reign (CLU-05).
 //!
 //! A lease counts as lapsed only when [`LeaseTable`] says so, and for no other reason. The
-//! controller migrates guests only for a drain, a restore or a rebalance, and stops none.
+//! controller migrates guests only for a drain, a restore, a rebalance or an evacuation, and stops none.
 //!
 //! The rules are in `docs/spec/cluster.md`.
 
 mod boot_order;
 mod desired;
 mod drains;
+mod evacuation;
 mod failover;
 mod ha_pause;
 mod in_flight;
@@ -97,6 +98,7 @@ pub struct Controller {
     source_deadlines: BTreeMap<MigrationId, Duration>,
     repairs: replicas::Repairs,
     standbys: standbys::Standbys,
+    evacuations: evacuation::Evacuations,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
     /// Since when each VM has blocked a drain that may shut it down.
@@ -146,6 +148,7 @@ impl Controller {
             source_deadlines: BTreeMap::new(),
             repairs: replicas::Repairs::default(),
             standbys: standbys::Standbys::default(),
+            evacuations: evacuation::Evacuations::default(),
             blockers_told: BTreeMap::new(),
             blocked_since: BTreeMap::new(),
             tell_at: None,
@@ -319,6 +322,7 @@ impl Controller {
             self.fail_over(now, state, &mut commands);
             self.restart(now, state, &mut commands);
             self.repair(now, state, &mut commands);
+            self.evacuate(now, state, &mut commands);
             self.drain(now, state, &mut commands);
             self.rebalance(now, state, &mut commands);
             self.assign_standbys(now, state, &mut commands);
@@ -343,6 +347,7 @@ impl Controller {
             self.repairs.wake_at.map(|at| at.max(self.plan_again)),
             self.tell_at,
             self.standbys.wake_at.map(|at| at.max(self.plan_again)),
+            self.evacuations.wake_at.map(|at| at.max(self.plan_again)),
             self.boots.wake_at.map(|at| at.max(self.plan_again)),
             self.failover_at.map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
@@ -362,6 +367,7 @@ impl Controller {
             || self.failover_at.is_some_and(|at| now >= at)
             || self.repairs.wake_at.is_some_and(|at| now >= at)
             || self.standbys.wake_at.is_some_and(|at| now >= at)
+            || self.evacuations.wake_at.is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
             || self.boots.wake_at.is_some_and(|at| now >= at)
             || self

@@ -7,8 +7,8 @@ use std::mem::take;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, Operation, OperationKind, ReplicaChange, ReplicaCommand, ReplicaId, Replication,
-    Scheduling, Volume, VolumeBlocker, limits,
+    Command, FailoverPolicy, Operation, OperationKind, ReplicaChange, ReplicaCommand, ReplicaId,
+    Replication, Scheduling, Volume, VolumeBlocker, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
@@ -16,6 +16,7 @@ use godwit_proto::id::VolumeId;
 use super::Controller;
 use super::in_flight::Subject;
 use super::scrubs::ScrubTimers;
+use crate::health::{self, Health};
 use crate::plan::{self, ReplicaFacts, ReplicaPlan, replica_fault};
 use crate::scheduler::Space;
 use crate::state::{State, truncate_error};
@@ -170,15 +171,22 @@ impl Repairs {
 
     fn overdue(&mut self, now: Duration, state: &State) -> BTreeSet<(VolumeId, ReplicaId)> {
         let before = take(&mut self.outages);
+        let health = Health::of(state);
         let limit = Duration::from_secs(state.settings().replication.replace_after_s.into());
         for (volume, replication) in mirrored(state) {
-            for replica in replication
-                .replicas
-                .iter()
-                .filter(|one| !state.is_replica_working(one))
-            {
+            let guest = volume.attached.and_then(|guest| state.guest(guest));
+            let guest = guest.filter(|guest| guest.failover != FailoverPolicy::Never);
+            for replica in &replication.replicas {
+                // A replica that is in sync protects nothing on a node where its VM would not work.
+                let is_useless = volume.node != Some(replica.node)
+                    && (health::pool_fault(state, replica.node, replica.pool).is_some()
+                        || guest
+                            .is_some_and(|guest| health.obstacle(guest, replica.node).is_some()));
+                if !is_useless && state.is_replica_working(replica) {
+                    continue;
+                }
                 let key = (volume.id, replica.id);
-                let has_fault = replica_fault(state, replica).is_some();
+                let has_fault = is_useless || replica_fault(state, replica).is_some();
                 let is_maintenance = state
                     .node(replica.node)
                     .is_some_and(|node| node.scheduling != Scheduling::Enabled);

@@ -1,5 +1,144 @@
 //! What follows from the conditions of nodes (`docs/spec/health.md`).
+//!
+//! ```text
+//! probes --> Tracker --> log --> Node::conditions --> Health --> placement, standbys, protection, evacuation, problems
+//! ```
 
+#[cfg(test)]
+pub(crate) mod tests;
 mod text;
+mod tracker;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use godwit_proto::cluster::{Fault, Guest, NetworkFault, Node, Owner, PlacementRule, Strength};
+use godwit_proto::id::{NodeId, PoolId};
+
+use crate::scheduler::{Demand, Purpose};
+use crate::state::State;
 
 pub use text::{describe, describe_pause, summary};
+pub use tracker::{Faults, Tracker};
+
+/// The conditions of the nodes that hold a lease. It costs nothing while all are healthy.
+#[derive(Debug)]
+pub struct Health<'a> {
+    state: &'a State,
+    /// The peers with which each node has a lossy link, whichever end has measured that.
+    lossy: BTreeMap<NodeId, BTreeSet<NodeId>>,
+}
+
+impl<'a> Health<'a> {
+    /// Reads the state.
+    #[must_use]
+    pub fn of(state: &'a State) -> Self {
+        let mut lossy: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for node in with_conditions(state) {
+            for condition in &node.conditions {
+                // A worker could keep VMs off any node by blaming it.
+                if let Fault::Link(peer) = condition.fault
+                    && state.holds_lease(peer)
+                    && !node.id.is_worker()
+                {
+                    lossy.entry(node.id).or_default().insert(peer);
+                    lossy.entry(peer).or_default().insert(node.id);
+                }
+            }
+        }
+        Self { state, lossy }
+    }
+
+    /// The nodes that may be unfit for some VM.
+    pub fn suspects(&self) -> BTreeSet<NodeId> {
+        let reporting = with_conditions(self.state).map(|node| node.id);
+        reporting.chain(self.lossy.keys().copied()).collect()
+    }
+
+    /// The peers of a node whose own NIC or cable is the likely cause of their packet loss: it has several lossy links, and
+    /// none of those peers has more.
+    #[must_use]
+    pub fn blamed_links(&self, node: NodeId) -> Option<&BTreeSet<NodeId>> {
+        let peers = self.lossy.get(&node).filter(|peers| peers.len() > 1)?;
+        let is_worse = |peer| self.lossy[peer].len() > peers.len();
+        (!peers.iter().any(is_worse)).then_some(peers)
+    }
+
+    /// The nodes that have a lossy link, with their peers.
+    pub(crate) fn lossy_links(&self) -> impl Iterator<Item = (NodeId, &BTreeSet<NodeId>)> {
+        self.lossy.iter().map(|(node, peers)| (*node, peers))
+    }
+
+    /// The fault for which `node` should not get `guest` or its standby.
+    #[must_use]
+    pub fn obstacle(&self, guest: &Guest, node: NodeId) -> Option<Fault> {
+        let is_general = |fault: &Fault| matches!(fault, Fault::Cpu | Fault::Silent);
+        faults_on(self.state, node)
+            .find(|fault| is_general(fault) || is_needed_by(self.state, guest, *fault))
+            .or_else(|| Some(Fault::Link(*self.blamed_links(node)?.first()?)))
+    }
+}
+
+/// The nodes with conditions that are up to date.
+pub(crate) fn with_conditions(state: &State) -> impl Iterator<Item = &Node> {
+    let nodes = state.inventory().with_conditions();
+    nodes.filter_map(|id| state.node(id))
+}
+
+/// The faults of a node, unless it is lost.
+pub fn faults_on(state: &State, node: NodeId) -> impl Iterator<Item = Fault> {
+    let node = state.node(node).filter(|node| state.holds_lease(node.id));
+    let conditions = node.into_iter().flat_map(|node| &node.conditions);
+    conditions.map(|condition| condition.fault)
+}
+
+/// The fault of a pool on a node.
+#[must_use]
+pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
+    faults_on(state, node).find(|fault| matches!(fault, Fault::Pool(id, _) if *id == pool))
+}
+
+/// Whether `fault` takes a network or a pool from a VM.
+pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
+    let template = &guest.template;
+    match fault {
+        Fault::Network(_, NetworkFault::Mtu) => false,
+        Fault::Network(id, _) => template.networks.iter().any(|nic| nic.network == id),
+        Fault::Pool(id, _) => template
+            .volumes
+            .iter()
+            .filter_map(|disk| state.volume(disk.volume))
+            .any(|volume| volume.pool == id),
+        Fault::Link(_) | Fault::Cpu | Fault::Clock | Fault::Silent => false,
+    }
+}
+
+/// The faults that have taken a network or a pool from a VM on its own node.
+pub fn impairments<'a>(state: &'a State, guest: &'a Guest) -> impl Iterator<Item = Fault> + 'a {
+    let node = match guest.ownership.owner {
+        Owner::Node { node, .. } => Some(node),
+        Owner::Moving(handoff) => Some(handoff.source),
+        Owner::Nobody => None,
+    };
+    let faults = node.into_iter().flat_map(|node| faults_on(state, node));
+    faults.filter(|fault| is_needed_by(state, guest, *fault))
+}
+
+/// The required rule that a VM breaks because its standby has taken over. Other failovers keep all required rules, and a rule
+/// that is created later does not apply to running VMs.
+#[must_use]
+pub fn broken_rule<'a>(state: &'a State, guest: &Guest) -> Option<&'a PlacementRule> {
+    let standby = &guest.controls.standby;
+    let loss = standby
+        .last_loss
+        .as_ref()
+        .filter(|_| standby.takeovers > 0)?;
+    let Owner::Node { node, .. } = guest.ownership.owner else {
+        return None;
+    };
+    let inventory = state.inventory();
+    let demand = Demand::new(state, inventory, guest, Purpose::Move);
+    let broken = demand
+        .violated(inventory, node)
+        .find(|rule| rule.strength == Strength::Required && rule.meta.created <= loss.at)?;
+    state.object::<PlacementRule>(broken.id)
+}

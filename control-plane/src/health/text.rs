@@ -36,7 +36,7 @@ pub fn summary(state: &State, fault: Fault) -> String {
             format!("the link to node {name} loses packets")
         }
         Fault::Cpu => "its CPU is below the cluster's baseline".into(),
-        Fault::Clock => "its clock is wrong".into(),
+        Fault::Clock => "its clock differs from those of the other nodes".into(),
         Fault::Silent => "it does not respond".into(),
     }
 }

@@ -6,6 +6,7 @@ use godwit_proto::cluster::{FailoverPolicy, Guest, NodeState, Owner, RunIntent};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::horizon::Horizon;
+use crate::health::Health;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
 use crate::state::{State, as_restarted};
 
@@ -127,12 +128,15 @@ impl<'a> Losses<'a> {
         let guests = guests_to_restart(self.state, self.moved, node);
         let was_open = self.inventory.is_open(node);
         self.inventory.close(node);
+        let health = Health::of(self.state);
         let mut placed = Vec::new();
         let mut without_place: Vec<&Guest> = Vec::new();
         for guest in guests {
             // Its capacity is allocated already, and a cordon does not prevent a takeover.
             if guest.standby().is_some_and(|standby| {
-                standby.is_armed && Some(standby.node) != self.horizon.drained
+                standby.is_armed
+                    && Some(standby.node) != self.horizon.drained
+                    && health.obstacle(guest, standby.node).is_none()
             }) {
                 continue;
             }

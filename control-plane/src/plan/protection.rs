@@ -49,6 +49,9 @@ impl<'a> Protection<'a> {
             (RunIntent::Running, Owner::Moving(handoff)) => handoff.source,
             _ => return Err("the VM is not running".into()),
         };
+        if state.ha_pause().is_some() {
+            return Err("HA is paused".into());
+        }
         check_volumes(state, guest, node)?;
         if !keeps_quorum(state, node) {
             return Err("the cluster would lose its quorum; it needs three nodes that are up, and one may be a witness".into());

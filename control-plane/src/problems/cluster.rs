@@ -9,7 +9,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{GuestId, Revision, Timestamp};
 
-use super::{Problem, backups, hosts};
+use super::{Problem, backups, health, hosts};
 use crate::plan::Survival;
 use crate::state::State;
 
@@ -46,13 +46,19 @@ pub fn of_cluster(
             .standby_guests()
             .filter_map(|vm| missing_standby(state, vm)),
     );
-    let unprotected = unprotected.iter().filter_map(|id| state.guest(*id));
+    // An HA pause is one problem, not one for each VM.
+    let is_paused = state.ha_pause().is_some();
+    let unprotected = unprotected
+        .iter()
+        .filter(|_| !is_paused)
+        .filter_map(|id| state.guest(*id));
     found.extend(unprotected.map(|vm| Problem::of(Kind::VmUnprotected, vm)));
     found.extend(capacity(state, survival));
     found.extend(state.operations().filter_map(|drain| blocked(state, drain)));
     for volume in state.volumes().filter(|volume| !volume.erasing) {
         add_volume(state, volume, &mut found);
     }
+    health::add(state, &mut found);
     hosts::add_pools(state, &mut found);
     hosts::add_certificates(state, now, &mut found);
     backups::add(state, now, &mut found);
@@ -100,7 +106,10 @@ fn missing_standby(state: &State, vm: &Guest) -> Option<Problem> {
             vm.observed.state,
             ObservedState::Running | ObservedState::Paused
         );
-    if !is_running || vm.standby().is_some_and(|standby| standby.is_armed) {
+    if !is_running
+        || state.ha_pause().is_some()
+        || vm.standby().is_some_and(|standby| standby.is_armed)
+    {
         return None;
     }
     let cause = state

@@ -8,6 +8,7 @@
 
 mod backups;
 mod cluster;
+mod health;
 mod hosts;
 mod outbox;
 #[cfg(test)]

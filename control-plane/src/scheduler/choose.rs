@@ -172,6 +172,9 @@ impl Scheduler {
                 }
             }
         }
+        for (slot, _) in demand.unhealthy() {
+            candidates.remove(slot);
+        }
         for (slot, _) in inventory.ports.conflicts(demand) {
             candidates.remove(slot);
         }

@@ -1,7 +1,7 @@
 //! The requirements of a guest.
 
 use godwit_proto::cluster::{
-    BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent,
+    BootCpu, CpuChoice, CpuLevel, Fault, Guest, Labels, Owner, PoolKind, RunIntent,
 };
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 use godwit_proto::pc::PcSupport;
@@ -10,8 +10,9 @@ use super::host::Amount;
 use super::inventory::Inventory;
 use super::locality::{Binding, bindings, common_nodes};
 use super::ports::{Port, host_ports};
-use super::set::Slot;
+use super::set::{NodeSet, Slot};
 use super::space::{LocalVolume, local_volumes};
+use crate::health::Health;
 use crate::state::State;
 
 /// The reason for placing a guest.
@@ -67,6 +68,10 @@ pub struct Demand<'a> {
     /// Nodes where the guest failed since it last ran, the latest last. They are only used if no
     /// other node can take the guest.
     pub(super) failed: Vec<Slot>,
+    /// The other nodes that have a fault that concerns the guest.
+    unhealthy: Vec<(Slot, Fault)>,
+    /// Whether those may be used, because the guest would be no better off without them (HLT-07).
+    accepts_faults: bool,
 }
 
 /// The CPU requirement of a guest.
@@ -137,7 +142,7 @@ impl<'a> Demand<'a> {
         };
         let is_failover =
             is_replicated && purpose == Purpose::Start && guest.intent == RunIntent::Running;
-        Self {
+        let mut demand = Self {
             guest: guest.id,
             purpose,
             amount: match stays_stopped {
@@ -169,7 +174,53 @@ impl<'a> Demand<'a> {
             rules: inventory.rules.of_guest(&guest.labels()),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             failed: failed.iter().filter_map(slot).collect(),
+            unhealthy: Vec::new(),
+            accepts_faults: false,
+        };
+        demand.read_health(state, inventory, guest);
+        demand
+    }
+
+    fn read_health(&mut self, state: &State, inventory: &Inventory, guest: &Guest) {
+        let health = Health::of(state);
+        let faults = health.suspects().into_iter();
+        let faults =
+            faults.filter_map(|node| Some((inventory.slot(node)?, health.obstacle(guest, node)?)));
+        let (own, others): (Vec<_>, _) = faults.partition(|(slot, _)| self.present.contains(slot));
+        self.unhealthy = others;
+        if self.unhealthy.is_empty()
+            || self.purpose.is_move() && own.is_empty() && !self.present.is_empty()
+        {
+            return;
         }
+        let has = |set: Option<&NodeSet>, slot| set.is_some_and(|set| set.contains(slot));
+        let open = inventory.schedulable.iter();
+        self.accepts_faults = !open.chain(self.last_resort.iter().copied()).any(|slot| {
+            !self.present.contains(&slot)
+                && self.unhealthy.iter().all(|(other, _)| *other != slot)
+                && self.has_volumes_on(inventory.id(slot))
+                && self
+                    .pools
+                    .iter()
+                    .all(|id| has(inventory.reaching(*id), slot))
+                && self
+                    .networks
+                    .iter()
+                    .all(|id| has(inventory.having(*id), slot))
+        });
+    }
+
+    /// The nodes that cannot take the guest because of a fault.
+    pub(super) fn unhealthy(&self) -> impl Iterator<Item = (Slot, Fault)> {
+        self.unhealthy
+            .iter()
+            .copied()
+            .filter(|_| !self.accepts_faults)
+    }
+
+    /// Rejects nodes with faults even if no other is left.
+    pub(crate) const fn require_health(&mut self) {
+        self.accepts_faults = false;
     }
 
     /// Like [`Demand::new`], for a guest that a plan has put somewhere else than the state: the guest's own ownership
@@ -236,6 +287,7 @@ impl<'a> Demand<'a> {
         Self {
             bound: Vec::new(),
             last_resort: Vec::new(),
+            accepts_faults: false,
             ..self
         }
     }
@@ -247,6 +299,8 @@ impl<'a> Demand<'a> {
         inventory: &Inventory,
         bound: Vec<Binding>,
     ) {
+        // A VM that restarts where nobody can reach it has not survived.
+        self.require_health();
         self.last_resort = last_resort(state, inventory, &bound);
         self.bound = bound;
     }

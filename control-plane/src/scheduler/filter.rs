@@ -13,6 +13,7 @@ use super::demand::{CpuNeed, Demand};
 use super::inventory::Inventory;
 use super::rules::IndexedRule;
 use super::space::Shortage;
+use crate::health;
 use crate::state::State;
 
 /// A reason why a node cannot take a guest.
@@ -30,6 +31,11 @@ pub enum Rejection {
     },
     /// The node is being drained.
     Draining,
+    /// The node has a fault that concerns the guest.
+    Unhealthy {
+        /// The fault, as a phrase.
+        fault: String,
+    },
     /// The node has too little free memory.
     Memory {
         /// The memory that the guest needs, in MiB.
@@ -177,6 +183,7 @@ impl fmt::Display for Rejection {
             Self::Cordoned { reason } if reason.is_empty() => f.write_str("it is cordoned"),
             Self::Cordoned { reason } => write!(f, "it is cordoned ({reason})"),
             Self::Draining => f.write_str("it is being drained"),
+            Self::Unhealthy { fault } => f.write_str(fault),
             Self::Memory {
                 needed_mib,
                 free_mib,
@@ -278,6 +285,7 @@ impl Rejection {
             Self::NotReady { .. } => format!("bring node {node} back online"),
             Self::Cordoned { .. } => format!("uncordon node {node}"),
             Self::Draining => format!("abort the drain of node {node}"),
+            Self::Unhealthy { .. } => format!("repair node {node}; see `godwit node show {node}`"),
             Self::Memory {
                 needed_mib,
                 free_mib,
@@ -364,6 +372,7 @@ impl Rejection {
             Self::NotReady { .. } => "not ready",
             Self::Cordoned { .. } => "cordoned",
             Self::Draining => "being drained",
+            Self::Unhealthy { .. } => "with a fault",
             Self::Memory { .. } => "with insufficient memory",
             Self::Cpu { .. } => "with insufficient CPU",
             Self::CpuFeatures { .. } => "without the CPU features that the VM requires",
@@ -410,6 +419,10 @@ pub fn check(
         true => Vec::new(),
         false => check_node(node),
     };
+    let faults = demand.unhealthy().filter(|(at, _)| *at == slot);
+    found.extend(faults.map(|(_, fault)| Rejection::Unhealthy {
+        fault: health::summary(state, fault),
+    }));
     let host = inventory.host(slot);
     let (needed, free) = (demand.amount_on(slot), host.free());
     if needed.memory_mib > free.memory_mib {

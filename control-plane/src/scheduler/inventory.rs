@@ -7,7 +7,7 @@
 //! Cost, with N nodes: placing or removing a guest takes O(log N) for each rule that applies to it.
 //! Adding, removing or changing a node takes O(N).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     CpuBaseline, CpuLevel, Guest, Node, NodeProcessor, NodeState, Owner, PlacementRule, Scheduling,
@@ -38,6 +38,8 @@ pub struct Inventory {
     pub(super) bands: Bands,
     /// Hosts that hold a lease and are not cordoned.
     pub(super) schedulable: NodeSet,
+    /// The nodes that hold a lease and have conditions.
+    with_conditions: BTreeSet<NodeId>,
     labels: BTreeMap<String, BTreeMap<String, NodeSet>>,
     pools: BTreeMap<PoolId, NodeSet>,
     networks: BTreeMap<NetworkId, NodeSet>,
@@ -81,6 +83,7 @@ impl Inventory {
             domain_names: BTreeMap::new(),
             bands: Bands::new(),
             schedulable: NodeSet::new(),
+            with_conditions: BTreeSet::new(),
             labels: BTreeMap::new(),
             pools: BTreeMap::new(),
             networks: BTreeMap::new(),
@@ -133,6 +136,9 @@ impl Inventory {
             && !node.is_witness()
         {
             self.schedulable.insert(slot);
+        }
+        if node.state == NodeState::Ready && !node.conditions.is_empty() {
+            self.with_conditions.insert(node.id);
         }
         for (key, value) in node.meta.labels.iter() {
             let values = self.labels.entry(key.to_owned()).or_default();
@@ -309,6 +315,10 @@ impl Inventory {
             .is_some_and(|slot| self.schedulable.contains(slot))
     }
 
+    pub(crate) fn with_conditions(&self) -> impl Iterator<Item = NodeId> {
+        self.with_conditions.iter().copied()
+    }
+
     /// Lifts the limit on migrations, in plans that leave open when each migration happens.
     pub fn unlimited(&mut self) {
         self.settings.migrations_per_node = u32::MAX;
@@ -383,6 +393,7 @@ impl Inventory {
             lines.push(format!("{id} with {}", names(self.domain_members(domain))));
         }
         lines.push(format!("schedulable: {}", names(&self.schedulable)));
+        lines.push(format!("with conditions: {:?}", self.with_conditions));
         for (key, values) in &self.labels {
             let values = values.iter();
             lines.extend(values.map(|(value, set)| format!("{key}={value}: {}", names(set))));
@@ -504,6 +515,7 @@ impl Inventory {
 
     /// Removes a slot from all sets of node properties.
     fn forget_facts(&mut self, slot: Slot) {
+        self.with_conditions.remove(&self.id(slot));
         self.schedulable.remove(slot);
         let labels = self.labels.values_mut().flat_map(BTreeMap::values_mut);
         labels

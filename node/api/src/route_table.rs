@@ -17,13 +17,14 @@ use super::openapi::{
     shows,
 };
 use super::routes::{
-    cluster, console, drains, events, guests, health, migrations, nodes, of_resources, usage,
+    cluster, console, drains, events, guests, ha_pause, health, migrations, nodes, of_resources,
+    usage,
 };
 use super::service::Api;
 
 pub(super) fn routes() -> Routes {
     let routes = Routes::default();
-    let routes = of_the_cluster(of_nodes(of_guests(routes)));
+    let routes = ha_pause::routes(of_the_cluster(of_nodes(of_guests(routes))));
     of_this_node(of_resources(of_migrations(routes)))
 }
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
-    DrainPlan, Event, Explanation, Guest, History, MigrateAndResize, MigrateGuest, Migration,
-    MoveVolume, Node, Notification, Operation, OperationRecord, Page, Pool, Problems, Rebalance,
-    RebalancePlan, Receiver, RecoverVolume, ReplaceLabels, ReportRoll, ResizeVolume, Resource,
-    Restore, Roll, SetNic, SetPolicy, SetPool, SetReplicas, SetSize, Settings, StartDrain,
-    StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage, Volume, WatchLine, Written,
+    DrainPlan, Event, Explanation, Guest, HaStatus, History, MigrateAndResize, MigrateGuest,
+    Migration, MoveVolume, Node, Notification, Operation, OperationRecord, Page, PauseHa, Pool,
+    Problems, Rebalance, RebalancePlan, Receiver, RecoverVolume, ReplaceLabels, ReportRoll,
+    ResizeVolume, Resource, Restore, ResumeHa, Roll, SetNic, SetPolicy, SetPool, SetReplicas,
+    SetSize, Settings, StartDrain, StartGuest, StartRestore, StartRoll, Strategy, Tuning, Usage,
+    Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -370,6 +371,23 @@ impl Client {
     /// Changes the cluster settings.
     pub fn change_settings(&self, request: &Configure) -> Call<Written<Settings>> {
         self.call(Method::PATCH, &["cluster", "settings"])
+            .json(request)
+    }
+
+    /// Shows whether HA is paused.
+    pub fn ha_status(&self) -> Call<HaStatus> {
+        self.call(Method::GET, &["cluster", "ha"])
+    }
+
+    /// Pauses HA. The pause is in effect once [`Client::ha_status`] shows it as active.
+    pub fn pause_ha(&self, request: &PauseHa) -> Call<Written<HaStatus>> {
+        self.call(Method::POST, &["cluster", "ha", "pause"])
+            .json(request)
+    }
+
+    /// Ends the HA pause early.
+    pub fn resume_ha(&self, request: &ResumeHa) -> Call<Written<HaStatus>> {
+        self.call(Method::POST, &["cluster", "ha", "resume"])
             .json(request)
     }
 

@@ -29,6 +29,7 @@ mod sysctl;
 mod table;
 pub mod tap_filter;
 pub mod tunnel;
+mod uplinks;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -40,6 +41,7 @@ pub use godwit_proto::cluster::Protocol;
 pub use host_firewall::{Blocked, HostFirewall};
 pub use nat::{NatNetwork, is_taken};
 pub use serve::Servers;
+pub use uplinks::{BridgeWatch, Interfaces};
 
 /// The domain of the guests' names.
 pub const DOMAIN: &str = "godwit.internal";

@@ -14,6 +14,7 @@ use godwit_vmm::processor::ProcessorChoice;
 
 use super::cluster_ca::CaArgs;
 use super::cluster_client::Client;
+use super::cluster_ha::HaArgs;
 use super::cluster_leave::Leave;
 use super::cluster_recovery::{Backup, Recover, Restore};
 use super::cluster_renumber::Renumber;
@@ -43,6 +44,7 @@ pub(super) enum Cluster {
     Join(Join),
     Client(Client),
     Ca(CaArgs),
+    Ha(HaArgs),
     Leave(Leave),
     Renumber(Renumber),
     Roll(Roll),
@@ -59,6 +61,7 @@ impl Cluster {
             Self::Status(status) => return status.execute(),
             Self::Settings(settings) => return settings.execute(),
             Self::Ca(ca) => return ca.execute(),
+            Self::Ha(ha) => return ha.execute(),
             Self::Leave(leave) => return leave.execute(),
             Self::Roll(roll) => return roll.execute(),
             Self::Rebalance(rebalance) => return rebalance.execute(),

@@ -155,7 +155,7 @@ impl FromStr for Ratio {
 /// The suffixes of durations, with their seconds.
 const UNITS: [(char, u32); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
 
-fn parse_seconds(text: &str) -> Result<u32, &'static str> {
+pub(super) fn parse_seconds(text: &str) -> Result<u32, &'static str> {
     let split = UNITS
         .into_iter()
         .find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, unit)));

@@ -14,6 +14,7 @@ mod check_jail;
 mod cluster;
 mod cluster_ca;
 mod cluster_client;
+mod cluster_ha;
 mod cluster_leave;
 mod cluster_recovery;
 mod cluster_renumber;

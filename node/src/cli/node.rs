@@ -305,6 +305,14 @@ fn jail(usage: &NodeUsage) -> String {
     }
 }
 
+fn faults(node: &Node) -> String {
+    let lines = node
+        .conditions
+        .iter()
+        .map(|one| format!("{}, since {}", one.message, one.since));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
 fn placement(node: &Node) -> String {
     let placement = match &node.scheduling {
         Scheduling::Enabled if node.witness => "witness".into(),
@@ -334,6 +342,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("name", &node.name)
         .add("id", &node.id)
         .add("state", node.state.name())
+        .add("faults", faults(node))
         .add("lease", lease.unwrap_or_default())
         .add("placement", placement(node))
         .add("blocked", held_up_by(drain).collect::<Vec<_>>().join("\n"))

@@ -24,6 +24,7 @@ mod file_pools;
 mod images;
 pub mod live_clone;
 mod metadata_reserve;
+mod pool_probe;
 mod pool_space;
 mod pools;
 mod rbd;
@@ -45,6 +46,7 @@ pub use self::file_pools::PoolFile;
 pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::volumes::{InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
+pub use pool_probe::PoolDevice;
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

@@ -3,6 +3,8 @@
 
 mod boot_order;
 mod drains;
+mod evacuation;
+mod ha_pause;
 mod outages;
 mod parking;
 mod rebalances;

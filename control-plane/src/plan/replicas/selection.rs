@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    FailoverPolicy, Guest, Node, ObjectRef, OperationState, Owner, Replication, SyncState,
+    FailoverPolicy, Fault, Guest, Node, ObjectRef, OperationState, Owner, Replication, SyncState,
     VmSnapshot, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 
 use super::{Group, Member, Planner, replica_fault, replica_on};
+use crate::health;
 use crate::plan::standby::standby_demand;
 use crate::scheduler::{Amount, Demand, LocalVolume, Purpose, Rejection, check, check_node};
 use crate::state::{State, as_restarted};
@@ -192,6 +193,13 @@ impl Planner<'_> {
                     ..self.rank(group, member, shared, node, &against_vm)
                 };
                 let mut rejections = self.check_storage(group, member, node);
+                // A node with a fault is no better than the replica that it would replace.
+                if replication.replicas.len() >= wanted {
+                    let faults = against_vm
+                        .iter()
+                        .filter(|one| matches!(one, Rejection::Unhealthy { .. }));
+                    rejections.extend(faults.cloned());
+                }
                 rejections.extend(against_vm.into_iter().filter(|one| {
                     rank.prevents_failover && (group.is_stranded || is_permanent(one))
                 }));
@@ -330,6 +338,13 @@ impl Planner<'_> {
         rejections.extend(missing.map(|pool| Rejection::PoolUnreachable {
             pool: pool.meta.name.clone(),
         }));
+        let fault = copied
+            .iter()
+            .find_map(|one| health::pool_fault(self.state, node.id, one.pool))
+            .or_else(|| self.state.is_silent(node.id).then_some(Fault::Silent));
+        rejections.extend(fault.map(|fault| Rejection::Unhealthy {
+            fault: health::summary(self.state, fault),
+        }));
         rejections.extend(self.space.rejections(self.state, &copied, node.id));
         rejections
     }
@@ -387,6 +402,7 @@ fn rejects_standby<'a>(
                             Rejection::NotReady { .. }
                                 | Rejection::Cordoned { .. }
                                 | Rejection::Draining
+                                | Rejection::Unhealthy { .. }
                                 | Rejection::MigrationLimit { .. }
                         )
                     })

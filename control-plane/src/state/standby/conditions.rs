@@ -1,10 +1,11 @@
 //! When a VM can get a standby, and for how long it can keep it.
 
-use godwit_proto::cluster::{CordonCause, Guest, GuestTemplate, Node, RunIntent, Standby};
+use godwit_proto::cluster::{CordonCause, Fault, Guest, GuestTemplate, Node, RunIntent, Standby};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, NodeId};
 
 use super::{Removal, streak};
+use crate::health::{self, Health};
 use crate::plan;
 use crate::state::guest_control::{check_not_lingering, want_running, wrong_state};
 use crate::state::{Refusal, State, VmAction};
@@ -68,6 +69,13 @@ impl State {
     pub(crate) fn check_can_seed(&self, guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
         self.check_standby_support(&guest.meta.name, &guest.template)?;
         self.check_conflicts(guest, VmAction::Standby)?;
+        if self.ha_pause().is_some() {
+            return Err(wrong_state(
+                guest,
+                "has no standby while HA is paused",
+                "end the pause with `godwit cluster ha resume`",
+            ));
+        }
         let (node, epoch) = want_running(guest)?;
         self.want_ready(node)?;
         check_not_lingering(guest)?;
@@ -104,6 +112,15 @@ impl State {
         })
     }
 
+    /// The fault for which a takeover would leave a VM worse off than it is.
+    fn standby_fault(&self, guest: &Guest, standby: &Standby) -> Option<Fault> {
+        let health = Health::of(self);
+        let fault = health.obstacle(guest, standby.node)?;
+        let is_primary_healthy =
+            self.holds_lease(standby.primary) && health.obstacle(guest, standby.primary).is_none();
+        is_primary_healthy.then_some(fault)
+    }
+
     pub(super) fn standby_removal(&self, guest: &Guest, standby: &Standby) -> Option<Removal> {
         let failed = |code, text: String| Some(Removal::Failed(CodedError::new(code, text)));
         let node = standby.node;
@@ -118,6 +135,11 @@ impl State {
             "the VM is stopping or restarting".into()
         } else if guest.ownership.highest != standby.epoch {
             "the cluster was recovered".into()
+        } else if self.ha_pause().is_some() {
+            // Without a quorum, a VM whose standby is cut off would have to hold its output.
+            "HA is paused".into()
+        } else if let Some(fault) = self.standby_fault(guest, standby) {
+            health::summary(self, fault)
         } else if !self.holds_lease(node) {
             return failed(
                 ErrorCode::NodeNotReady,

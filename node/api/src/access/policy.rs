@@ -46,6 +46,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/openapi.json"
             | "/v1/cluster"
             | "/v1/cluster/settings"
+            | "/v1/cluster/ha"
             | "/v1/events"
             | "/v1/usage"
             | "/v1/problems"

@@ -12,6 +12,7 @@ mod controls;
 pub(super) mod drains;
 pub(super) mod events;
 pub(super) mod guests;
+pub(super) mod ha_pause;
 mod hardware;
 pub(super) mod health;
 mod history;

@@ -20,6 +20,7 @@ any     viewer   GET    /v1/openapi.json
 nowhere viewer   GET    /v1/whoami
 any     viewer   GET    /v1/cluster
 any     viewer   GET    /v1/cluster/settings
+any     viewer   GET    /v1/cluster/ha
 any     viewer   GET    /v1/events
 any     viewer   GET    /v1/usage
 any     viewer   GET    /v1/guests
@@ -169,6 +170,8 @@ cluster admin    POST   /v1/cluster/ca/replace
 cluster admin    POST   /v1/cluster/ca/finish
 cluster admin    POST   /v1/nodes/a/rotate-certificate
 cluster admin    POST   /v1/cluster/join-tokens {"worker":true}
+cluster admin    POST   /v1/cluster/ha/pause {"seconds":60}
+cluster admin    POST   /v1/cluster/ha/resume {"force":false}
 cluster admin    POST   /v1/cluster/leave
 cluster admin    POST   /v1/cluster/raise-baseline
 cluster admin    PATCH  /v1/cluster/settings {"strategy":"pack"}

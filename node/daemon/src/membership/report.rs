@@ -38,6 +38,8 @@ pub(crate) struct Reporter {
     pools: Arc<Pools>,
     nat_activation: Arc<NatActivation>,
     errors: ErrorLog,
+    /// The features of the baseline that the CPU has lost. The cluster rejects such a report, and keeps the old one.
+    missing_cpu_features: Mutex<Vec<String>>,
 }
 
 impl Reporter {
@@ -60,6 +62,7 @@ impl Reporter {
             pools,
             nat_activation,
             errors: ErrorLog::default(),
+            missing_cpu_features: Mutex::default(),
         })
     }
 
@@ -72,6 +75,15 @@ impl Reporter {
         }
     }
 
+    /// The features of the cluster's baseline that this node's CPU had, and lacks now.
+    pub(crate) fn missing_cpu_features(&self) -> Option<String> {
+        let missing = self
+            .missing_cpu_features
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        (!missing.is_empty()).then(|| format!("it lacks {}", missing.join(", ")))
+    }
+
     async fn update(self: &Arc<Self>) {
         let report = match self.report().await {
             Ok(report) => report,
@@ -80,6 +92,15 @@ impl Reporter {
                 return;
             }
         };
+        let missing = self.log.with_state(|state| {
+            state.node(self.me).filter(|node| node.cpu != report.cpu)?;
+            let baseline = state.baseline(state.settings().baseline?)?;
+            Some(baseline.features.missing_in(&report.cpu.features))
+        });
+        *self
+            .missing_cpu_features
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = missing.unwrap_or_default();
         let is_known = |state: &State| {
             state.node(self.me).is_none_or(|node| {
                 node.address == report.address

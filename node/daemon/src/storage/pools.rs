@@ -89,6 +89,11 @@ impl Pools {
         locked(&self.rbd).insert(pool, capacity);
     }
 
+    /// Whether the last probe of an RBD pool has failed.
+    pub(crate) fn is_rbd_unreachable(&self, pool: PoolId) -> bool {
+        locked(&self.rbd).get(&pool).is_some_and(Option::is_none)
+    }
+
     fn rbd_status(&self, pool: PoolId) -> Option<(PoolId, Option<PoolRoom>)> {
         if let Some(probed) = locked(&self.rbd).get(&pool) {
             return probed.is_some().then(|| (pool, probed.clone()));

@@ -23,7 +23,7 @@ use crate::rpc::peer::{ask, peer_of};
 use crate::storage::pools::Pools;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// How long the image of an abandoned output may still appear. Far longer than the timeout of its creation.

@@ -11,7 +11,7 @@
 mod assembler;
 mod devices;
 mod entries;
-mod netlink;
+pub(crate) mod netlink;
 mod programs;
 mod wireguard;
 

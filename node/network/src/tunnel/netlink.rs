@@ -10,11 +10,11 @@ const HEADER_BYTES: usize = 16;
 const REQUEST_WITH_ACK: u16 = 0x1 | 0x4;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-pub(super) const DUMP: u16 = 0x300;
-pub(super) const NESTED: u16 = 0x8000;
+pub(crate) const DUMP: u16 = 0x300;
+pub(crate) const NESTED: u16 = 0x8000;
 
 /// Returns the payloads of the response's messages.
-pub(super) fn request(
+pub(crate) fn request(
     protocol: Option<Protocol>,
     kind: u16,
     flags: u16,
@@ -61,7 +61,7 @@ pub(super) fn request(
 }
 
 /// The values of the attributes of this kind.
-pub(super) fn values(mut bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn values(mut bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         loop {
             let [a, b, c, d] = *bytes.first_chunk()?;
@@ -76,6 +76,6 @@ pub(super) fn values(mut bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
 }
 
 /// The value of an attribute of fixed size.
-pub(super) fn value<const N: usize>(bytes: &[u8], kind: u16) -> Option<[u8; N]> {
+pub(crate) fn value<const N: usize>(bytes: &[u8], kind: u16) -> Option<[u8; N]> {
     values(bytes, kind).next()?.try_into().ok()
 }

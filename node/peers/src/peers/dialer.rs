@@ -218,6 +218,19 @@ impl Peers {
         Some(start.elapsed())
     }
 
+    /// The packets that were sent to `peer` on the current connection, and how many of them were lost.
+    #[must_use]
+    pub fn packet_counts(&self, peer: NodeId) -> Option<(u64, u64)> {
+        let peer_connection = self.connections.to(peer);
+        let known = peer_connection.connection.try_lock().ok()?;
+        let path = known.as_ref()?.connection.stats().path;
+        // Probes of the path MTU are meant to be lost sometimes.
+        Some((
+            path.sent_packets,
+            path.lost_packets.saturating_sub(path.lost_plpmtud_probes),
+        ))
+    }
+
     /// The address on which this node listens.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 //! one that hangs, as on a dead file server, does not hold up the others.
 
 mod clock;
+mod conditions;
 mod disk;
 mod finding;
 mod firewall;
@@ -231,6 +232,7 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     let nodes = client.list::<Node>().stale(true).wait();
     match (nodes.map(|page| page.items), client.usage().wait()) {
         (Ok(nodes), Ok(usage)) => {
+            found.add(conditions::check(&status.node.id, &nodes));
             found.add(members::look(&status.node.id, &nodes, &usage));
             found.add(members::mtu(&members::ways(&status.node.id, &nodes)));
         }

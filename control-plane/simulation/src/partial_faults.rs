@@ -1,0 +1,146 @@
+//! Switch outages, HA pauses, and nodes that report faults.
+
+use std::time::Duration;
+
+use godwit_proto::cluster::{
+    self, Command, FailoverPolicy, HaPausePhase, HealthCommand, PoolFault,
+};
+use godwit_proto::id::PoolId;
+
+use super::faults::Fault;
+use super::tests::variable;
+use super::world::World;
+use super::{FAULTS, Setup};
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+impl World {
+    fn pass(&mut self, time: Duration) {
+        let end = self.now + time;
+        self.until(end);
+        self.now = end;
+    }
+
+    /// The switch is off for `length`, and its ports return within a further second.
+    fn reboot_switch(&mut self, length: Duration) {
+        let returns = Vec::from_iter((0..self.hosts.len()).map(|_| length + self.between(0, 1000)));
+        for (a, first) in returns.iter().enumerate() {
+            for (b, second) in returns.iter().enumerate().take(a) {
+                self.strike(Fault::Cut(a, b, *first.max(second)));
+            }
+        }
+        self.pass(length + seconds(15));
+    }
+
+    fn count_of(&self, what: &str) -> u64 {
+        self.seen.get(what).copied().unwrap_or(0)
+    }
+
+    /// A random request to pause or resume HA, or a node's report on its shared pools.
+    fn health_request(&mut self) -> HealthCommand {
+        let host = self.random.below(self.hosts.len() as u64) as usize;
+        let pools = (0..4).map(|pool| {
+            cluster::Fault::Pool(PoolId::from_bytes([pool; 16]), PoolFault::Unreachable)
+        });
+        match self.random.below(6) {
+            0 | 1 => HealthCommand::PauseHa(10 + self.random.below(30) as u32),
+            2 | 3 => HealthCommand::ResumeHa { force: false },
+            4 => HealthCommand::Report(self.hosts[host].id, Vec::new()),
+            _ => HealthCommand::Report(
+                self.hosts[host].id,
+                pools.map(|fault| (fault, String::new())).collect(),
+            ),
+        }
+    }
+}
+
+fn each_seed(default_count: u64, setup: impl Fn(u64) -> Setup, mut run: impl FnMut(World, u64)) {
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    for seed in first..first + variable("GODWIT_SIM_SEEDS").unwrap_or(default_count) {
+        run(World::new(setup(seed)), seed);
+    }
+}
+
+/// A cluster that does not upgrade meanwhile.
+fn upgraded(seed: u64) -> Setup {
+    let mut setups = (seed * 8..).map(Setup::of_seed);
+    setups.find(|setup| !setup.upgrades()).unwrap()
+}
+
+#[test]
+fn a_switch_outage_fails_no_vm_over() {
+    each_seed(12, Setup::of_seed, |mut world, seed| {
+        world.pass(seconds(8));
+        let length = world.between(1_000, if seed % 4 == 0 { 120_000 } else { 10_000 });
+        world.reboot_switch(length);
+        assert_eq!(
+            (world.count_of("failovers"), &world.wrong),
+            (0, &None),
+            "seed {seed}, {length:?}"
+        );
+        assert_eq!(world.unhealed(), [""; 0], "seed {seed}, {length:?}");
+    });
+}
+
+#[test]
+fn during_an_ha_pause_a_switch_outage_pauses_no_vm() {
+    each_seed(4, upgraded, |mut world, seed| {
+        world.pass(seconds(8));
+        world.user(Command::Health(HealthCommand::PauseHa(180)));
+        world.pass(seconds(5));
+        assert_eq!(
+            world.truth.ha_pause().map(|pause| pause.phase),
+            Some(HaPausePhase::Active),
+            "seed {seed}"
+        );
+        assert!(
+            world
+                .truth
+                .guests()
+                .any(|guest| guest.failover != FailoverPolicy::Never)
+        );
+        let before = world.count_of("pauses for want of a proof");
+        let length = world.between(1_000, 120_000);
+        world.reboot_switch(length);
+        let pauses = world.count_of("pauses for want of a proof") - before;
+        assert_eq!(
+            (pauses, world.count_of("failovers"), &world.wrong),
+            (0, 0, &None),
+            "seed {seed}, {length:?}"
+        );
+    });
+}
+
+#[test]
+fn ha_pauses_and_evacuations_amid_all_other_faults_run_no_vm_twice() {
+    let mut evacuations = 0;
+    each_seed(8, upgraded, |mut world, seed| {
+        world.schedule_faults();
+        while world.now < FAULTS && world.wrong.is_none() {
+            let wait = world.between(200, 8_000);
+            world.pass(wait);
+            let request = world.health_request();
+            world.user(Command::Health(request));
+        }
+        // Requests may be lost until the hosts are back.
+        for _ in 0..10 {
+            world.pass(seconds(2));
+            for node in Vec::from_iter(world.hosts.iter().map(|host| host.id)) {
+                world.user(Command::Health(HealthCommand::Report(node, Vec::new())));
+            }
+        }
+        let migrations = world.truth.migrations();
+        evacuations += migrations
+            .filter(|one| one.reason == cluster::MigrationReason::HostFault)
+            .count();
+        if let Err(failure) = world.run() {
+            panic!(
+                "{}; GODWIT_SIM_FIRST={seed} GODWIT_SIM_SEEDS=1 repeats it",
+                failure.what
+            );
+        }
+    });
+    assert!(evacuations > 0 || variable("GODWIT_SIM_SEEDS").is_some());
+}

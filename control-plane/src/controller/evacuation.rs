@@ -1,0 +1,150 @@
+//! Decides when the [misplaced](plan::misplaced) VMs migrate, so that they neither rush nor oscillate (HLT-10).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use godwit_proto::cluster::{Command, Fault, Guest, Owner};
+use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
+use godwit_proto::migrate::Terms;
+
+use super::Controller;
+use super::drains::migration_id;
+use super::in_flight::Subject;
+use crate::scheduler::{Space, has_local_volumes};
+use crate::state::{State, VmAction};
+use crate::{health, plan};
+
+/// When a switch or a file server fails, the other nodes report that within this time.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// A node that has had a fault is no target for this long, so a VM stays if its own node only recovers a little later.
+const RECOVERY_TIME: Duration = Duration::from_secs(15);
+/// The time between the first two migrations of a VM, whether they succeed or not. It doubles with each further one.
+const FIRST_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// How often VMs that cannot move yet are checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What a leader remembers about evacuations. Its successor starts all waits again.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Evacuations {
+    /// Since when each VM has been misplaced.
+    since: BTreeMap<GuestId, Duration>,
+    attempts: BTreeMap<GuestId, Attempts>,
+    /// The faults of the last plan have `None`, and recent ones the time of their end.
+    faults: BTreeMap<(NodeId, Fault), Option<Duration>>,
+    pub(super) wake_at: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Attempts {
+    count: u32,
+    /// The VM's highest epoch at the last proposal. If it is still that, the proposal was lost.
+    epoch: Epoch,
+    next_at: Duration,
+}
+
+impl Evacuations {
+    fn record_faults(&mut self, now: Duration, state: &State) {
+        self.faults
+            .retain(|_, ended| now < *ended.get_or_insert(now) + RECOVERY_TIME);
+        for node in health::with_conditions(state) {
+            let current = node
+                .conditions
+                .iter()
+                .map(|one| ((node.id, one.fault), None));
+            self.faults.extend(current);
+        }
+    }
+
+    fn is_due(&self, now: Duration, guest: &Guest) -> bool {
+        let attempts = self.attempts.get(&guest.id);
+        now >= self.since[&guest.id] + SETTLE_TIME
+            && attempts
+                .is_none_or(|last| now >= last.next_at || last.epoch == guest.ownership.highest)
+    }
+
+    fn record_attempt(&mut self, now: Duration, guest: &Guest) {
+        let epoch = guest.ownership.highest;
+        let count = self
+            .attempts
+            .get(&guest.id)
+            .map_or(0, |last| last.count + u32::from(last.epoch != epoch));
+        let backoff = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(count));
+        let next_at = now + backoff.min(MAX_BACKOFF);
+        self.attempts.insert(
+            guest.id,
+            Attempts {
+                count,
+                epoch,
+                next_at,
+            },
+        );
+    }
+}
+
+impl Controller {
+    pub(super) fn evacuate(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+        let misplaced = plan::misplaced(state);
+        let memory = &mut self.evacuations;
+        memory.record_faults(now, state);
+        memory
+            .attempts
+            .retain(|_, last| now < last.next_at + MAX_BACKOFF);
+        memory
+            .since
+            .retain(|guest, _| misplaced.contains_key(guest));
+        memory.wake_at = (!misplaced.is_empty()).then_some(now + POLL_INTERVAL);
+        let terms = Terms {
+            urgent: true,
+            ..Terms::default()
+        };
+        let mut due = Vec::new();
+        for (id, reason) in &misplaced {
+            memory.since.entry(*id).or_insert(now);
+            due.extend(state.guest(*id).filter(|guest| {
+                matches!(guest.ownership.owner, Owner::Node { node, .. } if !state.is_silent(node))
+                    && memory.is_due(now, guest)
+                    && state
+                        .conflict(guest, VmAction::of_migration(guest, reason, &terms))
+                        .is_none()
+                    && (self.space.is_some() || !has_local_volumes(state, guest))
+            }));
+        }
+        if due.is_empty() {
+            return;
+        }
+        // The smallest VMs first, because that brings the most of them back soonest.
+        due.sort_by_key(|guest| guest.template.memory_bytes);
+        let recovering = |guest: &Guest| {
+            let faults = memory
+                .faults
+                .keys()
+                .filter(|(_, fault)| health::is_needed_by(state, guest, *fault));
+            faults.map(|(node, _)| *node).collect()
+        };
+        let unmeasured = Space::default();
+        let space = self.space.as_ref().unwrap_or(&unmeasured);
+        for step in plan::relocate(state, space, due.into_iter(), recovering) {
+            let Some(guest) = state.guest(step.guest) else {
+                continue;
+            };
+            self.evacuations.record_attempt(now, guest);
+            let id = migration_id(
+                OperationId::from_bytes([0; 16]),
+                &step,
+                guest.ownership.highest,
+            );
+            let prepare = step.to_migration(id, misplaced[&guest.id].clone(), terms.clone());
+            let command = Command::Migration(state.with_own_volumes(guest.id, prepare));
+            self.propose(Subject::Guest(guest.id), command, now, state, commands);
+        }
+    }
+}
+
+/// Whether a misplaced VM has local volumes.
+pub(super) fn needs_space(state: &State) -> bool {
+    let misplaced = plan::misplaced(state).into_keys();
+    misplaced
+        .filter_map(|id| state.guest(id))
+        .any(|guest| has_local_volumes(state, guest))
+}

@@ -1,0 +1,104 @@
+//! The problems that follow from the conditions of nodes, and from the HA pause.
+
+use godwit_proto::api::ProblemKind as Kind;
+use godwit_proto::cluster::{
+    Condition, Fault, Guest, NetworkFault, Node, ObjectRef, PoolKind, RunIntent,
+};
+
+use super::Problem;
+use crate::health::{self, Health};
+use crate::plan;
+use crate::state::State;
+
+pub(super) fn add(state: &State, found: &mut Vec<Problem>) {
+    for node in health::with_conditions(state) {
+        found.extend(
+            node.conditions
+                .iter()
+                .filter_map(|one| of_condition(state, node, one)),
+        );
+        found.extend(state.guests_on(node.id).filter_map(|vm| of_vm(state, vm)));
+    }
+    add_links(state, found);
+    for vm in state.standby_guests() {
+        if let Some(rule) = health::broken_rule(state, vm) {
+            let detail = format!(
+                "its standby took over on a node that rule {} forbids",
+                rule.meta.name
+            );
+            found.push(Problem::of(Kind::RuleBroken, vm).because(&detail));
+        }
+    }
+    if let Some(pause) = state.ha_pause() {
+        let problem = Problem::new(
+            Kind::HaPaused,
+            ObjectRef::Settings,
+            &state.settings().meta.name,
+        );
+        found.push(problem.because(&health::describe_pause(&pause)));
+    }
+}
+
+fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Problem> {
+    let name = &node.meta.name;
+    let problem = match condition.fault {
+        Fault::Pool(id, _) => Problem::of(Kind::PoolUnavailable, state.pool(id)?).on("node", name),
+        Fault::Network(_, NetworkFault::Mtu) => Problem::of(Kind::NetworkDegraded, node),
+        Fault::Network(id, _) => {
+            Problem::of(Kind::NetworkDown, state.network(id)?).on("node", name)
+        }
+        Fault::Cpu => Problem::of(Kind::CpuBelowBaseline, node),
+        Fault::Clock => Problem::of(Kind::ClockSkew, node),
+        Fault::Silent => return Some(Problem::of(Kind::NodeSilent, node)),
+        Fault::Link(_) => return None,
+    };
+    Some(problem.because(&health::describe(state, condition)))
+}
+
+/// Names the node that is the likely cause, or else both ends of a link.
+fn add_links(state: &State, found: &mut Vec<Problem>) {
+    let health = Health::of(state);
+    for (id, peers) in health.lossy_links() {
+        let is_unexplained = peers
+            .iter()
+            .any(|peer| health.blamed_links(*peer).is_none());
+        if let Some(node) = state
+            .node(id)
+            .filter(|_| is_unexplained || health.blamed_links(id).is_some())
+        {
+            let names: Vec<_> = peers
+                .iter()
+                .filter_map(|peer| Some(state.node(*peer)?.meta.name.as_str()))
+                .collect();
+            let detail = format!(
+                "packets are lost between it and {}",
+                crate::feature_level::list(&names)
+            );
+            found.push(Problem::of(Kind::NetworkDegraded, node).because(&detail));
+        }
+    }
+}
+
+fn of_vm(state: &State, vm: &Guest) -> Option<Problem> {
+    let is_local = |id| {
+        state
+            .pool(id)
+            .is_some_and(|pool| pool.kind == PoolKind::Local)
+    };
+    let cause = match vm.intent {
+        RunIntent::Stopped => return None,
+        _ if vm.ownership.runners().any(|(node, _)| state.is_silent(node)) => {
+            let problem = Problem::of(Kind::VmDown, vm);
+            return Some(problem.because("its node does not respond, and HA is paused"));
+        }
+        RunIntent::Running => health::impairments(state, vm).find(|fault| {
+            !matches!(fault, Fault::Pool(id, _) if is_local(*id) && state.runs_without_local_replica(vm))
+        })?,
+    };
+    let cause = health::summary(state, cause);
+    let detail = match plan::why_stranded(state, vm) {
+        Some(reason) => format!("{cause} on its node; it does not migrate, because {reason}"),
+        None => format!("{cause} on its node; the cluster is trying to migrate it"),
+    };
+    Some(Problem::of(Kind::VmUnreachable, vm).because(&detail))
+}

@@ -1,0 +1,48 @@
+//! The conditions that the daemons measure. They are the same that placement and the list of problems read.
+
+use godwit_proto::api::{ConditionKind, Node};
+use godwit_proto::codes::ErrorCode;
+
+use super::finding::Finding;
+
+const SUBJECT: &str = "health";
+
+/// `own` is the ID of the node that has responded.
+pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
+    let conditions = nodes
+        .iter()
+        .filter(|node| node.id == own)
+        .flat_map(|node| &node.conditions);
+    let findings = conditions.filter_map(|condition| {
+        let (code, fix) = match condition.kind {
+            ConditionKind::PoolHanging
+            | ConditionKind::PoolErrors
+            | ConditionKind::PoolReadOnly
+            | ConditionKind::PoolUnreachable => (
+                ErrorCode::Disk,
+                "check the pool's disk or server, and the kernel log",
+            ),
+            ConditionKind::NoBridge | ConditionKind::NoCarrier => (
+                ErrorCode::Tap,
+                "check the bridge, its cable and the switch port",
+            ),
+            ConditionKind::Mtu => (
+                ErrorCode::Tap,
+                "give the bridge and its uplink the same MTU",
+            ),
+            ConditionKind::PacketLoss => (
+                ErrorCode::LinkLost,
+                "check the NICs, cables and switch ports of both nodes",
+            ),
+            ConditionKind::CpuBelowBaseline => (
+                ErrorCode::Other,
+                "check the host's firmware settings, microcode and kernel",
+            ),
+            // The checks of the members report these, for all nodes.
+            ConditionKind::ClockSkew | ConditionKind::Silent => return None,
+            ConditionKind::Unknown => (ErrorCode::Other, "see `godwit cluster status`"),
+        };
+        Some(Finding::problem(SUBJECT, code, condition.message.clone()).with_fix(fix))
+    });
+    findings.collect()
+}
