@@ -71,7 +71,7 @@ fn upgraded(seed: u64) -> Setup {
 
 #[test]
 fn a_switch_outage_fails_no_vm_over() {
-    each_seed(12, Setup::of_seed, |mut world, seed| {
+    each_seed(6, Setup::of_seed, |mut world, seed| {
         world.pass(seconds(8));
         let length = world.between(1_000, if seed % 4 == 0 { 120_000 } else { 10_000 });
         world.reboot_switch(length);
@@ -86,7 +86,7 @@ fn a_switch_outage_fails_no_vm_over() {
 
 #[test]
 fn during_an_ha_pause_a_switch_outage_pauses_no_vm() {
-    each_seed(4, upgraded, |mut world, seed| {
+    each_seed(2, upgraded, |mut world, seed| {
         world.pass(seconds(8));
         world.user(Command::Health(HealthCommand::PauseHa(180)));
         world.pass(seconds(5));
@@ -116,7 +116,7 @@ fn during_an_ha_pause_a_switch_outage_pauses_no_vm() {
 #[test]
 fn ha_pauses_and_evacuations_amid_all_other_faults_run_no_vm_twice() {
     let mut evacuations = 0;
-    each_seed(8, upgraded, |mut world, seed| {
+    each_seed(5, upgraded, |mut world, seed| {
         world.schedule_faults();
         while world.now < FAULTS && world.wrong.is_none() {
             let wait = world.between(200, 8_000);

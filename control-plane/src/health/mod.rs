@@ -108,7 +108,9 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
             .iter()
             .filter_map(|disk| state.volume(disk.volume))
             .any(|volume| volume.pool == id),
-        Fault::Link(_) | Fault::Cpu | Fault::Clock | Fault::Silent => false,
+        Fault::Link(_) | Fault::Cpu | Fault::Clock | Fault::Silent | Fault::Unresponsive(_) => {
+            false
+        }
     }
 }
 

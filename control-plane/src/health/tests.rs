@@ -2,8 +2,8 @@
 
 use godwit_proto::api::ProblemKind as Kind;
 use godwit_proto::cluster::{
-    Command, Fault, FeatureLevel, HealthCommand, Labels, NetworkFault, ObservedState, PoolFault,
-    ResourceCommand, RuleKind, StandbyChange, Strength,
+    Command, Fault, FeatureLevel, GuestCommand, HealthCommand, Labels, NetworkFault, ObservedState,
+    PoolFault, ResourceCommand, RuleKind, StandbyChange, Strength,
 };
 use godwit_proto::id::{NetworkId, RuleId};
 
@@ -118,7 +118,7 @@ fn a_vm_is_not_protected_by_a_node_where_it_would_not_work() {
                 reason.contains("node n2") && reason.contains(cause),
                 "{reason}"
             );
-            assert_eq!(plan::survival(cluster.state()).homeless, [VM]);
+            assert_eq!(plan::survival(cluster.state()).waiting, [VM]);
             assert_eq!(cluster.vm().standby(), None);
             cluster.lapse(1).unwrap();
             assert_eq!(
@@ -198,6 +198,15 @@ fn a_vm_that_is_cut_off_is_a_problem_that_gives_the_reason_why_it_stays() {
     );
 }
 
+#[test]
+fn only_its_own_node_can_report_that_a_vm_does_not_respond() {
+    let mut cluster = Cluster::running(2);
+    for (reporter, expected) in [(2, 0), (1, 1)] {
+        cluster.has(reporter, &[Fault::Unresponsive(VM)]);
+        assert_eq!(cluster.problems(Kind::VmStalled).len(), expected);
+    }
+}
+
 /// The standby on node 2 has taken over, although a rule has confined the VM to nodes 1 and 3 since it was armed.
 pub(crate) fn with_broken_rule() -> Cluster {
     let mut cluster = Cluster::armed();
@@ -210,10 +219,18 @@ pub(crate) fn with_broken_rule() -> Cluster {
         };
         cluster.apply(Command::Node(label)).unwrap();
     }
+    let label = GuestCommand::SetPolicy {
+        guest: VM,
+        labels: zone.clone(),
+        options: cluster.vm().options.clone(),
+        failover: cluster.vm().failover,
+        expected: None,
+    };
+    cluster.apply(Command::Guest(label)).unwrap();
     let rule = ResourceCommand::CreateRule {
         id: RuleId::from_bytes([9; 16]),
         name: "main-zone".into(),
-        guests: Labels::none(),
+        guests: zone.clone(),
         kind: RuleKind::NodeAffinity { nodes: zone },
         strength: Strength::Required,
     };

@@ -23,7 +23,8 @@ pub struct Survival {
     pub homeless: Vec<GuestId>,
     /// Their memory in bytes.
     pub missing_bytes: u64,
-    /// Guests of that node that would wait for it to return: by their policy, or because only that node has their disk.
+    /// Guests of that node that would wait for it to return: by their policy, because only that node has their disk, or
+    /// because every other node has a fault that concerns them.
     pub waiting: Vec<GuestId>,
 }
 
@@ -148,6 +149,7 @@ impl<'a> Losses<'a> {
                 guest,
                 Purpose::Start,
             );
+            let lacks_fit_node = demand.accepts_faults();
             let demand = priority(guest).and_then(|_| {
                 self.horizon
                     .restrict(self.state, &self.inventory, guest, node, demand)
@@ -158,7 +160,11 @@ impl<'a> Losses<'a> {
             };
             let Some(target) = self.scheduler.choose(&self.inventory, &demand) else {
                 homeless(&self.inventory, &demand, guest);
-                without_place.push(guest);
+                // More capacity would not help.
+                match lacks_fit_node {
+                    true => loss.waiting.push(guest.id),
+                    false => without_place.push(guest),
+                }
                 continue;
             };
             self.inventory.remove_guest(guest);

@@ -218,6 +218,11 @@ impl<'a> Demand<'a> {
             .filter(|_| !self.accepts_faults)
     }
 
+    /// Whether every node that could take the guest has a fault.
+    pub(crate) const fn accepts_faults(&self) -> bool {
+        self.accepts_faults
+    }
+
     /// Rejects nodes with faults even if no other is left.
     pub(crate) const fn require_health(&mut self) {
         self.accepts_faults = false;

@@ -99,7 +99,8 @@ impl State {
         let ended = node
             .conditions
             .iter()
-            .filter(|old| !faults.contains_key(&old.fault));
+            // The silence of a lost node has not been resolved, only superseded.
+            .filter(|old| !faults.contains_key(&old.fault) && self.holds_lease(id));
         let mut messages: Vec<_> = ended
             .map(|old| {
                 format!(

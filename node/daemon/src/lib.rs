@@ -288,7 +288,7 @@ async fn serve(
     ));
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
-    tasks.spawn(health::run(node.clone(), peers.clone()));
+    tasks.spawn(health::run(node.clone(), peers.clone(), guests.clone()));
     tasks.spawn(growth::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(retention::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));

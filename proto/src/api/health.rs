@@ -11,7 +11,7 @@ use crate::cluster::{Fault, HaPausePhase, NetworkFault, PoolFault};
 pub struct NodeCondition {
     /// What is wrong.
     pub kind: ConditionKind,
-    /// The pool, network or peer that is affected.
+    /// The pool, network, peer or VM that is affected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Named>,
     /// A description, such as `pool ssd is hanging`, with what was measured.
@@ -47,6 +47,8 @@ pub enum ConditionKind {
     ClockSkew,
     /// The node does not respond during an HA pause.
     Silent,
+    /// The process of a VM does not respond.
+    VmUnresponsive,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -66,6 +68,7 @@ impl From<Fault> for ConditionKind {
             Fault::Cpu => Self::CpuBelowBaseline,
             Fault::Clock => Self::ClockSkew,
             Fault::Silent => Self::Silent,
+            Fault::Unresponsive(_) => Self::VmUnresponsive,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::id::{NetworkId, NodeId, PoolId, Revision, Timestamp};
+use crate::id::{GuestId, NetworkId, NodeId, PoolId, Revision, Timestamp};
 use crate::record;
 use crate::record::Kind;
 
@@ -37,6 +37,8 @@ pub enum Fault {
     Clock,
     /// Only an HA pause keeps the node's lease from expiring. The leader reports this.
     Silent,
+    /// The process of this running VM does not respond to its daemon.
+    Unresponsive(GuestId),
 }
 
 /// How a pool fails.

@@ -3,6 +3,7 @@
 use godwit_proto::cluster::{HaPausePhase, HealthCommand};
 
 use super::*;
+use crate::state::tests::replicated::Cluster;
 
 impl World {
     /// As [`World::pass`], with nodes that confirm each extension.
@@ -29,7 +30,7 @@ impl World {
 
     /// HA is paused for five minutes, and then the node that is returned dies.
     fn paused() -> (Self, NodeId) {
-        let mut world = Self::new(3, 6);
+        let mut world = Self::of(Cluster::running(3).workload);
         world.apply(Command::Health(HealthCommand::PauseHa(300)));
         world.pass_confirming(2, &[]);
         assert_eq!(world.phase(), Some(HaPausePhase::Active));

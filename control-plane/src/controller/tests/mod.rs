@@ -422,7 +422,7 @@ fn a_dead_node_gets_no_new_lease_for_its_last_heartbeat() {
     let dead = world.nodes()[1];
     world.pass(20, &[]);
     // The quorum is slow, so this heartbeat extends nothing.
-    world.now += s(3);
+    world.now += s(2);
     world.heartbeat(dead, world.workload.state.revision());
     world.pass(12, &[dead]);
     assert!(!world.workload.state.holds_lease(dead));

@@ -1,6 +1,7 @@
 //! Times without a quorum.
 
 use super::*;
+use crate::state::tests::replicated::{Cluster, VM};
 
 impl World {
     /// The leader keeps running, but hears nothing.
@@ -42,8 +43,8 @@ fn a_leader_that_was_frozen_expires_no_lease() {
 
 #[test]
 fn a_node_that_died_during_an_outage_is_lost_after_it() {
-    let mut world = World::new(3, 6);
-    let dead = world.nodes()[2];
+    let mut world = World::of(Cluster::running(3).workload);
+    let dead = world.owner(VM);
     world.without_quorum(120);
     world.pass(22, &[dead]);
     assert!(!world.workload.state.holds_lease(dead));

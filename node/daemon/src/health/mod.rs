@@ -18,18 +18,21 @@ use tokio::task::JoinSet;
 use crate::host::clock::boot_time;
 use crate::host::poll::next_poll;
 use crate::node::Node;
+use crate::vms::processes::Guests;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How long a committed report is trusted over the local copy of the log.
+const REPORT_MEMORY: Duration = Duration::from_secs(60);
 const MAX_DETAIL_BYTES: usize = 200;
 
 /// Runs as long as the daemon. No probe blocks this task.
-pub(crate) async fn run(node: Arc<Node>, peers: Peers) {
+pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
     let mut pools = pools::PoolProbes::default();
     let mut networks = networks::NetworkProbes::default();
     let mut links = links::LinkProbes::default();
     let mut clock = clock::ClockProbe::default();
     let mut tracker = None;
-    let mut report = JoinSet::new();
+    let (mut report, mut reported) = (JoinSet::new(), None::<(Faults, Duration)>);
     loop {
         next_poll(INTERVAL).await;
         let committed = node.log.with_state(|state| {
@@ -44,6 +47,12 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers) {
         networks.sample(&node, &mut sample);
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
+        sample.extend(
+            guests
+                .unresponsive()
+                .into_iter()
+                .map(|vm| (Fault::Unresponsive(vm), String::new())),
+        );
         sample.extend(
             node.reporter
                 .missing_cpu_features()
@@ -60,22 +69,29 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers) {
             .iter()
             .map(|one| &one.fault)
             .filter(|fault| **fault != Fault::Silent);
-        while report.try_join_next().is_some() {}
-        if !faults.keys().eq(known) && report.is_empty() {
-            let (log, faults) = (node.log.clone(), faults.into_iter().collect());
-            let command = Command::Health(HealthCommand::Report(node.id, faults));
-            report.spawn(async move {
-                // The next comparison needs the result in this node's copy of the log, which a worker fetches rarely.
-                let committed = async {
-                    log.propose_as_node(command).await?;
-                    log.linearize().await
-                };
-                if let Err(error) = committed.await {
-                    tracing::debug!(%error, "cannot report this node's conditions; retrying");
-                }
-            });
+        if let Some(Ok(result)) = report.try_join_next() {
+            reported = result;
+        }
+        // This node's copy of the log lags if it is a worker, or if its disk hangs.
+        let is_known = match reported
+            .as_ref()
+            .filter(|(_, at)| boot_time() < *at + REPORT_MEMORY)
+        {
+            Some((last, _)) => faults.keys().eq(last.keys()),
+            None => faults.keys().eq(known),
+        };
+        if !is_known && report.is_empty() {
+            report.spawn(commit(node.clone(), faults));
         }
     }
+}
+
+/// Returns what the log has now, and since when.
+async fn commit(node: Arc<Node>, faults: Faults) -> Option<(Faults, Duration)> {
+    let report = HealthCommand::Report(node.id, faults.clone().into_iter().collect());
+    let result = node.log.propose_as_node(Command::Health(report)).await;
+    let log = |error: &_| tracing::debug!(%error, "cannot report this node's conditions; retrying");
+    result.inspect_err(log).ok().map(|_| (faults, boot_time()))
 }
 
 fn has_subject(state: &State, fault: Fault) -> bool {
@@ -83,6 +99,7 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         Fault::Pool(id, _) => state.pool(id).is_some(),
         Fault::Network(id, _) => state.network(id).is_some(),
         Fault::Link(id) => state.holds_lease(id),
+        Fault::Unresponsive(id) => state.guest(id).is_some(),
         Fault::Cpu | Fault::Clock | Fault::Silent => true,
     }
 }

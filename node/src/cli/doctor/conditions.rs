@@ -38,6 +38,10 @@ pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Other,
                 "check the host's firmware settings, microcode and kernel",
             ),
+            ConditionKind::VmUnresponsive => (
+                ErrorCode::Other,
+                "check whether the process is stopped or waits for a disk",
+            ),
             // The checks of the members report these, for all nodes.
             ConditionKind::ClockSkew | ConditionKind::Silent => return None,
             ConditionKind::Unknown => (ErrorCode::Other, "see `godwit cluster status`"),

@@ -14,6 +14,9 @@ use super::Guests;
 /// A post-copy source sends pages continuously. This much silence is also what makes a migration's link count as lost.
 const SILENCE: Duration = Duration::from_secs(3);
 
+/// Several times the longest pause between two readings.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// What a VM waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stalled {
@@ -50,6 +53,8 @@ pub(crate) struct Status {
 pub(super) struct StallWatch {
     /// The number of missing pages, and since when it has not changed.
     missing: Option<(u64, Instant)>,
+    /// When the last reading was requested.
+    read_at: Option<Instant>,
     stalled: Option<Stalled>,
     has_failed_tpm: bool,
     /// When the log was found to expect no more pages from the source, and the error for a VM that still lacks some.
@@ -72,6 +77,7 @@ impl StallWatch {
         stats: Option<&GuestStats>,
         mandate: Option<&Mandate>,
     ) -> bool {
+        self.read_at = Some(now);
         let running = stats.filter(|stats| stats.state == GuestState::Running);
         let devices = running.map_or(&[][..], |stats| &stats.devices);
         let missing = devices.iter().map(|device| {
@@ -133,6 +139,17 @@ impl Guests {
             })
         });
         statuses.collect()
+    }
+
+    /// The running VMs whose processes have stopped responding.
+    pub(crate) fn unresponsive(&self) -> Vec<GuestId> {
+        let processes = self.processes();
+        let silent = processes.values().filter_map(|process| {
+            let known = process.shared.known();
+            let is_silent = known.stall.read_at?.elapsed() >= RESPONSE_TIMEOUT;
+            (is_silent && known.found.doing == Doing::Running).then_some(known.found.guest)
+        });
+        silent.collect()
     }
 
     /// Has the process of a VM killed, and reported as failed with `error`, if its next reading still lacks pages.

@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     HostFaultPolicy, LeaderReport, LeaseAnswer, LeaseExtension, NetworkFault, Node, NodeState,
     PoolFault, Scheduling, Settings,
 };
-use godwit_proto::id::{Incarnation, NetworkId, Revision, Timestamp};
+use godwit_proto::id::{GuestId, Incarnation, NetworkId, Revision, Timestamp};
 
 use super::{NODE, POOL, Sample, node, record};
 
@@ -22,6 +22,7 @@ pub(super) fn records() -> Vec<Sample> {
         Fault::Link(NODE),
         Fault::Cpu,
         Fault::Clock,
+        Fault::Unresponsive(GuestId::from_bytes([0x51; 16])),
     ];
     let (request, incarnation) = (Revision::new(7), Incarnation::new(2));
     let leader = |report| HealthCommand::Leader(Revision::new(3), report);
