@@ -319,6 +319,7 @@ impl World {
             },
             renew_ms: 1000,
             desired: Some(wanted),
+            silent: Vec::new(),
             informed: match knows && host == 0 {
                 true => vec![MIGRATION],
                 false => Vec::new(),

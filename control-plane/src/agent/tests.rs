@@ -356,6 +356,7 @@ fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
         desired: None,
         informed: Vec::new(),
         extension: None,
+        silent: Vec::new(),
     };
     agent.answered(s(10), &renewed(1)).unwrap();
     assert_eq!(agent.proofs().count(), 0, "nothing is known to be its own");
@@ -391,6 +392,7 @@ fn a_target_has_a_proof_from_the_opening_of_the_window_on() {
         desired: None,
         informed: Vec::new(),
         extension: None,
+        silent: Vec::new(),
     };
     agent.answered(s(10), &renewed).unwrap();
     for (revision, window, proofs) in [(5, Window::Closed, 0), (6, Window::Open, 1)] {
@@ -430,6 +432,7 @@ fn a_source_sends_when_the_target_is_ready_and_switches_when_the_target_knows_th
         desired: None,
         informed: vec![MIGRATION],
         extension: None,
+        silent: Vec::new(),
     };
     agent.answered(s(1), &informed).unwrap();
     let actions = again(&mut agent, &wants);

@@ -207,6 +207,7 @@ impl Controller {
             desired: None,
             informed: Vec::new(),
             extension: None,
+            silent: Vec::new(),
         };
         let Some(lease) = state.lease(id) else {
             answer.desired = self.farewell(heartbeat, state);

@@ -56,6 +56,11 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
     /// The state of this node in its cluster. Does not wait.
     fn status(&self) -> ClusterStatus;
 
+    /// How recently this node's replica was confirmed. Does not wait, and does not read the state.
+    fn freshness(&self) -> super::Freshness {
+        super::Freshness::default()
+    }
+
     /// Whether this node is known to be unable to connect a VM to a host bridge.
     fn lacks_bridge(&self, _bridge: &str) -> bool {
         false

@@ -206,6 +206,7 @@ pub(crate) const VM: Record = Record {
         "stall",
         "failed_on",
         "observed",
+        "unconfirmed_since",
         "epoch",
         "placed",
         "moving",

@@ -204,7 +204,7 @@ impl Spec {
         let mut request = Request::builder()
             .method(method)
             .uri(uri)
-            .header(FEATURE_LEVEL, FeatureLevel::OPERATIONS.0.to_string());
+            .header(FEATURE_LEVEL, FeatureLevel::HEALTH.0.to_string());
         if self.body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }

@@ -19,7 +19,7 @@ impl Client {
         self.identify(request.headers_mut())?;
         request
             .headers_mut()
-            .insert(FEATURE_LEVEL, u64::from(FeatureLevel::OPERATIONS.0).into());
+            .insert(FEATURE_LEVEL, u64::from(FeatureLevel::HEALTH.0).into());
         // The node may close a pooled connection at any time, so only a request that can be resent uses one.
         let is_repeatable =
             request.method() == Method::GET || request.headers().contains_key(IDEMPOTENCY_KEY);

@@ -2,10 +2,11 @@
 
 import { h } from './dom.js';
 import { bytes, percent } from './format.js';
-import { state, stateWord } from './ui.js';
+import { datedState, lastKnown, state, stateWord } from './ui.js';
 
 function describe(replica, showPool) {
   const place = `${replica.node.name}${showPool ? `, pool ${replica.pool.name}` : ''}${replica.primary ? ' (primary)' : ''}`;
+  if (lastKnown(replica)) return `${place}: unknown (${lastKnown(replica)})`;
   const progress = replica.state === 'resyncing' ? ` ${percent((replica.resync_percent ?? 0) / 100)}` : '';
   return `${place}: ${stateWord(replica.state).toLowerCase()}${progress}${replica.message ? ` (${replica.message})` : ''}`;
 }
@@ -19,6 +20,7 @@ const findings = (found) => [
 /** The state of the volume, then one line for each replica. A sole healthy replica is listed only with `showSole`. */
 export function replicas(found, showSole) {
   const lines = found.replicas.map((one) => h('div', {}, h('small', {}, describe(one, found.moving_to))));
+  if (lastKnown(found)) return h('div', {}, findings(found), datedState('unknown', found), lines);
   if (found.replicas.length === 1 && found.state === 'in-sync') return h('div', {}, findings(found), 'Not replicated', showSole ? lines : null);
   const inSync = new Set(found.replicas.filter((one) => one.state === 'in-sync').map((one) => one.node.id));
   return h('div', {}, findings(found), state(found.state), `, ${inSync.size} of ${found.wanted}`, found.moving_to ? `, moving to pool ${found.moving_to.name}` : null, lines);

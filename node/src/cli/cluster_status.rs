@@ -54,6 +54,14 @@ fn facts(status: &ClusterStatus) -> String {
     let mut voters: Vec<String> = voters.collect();
     voters.sort_by(|one, other| by_name::compare(one, other));
     let has_peers = is_cut_off || voters.len() > 1 || status.nodes.values().sum::<u64>() > 1;
+    let (nodes, guests, volume_counts) = match &status.unconfirmed {
+        Some(shown) => (&shown.nodes, &shown.guests, &shown.volumes),
+        None => (&status.nodes, &status.guests, &status.volumes),
+    };
+    let unconfirmed = status
+        .unconfirmed
+        .as_ref()
+        .map(|found| format!("{} (last confirmed {} ago)", found.reason, age(found.since)));
     let facts = Facts::default()
         .add("problems", problems(status))
         .add("cluster", &status.name)
@@ -68,12 +76,13 @@ fn facts(status: &ClusterStatus) -> String {
         .add("learners", names(&status.learners, ", "))
         .add("slow links", slow_links(&status.slow_links))
         .add_if(is_cut_off, "revision", status.revision.to_string())
-        .add("nodes", counts(&status.nodes))
+        .add("unknown", unconfirmed.unwrap_or_default())
+        .add("nodes", counts(nodes))
         .add("witnesses", names(&status.witnesses, ", "))
         .add("not joined", not_joined(&status.admitted))
         .add("without kvm", without_kvm(status).unwrap_or_default())
-        .add("vms", counts(&status.guests))
-        .add("volumes", volumes(status))
+        .add("vms", counts(guests))
+        .add("volumes", volumes(volume_counts, status.resync_percent))
         .add_if(
             status.migrations > 0,
             "migrations",
@@ -101,14 +110,11 @@ fn facts(status: &ClusterStatus) -> String {
         .to_string()
 }
 
-fn volumes(status: &ClusterStatus) -> String {
-    match status.resync_percent {
-        _ if status.volumes.is_empty() => String::new(),
-        Some(percent) => format!(
-            "{}; the slowest resync is at {percent}%",
-            counts(&status.volumes)
-        ),
-        None => counts(&status.volumes),
+fn volumes(states: &Counts, resync_percent: Option<u8>) -> String {
+    match resync_percent.filter(|_| !states.keys().eq(["unknown"])) {
+        _ if states.is_empty() => String::new(),
+        Some(percent) => format!("{}; the slowest resync is at {percent}%", counts(states)),
+        None => counts(states),
     }
 }
 

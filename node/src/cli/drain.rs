@@ -17,7 +17,6 @@ use super::find::Purpose;
 use super::session::{LOOK_EVERY, Session};
 use super::table::Table;
 use super::terms::TransportArg;
-use super::text::names;
 use super::waiting::{Wait, tell_on_interrupt};
 use godwit_system::size::{Size, bytes};
 
@@ -27,8 +26,6 @@ const STANDSTILL: Duration = Duration::from_secs(18);
 const STANDSTILL_WITHOUT_PLACE: Duration = Duration::from_secs(3);
 /// How long to wait for the vote of a drained node to move.
 const VOTE_TIME: Duration = Duration::from_secs(10);
-/// Guests that are named in a line; the others are counted.
-const MAX_SHOWN: usize = 8;
 
 /// Pauses, resumes or aborts an operation.
 type Action = fn(&Client, &str) -> Call<Written<Operation>>;
@@ -518,30 +515,15 @@ fn span(ms: f64) -> String {
 
 /// What the loss of a node would mean, in one line.
 pub(super) fn survival(survival: &Survival) -> String {
-    let Some(worst) = &survival.worst else {
-        return "no node is ready".into();
-    };
-    if survival.survives_loss {
-        let node = &worst.name;
-        return match survival.waiting {
-            0 => "the VMs of any one failed node can restart elsewhere".into(),
-            1 => format!("if {node} failed, 1 of its VMs would be down until it returns"),
-            waiting => {
-                format!("if {node} failed, {waiting} of its VMs would be down until it returns")
-            }
-        };
+    match &survival.summary {
+        Some(summary) => super::text::assessment(summary),
+        // An older daemon.
+        None if survival.survives_loss => "sufficient".into(),
+        None => format!(
+            "insufficient: short by {} of memory",
+            bytes(survival.missing_bytes)
+        ),
     }
-    let shown = survival.homeless.len().min(MAX_SHOWN);
-    let more = match survival.homeless.len() - shown {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!(
-        "if {} failed, there would be NO capacity for {}{more}: short by {} of memory",
-        worst.name,
-        names(&survival.homeless[..shown], ", "),
-        bytes(survival.missing_bytes),
-    )
 }
 
 impl BringBack {
@@ -620,32 +602,11 @@ pub(super) fn follow_restore(
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::api::Named;
-
     use super::*;
 
     #[test]
     fn times_are_told_in_units_that_fit() {
         let told = [850.0, 12_300.0, 76_000.0, 3_780_000.0].map(span);
         assert_eq!(told, ["850 ms", "12.3 s", "1 min 16 s", "1 h 3 min"]);
-    }
-
-    #[test]
-    fn a_loss_that_is_not_survived_names_the_node_and_what_is_missing() {
-        let named = |name: &str| Named {
-            id: name.into(),
-            name: name.into(),
-        };
-        let loss = Survival {
-            survives_loss: false,
-            worst: Some(named("n1")),
-            homeless: vec![named("web"), named("db")],
-            missing_bytes: 8 << 30,
-            waiting: 1,
-        };
-        assert_eq!(
-            survival(&loss),
-            "if n1 failed, there would be NO capacity for db, web: short by 8 GiB of memory"
-        );
     }
 }

@@ -16,7 +16,7 @@ use super::prepare_shutdown::PrepareShutdown;
 use super::resource::{Listed, list};
 use super::session::{Reach, Session};
 use super::table::Facts;
-use super::text::{age, labels, names};
+use super::text::{age, assessment, confirmed, labels, names};
 use godwit_system::size::bytes;
 
 /// Run the node daemon on this host, or manage cluster nodes
@@ -244,7 +244,7 @@ impl Listed for Node {
         let of_host = |text: String| if self.witness { "-".into() } else { text };
         vec![
             self.name.clone(),
-            self.state.name().into(),
+            confirmed(self.state.name(), self.unconfirmed_since),
             placement(self),
             of_host(self.guests.to_string()),
             of_host(format!("{} on {}", self.used_vcpus, self.cpus)),
@@ -341,7 +341,10 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
     let facts = Facts::default()
         .add("name", &node.name)
         .add("id", &node.id)
-        .add("state", node.state.name())
+        .add(
+            "state",
+            confirmed(node.state.name(), node.unconfirmed_since),
+        )
         .add("faults", faults(node))
         .add("lease", lease.unwrap_or_default())
         .add("placement", placement(node))
@@ -373,6 +376,10 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             format!("{} on {} CPUs", node.used_vcpus, node.cpus),
         )
         .add("memory", memory(node))
+        .add(
+            "failover",
+            node.failover.as_ref().map_or_else(String::new, assessment),
+        )
         .add("usage", node.usage.as_ref().map_or_else(String::new, uses))
         .add("jail", node.usage.as_ref().map_or_else(String::new, jail))
         .add(

@@ -1,14 +1,13 @@
 //! Formats the state of replicas for people.
 
 use godwit_proto::api::{
-    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState,
-    StandbyCondition, Volume,
+    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState, Volume,
 };
 use godwit_system::size::bytes;
 
 use super::session::Session;
 use super::table::Facts;
-use super::text::{age, sign};
+use super::text::{age, assessment, confirmed, sign};
 
 /// The state of a volume in one line, such as `1/2 resyncing (40%)`.
 pub(super) fn summary(found: &Replication) -> String {
@@ -18,6 +17,7 @@ pub(super) fn summary(found: &Replication) -> String {
         found.wanted,
         found.state.name()
     );
+    text = confirmed(&text, found.unconfirmed_since);
     if let Some(pool) = &found.moving_to {
         text += &format!(", moving to pool {}", pool.name);
     } else if found.state == ReplicationState::InSync && found.resync_percent().is_some() {
@@ -77,7 +77,7 @@ pub(super) fn describe(replica: &Replica) -> String {
         "node {}, pool {}{role}: {}{detail}{message}",
         replica.node.name,
         replica.pool.name,
-        sign(&replica.state)
+        confirmed(&sign(&replica.state), replica.unconfirmed_since)
     )
 }
 
@@ -144,14 +144,14 @@ pub(super) fn kept_copies(volume: &Volume) -> String {
 
 /// Whether a VM would survive the loss of its node.
 pub(super) fn protection(guest: &Guest) -> String {
-    let standby = guest.standby.as_ref().map(|standby| standby.state);
-    match guest.protection.as_ref().map(|found| &found.reason) {
-        None => String::new(),
-        Some(None) if standby == Some(StandbyCondition::Armed) => {
-            "yes: it would continue on its standby if its node failed now".into()
-        }
-        Some(None) => "yes: it would restart elsewhere if its node failed now".into(),
-        Some(Some(reason)) => format!("no: {reason}"),
+    let Some(found) = &guest.protection else {
+        return String::new();
+    };
+    match (&found.summary, &found.reason) {
+        (Some(summary), _) => assessment(summary),
+        // An older daemon.
+        (None, Some(reason)) => format!("no: {reason}"),
+        (None, None) => "yes".into(),
     }
 }
 

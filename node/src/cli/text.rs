@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use godwit_proto::api::{LabelMap, Named, Time};
+use godwit_proto::api::{Assessment, LabelMap, Named, Time};
 use serde::Serialize;
 
 /// Labels as on the command line.
@@ -30,6 +30,24 @@ pub(super) fn sign<T: Serialize>(value: &T) -> String {
 /// How long ago something was, by this host's clock.
 pub(super) fn age(time: Time) -> String {
     span(seconds_since(time))
+}
+
+/// A state, or `unknown` with the last known one and its age.
+pub(super) fn confirmed(state: &str, unconfirmed_since: Option<Time>) -> String {
+    match unconfirmed_since {
+        None => state.into(),
+        Some(since) if state == "unknown" => format!("unknown (for {})", age(since)),
+        Some(since) => format!("unknown (was {state} {} ago)", age(since)),
+    }
+}
+
+/// The result of a check, in the server's words.
+pub(super) fn assessment(found: &Assessment) -> String {
+    let text = format!("{}: {}", found.headline, found.detail);
+    match found.unconfirmed_since {
+        Some(since) => format!("{text} (last confirmed {} ago)", age(since)),
+        None => text,
+    }
 }
 
 /// The seconds since a time, by this host's clock. 0 if it has not come yet.

@@ -65,7 +65,7 @@ use super::replica_text::{protection, report_pending_protection, summary};
 use super::resource::{self, Listed};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::table::{Facts, Table};
-use super::text::{age, labels, names, sign};
+use super::text::{age, confirmed, labels, names, sign};
 use super::waiting::{Wait, tell_on_interrupt};
 use godwit_system::size::bytes;
 
@@ -334,6 +334,7 @@ fn state(guest: &Guest) -> String {
         Some(StallReason::PostCopy) => "stalled (waiting for memory)",
         None => guest.state.name(),
     };
+    let state = confirmed(state, guest.unconfirmed_since);
     match guest.intent {
         Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
         _ if guest

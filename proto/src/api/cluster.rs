@@ -61,6 +61,10 @@ pub struct ClusterStatus {
     pub quorum: bool,
     /// The number of nodes by state.
     pub nodes: Counts,
+    /// Present if this node has no quorum, or a node that holds a lease is not responding. `nodes`, `guests` and `volumes`
+    /// then count the last known states.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed: Option<super::Unconfirmed>,
     /// Hosts that were admitted but have not joined yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admitted: Vec<Admitted>,

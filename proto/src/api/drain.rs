@@ -129,6 +129,9 @@ pub struct Survival {
     /// only that node has their disk.
     #[serde(default)]
     pub waiting: u64,
+    /// The result in words. In the cluster status it also covers the quorum, replicas and all else that a failover needs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<super::Assessment>,
 }
 
 /// `POST /v1/nodes/{node}/drain`: starts a drain.

@@ -356,6 +356,10 @@ pub struct Guest {
     pub intent: Intent,
     /// The last known state of the VM.
     pub state: GuestState,
+    /// When `state` was last confirmed, if not recently: the responding node has no quorum, or the VM's node is not
+    /// responding. Requires the request header `Godwit-Feature-Level: 5`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since: Option<Time>,
     /// The error, if the VM failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,

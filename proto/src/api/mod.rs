@@ -26,6 +26,7 @@
 //! | `schema` | schemas of single values, with the feature `schema` |
 
 mod access;
+mod assessment;
 mod audit;
 mod backup;
 mod backup_files;
@@ -77,6 +78,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Labels;
 
 pub use access::*;
+pub use assessment::{Assessment, AssessmentOutcome, Unconfirmed};
 pub use audit::*;
 pub use backup::*;
 pub use backup_files::*;
@@ -144,7 +146,7 @@ pub const PROJECT: &str = "godwit-project";
 /// is meant to be open.
 pub const ALLOW_OPEN: &str = "godwit-allow-open";
 /// The header with the feature level whose fields the client knows. Without it, VMs and volumes have only the top-level
-/// fields of level 3, because that version of `godwit apply` rejects an exported document with any other.
+/// fields of level 3, because `godwit apply` rejects an exported document with a field that it does not know.
 pub const FEATURE_LEVEL: &str = "godwit-feature-level";
 /// The response header with the revision at which the data was read.
 pub const REVISION: &str = "godwit-revision";

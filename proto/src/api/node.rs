@@ -28,6 +28,12 @@ pub struct Node {
     pub certificate: String,
     /// Whether the node holds a lease.
     pub state: NodeState,
+    /// When `state` was last confirmed, if not recently: the responding node has no quorum, or this node is not responding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since: Option<Time>,
+    /// What would happen to the node's VMs if it failed now. Present only when a single ready node is requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<super::Assessment>,
     /// The node's lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseState>,

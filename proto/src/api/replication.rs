@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Named, Time};
+use super::{Assessment, Named, Time};
 
 /// The replicas of a volume in a local pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,6 +12,9 @@ pub struct Replication {
     pub wanted: u8,
     /// The state of the volume as a whole.
     pub state: ReplicationState,
+    /// When `state` was last confirmed, if not recently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since: Option<Time>,
     /// The pool that the volume is moving to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<Named>,
@@ -73,6 +76,9 @@ pub struct Replica {
     pub primary: bool,
     /// Its state.
     pub state: ReplicaState,
+    /// When `state` was last confirmed, if not recently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since: Option<Time>,
     /// When it was added, or last joined or left the in-sync set. A stale replica lacks the writes since then.
     pub since: Time,
     /// The progress of a resync that has been running for a second or more.
@@ -106,11 +112,25 @@ pub enum ReplicaState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Protection {
-    /// Whether another node could restart the VM with every flushed write.
+    /// Whether another node could restart the VM with every flushed write. False if that is unknown.
     pub survives_node_loss: bool,
     /// Why not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The result in words: `yes`, `no` or `unknown`. Absent from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<Assessment>,
+}
+
+impl From<Assessment> for Protection {
+    fn from(summary: Assessment) -> Self {
+        let survives_node_loss = summary.outcome == super::AssessmentOutcome::Ok;
+        Self {
+            survives_node_loss,
+            reason: (!survives_node_loss).then(|| summary.detail.clone()),
+            summary: Some(summary),
+        }
+    }
 }
 
 /// The progress of a migration that is copying local disks.

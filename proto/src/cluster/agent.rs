@@ -59,6 +59,9 @@ pub struct HeartbeatAnswer {
     /// The extension of a renewed lease, during an HA pause.
     #[rkyv(with = Optional<{ field::name("answer.extension") }>)]
     pub extension: Option<super::LeaseExtension>,
+    /// The nodes that hold a lease but have stopped sending heartbeats, with the time of their last one. Only for display.
+    #[rkyv(with = Optional<{ field::name("answer.silent") }>)]
+    pub silent: Vec<(NodeId, crate::id::Timestamp)>,
 }
 record!(HeartbeatAnswer, Kind::HeartbeatAnswer, version = 1; converted);
 

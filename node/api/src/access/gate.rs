@@ -99,6 +99,7 @@ pub(crate) async fn admit(
     let mut access = Access::none(gate.cluster.clone());
     (access.basis, access.grants, access.role) = (login.basis, login.grants, need.role());
     access.knows_level_4 = client_level(request.headers()) >= Some(FeatureLevel::OPERATIONS);
+    access.knows_level_5 = client_level(request.headers()) >= Some(FeatureLevel::HEALTH);
     access.allows_open = request
         .headers()
         .get(ALLOW_OPEN)

@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::gate::{Gate, admit};
 pub(super) use self::scoped::Scoped;
+use crate::Freshness;
 use crate::cluster::Cluster;
 use crate::service::{look, now};
 
@@ -65,6 +66,9 @@ pub(super) struct Access {
     pub(super) project: Option<String>,
     /// See [`godwit_proto::api::FEATURE_LEVEL`].
     pub(super) knows_level_4: bool,
+    pub(super) knows_level_5: bool,
+    /// Read once, so that all objects of a response agree.
+    freshness: std::sync::OnceLock<Freshness>,
     /// The role that the route needs in the project of each object that it names.
     role: AccessRole,
     saw_quorum: Mutex<Instant>,
@@ -86,6 +90,8 @@ impl Access {
             grants: Vec::new(),
             project: None,
             knows_level_4: false,
+            knows_level_5: false,
+            freshness: std::sync::OnceLock::new(),
             role: AccessRole::Admin,
             saw_quorum: Mutex::new(Instant::now()),
             record: Mutex::default(),
@@ -93,6 +99,11 @@ impl Access {
             allows_open: Some(false),
             notices: Mutex::default(),
         }
+    }
+
+    /// How recently the state was confirmed.
+    pub(super) fn freshness(&self) -> &Freshness {
+        self.freshness.get_or_init(|| self.cluster.freshness())
     }
 
     /// Distinguishes callers, including the members of one group. Empty for those that have all rights without an identity.

@@ -104,6 +104,9 @@ impl Redact for Guest {
             .filter(|_| self.failover != Failover::Never)
         {
             hide(&mut protection.reason);
+            if let (Some(summary), Some(reason)) = (&mut protection.summary, &protection.reason) {
+                summary.detail.clone_from(reason);
+            }
         }
         if let Some(standby) = &mut self.standby {
             hide(&mut standby.reason);

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{
     ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Replication,
-    SlowLink, Voter,
+    SlowLink, Survival, Time, Unconfirmed, Voter,
 };
 use godwit_proto::cluster::{
     Applied, ClusterCommand, Command, Guest, Migration, ObjectRef, Volume,
@@ -84,6 +84,7 @@ pub(in super::super) async fn status(api: Api) -> Response {
             revision: status.revision.get(),
             quorum: status.quorum,
             nodes: count(state.nodes().map(|node| NodeState::from(node.state).name())),
+            unconfirmed: unconfirmed(state, &volumes),
             admitted: state
                 .admitted()
                 .filter(|_| sees_hosts)
@@ -115,7 +116,15 @@ pub(in super::super) async fn status(api: Api) -> Response {
                 .visible::<Migration>()
                 .filter(|migration| !migration.phase.is_finished())
                 .count() as u64,
-            survival: sees_hosts.then(|| view::survival(state, &api.survival.of(state))),
+            survival: sees_hosts.then(|| Survival {
+                summary: Some(
+                    state
+                        .access
+                        .freshness()
+                        .qualify(state, api.survival.summary(state)),
+                ),
+                ..view::survival(state, &api.survival.of(state))
+            }),
             keep_room_for_node_loss: state.keeps_room_for_node_loss(),
             standing: status.standing,
             held_up: status.held_up.clone().filter(|_| sees_hosts),
@@ -125,6 +134,31 @@ pub(in super::super) async fn status(api: Api) -> Response {
         }
     });
     as_of(json(StatusCode::OK, &document), status.revision, true)
+}
+
+fn unconfirmed(state: &Scoped<'_>, volumes: &[Replication]) -> Option<Unconfirmed> {
+    let freshness = state.access.freshness();
+    let (reason, since) = freshness.cause(state)?;
+    let shown = |name, since: Option<Time>| since.map_or(name, |_| "unknown");
+    let nodes = state.nodes().map(|node| {
+        let name = NodeState::from(node.state).name();
+        shown(name, freshness.of_node(state, node.id))
+    });
+    let guests = state.visible::<Guest>().map(|guest| {
+        let name = GuestState::from(&guest.observed.state).name();
+        shown(name, freshness.of_guest(state, guest))
+    });
+    let volumes = volumes.iter().cloned().map(|mut volume| {
+        freshness.mark_replicas(state, &mut volume);
+        shown(volume.state.name(), volume.unconfirmed_since)
+    });
+    Some(Unconfirmed {
+        since,
+        reason,
+        nodes: count(nodes),
+        guests: count(guests),
+        volumes: count(volumes),
+    })
 }
 
 fn count(names: impl Iterator<Item = &'static str>) -> Counts {

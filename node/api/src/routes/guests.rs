@@ -36,11 +36,26 @@ const SET_REPLICAS: u8 = 2;
 
 impl Collection for Guest {
     fn view(&self, state: &Scoped<'_>) -> api::Guest {
-        for_caller(state, view::guest(state, self))
+        for_caller(state, self, view::guest(state, self))
     }
 }
 
-fn for_caller(state: &Scoped<'_>, mut guest: api::Guest) -> api::Guest {
+fn for_caller(state: &Scoped<'_>, stored: &Guest, mut guest: api::Guest) -> api::Guest {
+    let freshness = state.access.freshness();
+    if state.access.knows_level_5 {
+        guest.unconfirmed_since = freshness.of_guest(state, stored);
+    }
+    for volume in guest
+        .disks
+        .iter_mut()
+        .flat_map(|disk| &mut disk.replication)
+    {
+        freshness.mark_replicas(state, volume);
+    }
+    if guest.failover != api::Failover::Never {
+        let summary = guest.protection.and_then(|found| found.summary);
+        guest.protection = summary.map(|found| freshness.qualify(state, found).into());
+    }
     if !state.access.knows_level_4 {
         guest.stop = None;
         guest.standby = None;
@@ -65,7 +80,7 @@ pub(in super::super) async fn list(
         let node = query.node.as_deref();
         let node = node.map(|name| find::node(state, name)).transpose()?;
         let show = view::guests(state);
-        let show = |guest: &Guest| for_caller(state, show(guest));
+        let show = |guest: &Guest| for_caller(state, guest, show(guest));
         Ok(match node {
             None => part.take(state.visible::<Guest>(), show),
             Some(node) => part.take(

@@ -23,6 +23,7 @@ use crate::access::Scoped;
 impl Collection for Node {
     fn view(&self, state: &Scoped<'_>) -> api::Node {
         let mut node = view::node(state, self);
+        node.unconfirmed_since = state.access.freshness().of_node(state, self.id);
         node.networks.retain(|network| {
             network
                 .id
@@ -40,7 +41,12 @@ pub(in super::super) async fn show(
 ) -> Result<Response, ApiError> {
     let find = |state: &Scoped<'_>| {
         let node = find::node(state, &name)?;
-        Ok((node.id, node.view(state)))
+        let mut document = node.view(state);
+        if state.holds_lease(node.id) && !node.is_witness() && !state.access.is_member() {
+            let summary = api.survival.summary_of(state, node.id);
+            document.failover = Some(state.access.freshness().qualify(state, summary));
+        }
+        Ok((node.id, document))
     };
     let (revision, (id, mut node)) = api.read(query, find).await?;
     // A read of old data must not wait for other nodes.

@@ -55,6 +55,9 @@ impl Deletable for Pool {
 impl Collection for Volume {
     fn view(&self, state: &Scoped<'_>) -> api::Volume {
         let mut volume = view::volume(state, self);
+        if let Some(found) = &mut volume.replication {
+            state.access.freshness().mark_replicas(state, found);
+        }
         if !state.access.knows_level_4 {
             volume.file_id = None;
             volume.restored_from = None;

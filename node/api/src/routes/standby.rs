@@ -94,8 +94,8 @@ pub(super) fn show_blocked_output(api: &Api, guest: GuestId, vm: &mut godwit_pro
             "{OUTPUT_BLOCKED}; bring a majority of the voters back online"
         ));
         if let Some(protection) = &mut vm.protection {
-            protection.survives_node_loss = false;
-            protection.reason = Some("its node has lost the standby and the quorum".into());
+            let reason = "its node has lost the standby and the quorum";
+            *protection = godwit_proto::api::Assessment::warning("no", reason).into();
         }
     }
 }

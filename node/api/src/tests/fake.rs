@@ -63,6 +63,7 @@ pub(super) struct Fake {
     revision: watch::Sender<Revision>,
     /// Whether a majority can be reached.
     pub(super) quorum: AtomicBool,
+    pub(super) freshness: Mutex<super::api::Freshness>,
     /// Whether the node was asked to leave.
     leaving: AtomicBool,
     /// How many more proposals are overtaken by a change of the guest.
@@ -156,6 +157,7 @@ impl Fake {
             revision: watch::Sender::new(state.revision()),
             state: Mutex::new(state),
             quorum: AtomicBool::new(true),
+            freshness: Mutex::default(),
             leaving: AtomicBool::new(false),
             overtaken: AtomicU32::new(0),
             after_refusal: Mutex::default(),
@@ -393,6 +395,10 @@ impl Cluster for Fake {
 
     fn changes(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()
+    }
+
+    fn freshness(&self) -> super::api::Freshness {
+        self.freshness.lock().unwrap().clone()
     }
 
     fn status(&self) -> ClusterStatus {

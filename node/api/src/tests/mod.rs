@@ -10,6 +10,7 @@ mod drains;
 mod dry_runs;
 mod fake;
 mod firmware;
+mod freshness;
 mod guards;
 mod guests;
 mod hardware;

@@ -123,6 +123,7 @@ pub(in super::super) fn survival(state: &State, survival: &plan::Survival) -> Su
         homeless: homeless.map(|guest| named_guest(state, *guest)).collect(),
         missing_bytes: survival.missing_bytes,
         waiting: survival.waiting.len() as u64,
+        summary: Some(crate::node_loss::capacity_summary(state, survival)),
     }
 }
 

@@ -97,6 +97,7 @@ fn view(
         created: guest.meta.created.into(),
         intent: guest.intent.into(),
         state: (&guest.observed.state).into(),
+        unconfirmed_since: None,
         failure: match &guest.observed.state {
             ObservedState::Failed(error) => Some(error.into()),
             _ => None,

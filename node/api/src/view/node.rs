@@ -34,6 +34,8 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
         address: node.address.clone(),
         certificate,
         state: node.state.into(),
+        unconfirmed_since: None,
+        failover: None,
         lease: state.lease(node.id).map(Into::into),
         scheduling: (&node.scheduling).into(),
         cordon_cause: node.cordon_cause(),

@@ -18,6 +18,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
             pool: named_pool(state, replica.pool),
             primary: replica.id == found.writer.replica,
             state: status,
+            unconfirmed_since: None,
             since: replica.since.into(),
             resync_percent: replica
                 .resync_percent
@@ -30,6 +31,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
     let mut document = api::Replication {
         wanted: found.wanted,
         state: ReplicationState::InSync,
+        unconfirmed_since: None,
         moving_to: found.is_moving().then(|| named_pool(state, found.pool)),
         scrubbing: found.scrub.is_requested,
         scrubs: found.scrub.count,

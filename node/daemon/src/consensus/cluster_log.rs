@@ -1,7 +1,7 @@
 //! The cluster's log, as the other parts of a node use it: commits through the leader, reads of the latest state, and
 //! heartbeats.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use godwit_control_plane::feature_level::requirement;
@@ -17,11 +17,12 @@ use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use godwit_raft::{ProposeError, ReadError, Replica, SLOW_DISK};
 use tokio::time::{Instant, timeout};
 
+use crate::consensus::contact::Contact;
 use crate::consensus::ha_reserve::RoomCheck;
 use crate::consensus::leader::Leadership;
 use crate::consensus::leader_client::{HEARTBEAT_TIME, LeaderClient};
 use crate::consensus::log_fetch::Following;
-use crate::host::clock::now_millis;
+use crate::host::clock::{boot_time, now_millis};
 use crate::membership::status::Membership;
 use crate::rpc::peer::{peer, wrong_answer};
 use godwit_system::random;
@@ -42,6 +43,7 @@ pub(crate) struct ClusterLog {
     room_check: RoomCheck,
     /// Until when a majority of the voters is believed to be there.
     majority: Mutex<Option<Instant>>,
+    contact: Mutex<Contact>,
 }
 
 impl ClusterLog {
@@ -65,6 +67,7 @@ impl ClusterLog {
             following,
             room_check: RoomCheck::default(),
             majority: Mutex::default(),
+            contact: Mutex::default(),
         }
     }
 
@@ -77,6 +80,16 @@ impl ClusterLog {
     pub(crate) fn sees_majority(&self) -> bool {
         let until = *self.majority.lock().unwrap_or_else(PoisonError::into_inner);
         until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// How recently this node's replica was confirmed.
+    pub(crate) fn freshness(&self, has_quorum: bool) -> godwit_api::Freshness {
+        self.contact().freshness(boot_time(), has_quorum)
+    }
+
+    /// Taken after the state's lock, never before it.
+    fn contact(&self) -> MutexGuard<'_, Contact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a leader with a majority has renewed this node's lease, and will do so again after `renewal`.
@@ -276,7 +289,10 @@ impl ClusterLog {
         }
         let caught_up = changes.wait_for(|revision| *revision >= wanted);
         match timeout(deadline - Instant::now(), caught_up).await {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(_)) => {
+                self.contact().confirm(boot_time(), now_millis());
+                Ok(())
+            }
             Ok(Err(_)) => Err(CodedError::new(
                 ErrorCode::NoQuorum,
                 "the daemon on this node is shutting down",
@@ -320,13 +336,19 @@ impl ClusterLog {
         };
         if matches!(answer.lease, LeaseAnswer::Renewed { .. }) {
             self.has_majority(Duration::from_millis(answer.renew_ms.into()));
+            // A replica that knows no leader gets no new entries, although its lease is renewed.
+            if self.replica.role().borrow().leader.is_some() {
+                self.contact().confirm(boot_time(), now_millis());
+            }
+            self.contact().learn(&answer.silent);
         }
         Ok(answer)
     }
 
     pub(crate) fn answer_heartbeat(&self, heartbeat: &Heartbeat) -> PeerResponse {
         match self.leadership.heard(heartbeat) {
-            Some(answer) => {
+            Some(mut answer) => {
+                answer.silent = self.silent_nodes(heartbeat.node);
                 match sequence(&*answer.at_level(self.with_state(State::feature_level))) {
                     Ok(bytes) => PeerResponse::Heartbeat(bytes),
                     Err(error) => PeerResponse::Error(error),
@@ -338,6 +360,20 @@ impl ClusterLog {
                 PeerResponse::NotLeader(leader.filter(|leader| leader.id != self.me))
             }
         }
+    }
+
+    /// Records a heartbeat on the leader, and returns the nodes that have stopped sending theirs.
+    fn silent_nodes(&self, from: NodeId) -> Vec<(NodeId, godwit_proto::id::Timestamp)> {
+        let term = self.replica.role().borrow().term;
+        self.with_state(|state| {
+            let holders = state.nodes().filter(|node| state.holds_lease(node.id));
+            let leases = holders.filter_map(|node| {
+                let interval_ms = state.lease(node.id)?.profile.renew_ms;
+                Some((node.id, Duration::from_millis(interval_ms.into())))
+            });
+            let now = (boot_time(), now_millis());
+            self.contact().heard(term, from, now, leases)
+        })
     }
 
     /// Makes a machine that is removed before it has joined a member for a moment: all builds refuse former members.

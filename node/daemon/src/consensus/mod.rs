@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod broken_store;
 pub(crate) mod cluster_log;
+mod contact;
 pub(crate) mod defaults;
 pub(crate) mod disk_leases;
 pub(crate) mod feature_level;

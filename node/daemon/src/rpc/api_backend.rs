@@ -100,6 +100,10 @@ impl Cluster for ApiBackend {
         }
     }
 
+    fn freshness(&self) -> godwit_api::Freshness {
+        self.0.log.freshness(self.has_quorum())
+    }
+
     fn lacks_bridge(&self, bridge: &str) -> bool {
         !net::has_bridge(bridge) || net::may_make_taps().is_err()
     }

@@ -3,10 +3,10 @@
 import { may } from '../access.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
-import { bytes, count, list, percent, span } from '../format.js';
+import { bytes, count, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { changed, db } from '../store.js';
-import { act, bar, button, failed, icon, link, to } from '../ui.js';
+import { act, bar, button, failed, icon, link, sentence, to } from '../ui.js';
 import { since } from './overview.js';
 
 /** What may go less well than the rest, in a word and a sentence. */
@@ -49,9 +49,9 @@ export default function drain([name]) {
 
   let asking = false;
   async function ask() {
-    if (asking || view.at === db.revision) return;
+    if (asking || view.at === db.stamp()) return;
     asking = true;
-    view.at = db.revision;
+    view.at = db.stamp();
     try {
       view.plan = await api.get(`${path}/drain`);
       view.failure = null;
@@ -102,10 +102,9 @@ export default function drain([name]) {
   }
 
   function survival({ after }, one) {
-    if (!after) return null;
-    if (after.survives_loss) return h('p', { class: 'note ok' }, icon('ok'), h('span', {}, `With ${one.name} drained, all HA VMs can still fail over if another node fails.`));
-    const names = list(after.homeless.map((guest) => guest.name));
-    return h('p', { class: 'note warn' }, icon('warn'), h('span', {}, h('strong', {}, `With ${one.name} drained, there is not enough failover capacity if ${after.worst.name} fails. `), `${names} could not be restarted. Memory shortfall: ${bytes(after.missing_bytes)}.`));
+    if (!after?.summary) return null;
+    const { outcome, headline, detail } = after.summary, tone = outcome === 'ok' ? 'ok' : 'warn';
+    return h('p', { class: `note ${tone}` }, icon(tone), h('span', {}, h('strong', {}, `Failover capacity with ${one.name} drained: ${headline}. `), sentence(detail)));
   }
 
   function steps(plan, one, moves) {

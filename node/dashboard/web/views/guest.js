@@ -10,7 +10,7 @@ import { replicas } from '../replicas.js';
 import { openScreen } from '../screen/viewer.js';
 import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../snapshots.js';
 import { changed, db, learn, readUsage } from '../store.js';
-import { act, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
+import { act, assessment, bar, button, datedState, fact, failed, icon, isInPlace, link, stateOf, to } from '../ui.js';
 import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.js';
 import { standbyFacts } from '../vm/standby.js';
 import { hardwareTab } from '../vm/hardware.js';
@@ -32,6 +32,9 @@ function whyHere(guest) {
   if (put) return [`Started on this node ${ago(since(put.at))} by ${put.actor}.`];
   return ['Placed on this node before the oldest available event.'];
 }
+
+/** Older daemons send no summary. @type {(protection: {reason?: string}) => import('../ui.js').Assessment} */
+const olderProtection = ({ reason }) => ({ outcome: reason ? 'warning' : 'ok', headline: reason ? 'no' : 'yes', detail: reason ?? '' });
 
 const TUNING = [
   ['pinned', 'Pinned', () => ['Yes', h('small', {}, 'rebalancing does not move it')]],
@@ -67,11 +70,11 @@ export default function guest([name, tab = 'placement']) {
   // Asked again when the cluster has changed, at most once a second: never by the clock.
   let asking = false;
   async function explain() {
-    if (asking || view.at === db.revision) return;
+    if (asking || view.at === db.stamp()) return;
     asking = true;
-    view.at = db.revision;
+    view.at = db.stamp();
     try {
-      // Replicas and protection depend on volumes and other nodes, so they change without a change of the VM.
+      // Unlike the list, this shows a standby that the VM has lost while its node has no quorum.
       view.current = await api.get(`${path()}?stale=true`);
       if (!isMember()) view.told = await api.get(`${path()}/explain?stale=true`);
       view.failure = null;
@@ -81,7 +84,7 @@ export default function guest([name, tab = 'placement']) {
     changed();
     setTimeout(() => {
       asking = false;
-      if (view.at !== db.revision && !view.closed) changed();
+      if (view.at !== db.stamp() && !view.closed) changed();
     }, 1000);
   }
 
@@ -136,8 +139,8 @@ export default function guest([name, tab = 'placement']) {
       guestMemoryFacts(one),
       one.firmware ? fact('Firmware', FIRMWARE[one.firmware] ?? one.firmware) : null,
       fact('Failover (HA)', one.standby ? 'Continue on a standby' : restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
-      standbyFacts(one, view.current, used?.standby),
-      restart && protection ? fact('Protected', protection.survives_node_loss ? 'Yes' : h('span', { class: 'warn' }, 'No'), h('small', {}, protection.reason ?? 'it would survive the loss of its node now')) : null,
+      standbyFacts(view.current ?? one, used?.standby),
+      protection ? assessment('Protected', protection.summary ?? olderProtection(protection)) : null,
       TUNING.map(([key, name, format]) => (one.tuning?.[key] === undefined ? null : fact(name, format(one.tuning[key])))),
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
       disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, disk.cdrom ? 'CD-ROM' : 'read-only') : null, disk.replication ? replicas(disk.replication, true) : null)),
@@ -188,10 +191,10 @@ export default function guest([name, tab = 'placement']) {
       asked = true;
       if (tab === 'placement' && isNamed(one)) explain();
       const used = db.usage.guests[one.id];
-      const place = stateOf(one) === 'upgrading' ? ['in place on ', link('node', one.node)] : one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
+      const place = one.moving && one.moving.target.id === one.node?.id ? ['in place on ', link('node', one.node)] : one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
-        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(stateOf(one)), ' ', place,
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, datedState(stateOf(one), one), ' ', place,
           used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,

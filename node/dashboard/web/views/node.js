@@ -4,15 +4,15 @@ import { may } from '../access.js';
 import { h } from '../dom.js';
 import { bytes, count, percent } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
-import { loss } from '../health.js';
 import { loadCharts } from '../history.js';
 import { roll } from '../roll.js';
-import { db, readUsage } from '../store.js';
-import { act, ask, button, fact, nodeState, state, stateOf, to } from '../ui.js';
+import { db, derived, readUsage } from '../store.js';
+import { act, ask, assessment, button, datedState, fact, icon, nodeState, sentence, stateOf, to } from '../ui.js';
 
 export default function node([name]) {
   let asked = false;
   const charts = loadCharts(() => `/v1/nodes/${encodeURIComponent(name)}`);
+  const details = derived(`/v1/nodes/${encodeURIComponent(name)}?stale=true`);
   return {
     title: name,
     render() {
@@ -24,7 +24,7 @@ export default function node([name]) {
       const all = aboard(one, guests);
       const usage = db.usage.nodes[one.id];
       const now = nodeState(one);
-      const worst = loss()?.worst?.id === one.id ? loss() : null;
+      const failover = details()?.failover;
       const { cluster } = db;
       const role = cluster.leader?.id === one.id ? 'Leader' : cluster.voters.some((voter) => voter.id === one.id) ? 'Voter' : 'Non-voter';
       const path = `/v1/nodes/${encodeURIComponent(one.name)}`;
@@ -35,24 +35,25 @@ export default function node([name]) {
       };
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes')),
-        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(now), reason ? ` ${reason}` : '')),
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, datedState(now, one), reason ? ` ${reason}` : '')),
           h('div', { class: 'buttons' },
             may('operator') && now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
             may('operator') && now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
             one.state === 'ready' ? h('a', { class: 'button primary', href: `${to.node(one)}/drain` }, now === 'draining' ? 'View drain' : 'Plan drain') : null)),
+        (one.conditions ?? []).map(({ message }) => h('p', { class: 'note warn' }, icon('warn'), sentence(message))),
         roll(),
         one.witness ? null : berths(one, all, usage),
         one.witness ? null : h('dl', { class: 'facts strip' },
           fact('Allocated memory', h('b', {}, percent(one.used_memory_bytes / one.memory_bytes)), h('small', {}, `${bytes(one.used_memory_bytes)} of ${bytes(one.memory_bytes)}`)),
           fact('Allocated vCPUs', h('b', {}, one.used_vcpus), h('small', {}, `on ${count(one.cpus, 'CPU')}`)),
           usage ? fact('Memory in use', h('b', {}, percent(1 - usage.available_bytes / one.memory_bytes)), h('small', {}, `load ${(usage.load_permille / 1000).toFixed(1)}`)) : null,
-          worst ? fact('Failover capacity', h('b', { class: worst.survives_loss ? '' : 'warn' }, worst.survives_loss ? 'Sufficient' : `No capacity for ${count(worst.homeless.length, 'VM')}`), h('small', {}, worst.waiting ? `${count(worst.waiting, 'VM')} would not fail over` : 'if this node fails (worst case)')) : null),
+          failover ? assessment('Failover capacity', failover) : null),
         charts('CPU wait, disk and network are totals of the VMs on this node.'),
         h('div', { class: 'columns' },
           h('section', { 'aria-labelledby': 'on' }, h('h2', { id: 'on' }, 'VMs'),
             all.length ? h('table', { class: 'plain' }, h('thead', {}, h('tr', {}, ['VM', 'State', 'Memory', 'vCPUs'].map((text, n) => h('th', { scope: 'col', class: n > 1 ? 'n' : '' }, text)))),
               h('tbody', {}, all.map(({ guest, how }) => h('tr', { key: guest.id }, h('th', { scope: 'row' }, h('a', { href: to.guest(guest) }, guest.name)),
-                h('td', {}, state(stateOf(guest)), how === 'comes' ? ' to this node' : how === 'leaves' ? ` to ${guest.moving.target.name}` : ''), h('td', { class: 'n' }, bytes(guest.memory_bytes)), h('td', { class: 'n' }, guest.vcpus)))))
+                h('td', {}, datedState(stateOf(guest), guest), how === 'comes' ? ' to this node' : how === 'leaves' ? ` to ${guest.moving.target.name}` : ''), h('td', { class: 'n' }, bytes(guest.memory_bytes)), h('td', { class: 'n' }, guest.vcpus)))))
               : h('p', { class: 'empty' }, one.witness ? 'This node is a witness: it helps to form a quorum, and runs no VMs.' : 'No VMs on this node.')),
           h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'),
             h('dl', { class: 'facts list' }, fact('Raft role', one.witness ? `${role} (witness)` : role), fact('Address', h('span', { class: 'mono' }, one.address)), fact('Failure domain', one.failure_domain || 'none'),

@@ -9,9 +9,9 @@ import { nextSteps } from '../next-step.js';
 import { quotas } from '../projects.js';
 import { rebalancing } from '../rebalance.js';
 import { roll } from '../roll.js';
-import { db } from '../store.js';
+import { db, disconnectedSince } from '../store.js';
 import { entryText, fold } from '../event-log.js';
-import { bar, byName, fact, icon, isInPlace, link, nodeState, pageButton, state, stateOf, table, to } from '../ui.js';
+import { assessment, bar, byName, datedState, fact, icon, isInPlace, lastConfirmed, lastKnown, link, nodeState, pageButton, sentence, state, stateOf, table, to } from '../ui.js';
 
 export const moving = () => [...db.migrations.values()].filter((one) => !one.ended).sort((a, b) => (a.created < b.created ? -1 : 1));
 export const since = (time) => db.now() - Date.parse(time);
@@ -23,9 +23,7 @@ function verdict() {
   const problems = health();
   const [worst, ...others] = problems;
   if (!worst) {
-    const worse = loss();
-    // Members of projects are not told the failover capacity.
-    const text = !worse ? 'No problems found.' : !worse.worst ? 'No nodes have joined yet.' : db.nodes.size === 1 ? 'It has one node, so VMs cannot fail over.' : worse.waiting ? `If ${worse.worst.name} fails, ${count(worse.waiting, 'VM')} will be down until it returns.` : 'The cluster has enough failover capacity for one node failure.';
+    const text = loss() ? sentence(loss().detail) : 'No problems found.';
     return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'The cluster is healthy'), h('p', {}, text)));
   }
   return h('section', { class: `verdict ${worst.tone}` }, icon(worst.tone), h('div', {},
@@ -33,19 +31,29 @@ function verdict() {
     others.length ? h('ul', { class: 'also' }, others.map((one) => h('li', {}, icon(one.tone), h('span', {}, h('strong', {}, titled(one)), '. ', one.text)))) : null));
 }
 
+/** The number of objects in the state `usual`, then the others. @type {(term: string, kind: 'nodes' | 'guests', usual: string, none: string) => Node} */
+function counts(term, kind, usual, none) {
+  const { cluster } = db;
+  const total = Object.values(cluster[kind]).reduce((sum, n) => sum + n, 0);
+  const all = disconnectedSince() ? { unknown: total } : (cluster.unconfirmed ?? cluster)[kind];
+  const since = all.unknown && (disconnectedSince() ?? cluster.unconfirmed?.since);
+  const first = total && all.unknown === total ? 'unknown' : usual;
+  const others = Object.entries(all).filter(([name, n]) => n && name !== first).map(([name, n]) => `${n} ${name}`);
+  const text = [others.join(', '), since && lastConfirmed(since)].filter(Boolean).join('; ');
+  return fact(term, h('b', { class: first === usual ? '' : 'warn' }, `${all[first] ?? 0} ${first}`), h('small', { class: all.lost ? 'bad' : '' }, text || none));
+}
+
 function facts() {
   const { cluster } = db;
-  const worst = db.nodes.size === 1 ? null : loss();
   const needed = Math.floor(cluster.voters.length / 2) + 1;
-  const lost = cluster.nodes.lost ?? 0;
-  const off = Object.entries(cluster.guests).filter(([name]) => name !== 'running').map(([name, n]) => `${n} ${name}`);
+  const quorum = disconnectedSince() ? h('b', { class: 'warn' }, 'Unknown') : cluster.quorum ? h('b', {}, 'OK') : h('b', { class: 'bad' }, 'No quorum');
+  const reserved = cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use this capacity are rejected') : null;
   return h('dl', { class: 'facts strip' },
-    fact('Quorum', cluster.quorum ? h('b', {}, 'OK') : h('b', { class: 'bad' }, 'No quorum'), h('small', {}, `${needed} of ${cluster.voters.length} voters required; ${cluster.leader ? `leader: ${cluster.leader.name.slice(0, 24)}` : 'no leader'}`)),
-    fact('Nodes', h('b', {}, `${cluster.nodes.ready ?? 0} ready`), h('small', { class: lost ? 'bad' : '' }, lost ? `${lost} lost` : 'none lost')),
-    fact('VMs', h('b', {}, `${cluster.guests.running ?? 0} running`), h('small', {}, off.length ? off.join(', ') : 'none stopped or failed')),
-    fact('Failover capacity', h('b', { class: worst && !worst.survives_loss ? 'warn' : '' }, !worst ? '–' : worst.survives_loss ? 'Sufficient' : `${bytes(worst.missing_bytes)} short`),
-      h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${count(worst.waiting, 'VM')} would not fail over` : ''}` : worst ? 'no nodes yet' : 'not available'),
-      cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use this capacity are rejected') : null));
+    fact('Quorum', quorum, h('small', {}, `${needed} of ${cluster.voters.length} voters required; ${cluster.leader ? `leader: ${cluster.leader.name.slice(0, 24)}` : 'no leader'}`)),
+    counts('Nodes', 'nodes', 'ready', 'none lost'),
+    counts('VMs', 'guests', 'running', 'none stopped or failed'),
+    loss() ? assessment('Failover capacity', loss(), reserved) : fact('Failover capacity', h('b', {}, '–'), h('small', {}, 'not available'), reserved),
+    cluster.ha_pause ? fact('HA', h('b', { class: 'warn' }, `Pause ${cluster.ha_pause.phase}`), h('small', {}, cluster.ha_pause.message)) : null);
 }
 
 /** How far a migration is, from what the cluster knows: the rest is on its own page. */
@@ -58,6 +66,8 @@ export const why = (move) => {
   const drain = move.reason.drain && db.operations.get(move.reason.drain.operation);
   if (drain?.node.id === move.target.id) return `return after the drain of ${move.target.name}`;
   if (move.reason.drain) return `drain of ${move.source.name}`;
+  if (move.repairs === 'host-fault') return `a fault of node ${move.source.name}`;
+  if (move.repairs === 'placement-rule') return 'a required placement rule';
   return move.reason === 'rebalance' ? 'rebalancing' : `requested by ${move.asked_by}`;
 };
 
@@ -104,6 +114,7 @@ function nodeRow(node, guests) {
   const share = node.used_memory_bytes / node.memory_bytes;
   const cpus = node.cpus * (db.settings.overcommit.cpu_permille / 1000);
   const name = nodeState(node);
+  const notes = [lastKnown(node), ...(node.conditions ?? []).map((one) => one.message)].filter(Boolean).map(sentence);
   return h('li', { key: node.id, class: `host ${name}` },
     h('div', { class: 'who' }, h('a', { href: to.node(node) }, node.name), name === 'ready' ? h('small', { title: `Failure domain: ${node.failure_domain}` }, node.failure_domain) : state(name)),
     node.witness ? h('small', {}, 'Witness: runs no VMs') : berths(node, all, usage),
@@ -112,7 +123,8 @@ function nodeRow(node, guests) {
       usage ? fact('In use', percent(1 - usage.available_bytes / node.memory_bytes)) : null,
       fact('vCPUs', `${node.used_vcpus} of ${cpus}`),
       usage ? fact('Load', percent(usage.load_permille / 1000 / node.cpus)) : null,
-      fact('VMs', String(node.guests))));
+      fact('VMs', String(node.guests))),
+    notes.length ? h('ul', { class: 'conditions' }, notes.map((text) => h('li', {}, icon('warn'), text))) : null);
 }
 
 const SHOWN_VMS = 20;
@@ -120,7 +132,7 @@ const SHOWN_VMS = 20;
 /** What a member of projects sees instead of the nodes. @type {() => Node} */
 function ownGuests() {
   const guests = byName(db.guests).filter(isSelected);
-  const row = (guest) => h('tr', { key: guest.id }, h('th', { scope: 'row' }, link('guest', guest)), h('td', {}, state(stateOf(guest))),
+  const row = (guest) => h('tr', { key: guest.id }, h('th', { scope: 'row' }, link('guest', guest)), h('td', {}, datedState(stateOf(guest), guest)),
     h('td', { class: 'n' }, guest.vcpus), h('td', { class: 'n' }, bytes(guest.memory_bytes)));
   return h('section', { 'aria-labelledby': 'vms' }, h('header', { class: 'tools' }, h('h2', { id: 'vms' }, 'VMs'), pageButton('#/new/guest', 'New VM')),
     guests.length ? table(['VM', 'State', 'vCPUs', 'Memory'], guests.slice(0, SHOWN_VMS).map(row), ['vCPUs', 'Memory']) : h('p', { class: 'empty' }, 'No VMs yet.'),

@@ -2,16 +2,18 @@
 
 import { h } from '../dom.js';
 import { count, rate } from '../format.js';
-import { fact } from '../ui.js';
+import { fact, lastKnown } from '../ui.js';
 
 const ms = (micros) => (micros === undefined ? '–' : `${(micros / 1000).toFixed(1)} ms`);
 
-/** `current` is the VM as last read: the reason can change without an event for the VM. */
-export function standbyFacts({ standby }, current, cost) {
+export function standbyFacts({ standby, protection }, cost) {
   if (!standby) return null;
-  const summary = standby.state === 'armed' ? `Armed on ${standby.node.name}` : h('span', { class: 'warn' }, standby.node ? `Seeding on ${standby.node.name}` : 'None');
+  // The state of a standby is as old as the VM's protection.
+  const was = lastKnown({ state: standby.state, unconfirmed_since: protection?.summary?.unconfirmed_since });
+  const text = was ? `Unknown (${was})` : standby.node ? `Seeding on ${standby.node.name}` : 'None';
+  const summary = standby.state === 'armed' && !was ? `Armed on ${standby.node.name}` : h('span', { class: 'warn' }, text);
   return [
-    fact('Standby', summary, h('small', {}, standby.reason ? current?.standby?.reason ?? standby.reason : count(standby.takeovers, 'takeover'))),
+    fact('Standby', summary, h('small', {}, standby.reason ?? count(standby.takeovers, 'takeover'))),
     cost && standby.node ? [
       fact('Added latency', ms(cost.added_latency_us), h('small', {}, cost.added_latency_us === undefined ? 'no recent output' : 'output waits for the standby')),
       fact('Standby traffic', rate(cost.sent_bytes_per_second), h('small', {}, `${count(cost.checkpoints_per_second, 'checkpoint')} per second`)),

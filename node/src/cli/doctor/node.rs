@@ -210,6 +210,7 @@ mod tests {
             held_up: None,
             fault: None,
             ha_pause: None,
+            unconfirmed: None,
         }
     }
 

@@ -136,7 +136,9 @@ impl Rows {
             NodeRow {
                 id: node.id.clone(),
                 name: node.name.clone(),
-                state: node.state.name(),
+                state: node
+                    .unconfirmed_since
+                    .map_or(node.state.name(), |_| "unknown"),
                 guests: node.guests,
                 processors: node.cpus,
                 load: used.map(|used| f64::from(used.load_permille) / 1e3),

@@ -18,8 +18,19 @@ pub(super) fn failover(guest: &Guest) -> String {
     match &guest.standby {
         None => format!("restart={priority}"),
         Some(_) if guest.intent == Intent::Stopped => format!("standby={priority}"),
+        Some(_) if unconfirmed_since(guest).is_some() => format!("standby={priority}, unknown"),
         Some(standby) => format!("standby={priority}, {}", standby.state.name()),
     }
+}
+
+/// The state of a standby is as old as the VM's protection.
+fn unconfirmed_since(guest: &Guest) -> Option<godwit_proto::api::Time> {
+    guest
+        .protection
+        .as_ref()?
+        .summary
+        .as_ref()?
+        .unconfirmed_since
 }
 
 /// The lines of `vm show`.
@@ -29,7 +40,8 @@ pub(super) fn describe(guest: &Guest) -> String {
     };
     let mut lines = vec![match (&standby.node, standby.since) {
         (Some(node), Some(since)) => {
-            format!("{} on {} since {since}", standby.state.name(), node.name)
+            let state = crate::cli::text::confirmed(standby.state.name(), unconfirmed_since(guest));
+            format!("{state} on {} since {since}", node.name)
         }
         _ => format!("none: {}", standby.reason.as_deref().unwrap_or("unknown")),
     }];

@@ -69,6 +69,7 @@ fn answer(lease: LeaseAnswer, desired: Option<DesiredState>) -> HeartbeatAnswer 
         desired,
         informed: vec![MIGRATION],
         extension: None,
+        silent: Vec::new(),
     }
 }
 

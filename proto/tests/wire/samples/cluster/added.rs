@@ -33,6 +33,16 @@ pub(super) fn records() -> Vec<Sample> {
         record("node-with-cpu-details", node_with_cpu_details()),
         record("node-witness", witness()),
         record(
+            "heartbeat-answer-with-silent-nodes",
+            HeartbeatAnswer {
+                silent: vec![(
+                    godwit_proto::id::NodeId::from_bytes([2; 16]),
+                    godwit_proto::id::Timestamp::from_millis(3),
+                )],
+                ..heartbeat_answer()
+            },
+        ),
+        record(
             "settings-with-image-mirror",
             Settings {
                 image_mirror: "https://mirror.example".into(),
@@ -351,6 +361,7 @@ pub(super) fn heartbeat_answer() -> HeartbeatAnswer {
         desired: Some(desired),
         informed: Vec::new(),
         extension: None,
+        silent: Vec::new(),
     }
 }
 

@@ -60,6 +60,7 @@ pub(super) fn records() -> Vec<Sample> {
         renew_ms: 1000,
         desired: None,
         informed: Vec::new(),
+        silent: Vec::new(),
         extension: Some(LeaseExtension {
             request,
             valid_for_ms: 60_000,
