@@ -33,7 +33,8 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/client", Some(&["proto", "system"])),
     ("node/rbd", Some(&["proto"])),
     ("node/backup-crypto", Some(&[])),
-    ("node/backup", Some(&["backup-crypto"])),
+    ("node/tls", Some(&[])),
+    ("node/backup", Some(&["backup-crypto", "tls"])),
     ("node/import", Some(&[])),
     ("node/image", Some(&["proto", "boot-files", "system"])),
     (
@@ -72,7 +73,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/daemon", None),
     (
         "node/dashboard",
-        Some(&["proto", "system", "image", "client", "api"]),
+        Some(&["proto", "system", "image", "client", "api", "tls"]),
     ),
     (
         "node/connect",

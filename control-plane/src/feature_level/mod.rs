@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, GuestControl,
-    HealthCommand, Identity, Image, Job, MigrationCommand, MigrationReason, Node, NodeCommand,
-    NodeProcessor, Object, RaiseLevel, Rebalance, ReplicaChange, SecurityGroup,
-    SecurityGroupCommand, Task, WriterReport,
+    HealthCommand, HostFinding, Identity, Image, Job, MigrationCommand, MigrationReason, Node,
+    NodeCommand, NodeProcessor, NotifyCommand, Object, RaiseLevel, Rebalance, ReplicaChange,
+    SecurityGroup, SecurityGroupCommand, Task, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -86,6 +86,14 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             (FeatureLevel::OPERATIONS, "releasing a fenced VM")
         }
         Command::Roll(_) => godwit_proto::cluster::Roll::REQUIRES.unwrap_or(NOTHING),
+        Command::Notify(NotifyCommand::Report(_, findings))
+            if findings.iter().any(HostFinding::needs_level_5) =>
+        {
+            (
+                FeatureLevel::HEALTH,
+                "reporting the expiry of a trusted certificate",
+            )
+        }
         Command::Notify(_) => godwit_proto::cluster::Receiver::REQUIRES.unwrap_or(NOTHING),
         Command::Health(HealthCommand::Report(..)) => {
             (FeatureLevel::HEALTH, "reporting a node's conditions")

@@ -61,6 +61,7 @@ pub fn of_cluster(
     health::add(state, &mut found);
     hosts::add_pools(state, &mut found);
     hosts::add_certificates(state, now, &mut found);
+    hosts::add_identities(state, now, &mut found);
     backups::add(state, now, &mut found);
     for receiver in state.objects::<Receiver>() {
         let error = receiver.error.as_deref();

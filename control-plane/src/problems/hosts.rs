@@ -1,9 +1,11 @@
-//! Free space and certificates. Each node commits what it finds, so that listing problems never waits for a node.
+//! Free space, and what expires. Each node commits what it finds, so that listing problems never waits for a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::api::{PoolRoom, ProblemKind as Kind, Time};
-use godwit_proto::cluster::{Credential, HostFinding, Identity, Node, ObjectRef, PoolKind};
+use godwit_proto::cluster::{
+    Credential, HostFinding, Identity, Node, ObjectRef, PoolKind, Receiver,
+};
 use godwit_proto::id::Timestamp;
 
 use super::Problem;
@@ -21,6 +23,10 @@ pub struct HostFacts {
     pub pools: Vec<PoolRoom>,
     /// When the certificate of its dashboard expires.
     pub dashboard_expiry: Option<Timestamp>,
+    /// When the last of the configured certificates expires that verify its OpenID Connect provider.
+    pub provider_expiry: Option<Timestamp>,
+    /// The same for each receiver, by name.
+    pub receivers: BTreeMap<String, Timestamp>,
     /// When the certificates expire that clients have presented since the daemon started.
     pub clients: BTreeMap<String, Timestamp>,
 }
@@ -48,6 +54,13 @@ pub fn findings(node: &Node, facts: &HostFacts, now: Timestamp) -> Vec<HostFindi
         .dashboard_expiry
         .filter(|expiry| is_expiring(*expiry, now));
     found.extend(dashboard.map(HostFinding::DashboardCertificate));
+    let provider = facts.provider_expiry.filter(|at| is_expiring(*at, now));
+    found.extend(provider.map(HostFinding::ProviderCertificate));
+    for (name, expiry) in &facts.receivers {
+        if is_expiring(*expiry, now) {
+            found.insert(HostFinding::ReceiverCertificate(name.clone(), *expiry));
+        }
+    }
     let mut clients = facts.clients.clone();
     for finding in &node.findings {
         if let HostFinding::ClientCertificate(name, expiry) = finding {
@@ -94,8 +107,7 @@ pub(super) fn add_certificates(state: &State, now: Timestamp, found: &mut Vec<Pr
     let mut add = |object, name: String, expiry| {
         let mut problem = Problem::new(Kind::CertificateExpiring, object, &name);
         problem.key.part = name;
-        let verb = if expiry <= now { "expired" } else { "expires" };
-        found.push(problem.because(&format!("it {verb} at {}", Time(expiry))));
+        found.push(problem.because(&expiry_text(expiry, now)));
     };
     let mut revoked = BTreeSet::new();
     for identity in state.objects::<Identity>() {
@@ -123,6 +135,22 @@ pub(super) fn add_certificates(state: &State, now: Timestamp, found: &mut Vec<Pr
                         *expiry,
                     );
                 }
+                HostFinding::ProviderCertificate(expiry) => {
+                    let name = format!("the OpenID Connect provider of node {}", node.meta.name);
+                    add(ObjectRef::Node(node.id), name, *expiry);
+                }
+                // The finding of a lost node may be about an earlier receiver of that name.
+                HostFinding::ReceiverCertificate(name, expiry)
+                    if state.holds_lease(node.id) && !node.id.is_worker() =>
+                {
+                    if let Some(receiver) = state.object_named::<Receiver>(name) {
+                        add(
+                            ObjectRef::Receiver(receiver.id),
+                            format!("receiver {name}"),
+                            *expiry,
+                        );
+                    }
+                }
                 // A worker could name any client.
                 HostFinding::ClientCertificate(name, expiry)
                     if !revoked.contains(name) && !node.id.is_worker() =>
@@ -133,6 +161,23 @@ pub(super) fn add_certificates(state: &State, now: Timestamp, found: &mut Vec<Pr
             }
         }
     }
+}
+
+/// API tokens and OpenID Connect users. One that nobody has replaced a week after its expiry was not in use.
+pub(super) fn add_identities(state: &State, now: Timestamp, found: &mut Vec<Problem>) {
+    for identity in state.objects::<Identity>() {
+        let is_near = identity.expires.as_millis().abs_diff(now.as_millis()) < EXPIRY_NOTICE_MS;
+        let has_certificate = matches!(identity.credential, Credential::Certificate(_));
+        if is_near && !has_certificate && identity.revoked.is_none() {
+            let problem = Problem::of(Kind::IdentityExpiring, identity);
+            found.push(problem.because(&expiry_text(identity.expires, now)));
+        }
+    }
+}
+
+fn expiry_text(expiry: Timestamp, now: Timestamp) -> String {
+    let verb = if expiry <= now { "expired" } else { "expires" };
+    format!("it {verb} at {}", Time(expiry))
 }
 
 fn is_expiring(expiry: Timestamp, now: Timestamp) -> bool {

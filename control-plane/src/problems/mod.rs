@@ -8,6 +8,7 @@
 
 mod backups;
 mod cluster;
+mod episode;
 mod health;
 mod hosts;
 mod outbox;
@@ -20,6 +21,7 @@ use godwit_proto::cluster::{Alert, Object, ObjectRef, ProblemKey};
 use godwit_proto::id::NodeId;
 
 pub use cluster::of_cluster;
+pub use episode::Episode;
 pub use hosts::{HostFacts, findings};
 pub use outbox::{Batch, Outbox, quorum_delay};
 pub use text::{notification, one_line, summarize};

@@ -9,7 +9,8 @@ use godwit_proto::api::ProblemKind as Kind;
 use godwit_proto::cluster::{Alert, NotifyCommand, ProblemKey, Receiver};
 use godwit_proto::id::NodeId;
 
-use super::Problem;
+use super::text::is_critical;
+use super::{Episode, Problem};
 use crate::state::State;
 
 /// A message waits this long for related problems.
@@ -22,10 +23,12 @@ const FLAP_MEMORY: Duration = Duration::from_secs(2 * 3600);
 /// After a burst of messages, one is sent in each interval.
 const BURST: u32 = 20;
 const INTERVAL: Duration = Duration::from_secs(300);
+/// Critical problems have a second allowance, which warnings and resolutions cannot use up.
+const CRITICAL_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(120);
 
-/// How long a problem must last to be sent. Routine work causes some of them briefly.
+/// How long a problem must last, in all of its recent occurrences, to be sent. Routine work causes some of them briefly.
 const fn delay(kind: Kind) -> Duration {
     Duration::from_secs(match kind {
         Kind::VmDown
@@ -88,13 +91,14 @@ pub struct Outbox {
     retry_at: Duration,
     /// When a whole burst is allowed again.
     refilled_at: Duration,
+    critical_refilled_at: Duration,
 }
 
 #[derive(Debug)]
 struct Tracked {
     problem: Problem,
     stage: Stage,
-    since: Duration,
+    episode: Episode,
     absent_since: Option<Duration>,
     resolutions: u32,
 }
@@ -108,11 +112,11 @@ enum Stage {
 }
 
 impl Tracked {
-    const fn new(problem: Problem, since: Duration) -> Self {
+    fn new(problem: Problem) -> Self {
         Self {
             problem,
             stage: Stage::Watched,
-            since,
+            episode: Episode::default(),
             absent_since: None,
             resolutions: 0,
         }
@@ -125,6 +129,7 @@ impl Tracked {
     fn hold(&self) -> Duration {
         FIRST_HOLD
             .saturating_mul(4_u32.saturating_pow(self.resolutions))
+            .max(self.episode.quiet_time())
             .min(MAX_HOLD)
     }
 }
@@ -145,14 +150,17 @@ impl Outbox {
             .raised
             .iter()
             .any(|one| one.key.kind == Kind::NodeLost);
-        let is_allowed = is_urgent || self.refilled_at < now + INTERVAL * BURST;
+        let has_critical = batch.raised.iter().any(|one| is_critical(one.key.kind));
+        let is_allowed = is_urgent
+            || self.refilled_at < now + INTERVAL * BURST
+            || has_critical && self.critical_refilled_at < now + CRITICAL_INTERVAL * BURST;
         (is_allowed && now >= gathered_at.max(self.retry_at)).then_some(batch)
     }
 
     /// Takes over the problems that an earlier leader could not deliver.
-    pub fn adopt(&mut self, now: Duration, owed: &[Alert]) {
+    pub fn adopt(&mut self, owed: &[Alert]) {
         for alert in owed {
-            self.track(now, alert).stage = Stage::Owed;
+            self.track(alert).stage = Stage::Owed;
         }
     }
 
@@ -170,7 +178,11 @@ impl Outbox {
     /// The receiver has accepted a message.
     pub fn delivered(&mut self, now: Duration) {
         (self.failures, self.due_since) = (0, None);
-        self.refilled_at = self.refilled_at.clamp(now, now + INTERVAL * BURST) + INTERVAL;
+        let (refilled_at, interval) = match self.refilled_at < now + INTERVAL * BURST {
+            true => (&mut self.refilled_at, INTERVAL),
+            false => (&mut self.critical_refilled_at, CRITICAL_INTERVAL),
+        };
+        *refilled_at = (*refilled_at).clamp(now, now + interval * BURST) + interval;
     }
 
     /// A delivery has failed.
@@ -182,52 +194,48 @@ impl Outbox {
         self.failures = self.failures.saturating_add(1);
     }
 
-    fn track(&mut self, now: Duration, Alert { key, name }: &Alert) -> &mut Tracked {
+    fn track(&mut self, Alert { key, name }: &Alert) -> &mut Tracked {
         self.tracked.entry(key.clone()).or_insert_with(|| {
             let problem = Problem {
                 key: key.clone(),
                 name: name.clone(),
                 detail: String::new(),
             };
-            Tracked::new(problem, now)
+            Tracked::new(problem)
         })
     }
 
     fn observe(&mut self, now: Duration, problems: &[Problem], sent: &[Alert]) {
         for problem in problems {
             let entry = self.tracked.entry(problem.key.clone());
-            let tracked = entry.or_insert_with(|| Tracked::new(problem.clone(), now));
-            // Short gaps do not count, or a VM that keeps crashing would never be reported.
-            if tracked.absence(now) >= FIRST_HOLD {
-                tracked.since = now;
-            }
+            let tracked = entry.or_insert_with(|| Tracked::new(problem.clone()));
             tracked.absent_since = None;
             tracked.problem.clone_from(problem);
         }
         for alert in sent {
-            self.track(now, alert);
+            self.track(alert);
         }
         let present: BTreeSet<_> = problems.iter().map(|problem| &problem.key).collect();
         let sent: BTreeSet<_> = sent.iter().map(|alert| &alert.key).collect();
         let mut ended_unsent = 0;
         self.tracked.retain(|key, tracked| {
             let is_present = present.contains(key);
+            tracked.episode.observe(now, is_present);
             if !is_present {
                 tracked.absent_since.get_or_insert(now);
             }
             tracked.stage = match tracked.stage {
                 _ if sent.contains(key) => Stage::Sent,
                 Stage::Sent => {
+                    tracked.episode.resolve();
                     tracked.resolutions = tracked.resolutions.saturating_add(1);
                     Stage::Watched
                 }
-                Stage::Watched if is_present && now >= tracked.since + delay(key.kind) => {
-                    Stage::Owed
-                }
+                Stage::Watched if tracked.episode.is_due(delay(key.kind)) => Stage::Owed,
                 stage => stage,
             };
             match tracked.stage {
-                Stage::Watched if tracked.resolutions == 0 => tracked.absence(now) < FIRST_HOLD,
+                Stage::Watched if tracked.resolutions == 0 => !tracked.episode.is_over(),
                 Stage::Watched => tracked.absence(now) < FLAP_MEMORY,
                 Stage::Owed if !is_present => {
                     ended_unsent += 1;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use godwit_proto::api::{PoolRoom, ProblemKind as Kind, ReceiverType};
 use godwit_proto::cluster::{
-    Command, GuestCommand, NotifyCommand, ObjectRef, ObservedState, Receiver, ReplicaChange,
-    SealedEndpoint,
+    AccessCommand, AccessRole, Command, Credential, Grant, GuestCommand, NotifyCommand, ObjectRef,
+    ObservedState, Receiver, ReplicaChange, SealedEndpoint,
 };
-use godwit_proto::id::{GuestId, ReceiverId, Timestamp};
+use godwit_proto::id::{GuestId, IdentityId, ReceiverId, Timestamp};
 use proptest::prelude::*;
 
 use super::*;
@@ -98,6 +98,15 @@ fn client(cluster: &mut Cluster, days: u64) {
     restart(cluster);
 }
 
+fn pinned(cluster: &mut Cluster, days: u64, is_receiver: bool) {
+    let (mut facts, expiry) = (HostFacts::default(), later(cluster, days * 86_400));
+    match is_receiver {
+        true => facts.receivers = [("hook".into(), expiry)].into(),
+        false => facts.provider_expiry = Some(expiry),
+    }
+    measure(cluster, &facts);
+}
+
 /// A daemon that has restarted has measured nothing yet.
 fn restart(cluster: &mut Cluster) {
     cluster.join(1, |_| {});
@@ -184,6 +193,16 @@ fn each_problem_is_listed_from_its_cause_until_its_fix() {
             |c| client(c, 8),
         ),
         (
+            Kind::CertificateExpiring,
+            |c| pinned(c, 6, true),
+            |c| pinned(c, 8, true),
+        ),
+        (
+            Kind::CertificateExpiring,
+            |c| pinned(c, 6, false),
+            |c| pinned(c, 8, false),
+        ),
+        (
             Kind::ReceiverFailing,
             |c| notify(c, NotifyCommand::Failed(RECEIVER, "timeout".into())),
             |c| {
@@ -204,6 +223,37 @@ fn each_problem_is_listed_from_its_cause_until_its_fix() {
         fix(&mut cluster);
         assert!(!kinds(&cluster).contains(&kind), "{kind:?} stays");
     }
+}
+
+#[test]
+fn a_token_is_listed_for_a_week_before_and_after_its_expiry_unless_it_is_revoked() {
+    let (mut cluster, id) = (Cluster::running(3), IdentityId::from_bytes([7; 16]));
+    let create = AccessCommand::CreateIdentity {
+        id,
+        name: "ci".into(),
+        credential: Credential::Token([1; 32]),
+        grants: vec![Grant {
+            role: AccessRole::Viewer,
+            project: None,
+        }],
+        valid_s: 90 * 86_400,
+    };
+    cluster.apply(Command::Access(create)).unwrap();
+    let is_listed = |cluster: &Cluster, day: u64| {
+        let (state, now) = (cluster.state(), later(cluster, day * 86_400));
+        let problems = of_cluster(state, now, &survival(state), &[]);
+        problems
+            .iter()
+            .any(|one| one.key.kind == Kind::IdentityExpiring)
+    };
+    assert_eq!(
+        [82, 84, 96, 98].map(|day| is_listed(&cluster, day)),
+        [false, true, true, false]
+    );
+    cluster
+        .apply(Command::Access(AccessCommand::Revoke(id)))
+        .unwrap();
+    assert!(!is_listed(&cluster, 84));
 }
 
 /// A leader, and a receiver that checks that problems and resolutions alternate.
@@ -233,7 +283,7 @@ impl Run {
             self.now += Duration::from_secs(5);
             let state = self.cluster.state();
             let receiver: &Receiver = state.object(RECEIVER).unwrap();
-            self.outbox.adopt(self.now, &receiver.owed);
+            self.outbox.adopt(&receiver.owed);
             let Some(batch) = self.outbox.poll(self.now, problems, &receiver.alerts) else {
                 continue;
             };
@@ -290,9 +340,12 @@ fn flapping_does_not_flood() {
     for (kind, present_s, absent_s, messages) in [
         (Kind::NodeLost, 5, 5, 1),
         (Kind::NodeLost, 30, 30, 3),
-        (Kind::NodeLost, 300, 300, 7),
+        (Kind::NodeLost, 300, 300, 5),
         (Kind::VmDown, 10, 5, 1),
-        (Kind::VmDown, 10, 60, 0),
+        (Kind::VmDown, 10, 60, 1),
+        (Kind::StandbyMissing, 5, 15, 1),
+        (Kind::VolumeDegraded, 200, 400, 3),
+        (Kind::VmDown, 10, 700, 0),
     ] {
         let mut run = Run::new();
         for _ in 0..20 {
@@ -308,12 +361,29 @@ fn flapping_does_not_flood() {
 }
 
 #[test]
+fn a_problem_that_keeps_returning_is_sent_within_its_delay_and_routine_work_is_not() {
+    for (present_s, absent_s, cycles, messages) in [(5, 15, 15, 1), (30, 45, 4, 1), (20, 60, 3, 0)]
+    {
+        let mut run = Run::new();
+        for _ in 0..cycles {
+            run.pass(present_s, &[problem(Kind::StandbyMissing, 0)]);
+            run.pass(absent_s, &[]);
+        }
+        assert_eq!(run.titles.len(), messages, "{present_s} {absent_s}");
+        run.pass(200, &[]);
+        assert_eq!(run.titles.len(), 2 * messages, "{present_s} {absent_s}");
+    }
+}
+
+#[test]
 fn a_stream_of_problems_is_limited_but_does_not_delay_a_lost_node() {
     let mut run = Run::new();
     for number in 0..100 {
         run.pass(10, &[problem(Kind::BackupFailed, number)]);
     }
     assert!(run.titles.len() <= 25, "{}", run.titles.len());
+    run.pass(40, &[problem(Kind::VmDown, 0)]);
+    assert!(run.open.contains(&problem(Kind::VmDown, 0).key));
     run.pass(10, &[problem(Kind::NodeLost, 0)]);
     assert!(run.open.contains(&problem(Kind::NodeLost, 0).key));
 

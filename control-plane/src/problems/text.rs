@@ -172,7 +172,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "Receiver % is failing",
             "% receivers are failing",
-            "Notifications are retried; check with `godwit notify test`.",
+            "Check with `godwit notify test`. A message that no recipient got is retried.",
         ),
         Kind::VmOpen => (
             Warning,
@@ -240,8 +240,18 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs break a required placement rule",
             "Add or uncordon a node that satisfies the rule; see `godwit cluster rebalance`.",
         ),
+        Kind::IdentityExpiring => (
+            Warning,
+            "Identity % is expiring",
+            "% identities are expiring",
+            "Create a new identity for its user, then revoke this one.",
+        ),
         Kind::Unknown => (Warning, "% has a problem", "% objects have a problem", ""),
     }
+}
+
+pub(super) const fn is_critical(kind: Kind) -> bool {
+    matches!(wording(kind).0, Critical)
 }
 
 /// One entry for each kind, the most severe first, with at most `max_affected` objects.

@@ -89,7 +89,9 @@ impl State {
             return Err(Refusal::invalid("report", "has too many findings"));
         }
         for finding in findings {
-            if let HostFinding::ClientCertificate(name, _) = finding {
+            if let HostFinding::ClientCertificate(name, _)
+            | HostFinding::ReceiverCertificate(name, _) = finding
+            {
                 check::filled("client name", name)?;
                 check::longest(
                     "client name",

@@ -39,7 +39,6 @@ mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;
-mod tls;
 mod tree;
 mod verify;
 mod writer;
@@ -55,7 +54,6 @@ pub use reader::Reader;
 pub use repository::Repository;
 pub use snapshot::Snapshot;
 pub use store::{Location, Retries, S3Credentials};
-pub use tls::http_tls_config;
 pub use tree::StoredFile;
 pub use verify::Verified;
 pub use writer::{Chunk, Committed, DiskPlan, Parent, Source, Writer, WrittenDisk, chunk_bytes};

@@ -76,4 +76,7 @@ pub trait Server: Debug + Send + Sync {
 
     /// The certificate that it presents, in DER, once it has started.
     fn certificate(&self) -> Option<Vec<u8>>;
+
+    /// The configured certificates that verify its OpenID Connect provider, in DER.
+    fn provider_certificates(&self) -> &[Vec<u8>];
 }

@@ -67,6 +67,10 @@ impl Server for Dashboard {
     fn certificate(&self) -> Option<Vec<u8>> {
         self.0.certificate()
     }
+
+    fn provider_certificates(&self) -> &[Vec<u8>] {
+        self.0.provider_certificates()
+    }
 }
 
 impl DashboardArgs {

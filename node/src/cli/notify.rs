@@ -61,7 +61,7 @@ pub(super) struct Add {
     /// File with a bearer token for the receiver, or - for stdin
     #[arg(long, value_name = "FILE")]
     bearer_file: Option<String>,
-    /// PEM file with the CAs that verify the receiver [default: those of each host]
+    /// PEM file with the CAs that verify the receiver, or its self-signed certificate [default: those of each host]
     #[arg(long, value_name = "FILE")]
     server_ca: Option<String>,
 }

@@ -148,6 +148,8 @@ pub enum ProblemKind {
     HaPaused,
     /// A VM runs where a required placement rule forbids it.
     RuleBroken,
+    /// An API token or an OpenID Connect identity expires within 7 days, or has expired in the last 7.
+    IdentityExpiring,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

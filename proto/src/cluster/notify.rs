@@ -91,11 +91,24 @@ pub enum HostFinding {
     DashboardCertificate(Timestamp),
     /// The certificate that the client with this name has presented last expires at this time.
     ClientCertificate(String, Timestamp),
+    /// The last of the certificates that verify the receiver with this name expires at this time. Requires feature level 5.
+    ReceiverCertificate(String, Timestamp),
+    /// The same for the node's OpenID Connect provider. Requires feature level 5.
+    ProviderCertificate(Timestamp),
 }
 
 impl HostFinding {
     /// The most findings of a node.
     pub const MAX: usize = 256;
+
+    /// Whether releases below feature level 5 cannot read it.
+    #[must_use]
+    pub const fn needs_level_5(&self) -> bool {
+        matches!(
+            self,
+            Self::ReceiverCertificate(..) | Self::ProviderCertificate(_)
+        )
+    }
 }
 
 /// Commands about notifications. They require feature level 4.

@@ -10,7 +10,7 @@ mod response;
 
 pub use request::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest,
-    Relayed, VolumeSource,
+    Relayed, RelayedNotification, VolumeSource,
 };
 pub use response::{Joined, Peer, PeerResponse};
 

@@ -205,6 +205,17 @@ pub enum DataRequest {
     ReceiverKey(crate::id::ReceiverId),
     /// Ask whether the node has notified this receiver of a lost quorum. Requires feature level 4.
     QuorumAlert(crate::id::ReceiverId),
+    /// Send a message that the sender could not deliver. Requires feature level 5.
+    Notify(Box<RelayedNotification>),
+}
+
+/// A message that another node delivers.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct RelayedNotification {
+    /// The receiver of notifications.
+    pub receiver: crate::id::ReceiverId,
+    /// A [`Notification`](crate::api::Notification) in JSON.
+    pub message: String,
 }
 
 /// One step in cloning a replica (BAK-21).

@@ -47,6 +47,7 @@ impl Jobs {
                 .map(|next| json!(next)),
             DataRequest::ReceiverKey(id) => Ok(json!(self.notifier.send_key(from, id).await)),
             DataRequest::QuorumAlert(id) => Ok(json!(self.notifier.own_alerts.has_no_quorum(id))),
+            DataRequest::Notify(request) => Ok(json!(self.notifier.send_for_peer(&request).await)),
             DataRequest::Audit(query) => {
                 let records = self.audit.answer(&query).await;
                 records.map(|records| json!(records))

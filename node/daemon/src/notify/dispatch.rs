@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_api::{Cluster, ProblemList};
-use godwit_control_plane::problems::{Batch, Outbox, Problem, quorum_delay};
+use godwit_control_plane::problems::{Batch, Episode, Outbox, Problem, quorum_delay};
 use godwit_proto::api::ProblemKind::{NoQuorum, StoreFailed};
 use godwit_proto::cluster::{Alert, Command, NotifyCommand, Receiver};
 use godwit_proto::codes::ErrorCode;
@@ -63,7 +63,7 @@ impl Notifier {
     pub(crate) async fn dispatch(self: Arc<Self>, cluster: Arc<dyn Cluster>) {
         let (began, list) = (Instant::now(), ProblemList::default());
         let mut channels: BTreeMap<ReceiverId, [Channel; 2]> = BTreeMap::new();
-        let mut healthy_at = Duration::ZERO;
+        let (mut outage, mut is_lasting) = (Episode::default(), false);
         loop {
             next_poll(INTERVAL).await;
             let now = began.elapsed();
@@ -76,18 +76,20 @@ impl Notifier {
                 .with_state(|state| state.objects().cloned().collect());
             channels.retain(|id, _| receivers.iter().any(|receiver| receiver.id == *id));
             if receivers.is_empty() {
-                healthy_at = now;
+                outage = Episode::default();
                 continue;
             }
             let status = cluster.status();
             let own = status
                 .problem()
                 .filter(|problem| matches!(problem.key.kind, NoQuorum | StoreFailed));
-            if own.is_none() {
-                healthy_at = now;
+            if is_lasting && own.is_none() {
+                outage = Episode::default();
             }
-            let is_lasting =
-                now >= healthy_at + self.log.with_state(|state| quorum_delay(state, self.me));
+            outage.observe(now, own.is_some());
+            // Only the duration counts, because elections recur without being a problem.
+            is_lasting =
+                outage.total() >= self.log.with_state(|state| quorum_delay(state, self.me));
             let leads = status.leader == Some(self.me) && own.is_none();
             let problems = leads.then(|| self.log.with_state(|state| list.of(state)));
             for receiver in receivers {
@@ -105,7 +107,7 @@ impl Notifier {
                         .spawn(self.clone().deliver_own(receiver.clone(), batch));
                 }
                 if let Some(problems) = &problems {
-                    of_cluster.outbox.adopt(now, &receiver.owed);
+                    of_cluster.outbox.adopt(&receiver.owed);
                     if let Some(batch) = of_cluster.poll(now, problems, &receiver.alerts) {
                         of_cluster
                             .delivery
@@ -136,10 +138,15 @@ impl Notifier {
         if !is_current {
             return Outcome::Postponed;
         }
-        if let Err(error) = self.send(&receiver, &batch).await {
-            self.report_failure(&receiver, &error).await;
-            return Outcome::Failed;
-        }
+        let accepted = match self.send_from_any_node(&receiver, &batch).await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if receiver.error.as_ref() != Some(&error) {
+                    self.report_failure(&receiver, error).await;
+                }
+                return Outcome::Failed;
+            }
+        };
         // This continues under another leader, which would otherwise send the message again.
         for _ in 0..MAX_COMMITS {
             match self
@@ -160,6 +167,9 @@ impl Notifier {
                 Err(_) => sleep(INTERVAL).await,
             }
         }
+        if let Some(rejected) = accepted.rejected {
+            self.report_failure(&receiver, rejected).await;
+        }
         Outcome::Delivered
     }
 
@@ -175,8 +185,7 @@ impl Notifier {
         {
             return Outcome::Covered;
         }
-        if let Err(error) = self.send(&receiver, &batch).await {
-            tracing::warn!(receiver = receiver.meta.name, %error, "cannot send a notification; retrying");
+        if self.send_from_any_node(&receiver, &batch).await.is_err() {
             return Outcome::Failed;
         }
         if let Err(error) = block_in_place(|| self.own_alerts.record(receiver.id, &batch)) {
@@ -185,16 +194,9 @@ impl Notifier {
         Outcome::Delivered
     }
 
-    async fn report_failure(&self, receiver: &Receiver, error: &str) {
-        tracing::warn!(receiver = receiver.meta.name, %error, "cannot send a notification; retrying");
-        let error = format!("node {}: {error}", self.name);
-        if receiver.error.as_ref() != Some(&error) {
-            // The next failure proposes it again.
-            drop(
-                self.log
-                    .propose_as_node(Command::Notify(NotifyCommand::Failed(receiver.id, error)))
-                    .await,
-            );
-        }
+    async fn report_failure(&self, receiver: &Receiver, error: String) {
+        let command = Command::Notify(NotifyCommand::Failed(receiver.id, error));
+        // The next failure proposes it again.
+        drop(self.log.propose_as_node(command).await);
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use godwit_control_plane::problems::one_line;
 use godwit_proto::api::{CreateReceiver, Notification, ReceiverType};
+use godwit_tls::Verifier;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -13,6 +14,13 @@ use super::{smtp, webhook};
 
 pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ERROR_BYTES: usize = 300;
+
+/// A message that the server has accepted.
+#[derive(Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Accepted {
+    /// The recipients that it has rejected nevertheless, with its reasons.
+    pub(super) rejected: Option<String>,
+}
 
 pub(super) struct Endpoint {
     pub(super) settings: CreateReceiver,
@@ -60,12 +68,21 @@ impl Endpoint {
     }
 
     /// Blocks until the server has accepted the message.
-    pub(super) fn send(&self, message: &Notification) -> Result<(), String> {
+    pub(super) fn send(&self, message: &Notification) -> Result<Accepted, String> {
         let sent = match self.settings.kind {
             ReceiverType::Smtp => smtp::send(self, message),
-            _ => webhook::send(self, message),
+            _ => webhook::send(self, message).map(|()| Accepted::default()),
         };
-        sent.map_err(|error| self.redact(error))
+        let rejected = sent.map_err(|error| self.redact(error))?.rejected;
+        Ok(Accepted {
+            rejected: rejected.map(|text| self.redact(text)),
+        })
+    }
+
+    pub(super) fn verifier(&self) -> Verifier {
+        // Reading the host's CA certificates takes time.
+        let uses_host_roots = self.roots.is_empty() && self.url.scheme() != "http";
+        Verifier::new((!uses_host_roots).then(|| self.roots.clone()))
     }
 
     pub(super) fn host(&self) -> &str {

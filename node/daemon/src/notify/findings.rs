@@ -1,13 +1,12 @@
 //! Commits the problems that only this node can see.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::problems::{HostFacts, findings};
-use godwit_proto::cluster::{Command, NotifyCommand};
-use godwit_proto::id::Timestamp;
-use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use godwit_proto::cluster::{Command, NotifyCommand, Receiver};
+use godwit_proto::id::{ReceiverId, Timestamp};
 
 use super::{Notifier, locked};
 use crate::dashboard::Server;
@@ -23,18 +22,25 @@ impl Notifier {
         pools: Arc<Pools>,
         dashboard: Option<Arc<dyn Server>>,
     ) {
+        let mut expiries = BTreeMap::new();
         loop {
             next_poll(INTERVAL).await;
             let facts = HostFacts {
                 pools: pools.capacities(),
                 dashboard_expiry: dashboard
                     .as_ref()
-                    .and_then(|server| expiry(&server.certificate()?)),
+                    .and_then(|server| last_expiry(server.certificate().as_slice())),
+                provider_expiry: dashboard
+                    .as_ref()
+                    .and_then(|server| last_expiry(server.provider_certificates())),
+                receivers: self.receiver_expiries(&mut expiries).await,
                 clients: locked(&self.clients).clone(),
             };
             let changed = self.log.with_state(|state| {
                 let node = state.node(self.me).filter(|_| state.has_level_4())?;
-                Some(findings(node, &facts, now_millis())).filter(|found| *found != node.findings)
+                let mut found = findings(node, &facts, now_millis());
+                found.retain(|finding| state.has_level_5() || !finding.needs_level_5());
+                (found != node.findings).then_some(found)
             });
             if let Some(found) = changed
                 && let Err(error) = self
@@ -46,17 +52,38 @@ impl Notifier {
             }
         }
     }
+
+    /// When the certificates of `--server-ca` expire. A receiver never changes, so each is decrypted only once.
+    async fn receiver_expiries(
+        &self,
+        known: &mut BTreeMap<ReceiverId, Option<Timestamp>>,
+    ) -> BTreeMap<String, Timestamp> {
+        // A worker has no keys.
+        let receivers: Vec<Receiver> = self.log.with_state(|state| {
+            let all = state.objects().filter(|_| !self.me.is_worker());
+            all.cloned().collect()
+        });
+        known.retain(|id, _| receivers.iter().any(|receiver| receiver.id == *id));
+        let mut found = BTreeMap::new();
+        for receiver in receivers {
+            if !known.contains_key(&receiver.id)
+                && let Ok(endpoint) = self.endpoint(&receiver).await
+            {
+                known.insert(receiver.id, last_expiry(&endpoint.roots));
+            }
+            if let Some(Some(expiry)) = known.get(&receiver.id) {
+                found.insert(receiver.meta.name, *expiry);
+            }
+        }
+        found
+    }
 }
 
-/// The library exposes the expiry only in its error for an expired certificate.
-pub(super) fn expiry(der: &[u8]) -> Option<Timestamp> {
-    let der = CertificateDer::from(der);
-    let certificate = EndEntityCert::try_from(&der).ok()?;
-    let never = UnixTime::since_unix_epoch(Duration::MAX);
-    match certificate.verify_for_usage(&[], &[], &[], never, KeyUsage::server_auth(), None, None) {
-        Err(webpki::Error::CertExpired { not_after, .. }) => Some(Timestamp::from_millis(
-            not_after.as_secs().saturating_mul(1000),
-        )),
-        _ => None,
-    }
+/// When the last of some certificates expires. A bundle often has an old CA beside its successor.
+fn last_expiry(certificates: &[impl AsRef<[u8]>]) -> Option<Timestamp> {
+    let each = certificates
+        .iter()
+        .map(|der| godwit_tls::expiry(der.as_ref()));
+    let seconds = each.flatten().max()?.as_secs();
+    Some(Timestamp::from_millis(seconds.saturating_mul(1000)))
 }

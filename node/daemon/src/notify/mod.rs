@@ -1,13 +1,14 @@
 //! Sends notifications (`docs/spec/notifications.md`). The decisions are in the control plane.
 //!
 //! The leader sends the problems of the cluster, and commits what it has sent. A node without a quorum can commit nothing,
-//! so it sends that problem itself and remembers it in a file.
+//! so it sends that problem itself and remembers it in a file. Either can deliver through another node.
 
 mod dispatch;
 mod endpoint;
 mod findings;
 mod keys;
 mod own_alerts;
+mod relay;
 mod smtp;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ use godwit_api::{BoxFuture, Certificate, Notifications};
 use godwit_control_plane::problems::{Batch, notification};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::{CreateReceiver, Notification};
-use godwit_proto::cluster::{HostFinding, Receiver, SealedEndpoint};
+use godwit_proto::cluster::{Command, HostFinding, Receiver, SealedEndpoint};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, ReceiverId, Timestamp};
 use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
@@ -36,7 +37,7 @@ use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
 use crate::rpc::api_backend::ApiBackend;
 use crate::rpc::peer::{ask, peer_of};
-use endpoint::Endpoint;
+use endpoint::{Accepted, Endpoint};
 use own_alerts::OwnAlerts;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,6 +55,8 @@ pub(crate) struct Notifier {
     pub(crate) own_alerts: OwnAlerts,
     /// When the certificates of clients expire.
     clients: Mutex<BTreeMap<String, Timestamp>>,
+    /// The node that tries first to deliver to each receiver, if not this one.
+    first_senders: Mutex<BTreeMap<ReceiverId, NodeId>>,
     threads: Mutex<Vec<(ReceiverId, std::thread::JoinHandle<()>)>>,
 }
 
@@ -73,19 +76,24 @@ impl Notifier {
             own_alerts: OwnAlerts::load(DataDir::untouched(storage.data_dir()).alerts(), me, name),
             storage,
             clients: Mutex::default(),
+            first_senders: Mutex::default(),
             threads: Mutex::default(),
         })
     }
 
-    /// Sends one message. The error has no secrets.
-    async fn send(&self, receiver: &Receiver, batch: &Batch) -> Result<Notification, String> {
-        let endpoint = Endpoint::new(keys::unseal(
-            &receiver.endpoint,
-            &self.key(receiver).await?,
-        )?)?;
-        let message = self
-            .log
-            .with_state(|state| notification(state, &self.name, now_millis(), batch));
+    fn compose(&self, batch: &Batch) -> Notification {
+        self.log
+            .with_state(|state| notification(state, &self.name, now_millis(), batch))
+    }
+
+    async fn endpoint(&self, receiver: &Receiver) -> Result<Endpoint, String> {
+        let key = self.key(receiver).await?;
+        Endpoint::new(keys::unseal(&receiver.endpoint, &key)?)
+    }
+
+    /// Sends one message from this node. The error has no secrets.
+    async fn send(&self, receiver: &Receiver, message: Notification) -> Result<Accepted, String> {
+        let endpoint = self.endpoint(receiver).await?;
         let (done, result) = oneshot::channel();
         {
             let mut threads = locked(&self.threads);
@@ -96,7 +104,7 @@ impl Notifier {
                 return Err("the server has not finished responding to earlier messages".into());
             }
             // Not a thread of the runtime, which would delay the daemon's exit.
-            let send = move || drop(done.send(endpoint.send(&message).map(|()| message)));
+            let send = move || drop(done.send(endpoint.send(&message)));
             let thread = std::thread::Builder::new()
                 .name("notify".into())
                 .spawn(send);
@@ -158,7 +166,15 @@ impl Notifications for ApiBackend {
 
     fn test_receiver(&self, receiver: Receiver) -> BoxFuture<'_, Result<Notification, CodedError>> {
         Box::pin(async move {
-            let sent = self.0.notifier.send(&receiver, &Batch::default()).await;
+            let (notifier, batch) = (&self.0.notifier, Batch::default());
+            let message = notifier.compose(&batch);
+            let sent = notifier.send(&receiver, message.clone()).await;
+            let sent = sent.and_then(|accepted| accepted.rejected.map_or(Ok(message), Err));
+            // No retry is pending after a rejected recipient, so only the next delivery would clear that error.
+            if sent.is_ok() && receiver.error.is_some() && receiver.owed.is_empty() {
+                let clear = Command::Notify(batch.delivered(&receiver));
+                drop(notifier.log.propose_as_node(clear).await);
+            }
             sent.map_err(|reason| {
                 let text = format!(
                     "node {} cannot notify receiver {}: {reason}",

@@ -6,12 +6,13 @@ use godwit_system::random;
 use lettre::message::header::ContentType;
 use lettre::message::{Mailbox, Message};
 use lettre::transport::smtp::Error;
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
-use lettre::transport::smtp::extension::ClientId;
-use lettre::{SmtpTransport, Transport};
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{CertificateStore, SmtpConnection, TlsParameters};
+use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
+use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
+use lettre::transport::smtp::response::{Response, Severity};
 
-use super::endpoint::{Endpoint, IO_TIMEOUT};
+use super::endpoint::{Accepted, Endpoint, IO_TIMEOUT};
 use super::webhook::header_text;
 
 /// The scheme without encryption.
@@ -31,7 +32,7 @@ pub(super) fn check(endpoint: &Endpoint) -> Result<(), String> {
     }
 }
 
-pub(super) fn send(endpoint: &Endpoint, message: &Notification) -> Result<(), String> {
+pub(super) fn send(endpoint: &Endpoint, message: &Notification) -> Result<Accepted, String> {
     let (from, to) = mailboxes(&endpoint.settings)?;
     let domain = from.email.domain().to_owned();
     // Some providers reject mail without an ID.
@@ -47,12 +48,11 @@ pub(super) fn send(endpoint: &Endpoint, message: &Notification) -> Result<(), St
     let mail = mail
         .body(format!("{}\n", message.text))
         .map_err(|error| error.to_string())?;
-    let sent = transport(endpoint, format!("{}.{domain}", message.node))
-        .and_then(|server| server.send(&mail));
-    sent.map(drop).map_err(|error| match error.is_timeout() {
-        true => "the server did not respond in time".into(),
-        false => error.to_string(),
-    })
+    let hello = ClientId::Domain(format!("{}.{domain}", message.node));
+    let mut server = connect(endpoint, &hello)?;
+    let sent = submit(&mut server, &mail);
+    server.abort();
+    sent
 }
 
 /// The sender and the recipients.
@@ -73,25 +73,91 @@ fn mailboxes(settings: &CreateReceiver) -> Result<(Mailbox, Vec<Mailbox>), Strin
     }
 }
 
-fn transport(endpoint: &Endpoint, hello_name: String) -> Result<SmtpTransport, Error> {
-    let mut tls = TlsParameters::builder(endpoint.host().into());
-    for root in &endpoint.roots {
-        tls = tls
-            .certificate_store(CertificateStore::None)
-            .add_root_certificate(Certificate::from_der(root.to_vec())?);
+/// Returns a connection to a verified server, after the login.
+fn connect(endpoint: &Endpoint, hello: &ClientId) -> Result<SmtpConnection, String> {
+    let (host, scheme) = (endpoint.host(), endpoint.url.scheme());
+    let port = endpoint.url.port().unwrap_or(match scheme {
+        PLAIN => 25,
+        "smtps" => 465,
+        _ => 587,
+    });
+    // The library takes no verifier. It still checks that the server has the key of its certificate, and the certificate is
+    // verified below, when nothing but EHLO has been sent.
+    let tls = TlsParameters::builder(host.into())
+        .certificate_store(CertificateStore::None)
+        .dangerous_accept_invalid_certs(true)
+        .build()
+        .map_err(describe)?;
+    let wrapper = (scheme == "smtps").then_some(&tls);
+    let mut server = SmtpConnection::connect((host, port), Some(IO_TIMEOUT), hello, wrapper, None)
+        .map_err(describe)?;
+    if scheme == PLAIN {
+        return Ok(server);
     }
-    let (tls, port) = match endpoint.url.scheme() {
-        PLAIN => (Tls::None, 25),
-        "smtps" => (Tls::Wrapper(tls.build()?), 465),
-        _ => (Tls::Required(tls.build()?), 587),
-    };
-    let mut server = SmtpTransport::builder_dangerous(endpoint.host())
-        .port(endpoint.url.port().unwrap_or(port))
-        .tls(tls)
-        .hello_name(ClientId::Domain(hello_name))
-        .timeout(Some(IO_TIMEOUT));
+    if wrapper.is_none() {
+        server.starttls(&tls, hello).map_err(describe)?;
+    }
+    let chain = server.certificate_chain().map_err(describe)?;
+    let chain = Vec::from_iter(chain.into_iter().map(Into::into));
+    let verified = endpoint.verifier().verify_chain(host, &chain);
+    verified.map_err(|error| error.to_string())?;
     if let (Some(user), Some(password)) = (&endpoint.settings.user, &endpoint.settings.password) {
-        server = server.credentials(Credentials::new(user.clone(), password.clone()));
+        let credentials = Credentials::new(user.clone(), password.clone());
+        server
+            .auth(DEFAULT_MECHANISMS, &credentials)
+            .map_err(describe)?;
     }
-    Ok(server.build())
+    Ok(server)
+}
+
+/// Sends the mail to the recipients that the server accepts. The library would not say which it has rejected.
+fn submit(server: &mut SmtpConnection, mail: &Message) -> Result<Accepted, String> {
+    let (envelope, content) = (mail.envelope(), mail.formatted());
+    let mut addresses = envelope.to().iter().chain(envelope.from());
+    let is_ascii = content.is_ascii() && addresses.all(|one| one.to_string().is_ascii());
+    let options = [
+        (Extension::SmtpUtfEight, MailParameter::SmtpUtfEight),
+        (
+            Extension::EightBitMime,
+            MailParameter::Body(MailBodyParameter::EightBitMime),
+        ),
+    ];
+    let options = options.into_iter().filter_map(|(extension, option)| {
+        (!is_ascii && server.server_info().supports_feature(extension)).then_some(option)
+    });
+    let sender = Mail::new(envelope.from().cloned(), options.collect());
+    expect(server.command(sender), Severity::PositiveCompletion)?;
+    let mut rejected = Vec::new();
+    for recipient in envelope.to() {
+        match server.command(Rcpt::new(recipient.clone(), Vec::new())) {
+            Err(error) if error.is_permanent() || error.is_transient() => {
+                rejected.push(format!("{recipient} ({error})"));
+            }
+            response => expect(response, Severity::PositiveCompletion)?,
+        }
+    }
+    let text = format!("the server rejected {}", rejected.join(", "));
+    if rejected.len() == envelope.to().len() {
+        return Err(text);
+    }
+    expect(server.command(Data), Severity::PositiveIntermediate)?;
+    expect(server.message(&content), Severity::PositiveCompletion)?;
+    Ok(Accepted {
+        rejected: (!rejected.is_empty()).then(|| format!("{text}; the others got the mail")),
+    })
+}
+
+fn expect(response: Result<Response, Error>, severity: Severity) -> Result<(), String> {
+    match response.map_err(describe)?.code() {
+        code if code.severity == severity => Ok(()),
+        code => Err(format!("the server sent the unexpected code {code}")),
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn describe(error: Error) -> String {
+    match error.is_timeout() {
+        true => "the server did not respond in time".into(),
+        false => error.to_string(),
+    }
 }

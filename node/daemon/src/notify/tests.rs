@@ -33,7 +33,7 @@ fn batch(kind: ProblemKind) -> Batch {
     }
 }
 
-fn send(kind: &str, url: &str, extra: &Value) -> Result<(), String> {
+fn send(kind: &str, url: &str, extra: &Value) -> Result<Accepted, String> {
     let message = notification(
         &State::new("lab"),
         "a",
@@ -46,7 +46,7 @@ fn send(kind: &str, url: &str, extra: &Value) -> Result<(), String> {
 }
 
 /// Sends to a server that responds with `status`. Returns the result, and the request's head and body.
-fn post(kind: &str, status: u16) -> (Result<(), String>, String, String) {
+fn post(kind: &str, status: u16) -> (Result<Accepted, String>, String, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/hunter2", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {
@@ -131,7 +131,7 @@ fn names_stay_text_in_webhooks_and_only_success_counts() {
         ("ntfy", "Critical: VM x  Bcc"),
     ] {
         let (result, head, body) = post(kind, 200);
-        assert_eq!(result, Ok(()));
+        assert_eq!(result, Ok(Accepted::default()));
         assert!(body.contains(expected), "{body}");
         assert!(
             head.contains("Bearer t0ken") && !head.contains("\nBcc") && !head.contains("=?"),
@@ -164,14 +164,13 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
     {
         return godwit_testkit::skipped!("python3-aiosmtpd is not installed");
     }
-    let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let ca = pem("CERTIFICATE", pair.cert.der());
+    // As from `openssl req -x509`.
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let ca = pem("CERTIFICATE", params.self_signed(&key).unwrap().der());
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(
-        &file,
-        pem("PRIVATE KEY", &pair.signing_key.serialize_der()) + &ca,
-    )
-    .unwrap();
+    std::fs::write(&file, pem("PRIVATE KEY", &key.serialize_der()) + &ca).unwrap();
     let mut server = python()
         .args(["-c", include_str!("mail_server.py")])
         .arg(file.path())
@@ -188,6 +187,19 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
         ("smtp", 0, login("hunter2"), None),
         ("smtps", 1, login("hunter2"), None),
         ("smtp+plain", 2, json!({}), None),
+        (
+            "smtp+plain",
+            2,
+            json!({"to": ["gone@a.test", "ops@a.test"]}),
+            None,
+        ),
+        ("smtp+plain", 2, json!({"to": ["gone@a.test"]}), Some("550")),
+        (
+            "smtps",
+            1,
+            json!({"user": "u", "password": "wrong"}),
+            Some("certificate"),
+        ),
         ("smtp", 0, login("wrong"), Some("535")),
         ("smtp", 0, json!({}), Some("certificate")),
         ("smtp", 2, login("hunter2"), Some("STARTTLS")),
@@ -204,7 +216,12 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
             );
             continue;
         }
-        assert_eq!(sent, Ok(()));
+        let rejected = sent.unwrap().rejected.unwrap_or_default();
+        assert_eq!(
+            rejected.contains("gone@a.test"),
+            extra["to"].is_array(),
+            "{rejected}"
+        );
         let mail = next();
         assert_eq!(mail["to"], json!(["ops@a.test"]));
         assert_eq!(mail["login"], extra["user"].is_string());
@@ -216,19 +233,6 @@ fn mail_is_encrypted_and_authenticated_as_configured() {
     }
     // This closes its input, which ends it.
     server.wait().unwrap();
-}
-
-#[test]
-fn the_expiry_of_a_certificate_is_read() {
-    let mut params = rcgen::CertificateParams::default();
-    params.not_after = rcgen::date_time_ymd(2030, 1, 1);
-    let certificate = params
-        .self_signed(&rcgen::KeyPair::generate().unwrap())
-        .unwrap();
-    assert_eq!(
-        findings::expiry(certificate.der()),
-        Some(Timestamp::from_millis(1_893_456_000_000))
-    );
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use data_encoding::BASE64;
-use godwit_backup::http_tls_config;
 use godwit_proto::api::{Notification, ReceiverType, Severity};
+use godwit_tls::http_agent;
 use serde_json::json;
 use ureq::Agent;
 
@@ -93,18 +93,15 @@ fn slack_text(text: &str) -> String {
 }
 
 fn agent(endpoint: &Endpoint) -> Agent {
-    let uses_host_roots = endpoint.roots.is_empty() && endpoint.url.scheme() == "https";
-    let roots = (!uses_host_roots).then(|| endpoint.roots.clone());
     let host = endpoint.host();
     let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    Agent::config_builder()
-        .tls_config(http_tls_config(roots))
+    let config = Agent::config_builder()
         .proxy(ureq::Proxy::try_from_env().filter(|_| !is_local))
         .user_agent("godwit")
         .http_status_as_error(false)
         // A redirect could lead the node to any address, and would drop the body.
         .max_redirects(0)
         .timeout_global(Some(IO_TIMEOUT))
-        .build()
-        .new_agent()
+        .build();
+    http_agent(config, endpoint.verifier())
 }

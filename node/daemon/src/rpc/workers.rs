@@ -129,6 +129,7 @@ impl Worker<'_> {
                 | DataRequest::Export(_)
                 | DataRequest::ReceiverKey(_)
                 | DataRequest::QuorumAlert(_)
+                | DataRequest::Notify(_)
                 | DataRequest::PrepareGrowth(..)
                 | DataRequest::Audit(_) => false,
             },

@@ -144,6 +144,14 @@ impl HttpsDashboard {
         Some(self.served.get()?.der())
     }
 
+    /// The configured certificates that verify the OpenID Connect provider, in DER.
+    #[must_use]
+    pub fn provider_certificates(&self) -> &[Vec<u8>] {
+        self.provider
+            .as_ref()
+            .map_or(&[], |provider| &provider.trusted)
+    }
+
     /// Opens the port, and returns the server, which ends when `stop` becomes true or is dropped. Must be called within a
     /// runtime.
     ///

@@ -14,6 +14,7 @@ use godwit_api::OidcClaims;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::log::Gate;
 use godwit_system::random;
+use godwit_tls::{Verifier, http_agent};
 use openidconnect::core::{
     CoreAuthenticationFlow, CoreClient, CoreClientAuthMethod as AuthMethod,
     CoreJwsSigningAlgorithm as Algorithm, CoreProviderMetadata,
@@ -27,7 +28,6 @@ use openidconnect::{
 use ring::hmac;
 use serde_json::Value;
 use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::certificate::{parse_chain, read_text};
 use super::session::lock;
@@ -58,14 +58,10 @@ const ALGORITHMS: [Algorithm; 9] = [
 ];
 
 /// Fixes for the libraries' errors, which reach this module only as nested messages.
-const FIXES: [(&str, &str); 7] = [
-    (
-        "CaUsedAsEndEntity",
-        "replace the provider's certificate, which is marked as a CA; with `openssl req`, add `-addext basicConstraints=CA:false`",
-    ),
+const FIXES: [(&str, &str); 6] = [
     (
         "UnknownIssuer",
-        "pass the provider's CA to the node with --oidc-ca",
+        "pass the provider's CA or self-signed certificate to the node with --oidc-ca",
     ),
     (
         "unexpected issuer URI",
@@ -103,6 +99,8 @@ pub(super) struct Provider {
     options: OidcOptions,
     client_secret: Option<ClientSecret>,
     redirect: RedirectUrl,
+    /// The certificates of `--oidc-ca`, in DER.
+    pub(super) trusted: Vec<Vec<u8>>,
     http: Http,
     key: hmac::Key,
     began: Instant,
@@ -140,18 +138,15 @@ impl Provider {
                 "omit --oidc-client-secret-file for a public client",
             ));
         }
-        let roots = match &options.ca {
-            Some(path) => parse_chain(path, &read_text(path)?)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let roots: Vec<_> = roots
-            .iter()
-            .map(|der| Certificate::from_der(der).to_owned())
-            .collect();
+        let roots = options.ca.as_deref();
+        let roots = roots
+            .map(|path| parse_chain(path, &read_text(path)?))
+            .transpose()?;
         let mut redirect = dashboard.clone();
         redirect.set_path(CALLBACK);
         Ok(Self {
-            http: Http::new(&roots, is_loopback(issuer.url())),
+            trusted: roots.iter().flatten().map(|der| der.to_vec()).collect(),
+            http: Http::new(Verifier::new(roots), is_loopback(issuer.url())),
             issuer,
             options: options.clone(),
             log: Mutex::default(),
@@ -372,19 +367,15 @@ struct Http {
 }
 
 impl Http {
-    fn new(roots: &[Certificate<'static>], is_loopback: bool) -> Self {
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(RootCerts::new_with_certs(roots));
+    fn new(verifier: Verifier, is_loopback: bool) -> Self {
         let config = Agent::config_builder()
-            .tls_config(tls.build())
             .proxy(ureq::Proxy::try_from_env().filter(|_| !is_loopback))
             .http_status_as_error(false)
             // A redirect could lead the node to any address.
             .max_redirects(0)
             .timeout_global(Some(REQUEST_TIMEOUT));
         Self {
-            agent: config.build().new_agent(),
+            agent: http_agent(config.build(), verifier),
             is_loopback,
         }
     }

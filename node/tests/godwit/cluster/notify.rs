@@ -12,30 +12,59 @@ use super::{Cluster, NAMES};
 
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn receive(stream: TcpStream) -> io::Result<Value> {
+/// Returns the message, unless it comes from the node `blocked`.
+fn receive(stream: TcpStream, blocked: &str) -> io::Result<Option<Value>> {
     let mut stream = BufReader::new(stream);
     while stream.read_line(&mut String::new())? > 2 {}
-    let body = serde_json::Deserializer::from_reader(&mut stream)
+    let body: Option<Result<Value, _>> = serde_json::Deserializer::from_reader(&mut stream)
         .into_iter()
         .next();
+    let Some(body) = body.transpose()?.filter(|body| body["node"] != blocked) else {
+        return Ok(None);
+    };
     stream
         .get_mut()
         .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")?;
-    Ok(body.transpose()?.unwrap_or_default())
+    Ok(Some(body))
 }
 
-#[test]
-fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
+/// Returns the URL of a webhook, and its messages.
+fn webhook(blocked: &'static str) -> (String, mpsc::Receiver<Value>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let (sender, messages) = mpsc::channel();
     thread::spawn(move || {
-        listener
-            .incoming()
-            .flatten()
-            .flat_map(receive)
+        let streams = listener.incoming().flatten();
+        streams
+            .filter_map(|stream| receive(stream, blocked).ok()?)
             .try_for_each(|message| sender.send(message))
     });
+    (url, messages)
+}
+
+#[test]
+fn another_node_delivers_what_the_leader_cannot() {
+    let cluster = Cluster::of(2);
+    let leader = cluster.leader(0);
+    let (url, messages) = webhook(NAMES[leader]);
+    cluster.until("the receiver is added", |cluster| {
+        let added = cluster.ask(0, &["notify", "add", "hook", "--webhook", &url]);
+        (added.code == Some(0)).then_some(())
+    });
+    cluster.run(0, "identity create ci --role viewer --valid 1d");
+    let message = messages.recv_timeout(MESSAGE_TIMEOUT).unwrap();
+    assert_eq!(message["node"], NAMES[1 - leader]);
+    assert!(
+        message["problems"]
+            .to_string()
+            .contains("identity-expiring"),
+        "{message}"
+    );
+}
+
+#[test]
+fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
+    let (url, messages) = webhook("");
     // A slow election is reported as a lost quorum before the lost node is, and may then not be repeated.
     let mut received = String::new();
     let mut expect = |kind: &str| {

@@ -107,6 +107,12 @@ fn requests() -> Vec<PeerRequest> {
             volume: VolumeId::from_bytes([7; 16]),
             step: CloneStep::Restore(vec![(4096, counting(8))]),
         })))),
+        PeerRequest::Data(Box::new(DataRequest::Notify(Box::new(
+            godwit_proto::peer::RelayedNotification {
+                receiver: godwit_proto::id::ReceiverId::from_bytes([7; 16]),
+                message: "{}".into(),
+            },
+        )))),
         PeerRequest::KernelTunnel,
         PeerRequest::WasRecovered,
         PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
@@ -197,6 +203,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::Restart => "restart",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Clone(_)) => "clone",
+        PeerRequest::Data(data) if matches!(**data, DataRequest::Notify(_)) => "notify",
         PeerRequest::Data(_) => "data",
         PeerRequest::KernelTunnel => "kernel-tunnel",
         PeerRequest::WasRecovered => "was-recovered",

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use data_encoding::BASE64;
+use godwit_tls::{Verifier, http_agent};
 use md5::{Digest, Md5};
 use rusty_s3::{Bucket, S3Action, UrlStyle};
 use ureq::http::Response;
@@ -18,7 +19,7 @@ use self::response::{Page, interpret};
 pub use self::retry::Retries;
 use self::retry::{Attempt, Session};
 use super::{Folder, Location, MAX_FILE_BYTES, Store};
-use crate::{Error, Id, http_tls_config};
+use crate::{Error, Id};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
@@ -121,8 +122,7 @@ impl S3 {
 
 fn agent(uses_tls: bool) -> Agent {
     let roots = (!uses_tls).then(Vec::new);
-    Agent::config_builder()
-        .tls_config(http_tls_config(roots))
+    let config = Agent::config_builder()
         .http_status_as_error(false)
         // A redirect could lead the node to any address.
         .max_redirects(0)
@@ -130,8 +130,8 @@ fn agent(uses_tls: bool) -> Agent {
         .timeout_per_read(Some(STALL_TIMEOUT))
         .timeout_per_write(Some(STALL_TIMEOUT))
         .timeout_global(Some(REQUEST_TIMEOUT))
-        .build()
-        .new_agent()
+        .build();
+    http_agent(config, Verifier::new(roots))
 }
 
 impl Store for S3 {

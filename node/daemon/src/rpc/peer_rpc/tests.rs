@@ -275,6 +275,7 @@ const TABLE: [(&str, &str); 53] = [
     ("data audit", "+++mm-nd"),
     ("data receiver-key", "+++mm-nd"),
     ("data quorum-alert", "+++mm-nd"),
+    ("data notify", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
     ("renew-certificate", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
@@ -456,6 +457,12 @@ fn request(
         "data audit" => data(DataRequest::Audit("{}".into())),
         "data receiver-key" => data(DataRequest::ReceiverKey(ReceiverId::from_bytes([1; 16]))),
         "data quorum-alert" => data(DataRequest::QuorumAlert(ReceiverId::from_bytes([1; 16]))),
+        "data notify" => data(DataRequest::Notify(Box::new(
+            godwit_proto::peer::RelayedNotification {
+                receiver: ReceiverId::from_bytes([1; 16]),
+                message: String::new(),
+            },
+        ))),
         "migration-token" => PeerRequest::MigrationToken(Box::new((migration, String::new()))),
         "renew-certificate" => PeerRequest::RenewCertificate(Vec::new()),
         "was-recovered" => PeerRequest::WasRecovered,

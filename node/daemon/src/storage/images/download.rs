@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use godwit_backup::http_tls_config;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_tls::{Verifier, http_agent};
 use ureq::http::Response;
 use ureq::{Agent, Body};
 use url::{Host, Url};
@@ -38,8 +38,7 @@ impl Download {
             Host::Ipv4(address) => address.is_loopback(),
             Host::Ipv6(address) => address.is_loopback(),
         };
-        let agent = Agent::config_builder()
-            .tls_config(http_tls_config(None))
+        let config = Agent::config_builder()
             .proxy(ureq::Proxy::try_from_env().filter(|_| !is_local))
             .user_agent("godwit")
             .http_status_as_error(false)
@@ -50,8 +49,8 @@ impl Download {
             .timeout_connect(Some(IO_TIMEOUT))
             .timeout_recv_response(Some(IO_TIMEOUT))
             .timeout_per_read(Some(IO_TIMEOUT))
-            .build()
-            .new_agent();
+            .build();
+        let agent = http_agent(config, Verifier::new(None));
         Some(Self { agent, url })
     }
 

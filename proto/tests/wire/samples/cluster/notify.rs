@@ -60,6 +60,16 @@ pub(super) fn records() -> Vec<Sample> {
             NotifyCommand::Report(NODE, findings.clone()),
         ),
         record(
+            "notify-report-trusted-certificates",
+            NotifyCommand::Report(
+                NODE,
+                vec![
+                    HostFinding::ReceiverCertificate("mail".into(), Timestamp::from_millis(5)),
+                    HostFinding::ProviderCertificate(Timestamp::from_millis(6)),
+                ],
+            ),
+        ),
+        record(
             "node-with-findings",
             Node {
                 findings,

@@ -55,6 +55,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
             DataRequest::Audit(_) => &["data audit"],
             DataRequest::ReceiverKey(_) => &["data receiver-key"],
             DataRequest::QuorumAlert(_) => &["data quorum-alert"],
+            DataRequest::Notify(_) => &["data notify"],
         },
         PeerRequest::MigrationToken(_) => &["migration-token"],
         PeerRequest::RenewCertificate(_) => &["renew-certificate"],
