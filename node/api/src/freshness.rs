@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{self, Assessment, ReplicaState, Time};
-use godwit_proto::cluster::{Guest, ObservedState};
+use godwit_proto::cluster::{Fault, Guest, ObservedState};
 use godwit_proto::id::{NodeId, Timestamp};
 
 use crate::view::named_node;
@@ -28,14 +28,19 @@ impl Freshness {
         self.of_cluster(state).into_iter().chain(silent).min()
     }
 
-    /// The same for a VM.
+    /// The same for a VM, whose process may also be the one that does not respond.
     pub(crate) fn of_guest(&self, state: &State, guest: &Guest) -> Option<Time> {
         if guest.observed.state == ObservedState::Unknown {
             return Some(guest.observed.at.into());
         }
         let hosts = guest.ownership.hosts();
         let hosts = hosts.filter_map(|node| self.of_node(state, node));
-        hosts.chain(self.of_cluster(state)).min()
+        let nodes = guest.ownership.hosts().filter_map(|id| state.node(id));
+        let frozen = nodes
+            .flat_map(|node| &node.conditions)
+            .filter(|condition| condition.fault == Fault::Unresponsive(guest.id))
+            .map(|condition| Time(condition.since));
+        hosts.chain(frozen).chain(self.of_cluster(state)).min()
     }
 
     /// Marks the replicas whose state is unconfirmed, and the volume if its state depends on one of them.

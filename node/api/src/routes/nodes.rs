@@ -24,6 +24,8 @@ impl Collection for Node {
     fn view(&self, state: &Scoped<'_>) -> api::Node {
         let mut node = view::node(state, self);
         node.unconfirmed_since = state.access.freshness().of_node(state, self.id);
+        // They can name host paths, and the VMs and networks of any project.
+        node.conditions.retain(|_| !state.access.is_member());
         node.networks.retain(|network| {
             network
                 .id
