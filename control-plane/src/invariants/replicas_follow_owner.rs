@@ -1,4 +1,4 @@
-//! A volume's primary is in sync and on the node that runs its VM (REP-01, REP-02).
+//! A volume's primary is on the node that runs its VM, and in sync unless that VM has detached it (REP-01, REP-02, REP-33).
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,13 @@ pub(super) fn check(state: &State) -> Vec<String> {
 }
 
 fn violation(state: &State, volume: &Volume, replication: &Replication) -> Option<&'static str> {
-    let Some(primary) = replication.primary().filter(|primary| primary.is_in_sync()) else {
+    let may_detach = state.has_level_5()
+        && replication.writer.epoch.is_some()
+        && replication.in_sync().next().is_some();
+    let Some(primary) = replication
+        .primary()
+        .filter(|primary| primary.is_in_sync() || may_detach)
+    else {
         return Some("the primary is not in sync");
     };
     let Replication {

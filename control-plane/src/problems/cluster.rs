@@ -183,11 +183,14 @@ fn add_volume(state: &State, volume: &Volume, found: &mut Vec<Problem>) {
         found.push(problem(Kind::ReplicasDiffer));
     }
     for replica in &replication.replicas {
-        if let (Some(cause), Some(node)) = (&replica.problem, state.node(replica.node)) {
+        let is_detached = replica.id == replication.writer.replica && !replica.is_in_sync();
+        let cause = replica.problem.as_ref().map(|problem| &problem.reason);
+        let cause = cause.or(replica.error.as_ref().filter(|_| is_detached));
+        if let (Some(cause), Some(node)) = (cause, state.node(replica.node)) {
             found.push(
                 problem(Kind::ReplicaDamaged)
                     .on("node", &node.meta.name)
-                    .because(&cause.reason),
+                    .because(cause),
             );
         }
     }

@@ -464,8 +464,10 @@ impl State {
         }
         match cause {
             AbortCause::NotOpened | AbortCause::SourceKept => take_back(&mut guest, handoff),
-            AbortCause::TargetNeverRan => revive(&mut guest, handoff),
-            AbortCause::TargetGone => {
+            AbortCause::TargetNeverRan if !self.has_detached_volume(&guest) => {
+                revive(&mut guest, handoff)
+            }
+            AbortCause::TargetNeverRan | AbortCause::TargetGone => {
                 take_back(&mut guest, handoff);
                 // Only the source can tell whether it still runs the guest.
                 guest.observed.state = ObservedState::Starting;

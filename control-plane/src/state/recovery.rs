@@ -102,6 +102,11 @@ impl State {
             );
             match handoff.window {
                 Window::Closed => take_back(&mut guest, handoff),
+                Window::Open
+                    if lost.contains(&handoff.target) && self.has_detached_volume(&guest) =>
+                {
+                    take_back(&mut guest, handoff)
+                }
                 Window::Open if lost.contains(&handoff.target) => revive(&mut guest, handoff),
                 Window::Open => pass_on(&mut guest, handoff),
             }

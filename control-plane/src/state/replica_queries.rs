@@ -16,14 +16,16 @@ impl State {
         replica.is_usable() && self.holds_lease(replica.node)
     }
 
-    /// Whether a running VM has a disk whose replica on its own node has failed.
+    /// Whether a running VM has a disk whose primary is detached (REP-33). It can migrate only to a node whose replica is in sync.
     #[must_use]
     pub fn runs_without_local_replica(&self, guest: &Guest) -> bool {
-        let Owner::Node { node, .. } = guest.ownership.owner else {
-            return false;
-        };
+        matches!(guest.ownership.owner, Owner::Node { .. }) && self.has_detached_volume(guest)
+    }
+
+    /// Such a VM cannot get a new epoch on its node, because no term begins on a detached primary.
+    pub(super) fn has_detached_volume(&self, guest: &Guest) -> bool {
         self.replicated_volumes(guest)
-            .any(|(_, found)| found.on(node).is_some_and(|replica| !replica.is_in_sync()))
+            .any(|(_, found)| found.is_detached())
     }
 
     /// The nodes with a working replica, each once.

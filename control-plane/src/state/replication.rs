@@ -63,6 +63,7 @@ impl State {
             let name = &volume.meta.name;
             let ends = replication
                 .primary()
+                .filter(|primary| primary.is_in_sync())
                 .into_iter()
                 .chain(replication.on(target));
             let problem = ends
@@ -81,6 +82,18 @@ impl State {
                         problem.reason
                     ),
                     "",
+                )
+            } else if replication.is_detached()
+                && !replication
+                    .on(target)
+                    .is_some_and(VolumeReplica::is_in_sync)
+            {
+                (
+                    format!(
+                        "runs without its local replica of volume {name}, which therefore cannot be copied to {}",
+                        self.name_of(target)
+                    ),
+                    "migrate it to a node whose replica is in sync",
                 )
             } else if replication.on(target).is_none()
                 && replication.replicas.len() >= Replication::MAX_REPLICAS
@@ -355,9 +368,10 @@ impl State {
             .filter_map(|volume| Some((volume.id, volume.mirrored()?.clone())));
         for (id, mut replication) in volumes.collect::<Vec<_>>() {
             let others = replication.in_sync().filter(|replica| replica.node != node);
-            let other =
-                others.max_by_key(|replica| (replica.is_usable(), self.holds_lease(replica.node)));
-            if let Some(other) = other.map(|replica| replica.id)
+            let other = others
+                .max_by_key(|replica| (replica.is_usable(), self.holds_lease(replica.node)))
+                .map(|replica| replica.id);
+            if let Some(other) = other
                 && replication
                     .primary()
                     .is_some_and(|primary| primary.node == node)
@@ -365,9 +379,12 @@ impl State {
                 replication.writer = next_writer(&mut replication, other, None);
             }
             let primary = replication.writer.replica;
-            replication
-                .replicas
-                .retain(|replica| replica.node != node || replica.id == primary);
+            // With a detached primary, the last one may be another.
+            let last = replication.in_sync().next().map(|one| one.id);
+            let last = last.filter(|_| other.is_none() && replication.is_detached());
+            replication.replicas.retain(|replica| {
+                replica.node != node || replica.id == primary || Some(replica.id) == last
+            });
             self.put_replication(context, id, replication);
         }
     }
@@ -431,6 +448,9 @@ fn follow_owner(replication: &mut Replication, owner: Owner) {
     let best = node
         .and_then(|node| replication.on(node))
         .filter(|replica| replica.is_in_sync());
+    // Only a running VM can do without its primary (REP-33).
+    let other = || replication.in_sync().max_by_key(|one| one.is_usable());
+    let best = best.or_else(|| other().filter(|_| epoch.is_none()));
     let best = best.map(|replica| replica.id);
     if let Some(successor) = replication
         .successor
@@ -476,7 +496,16 @@ fn follow_owner(replication: &mut Replication, owner: Owner) {
 
 /// Takes lost replicas out of the in-sync set once no writer uses them (REP-11).
 fn drop_lost(replication: &mut Replication, now: Timestamp) {
-    let used: Vec<_> = replication.writers().map(|writer| writer.replica).collect();
+    let mut used: Vec<_> = replication.writers().map(|writer| writer.replica).collect();
+    if replication.is_detached() {
+        // The in-sync set must not become empty.
+        used.extend(
+            replication
+                .in_sync()
+                .max_by_key(|one| one.is_usable())
+                .map(|one| one.id),
+        );
+    }
     for replica in &mut replication.replicas {
         let is_lost = replica
             .problem

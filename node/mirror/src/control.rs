@@ -61,6 +61,32 @@ pub struct Order {
     pub files: Option<ReplicaId>,
     /// This node's replicas that cannot be used. The log may not have that yet.
     pub problems: Vec<(ReplicaId, ReplicaProblem)>,
+    /// Whether the log accepts the drop of a primary (REP-33).
+    #[serde(default)]
+    pub may_detach: bool,
+    /// Whether the node cannot write its own state. It then cannot migrate a VM, so one without its primary restarts elsewhere.
+    #[serde(default)]
+    pub has_store_failed: bool,
+}
+
+/// A primary that has not finished a call for a while.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stall {
+    /// The writer's term.
+    pub term: u64,
+    /// The device number of the primary's file system.
+    pub device: u64,
+    /// The time without progress.
+    pub time: Duration,
+    /// Whether another in-sync replica has just written and synced, so that the VM could continue on it.
+    pub has_spare: bool,
+}
+
+impl Stall {
+    /// A disk hangs if it makes no progress for this long.
+    pub const HANG_TIME: Duration = Duration::from_secs(2);
+    /// No call may take longer, even if others end. Linux guests time a request out after 30 s.
+    pub const LIMIT: Duration = Duration::from_secs(20);
 }
 
 /// What a process needs from the daemon.
@@ -87,6 +113,8 @@ pub struct Status {
     pub server: Option<ReplicaServer>,
     /// Whether the process knows generations and votes. One of format version 3 does not.
     pub has_generations: bool,
+    /// Present while the disk of an in-sync primary may be hanging.
+    pub stall: Option<Stall>,
 }
 
 /// Sends an order to the process in `dir`.

@@ -161,6 +161,16 @@ impl LockedFiles {
         );
     }
 
+    pub(crate) fn has_failed(&self) -> bool {
+        self.guard.files.has_failed()
+    }
+
+    /// Blocks [`Medium::apply`] until the result is dropped.
+    #[cfg(test)]
+    pub(crate) fn hang_writes(&self) -> impl Drop {
+        locked(&self.guard.modified)
+    }
+
     /// Shortens the next [`Medium::write_out_record`].
     pub(crate) fn start_record(&self) {
         if self.guard.files.is_in_place {

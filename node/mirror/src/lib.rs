@@ -6,6 +6,7 @@
 //! | `mirror` | runs a writer for a guest's disk, or for a volume without a VM |
 //! | `link`, `server`, `session`, `wire` | the two ends of a connection, and its format |
 //! | `files`, `writeback` | a replica's data and metadata files |
+//! | `watched`, `io_threads` | calls to a primary whose disk may hang |
 //! | [`control`] | the daemon's protocol with the process that has those files |
 //! | [`idle`] | replaces polls with events while a volume has no I/O |
 //! | `simulation` | tests the rules together with the cluster's state, under faults |
@@ -16,6 +17,7 @@ pub mod control;
 mod direct;
 mod files;
 pub mod idle;
+mod io_threads;
 mod link;
 mod mirror;
 pub mod rules;
@@ -25,6 +27,7 @@ mod session;
 mod simulation;
 #[cfg(test)]
 mod tests;
+mod watched;
 mod wire;
 mod writeback;
 

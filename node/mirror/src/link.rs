@@ -14,7 +14,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 
 use crate::locked;
-use crate::rules::{HEARTBEAT_INTERVAL, LinkEvent, Request, Response, Weight};
+use crate::rules::{HEARTBEAT_INTERVAL, LinkEvent, PROBE, Request, Response, Weight};
 use crate::wire::{Frame, tuning};
 
 /// Smaller payloads are copied into one buffer, and larger ones are passed to QUIC as they are.
@@ -62,8 +62,24 @@ type Report = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 /// A connection. Dropping it closes the connection.
 pub(crate) struct Link {
     /// The writer limits what is in it.
-    queue: UnboundedSender<Request>,
+    queue: UnboundedSender<Item>,
     task: JoinHandle<()>,
+}
+
+enum Item {
+    Request(Request),
+    Probe,
+}
+
+/// Tests the disk at the other end of a connection, without the writer.
+pub(crate) struct Prober(UnboundedSender<Item>);
+
+impl Prober {
+    /// Makes the replica store its flush record again and sync. It responds with the ticket [`PROBE`].
+    pub(crate) fn probe(&self) {
+        // If the task has ended, it has reported why.
+        let _ = self.0.send(Item::Probe);
+    }
 }
 
 impl Link {
@@ -88,7 +104,11 @@ impl Link {
 
     pub(crate) fn send(&self, request: Request) {
         // If the task has ended, it has reported why.
-        let _ = self.queue.send(request);
+        let _ = self.queue.send(Item::Request(request));
+    }
+
+    pub(crate) fn prober(&self) -> Prober {
+        Prober(self.queue.clone())
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -106,7 +126,7 @@ async fn run(
     network: &Network,
     server: &ReplicaServer,
     term: u64,
-    requests: UnboundedReceiver<Request>,
+    requests: UnboundedReceiver<Item>,
     report: &Report,
 ) -> io::Result<()> {
     let address = server.address.parse().map_err(io::Error::other)?;
@@ -147,14 +167,29 @@ async fn receive(mut stream: RecvStream, expected: &AtomicU64, report: &Report) 
 
 async fn send(
     mut stream: SendStream,
-    mut requests: UnboundedReceiver<Request>,
+    mut requests: UnboundedReceiver<Item>,
     expected: &AtomicU64,
     report: &Report,
 ) -> io::Result<()> {
     let (mut batch, mut weight) = (BytesMut::new(), Weight::default());
     let (mut is_slow, mut waited, mut sampled) = (false, Duration::ZERO, 0);
-    while let Some(request) = requests.recv().await {
-        weight.add(&request);
+    let mut record = None;
+    while let Some(item) = requests.recv().await {
+        let request = match item {
+            Item::Request(request) => {
+                weight.add(&request);
+                request
+            }
+            // A sync alone would succeed on a disk that accepts no writes.
+            Item::Probe => {
+                let again = record.clone().map(Request::Flushes);
+                batch.extend(again.map(|again| Frame::from(again).to_bytes()));
+                Request::Flush(PROBE)
+            }
+        };
+        if let Request::Flushes(latest) = &request {
+            record = Some(latest.clone());
+        }
         if request.has_response() {
             expected.fetch_add(1, Ordering::Relaxed);
         }

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use godwit_migration::transport::{Fingerprint, Identity, pinned};
-use godwit_proto::cluster::{ReplicaServer, Replication, VolumeReplica, WriterReport};
+use godwit_proto::cluster::{ReplicaServer, Replication, SyncState, VolumeReplica, WriterReport};
 use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
 use godwit_proto::replica_file::ReplicaHeader;
 
-use crate::control::{Order, ReplicaFiles};
+use crate::control::{Order, ReplicaFiles, Stall};
 use crate::link::Network;
-use crate::rules::{Change, LinkEvent, Medium, Replica, Request, Response, Writer};
+use crate::rules::{Change, LinkEvent, Medium, Replica, Request, Response, Route, Writer};
 use crate::wire::{Frame, tuning};
 use crate::{Mirror, ReplicaProcess, Start};
 
@@ -68,6 +68,8 @@ pub(crate) fn server() -> (ReplicaProcess, File, Order) {
         epoch,
         files: Some(2),
         problems: Vec::new(),
+        may_detach: false,
+        has_store_failed: false,
     };
     let process = ReplicaProcess::start(2, UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     let (files, data) = files(2);
@@ -184,10 +186,56 @@ fn await_admission(mirror: &Mirror, order: &Order) {
 }
 
 #[test]
+fn a_hang_is_reported_without_the_lock_and_the_disk_continues_on_the_other_replica() {
+    let (_server, copy, mut order) = server();
+    order.may_detach = true;
+    let (files, primary) = files(1);
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    mirror.wait_open().unwrap();
+    await_admission(&mirror, &order);
+    let set = |order: &mut Order, index: usize, sync| {
+        order.replication.replicas[index].sync = sync;
+        order.replication.version += 1;
+        mirror.handle(order.clone(), None);
+    };
+    set(&mut order, 1, SyncState::InSync);
+    assert_eq!(mirror.route(), Route::Watched);
+
+    let files = mirror.primary_files().unwrap();
+    let write = |offset, text: &'static str| {
+        let change = Change::Write(offset, text.repeat(1024).into());
+        mirror.write(&change, &|| false).unwrap().unwrap();
+    };
+    std::thread::scope(|scope| {
+        let hang = files.hang_writes();
+        let stuck = scope.spawn(|| write(0, "late"));
+        eventually("the hang is reported", || {
+            let stall = mirror.handle(order.clone(), None).stall;
+            stall.is_some_and(|stall| stall.has_spare && stall.time >= Stall::HANG_TIME)
+        });
+        assert!(!stuck.is_finished(), "only the log ends the wait");
+        set(&mut order, 0, SyncState::Stale);
+        eventually("the primary is left", || {
+            mirror.handle(order.clone(), None);
+            mirror.route() == Route::Remote
+        });
+        write(0, "next");
+        let ticket = mirror.flush(&|| false).unwrap();
+        eventually("the flush completes", || mirror.flushed() >= ticket);
+        assert_eq!(mirror.reread(0..4, &|| false).unwrap().unwrap(), b"next");
+        assert_eq!((read(&primary, 0), &read(&copy, 0)), ([0; 4], b"next"));
+        drop(hang);
+    });
+    await_admission(&mirror, &order);
+    assert_eq!(&read(&primary, 0), b"next");
+}
+
+#[test]
 fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
     for (is_interrupted, is_broken) in [(false, false), (true, false), (true, true)] {
         let (_server, _, mut order) = server();
-        order.replication.replicas[1].sync = godwit_proto::cluster::SyncState::InSync;
+        order.replication.replicas[1].sync = SyncState::InSync;
         let network = Network::get().unwrap();
         let [old, new] = [1, 2].map(|id| {
             crate::files::Files::new(files(id).0)
@@ -226,8 +274,7 @@ fn a_primary_without_the_last_flush_catches_up_or_the_other_replica_is_kept() {
             }
             writer.begin_use(now);
             let now = Duration::from_secs(60);
-            (view.replicas[1].sync, view.version) =
-                (godwit_proto::cluster::SyncState::Stale, view.version + 1);
+            (view.replicas[1].sync, view.version) = (SyncState::Stale, view.version + 1);
             writer.set_view(view, None, now);
             let link = writer.links().next().unwrap().0;
             writer.handle(link, LinkEvent::Received(ahead.opened()), now);
@@ -260,7 +307,7 @@ fn replicas_grow_in_the_stream_and_a_flush_waits_for_the_slowest() {
     let mirror = Mirror::new(Start::Boot, None).unwrap();
     mirror.handle(order.clone(), Some(files));
     await_admission(&mirror, &order);
-    order.replication.replicas[1].sync = godwit_proto::cluster::SyncState::InSync;
+    order.replication.replicas[1].sync = SyncState::InSync;
     order.replication.version += 1;
 
     let end = Change::Write(GROWN - 4, "tail".into());
@@ -347,8 +394,7 @@ fn a_term_on_a_lost_replica_fails_instead_of_waiting() {
 fn a_target_that_dies_in_the_handover_window_does_not_keep_a_vcpu_waiting() {
     let (_server, _, mut order) = server();
     let view = &mut order.replication;
-    (view.replicas[1].sync, view.replicas[1].server) =
-        (godwit_proto::cluster::SyncState::InSync, None);
+    (view.replicas[1].sync, view.replicas[1].server) = (SyncState::InSync, None);
     view.successor = Some(godwit_proto::cluster::VolumeWriter {
         term: 2,
         replica: 2,

@@ -142,8 +142,11 @@ impl Writeback {
         self.0.sync_if_due(&mut state);
     }
 
-    /// Waits for the background syncs, and returns their error. None begins before the next write.
-    pub(crate) fn settle(&self) -> io::Result<()> {
+    /// Waits for the background syncs. None begins before the next write.
+    ///
+    /// # Errors
+    /// One of them has failed. The next flush does not get that error again.
+    pub fn settle(&self) -> io::Result<()> {
         let mut state = self.0.wait_while(|state| state.is_syncing);
         state.error.take().map_or(Ok(()), Err)
     }

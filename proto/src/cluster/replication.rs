@@ -30,7 +30,7 @@ pub struct Replication {
     pub replicas: Vec<VolumeReplica>,
     /// Replicas whose files have yet to be deleted.
     pub removed: Vec<VolumeReplica>,
-    /// The process that may write. Its replica, the primary, is in sync.
+    /// The process that may write. Its replica, the primary, is in sync unless it [is detached](Self::is_detached).
     pub writer: VolumeWriter,
     /// The next writer, during a live migration or a move to another pool.
     pub successor: Option<VolumeWriter>,
@@ -313,7 +313,7 @@ pub enum WriterReport {
         /// See [`VolumeReplica::resync_bytes`].
         bytes: u64,
     },
-    /// Remove a replica from the in-sync set, or record why it cannot be resynced.
+    /// Remove a replica from the in-sync set, or record why it cannot be resynced. Dropping the primary requires feature level 5.
     Drop {
         /// The replica.
         replica: ReplicaId,
@@ -473,7 +473,13 @@ impl Replication {
     #[must_use]
     pub fn is_primary_confirmed(&self) -> bool {
         self.primary()
-            .is_some_and(|primary| primary.term == self.writer.term && primary.problem.is_none())
+            .is_some_and(|primary| primary.term == self.writer.term && primary.is_usable())
+    }
+
+    /// Whether the VM runs on the other replicas, because the primary's disk hangs or has failed (REP-33).
+    #[must_use]
+    pub fn is_detached(&self) -> bool {
+        self.primary().is_some_and(|primary| !primary.is_in_sync())
     }
 
     /// Whether a scrub has found replicas that differ, and the user has yet to choose between them.
@@ -583,10 +589,10 @@ impl Volume {
     /// The nodes that have every flushed write of a local volume. A node may occur twice.
     pub fn current_nodes(&self) -> impl Iterator<Item = NodeId> {
         let replicas = self.mirrored().into_iter().flat_map(Replication::in_sync);
+        let is_detached = self.mirrored().is_some_and(Replication::is_detached);
+        let home = self.node.filter(|_| !is_detached);
         let others =
-            replicas.filter(|replica| replica.is_usable() && Some(replica.node) != self.node);
-        self.node
-            .into_iter()
-            .chain(others.map(|replica| replica.node))
+            replicas.filter(move |replica| replica.is_usable() && Some(replica.node) != home);
+        home.into_iter().chain(others.map(|replica| replica.node))
     }
 }

@@ -70,7 +70,9 @@ use crate::processor::ProcessorChoice;
 use crate::vcpu::Throttle;
 
 pub use crate::devices::output::OutputGate;
-pub use crate::devices::virtio::block::{DiskContent, DiskHistory, DiskMirror, PointInTime};
+pub use crate::devices::virtio::block::{
+    DiskContent, DiskHistory, DiskMirror, DiskRoute, PointInTime,
+};
 pub use crate::devices::virtio::console::AgentChannel;
 pub use crate::devices::virtio::input::Pointer;
 pub use crate::processor::DirtyTracking;

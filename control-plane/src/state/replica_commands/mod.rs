@@ -428,14 +428,17 @@ impl Edit<'_> {
 
     fn unavailable(&mut self, id: ReplicaId, problem: &ReplicaProblem) -> Result<(), Refusal> {
         check::text("reason", &problem.reason)?;
-        let (now, is_writing) = (self.now, self.is_writing(id));
+        let (now, must_stay) = (self.now, self.is_writing(id) || self.is_last_in_sync(id));
         let replica = self.replica(id)?;
         (replica.problem, replica.server, replica.resync_percent) =
             (Some(problem.clone()), None, None);
-        if problem.is_lost && replica.is_in_sync() && !is_writing {
+        if problem.is_lost && replica.is_in_sync() && !must_stay {
             (replica.sync, replica.since) = (SyncState::Stale, now);
         }
         self.failure = Some((replica.node, problem.reason.clone(), CHECK_NODE));
+        if self.replication.is_detached() && self.replication.writer.replica == id {
+            self.spare_migration();
+        }
         // Invalidates an admission that is in flight.
         self.replication.version += 1;
         self.note(id, &format!("is unavailable: {}", problem.reason));
@@ -451,6 +454,11 @@ impl Edit<'_> {
             ..
         } = self.replication;
         writer.replica == id || is_handover_open && successor.is_some_and(|next| next.replica == id)
+    }
+
+    /// That is the primary, unless it is detached.
+    fn is_last_in_sync(&self, id: ReplicaId) -> bool {
+        self.replication.in_sync().all(|replica| replica.id == id)
     }
 
     fn owner(&self) -> Owner {

@@ -257,7 +257,9 @@ impl Edit<'_> {
         self.replication
             .successor
             .take_if(|next| (next.replica, next.epoch) == (id, epoch));
-        self.require_current(version == self.replication.version && !self.is_writing(id))?;
+        let is_detaching = self.may_detach(id);
+        self.require_current(version == self.replication.version)?;
+        self.require_current(is_detaching || !self.is_writing(id) && !self.is_last_in_sync(id))?;
         let replica = self.replica(id)?;
         if replica.is_in_sync() {
             (replica.sync, replica.since) = (SyncState::Stale, now);
@@ -266,7 +268,39 @@ impl Edit<'_> {
         self.failure = Some((replica.node, reason.into(), CHECK_NODE));
         // Invalidates an admission that is in flight.
         self.replication.version += 1;
-        self.note(id, &format!("is out of sync: {reason}"));
+        if is_detaching {
+            self.spare_migration();
+            self.note(
+                id,
+                &format!("is out of sync: {reason}; its VM continues on the other replicas"),
+            );
+        } else {
+            self.note(id, &format!("is out of sync: {reason}"));
+        }
         Ok(())
+    }
+
+    /// Whether `id` is the primary of a running VM, which can continue without it (REP-33).
+    fn may_detach(&self, id: ReplicaId) -> bool {
+        let found = &self.replication;
+        let is_spare = |other: &VolumeReplica| {
+            other.id != id && self.state.is_replica_working(other) && !other.is_disputed
+        };
+        self.state.has_level_5()
+            && found.writer.replica == id
+            && found.writer.epoch.is_some()
+            && found.successor.is_none_or(|next| next.replica != id)
+            && found.in_sync().any(is_spare)
+    }
+
+    /// Keeps a failure of the detached primary from aborting a migration that does not read it.
+    pub(super) fn spare_migration(&mut self) {
+        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+        if migration.is_some_and(|found| {
+            let target = self.replication.on(found.target);
+            !found.terms.verify && target.is_some_and(VolumeReplica::is_usable)
+        }) {
+            self.failure = None;
+        }
     }
 }

@@ -12,7 +12,10 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         .in_sync()
         .any(|replica| replica.is_usable() && state.holds_lease(replica.node));
     let replicas = found.replicas.iter().map(|replica| {
-        let (status, message) = status(state, replica, is_available);
+        let (mut status, message) = status(state, replica, is_available && !found.is_detached());
+        if status == ReplicaState::Stale && replica.id == found.writer.replica {
+            status = ReplicaState::Failed;
+        }
         api::Replica {
             node: named_node(state, replica.node),
             pool: named_pool(state, replica.pool),

@@ -559,7 +559,7 @@ impl Client {
         stop: Option<BorrowedFd<'_>>,
         patience: Duration,
     ) -> Result<Response, ClientError> {
-        let frame = match self.connection.receive(stop, Some(patience))? {
+        let frame = match self.connection.receive_from_vm(stop, patience)? {
             Received::Frame(frame) => frame,
             Received::Closed => return Err(ConnectionError::Closed.into()),
             Received::Woken => return Err(ClientError::Interrupted),

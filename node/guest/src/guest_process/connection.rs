@@ -15,8 +15,12 @@ use godwit_proto::version::{VersionError, VersionRange};
 
 use godwit_system::wait::{self, Watched};
 
+use super::stuck_exit::has_only_stuck_calls;
+
 /// Limit for receiving a frame, from its first byte to its last, and for sending one.
 pub const FRAME_TIME: Duration = Duration::from_secs(10);
+/// How often a client that waits for a response checks whether the VM process has exited.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes read at once.
 const CHUNK: usize = 16 << 10;
 
@@ -180,6 +184,30 @@ impl Connection {
             if !self.read()? {
                 self.decoder.end()?;
                 return Ok(Received::Closed);
+            }
+        }
+    }
+
+    /// As [`Connection::receive`], from a VM process. One that a hanging disk keeps from exiting does not close its sockets.
+    pub(crate) fn receive_from_vm(
+        &mut self,
+        wake: Option<BorrowedFd<'_>>,
+        within: Duration,
+    ) -> Result<Received, ConnectionError> {
+        let began = Instant::now();
+        loop {
+            let left = within.saturating_sub(began.elapsed());
+            match self.receive(wake, Some(left.min(EXIT_CHECK_INTERVAL))) {
+                Err(ConnectionError::TooSlow { what, .. }) if self.decoder.end().is_ok() => {
+                    let peer = godwit_system::process_ids::peer(&self.stream);
+                    if peer.is_ok_and(|pid| has_only_stuck_calls(pid.as_raw_nonzero().get())) {
+                        return Ok(Received::Closed);
+                    }
+                    if left <= EXIT_CHECK_INTERVAL {
+                        return Err(ConnectionError::TooSlow { what, within });
+                    }
+                }
+                result => return result,
             }
         }
     }

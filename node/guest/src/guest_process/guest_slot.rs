@@ -435,6 +435,9 @@ impl GuestSlot {
     /// # Errors
     /// There is no guest, or the VMM's error.
     pub fn reset(&self) -> Result<(), CodedError> {
+        self.options
+            .mirrors
+            .check_kernel(&self.lease()?.spec().boot.kernel)?;
         self.change(|guest| {
             // Output stays held if this fails, so the guest can still reboot.
             if let Err(error) = self.drop_standby() {

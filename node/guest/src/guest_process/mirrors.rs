@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
-use godwit_mirror::rules::{Change, FlushClock};
+use godwit_mirror::rules::{Change, FlushClock, Route};
 use godwit_mirror::{Host, Mirror, Start, control};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::guest::DiskSpec;
+use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_proto::id::VolumeId;
 use godwit_proto::process::ExitReason;
-use godwit_vmm::guest::DiskMirror;
+use godwit_vmm::guest::{DiskMirror, DiskRoute};
 use godwit_vmm::opened::OpenedFiles;
 
 use super::assignment::{Assignment, LocalDisk};
@@ -49,7 +49,15 @@ impl MirroredDisk {
         let (path, files) = (self.path.clone(), self.files.clone());
         // A move to another pool replaces the file, and it is closed when the VM no longer has the disk.
         let sync = move || files.find(&path).map_or(Ok(()), |file| file?.sync_data());
-        self.mirror.writeback().start(sync)
+        self.mirror.start_writeback(sync)
+    }
+
+    fn check_local(&self) -> Result<(), CodedError> {
+        match self.route().is_local() {
+            true => Ok(()),
+            false => Err(disk_error(&self.id, "the host's disk hangs or has failed")
+                .with_fix("migrate the VM to a node whose replica is in sync")),
+        }
     }
 }
 
@@ -183,6 +191,18 @@ impl Mirrors {
             flushes: self.flushes.clone(),
             slot: self.slot.clone(),
         }
+    }
+
+    /// Fails if the file of a disk lacks its content, because the VM runs on the other replicas (REP-33).
+    pub(super) fn check_local(&self) -> Result<(), CodedError> {
+        self.disks().iter().try_for_each(|disk| disk.check_local())
+    }
+
+    /// As [`Mirrors::check_local`], for the file from which a reset reads the kernel.
+    pub(super) fn check_kernel(&self, kernel: &Kernel) -> Result<(), CodedError> {
+        let mut disks = self.disks();
+        disks.retain(|disk| matches!(kernel, Kernel::File(path) if disk.path == *path));
+        disks.iter().try_for_each(|disk| disk.check_local())
     }
 
     /// The size of the disks that were copied for the migration in progress.
@@ -347,12 +367,32 @@ impl DiskMirror for MirroredDisk {
         self.mirror.prepare_write(&range)
     }
 
+    fn route(&self) -> DiskRoute {
+        match self.mirror.route() {
+            Route::Direct => DiskRoute::Direct,
+            Route::Watched => DiskRoute::Watched,
+            Route::Waiting => DiskRoute::Waiting,
+            Route::Remote => DiskRoute::Remote,
+        }
+    }
+
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        self.mirror.offload(work);
+    }
+
+    fn take_sync_error(&self) -> io::Result<()> {
+        self.mirror.writeback().settle()
+    }
+
     fn note_write(&self, range: Range<u64>) {
-        self.mirror.writeback().note_write(&range);
+        if self.route().is_local() {
+            self.mirror.writeback().note_write(&range);
+        }
     }
 
     fn delay(&self) -> Option<Duration> {
-        self.mirror.writeback().delay()
+        let delay = self.mirror.writeback().delay();
+        delay.filter(|_| self.route().is_local())
     }
 
     fn begin_sync(&self) {

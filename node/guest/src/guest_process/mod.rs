@@ -31,4 +31,5 @@ pub mod server;
 mod session;
 pub mod socket_buffers;
 pub mod spawn;
+pub mod stuck_exit;
 mod thaw;

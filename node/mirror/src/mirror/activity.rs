@@ -56,7 +56,7 @@ impl Inner {
 
     fn is_settled(&self) -> bool {
         let is_settled = match &self.writer {
-            Some(writer) => writer.is_settled(),
+            Some(writer) => writer.is_settled() && writer.primary().watch.stalled_for().is_none(),
             None => matches!(self.start, Start::Server(_)) && self.own_terms().next().is_none(),
         };
         is_settled && self.failure.is_none() && !self.is_sealing

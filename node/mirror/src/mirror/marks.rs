@@ -44,8 +44,7 @@ impl Mirror {
                 inner.is_marking = next.is_some();
                 next
             });
-            // The counter is never read, and cannot overflow in the life of a process.
-            let _ = rustix::io::write(&self.completions, &1u64.to_ne_bytes());
+            self.signal_completions();
             let Some(batch) = next else { return };
             let result = batch.run();
             finished = Some((batch, result));

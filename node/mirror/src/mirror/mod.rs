@@ -8,10 +8,12 @@
 //! ```
 //!
 //! The lock is held during writes to the primary. The network thread never waits for it: a slow primary would make the healthy
-//! replicas look dead. It leaves its events in the inbox, which whoever holds the lock empties.
+//! replicas look dead. It leaves its events in the inbox, which whoever holds the lock empties. If the primary hangs,
+//! `stall` responds to the daemon without the lock.
 
 mod activity;
 mod marks;
+mod stall;
 mod standby;
 mod terms;
 
@@ -32,7 +34,8 @@ use crate::control::Order;
 use crate::files::{Files, LockedFiles};
 use crate::link::{Link, Network};
 use crate::locked;
-use crate::rules::{Change, LinkEvent, LinkId, Medium, Writer};
+use crate::rules::{Change, LinkEvent, LinkId, Medium, Route, Writer};
+use crate::watched::WatchedFiles;
 use crate::writeback::Writeback;
 
 /// How often a waiting thread checks whether to give up.
@@ -69,6 +72,7 @@ pub struct Mirror {
     me: Weak<Self>,
     inner: Mutex<Inner>,
     inbox: Mutex<Vec<(LinkId, LinkEvent)>>,
+    watchdog: Mutex<stall::Watchdog>,
     host: Option<Box<dyn Host>>,
     began: Instant,
     flushed: AtomicU64,
@@ -85,7 +89,9 @@ struct Inner {
     activity: activity::Activity,
     order: Option<Order>,
     files: BTreeMap<ReplicaId, Arc<Files>>,
-    writer: Option<Writer<LockedFiles>>,
+    writer: Option<Writer<WatchedFiles>>,
+    /// That of the writer, or of the last one.
+    route: Route,
     links: BTreeMap<LinkId, Link>,
     /// A term that has ended, and has yet to be sealed.
     closing: Option<terms::Closing>,
@@ -123,6 +129,7 @@ impl Mirror {
                 order: None,
                 files: BTreeMap::new(),
                 writer: None,
+                route: Route::Direct,
                 links: BTreeMap::new(),
                 closing: None,
                 is_sealing: false,
@@ -136,6 +143,7 @@ impl Mirror {
                 waiting: Vec::new(),
             }),
             inbox: Mutex::default(),
+            watchdog: Mutex::default(),
             host,
             began: Instant::now(),
             flushed: AtomicU64::new(0),
@@ -174,6 +182,7 @@ impl Mirror {
     pub fn prepare_handover(&self, budget: Duration) -> bool {
         let is_syncing = self.writeback.is_syncing();
         self.with(|inner, now| {
+            let is_syncing = is_syncing && inner.route != Route::Remote;
             let writer = inner.writer.as_mut();
             writer.is_none_or(|writer| writer.prepare_handover(budget, is_syncing, now))
         })
@@ -232,7 +241,7 @@ impl Mirror {
         }
     }
 
-    /// Repeats a failed read up to the end of its first chunk, with a repair (REP-24). `None` if it had to wait until `give_up`.
+    /// Reads up to the end of the first chunk, with a repair (REP-24) or from another replica (REP-33). `None` if it had to wait until `give_up`.
     pub fn reread(
         &self,
         range: Range<u64>,
@@ -252,11 +261,15 @@ impl Mirror {
     pub fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64> {
         let (ticket, primary) = self.wait(give_up, |inner, now| {
             let writer = inner.writable(now)?;
-            Some((writer.flush(), writer.primary().clone()))
+            let ticket = writer.flush();
+            let is_local = matches!(writer.route(), Route::Direct | Route::Watched);
+            Some((ticket, is_local.then(|| writer.primary().clone())))
         })?;
         // This overlaps with the other replicas' work, and precedes the caller's sync.
-        if let Err(error) = primary.write_out_record(false) {
-            tracing::warn!(%error, "cannot record a flush on the primary replica");
+        if let Some(Err(error)) = primary.map(|primary| primary.write_out_record(false)) {
+            if error.kind() != io::ErrorKind::TimedOut {
+                tracing::warn!(%error, "cannot record a flush on the primary replica");
+            }
             self.with(|inner, now| {
                 inner
                     .writer
@@ -278,17 +291,18 @@ impl Mirror {
         });
     }
 
-    /// Records that the caller could not read or sync the primary. Returns whether the VM restarts on another replica; the guest
-    /// must not see the error then.
+    /// Records that the caller could not read or sync the primary. Returns whether the VM continues or restarts on another
+    /// replica; the guest must not see the error then.
     pub fn primary_failed(&self, error: &io::Error) -> bool {
         self.with(|inner, now| {
             let Some(writer) = &mut inner.writer else {
                 return false;
             };
-            inner.files.values().for_each(|files| files.drop_cache());
+            let primary = inner.files.get(&writer.identity().replica);
+            primary.inspect(|files| files.drop_cache());
             writer.primary_failed(error, now);
             self.wake();
-            writer.failure().is_some()
+            writer.failure().is_some() || writer.is_detached()
         })
     }
 
@@ -306,6 +320,11 @@ impl Mirror {
 
     pub(crate) fn files(&self, replica: ReplicaId) -> Option<Arc<Files>> {
         self.with(|inner, _| inner.files.get(&replica).cloned())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn primary_files(&self) -> Option<LockedFiles> {
+        self.with(|inner, _| Some(inner.writer.as_ref()?.primary().files.clone()))
     }
 
     /// Repeats `attempt` until it has a result.
@@ -352,6 +371,7 @@ impl Mirror {
         loop {
             self.dispatch(&mut inner);
             self.note_activity(&mut inner);
+            self.update_watchdog(&mut inner);
             drop(inner);
             if locked(&self.inbox).is_empty() {
                 return;
@@ -398,12 +418,19 @@ impl Mirror {
         }
         let flushed = writer.flushed();
         if self.flushed.fetch_max(flushed, Ordering::AcqRel) < flushed {
-            // The counter is never read, and cannot overflow in the life of a process.
-            let _ = rustix::io::write(&self.completions, &1u64.to_ne_bytes());
+            self.signal_completions();
         }
     }
 
+    fn signal_completions(&self) {
+        // The counter is never read, and cannot overflow in the life of a process.
+        let _ = rustix::io::write(&self.completions, &1u64.to_ne_bytes());
+    }
+
     fn post(&self, link: LinkId, event: LinkEvent) {
+        if self.note_probe(link, &event) {
+            return;
+        }
         locked(&self.inbox).push((link, event));
         if let Ok(mut inner) = self.inner.try_lock() {
             self.deliver(&mut inner, self.began.elapsed());
@@ -419,7 +446,7 @@ impl Mirror {
 }
 
 impl Inner {
-    fn writable(&mut self, now: Duration) -> Option<&mut Writer<LockedFiles>> {
+    fn writable(&mut self, now: Duration) -> Option<&mut Writer<WatchedFiles>> {
         self.writer
             .as_mut()
             .filter(|writer| !self.is_switching && writer.is_writable(now))

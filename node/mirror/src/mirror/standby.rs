@@ -12,6 +12,7 @@ use super::terms::{LOCK_RETRY, after};
 use super::{Inner, Mirror};
 use crate::files::{Files, LockedFiles};
 use crate::rules::{FlushClock, Replica, Rewinder, UndoEntry, Writer};
+use crate::watched::WatchedFiles;
 
 /// How long a standby waits for its daemon and for a server, which may be in a sync.
 const REWIND_TIMEOUT: Duration = Duration::from_secs(15);
@@ -101,7 +102,7 @@ impl Mirror {
         Err(io::Error::other("its replica's server does not respond"))
     }
 
-    fn change_barriers(&self, change: impl FnOnce(&mut Writer<LockedFiles>)) {
+    fn change_barriers(&self, change: impl FnOnce(&mut Writer<WatchedFiles>)) {
         self.with(|inner, _| {
             if let Some(writer) = &mut inner.writer {
                 change(writer);

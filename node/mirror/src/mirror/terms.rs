@@ -1,6 +1,7 @@
 //! Starts and ends the terms of a [`Mirror`]: at the daemon's orders, at a handover, and in a move to another pool.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,8 +12,10 @@ use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 use super::{Inner, Mirror, Start};
 use crate::control::{Order, ReplicaFiles, Status};
 use crate::files::{Files, LockedFiles};
+use crate::io_threads;
 use crate::link::{Link, Network};
-use crate::rules::{Replica, Request, Writer};
+use crate::rules::{Replica, Request, Route, Writer};
+use crate::watched::WatchedFiles;
 
 /// How long a VM waits for its primary before it boots. The previous writer's data may have to be synced first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,7 +32,7 @@ const IDLE_TICK: Duration = Duration::from_millis(100);
 
 /// What is left of a term that has ended.
 pub(super) struct Closing {
-    primary: Option<Replica<LockedFiles>>,
+    primary: Option<Replica<WatchedFiles>>,
     /// They stay open until the replicas have got their seals.
     links: Vec<Link>,
 }
@@ -42,15 +45,21 @@ pub(super) fn after(timeout: Duration) -> impl Fn() -> bool {
 impl Mirror {
     /// Handles an order of the daemon.
     pub fn handle(&self, order: Order, files: Option<ReplicaFiles>) -> Status {
-        let network = match self.start_background() {
-            Ok(network) => network,
-            Err(error) => {
-                return Status {
-                    failure: Some(error.to_string()),
-                    ..Status::default()
-                };
-            }
-        };
+        match self.start_background() {
+            Ok(network) => self.handle_watched(network, order, files),
+            Err(error) => Status {
+                failure: Some(error.to_string()),
+                ..Status::default()
+            },
+        }
+    }
+
+    pub(super) fn handle_locked(
+        &self,
+        network: &Network,
+        order: Order,
+        files: Option<ReplicaFiles>,
+    ) -> Status {
         self.with(|inner, now| {
             if inner.order.as_ref().is_none_or(|known| {
                 *known != order && known.replication.version <= order.replication.version
@@ -188,6 +197,9 @@ impl Mirror {
     fn start_background(&self) -> io::Result<&'static Network> {
         let network = Network::get()?;
         if self.background.get().is_none() {
+            if !self.with(|inner, _| matches!(inner.start, Start::Server(_))) {
+                io_threads::start()?;
+            }
             let mirror = self.me.clone();
             let thread = thread::Builder::new()
                 .name("mirror".into())
@@ -330,10 +342,11 @@ impl Mirror {
         files: &Arc<Files>,
     ) -> io::Result<Option<LockedFiles>> {
         self.check_files(files)?;
+        let device = files.open.data.metadata()?.dev();
         let Some(files) = files.try_lock()? else {
             return Ok(None);
         };
-        let primary = Replica::open(files.clone(), next.term)?;
+        let primary = Replica::open(WatchedFiles::new(files.clone()), next.term)?;
         let seed = u64::from_le_bytes(godwit_system::random::bytes().map_err(io::Error::other)?);
         self.with(|inner, now| {
             let order = inner
@@ -351,6 +364,10 @@ impl Mirror {
             if !inner.is_in_use {
                 writer.allow_catch_up();
             }
+            if order.may_detach {
+                writer.allow_detach();
+            }
+            self.watch_primary(next.term, device, writer.primary().watch.clone());
             writer.set_size(order.size_bytes);
             writer.set_view(&order.replication, order.resync_rate, now);
             (inner.writer, inner.failure) = (Some(writer), None);
@@ -401,7 +418,7 @@ impl Mirror {
         let is_fatal = self.with(|inner, now| {
             inner.failure = Some(reason.into());
             if let Some(writer) = &mut inner.writer {
-                writer.primary_failed(&io::Error::other(reason), now);
+                writer.stop(reason, now);
             }
             // A VM that still uses its file directly is not affected.
             let is_fatal = inner.start != Start::Plain;
@@ -443,8 +460,14 @@ impl Inner {
             .retain(|replica, _| view.replica(*replica).is_some());
         if let Some(writer) = &mut self.writer {
             let me = writer.identity();
+            if order.may_detach {
+                writer.allow_detach();
+            }
             writer.set_size(order.size_bytes);
             writer.set_view(view, order.resync_rate, now);
+            if order.has_store_failed && writer.has_failed_primary() {
+                writer.stop("its disk has failed, and so has the node's own", now);
+            }
             // Without another replica, the open file is the last copy, and a resync can still save it.
             if let Some((_, problem)) = order
                 .problems
@@ -454,7 +477,7 @@ impl Inner {
                     .in_sync()
                     .any(|other| other.id != me.replica && other.is_usable())
             {
-                writer.primary_failed(&io::Error::other(problem.reason.as_str()), now);
+                writer.primary_lost(&problem.reason, now);
             }
             if view.writers().all(|writer| writer.term != me.term) {
                 self.close();
@@ -536,6 +559,7 @@ impl Inner {
             equal_version: self.writer.as_ref().and_then(Writer::equal_version),
             server: None,
             has_generations: true,
+            stall: None,
             needs_scrub: self.writer.as_mut().is_some_and(Writer::take_scrub_request),
         }
     }
@@ -545,6 +569,10 @@ impl Inner {
             return;
         };
         (self.closed_term, self.tickets) = (writer.identity().term, writer.last_ticket());
+        self.route = match writer.is_detached() {
+            true => Route::Waiting,
+            false => writer.route(),
+        };
         let (requests, primary) = writer.close();
         let mut links = std::mem::take(&mut self.links);
         let sealed = requests

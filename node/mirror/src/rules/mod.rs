@@ -7,6 +7,7 @@ mod dirty;
 mod flush_record;
 mod obsolete;
 mod peer;
+mod ranges;
 mod regions;
 mod replica;
 mod share;
@@ -28,11 +29,13 @@ pub use regions::Regions;
 pub use replica::Replica;
 pub(crate) use undo::{Rewinder, UndoEntry, UndoLog};
 pub use undo::{UndoLoss, UndoRequest};
-pub use writer::{Finished, FlushClock, Job, MarkBatch, Writer};
+pub use writer::{Finished, FlushClock, HANG_REASON, Job, MarkBatch, Route, Writer};
 
 /// The ticket of a [`Request::Ping`] that asks for a receipt. The server withholds the response while its disk is behind, so it may
 /// follow later ones (REP-20). A server of format version 3 responds immediately.
 pub(crate) const RECEIPT: u64 = 0;
+/// The ticket of a [`Request::Flush`] that only tests the replica's disk (REP-33). The writer's tickets start at 1.
+pub(crate) const PROBE: u64 = 0;
 /// How often a server that has work sends [`Response::Working`].
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The error of [`Medium::save`] at its limit. The writer has such a replica retained.
@@ -105,6 +108,14 @@ pub trait Medium: Clone {
     /// As [`Medium::sync_metadata`], but also fails if [`Medium::metadata_failures`] has risen since before the caller's writes.
     fn sync_metadata_since(&self, _failures: u64) -> io::Result<()> {
         self.sync_metadata()
+    }
+    /// Whether a call has failed because the disk hangs. It may still take effect, and all others fail until [`Medium::resume`].
+    fn is_abandoned(&self) -> bool {
+        false
+    }
+    /// Accepts calls again if all abandoned ones have ended, and returns whether they have. Fails if one of them has.
+    fn resume(&self) -> io::Result<bool> {
+        Ok(true)
     }
 }
 

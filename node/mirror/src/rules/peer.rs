@@ -1,5 +1,6 @@
 //! What a writer knows about one of the other replicas.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -76,6 +77,8 @@ pub(super) struct Peer {
     pub(super) applied: u64,
     /// The ticket that ends the current stage.
     pub(super) stage_ticket: u64,
+    /// The first ticket after its last resync.
+    pub(super) resync_ticket: u64,
     /// A flush that only this replica has not finished, and since when.
     pub(super) overdue: Option<(u64, Duration)>,
     /// The resync or scrub in progress.
@@ -92,6 +95,8 @@ pub(super) struct Peer {
     pub(super) unreported_bytes: u64,
     /// Whether a read is waiting for its response.
     pub(super) is_reading: bool,
+    /// The number and the time of each read that follows that one, while the primary is detached.
+    pub(super) fetches: VecDeque<(u64, Duration)>,
     /// Whether it has equaled the primary before the guest started.
     pub(super) was_compared: bool,
     /// Whether its server has format version 3.
@@ -131,6 +136,7 @@ impl Peer {
             flushed: 0,
             applied: 0,
             stage_ticket: 0,
+            resync_ticket: 0,
             overdue: None,
             pass: None,
             resync_bytes: 0,
@@ -141,6 +147,7 @@ impl Peer {
             conflict_bytes: 0,
             unreported_bytes: 0,
             is_reading: false,
+            fetches: VecDeque::new(),
             was_compared: false,
             is_legacy: false,
             divergence: None,
@@ -197,6 +204,9 @@ impl Peer {
     pub(super) fn enter(&mut self, stage: Stage, tickets: &mut u64) {
         *tickets += 1;
         (self.stage, self.stage_ticket) = (stage, *tickets);
+        if stage == Stage::Draining {
+            self.resync_ticket = *tickets;
+        }
         self.send(Request::Flush(*tickets));
     }
 
@@ -218,6 +228,7 @@ impl Peer {
             .collect();
         self.link.attempt += 1;
         self.outbox.clear();
+        self.fetches.clear();
         self.copy_marks = CopyMarks::Cleared(0);
         (self.backlog, self.share, self.busy, self.busy_before) = Default::default();
         (self.stage, self.queued, self.applied, self.pass) =

@@ -309,10 +309,18 @@ impl<M: Medium> Replica<M> {
         &self.metadata.flushes
     }
 
+    /// Changes the record only in memory.
+    pub(super) fn remember_record(&mut self, record: FlushRecord) {
+        self.metadata.flushes = record;
+    }
+
     pub(super) fn set_record(&mut self, record: FlushRecord) {
         self.metadata.flushes = record;
         // The next generation stores this again, and fails if the disk does.
-        if let Err(error) = self.medium.store_record(self.record()) {
+        // The log file may be on a disk that hangs.
+        if let Err(error) = self.medium.store_record(self.record())
+            && !self.medium.is_abandoned()
+        {
             tracing::warn!(%error, "cannot record a flush in a replica's metadata");
         }
     }

@@ -40,6 +40,9 @@ pub(super) struct Disk {
     pub(super) modified: u64,
     /// The error of about every third operation.
     pub(super) fault: Option<io::ErrorKind>,
+    pub(super) is_hung: bool,
+    /// The abandoned calls, which keep the lock.
+    stuck: Vec<(Option<Late>, Option<Rc<()>>)>,
     /// Whether the header and the marks cannot be overwritten, as in a full copy-on-write file system.
     pub(super) rejects_metadata: bool,
     /// A byte that cannot be read until it is overwritten.
@@ -51,6 +54,20 @@ pub(super) struct Disk {
     losses: u64,
     lock: Weak<()>,
     random: Random,
+}
+
+/// What an abandoned call does when it ends.
+#[derive(Clone)]
+enum Late {
+    Change(Change),
+    Marks(usize, Vec<u8>),
+}
+
+/// As the real `Watch`, for the writer that has the lock.
+#[derive(Default)]
+pub(super) struct Watch {
+    pub(super) may_abandon: Cell<bool>,
+    pub(super) is_abandoned: Cell<bool>,
 }
 
 impl Disk {
@@ -75,6 +92,8 @@ impl Disk {
             durable_sectors: BTreeMap::new(),
             modified: 0,
             fault: None,
+            is_hung: false,
+            stuck: Vec::new(),
             rejects_metadata: false,
             bad_sector: None,
             saved: Vec::new(),
@@ -121,7 +140,31 @@ impl Disk {
         }
     }
 
+    /// Ends all faults.
+    pub(super) fn recover(&mut self) {
+        (self.fault, self.is_hung) = (None, false);
+        for (late, _lock) in std::mem::take(&mut self.stuck) {
+            match late {
+                Some(Late::Change(Change::Write(offset, data))) => {
+                    self.cached[offset as usize..][..data.len()].copy_from_slice(&data);
+                }
+                Some(Late::Change(Change::Zero(range))) => {
+                    self.cached[range.start as usize..range.end as usize].fill(0);
+                }
+                Some(Late::Marks(offset, marks)) => self.write_marks(offset, &marks),
+                None => {}
+            }
+        }
+    }
+
+    fn write_marks(&mut self, offset: usize, marks: &[u8]) {
+        let all = &mut self.metadata.marks.0;
+        all.resize(all.len().max(offset + marks.len()), 0);
+        all[offset..][..marks.len()].copy_from_slice(marks);
+    }
+
     pub(super) fn cut_power(&mut self) {
+        self.stuck.clear();
         self.write_back();
         (self.cached, self.metadata) = (self.durable, self.durable_metadata.clone());
         self.length = self.durable_length;
@@ -178,7 +221,8 @@ pub(super) struct Open {
     pub(super) disk: Rc<RefCell<Disk>>,
     losses_at_open: u64,
     reported: Rc<Cell<u64>>,
-    _lock: Option<Rc<()>>,
+    lock: Option<Rc<()>>,
+    pub(super) watch: Rc<Watch>,
 }
 
 impl Open {
@@ -188,7 +232,8 @@ impl Open {
             disk: disk.clone(),
             losses_at_open: losses,
             reported: Rc::new(losses.into()),
-            _lock: None,
+            lock: None,
+            watch: Rc::default(),
         }
     }
 
@@ -206,10 +251,23 @@ impl Open {
             let lock = Rc::new(());
             disk.lock = Rc::downgrade(&lock);
             Self {
-                _lock: Some(lock),
+                lock: Some(lock),
+                watch: Rc::default(),
                 ..self.clone()
             }
         })
+    }
+
+    /// Begins a call, which is abandoned if the disk hangs.
+    fn enter(&self, late: impl FnOnce() -> Option<Late>) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        if disk.is_hung && self.watch.may_abandon.get() && !self.watch.is_abandoned.replace(true) {
+            disk.stuck.push((late(), self.lock.clone()));
+        }
+        match self.watch.is_abandoned.get() {
+            true => Err(io::ErrorKind::TimedOut.into()),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn has_lost_writes(&self) -> bool {
@@ -240,6 +298,7 @@ impl Medium for Open {
     }
 
     fn grow(&self, size: u64) -> io::Result<()> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         let marks = disk.durable_metadata.marks.0.len() as u64;
         assert!(
@@ -252,6 +311,7 @@ impl Medium for Open {
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         if disk.bad_sector.is_some_and(|at| range.contains(&at)) {
             return Err(io::Error::other("bad sector"));
@@ -263,6 +323,7 @@ impl Medium for Open {
     }
 
     fn apply(&self, change: &Change) -> io::Result<()> {
+        self.enter(|| Some(Late::Change(change.clone())))?;
         let mut disk = self.disk.borrow_mut();
         assert!(change.range().end <= disk.length, "a write past the end");
         let result = disk.attempt(true);
@@ -279,6 +340,7 @@ impl Medium for Open {
     }
 
     fn save(&self, blocks: Vec<Change>) -> io::Result<()> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         if !disk.may_save {
             return Err(SAVED_BLOCKS_FULL.into());
@@ -298,6 +360,7 @@ impl Medium for Open {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         if disk.attempt(false).is_err() {
             disk.write_back();
@@ -319,22 +382,26 @@ impl Medium for Open {
     }
 
     fn store_record(&self, record: &FlushRecord) -> io::Result<()> {
+        self.enter(|| None)?;
         self.disk.borrow_mut().metadata.flushes = record.clone();
         Ok(())
     }
 
     fn write_out_record(&self, _: bool) -> io::Result<()> {
+        self.enter(|| None)?;
         self.disk.borrow_mut().is_record_sent = true;
         Ok(())
     }
 
     fn read_sector(&self, offset: u64) -> io::Result<[u8; SECTOR_BYTES]> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         disk.attempt(false)?;
         Ok(*disk.sectors.get(&offset).unwrap_or(&[0; SECTOR_BYTES]))
     }
 
     fn write_sector(&self, offset: u64, sector: &[u8; SECTOR_BYTES]) -> io::Result<()> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         disk.attempt(offset >= godwit_proto::replica_file::DIGESTS_OFFSET)?;
         disk.sectors.insert(offset, *sector);
@@ -345,11 +412,25 @@ impl Medium for Open {
         Ok(self.disk.borrow().modified)
     }
 
+    fn is_abandoned(&self) -> bool {
+        self.watch.is_abandoned.get()
+    }
+
+    fn resume(&self) -> io::Result<bool> {
+        if self.has_lost_writes() {
+            return Err(io::Error::other("writes were lost"));
+        }
+        let has_ended = self.disk.borrow().stuck.is_empty();
+        self.watch.is_abandoned.set(!has_ended);
+        Ok(has_ended)
+    }
+
     fn clock(&self) -> u64 {
         self.disk.borrow().modified
     }
 
     fn sync_metadata(&self) -> io::Result<()> {
+        self.enter(|| None)?;
         let mut disk = self.disk.borrow_mut();
         disk.attempt(false)?;
         disk.durable_metadata = disk.metadata.clone();
@@ -358,15 +439,15 @@ impl Medium for Open {
     }
 
     fn store_marks(&self, offset: usize, marks: &[u8]) -> io::Result<()> {
+        self.enter(|| Some(Late::Marks(offset, marks.into())))?;
         let mut disk = self.disk.borrow_mut();
         disk.check_metadata_space()?;
-        let all = &mut disk.metadata.marks.0;
-        all.resize(all.len().max(offset + marks.len()), 0);
-        all[offset..][..marks.len()].copy_from_slice(marks);
+        disk.write_marks(offset, marks);
         disk.attempt(false)
     }
 
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
+        self.enter(|| None)?;
         let seal = if self.has_lost_writes() {
             0
         } else {

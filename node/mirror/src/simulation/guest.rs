@@ -8,7 +8,7 @@ use super::World;
 use super::disk::{Content, Open};
 use super::history::Point;
 use super::process::Process;
-use crate::rules::{Change, Medium, Writer};
+use crate::rules::{Change, Medium, Route, Writer};
 
 pub(super) struct Guest {
     file: Open,
@@ -35,6 +35,7 @@ impl Guest {
 
 impl World {
     pub(super) fn boot(&mut self, epoch: Epoch, files: &Open) -> Guest {
+        self.note("boot");
         let content = files.disk.borrow().cached;
         if !self.is_damaged {
             self.history.record((epoch, 0), content);
@@ -55,9 +56,18 @@ impl World {
         let (guest, writer) = (process.guest.as_mut()?, process.writer.as_mut()?);
         if let Some((ticket, _, is_synced)) = guest.flushes.iter_mut().find(|flush| !flush.2)
             && self.random.one_in(2)
+            && let Some(result) = match writer.route() {
+                Route::Remote => Some(Ok(())),
+                Route::Waiting => None,
+                _ if guest.file.disk.borrow().is_hung => None,
+                Route::Direct | Route::Watched => Some(guest.file.sync()),
+            }
         {
-            if let Err(error) = guest.file.sync() {
+            if let Err(error) = result {
                 writer.primary_failed(&error, self.now);
+                if writer.is_detached() {
+                    return None;
+                }
                 // A guest that sees the error cannot trust its unflushed writes, and restarts.
                 process.has_exited = writer.failure().is_none();
                 guest.flushes.clear();
@@ -88,7 +98,11 @@ impl World {
             match is_flush && guest.flushes.len() < 4 {
                 true => {
                     guest.flushes.push((writer.flush(), guest.point, false));
-                    writer.primary().write_out_record(false).unwrap();
+                    if writer.route() != Route::Remote
+                        && let Err(error) = writer.primary().write_out_record(false)
+                    {
+                        writer.write_failed(&error, self.now);
+                    }
                 }
                 false => self.write(guest, writer),
             }
@@ -101,6 +115,11 @@ impl World {
         if let Some(range) = guest.failed_read.take() {
             match writer.reread(range.clone(), self.now) {
                 None => guest.failed_read = Some(range),
+                Some(Ok(data)) if writer.route() == Route::Remote => {
+                    self.note("remote read");
+                    assert_eq!(data[0], guest.content[range.start as usize]);
+                }
+                Some(Err(_)) if writer.route() == Route::Remote => {}
                 Some(Ok(data)) => {
                     self.note("repeated read");
                     assert!(
@@ -112,7 +131,9 @@ impl World {
             }
         } else if self.random.one_in(self.read_interval) {
             let at = self.random.below(guest.size);
-            guest.failed_read = guest.file.read(at..at + 1).is_err().then_some(at..at + 1);
+            let is_local = matches!(writer.route(), Route::Direct | Route::Watched);
+            let has_failed = !is_local || guest.file.read(at..at + 1).is_err();
+            guest.failed_read = has_failed.then_some(at..at + 1);
         }
     }
 
@@ -142,7 +163,14 @@ impl World {
             "failed write"
         });
         let range = start as usize..change.range().end as usize;
-        guest.content[range.clone()].copy_from_slice(&guest.file.disk.borrow().cached[range]);
+        let content = &mut guest.content[range.clone()];
+        match change {
+            _ if result.is_err() => {
+                content.copy_from_slice(&guest.file.disk.borrow().cached[range])
+            }
+            Change::Write(_, data) => content.copy_from_slice(&data),
+            Change::Zero(_) => content.fill(0),
+        }
         guest.point.1 += 1;
         self.history.record(guest.point, guest.content);
     }

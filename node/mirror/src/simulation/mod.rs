@@ -8,6 +8,7 @@ mod clones;
 mod cluster;
 mod crash_digests;
 mod damage;
+mod detach;
 mod disk;
 mod first_copy;
 mod guest;
@@ -78,6 +79,10 @@ struct World {
     events: BTreeMap<&'static str, u64>,
     is_traced: bool,
     keeps_vm_stopped: bool,
+    /// Whether writers may continue without their primary (REP-33).
+    may_detach: bool,
+    /// Since when the VM is detached after the faults have ended, in seconds.
+    detached_at: Option<u64>,
     /// Whether a test has changed a disk behind the writer's back, so that the invariants cannot hold.
     is_damaged: bool,
     /// The replicas that a writer with uncertain digests may set aside without damage (REP-23).
@@ -118,6 +123,8 @@ impl World {
             events: BTreeMap::new(),
             is_traced,
             keeps_vm_stopped: false,
+            may_detach: false,
+            detached_at: None,
             is_damaged: false,
             may_be_set_aside: Default::default(),
             random,
@@ -125,7 +132,7 @@ impl World {
     }
 
     fn run(&mut self) {
-        self.read_interval = 4;
+        (self.read_interval, self.may_detach) = (4, !self.random.one_in(3));
         let fault_interval = self.random.one_of(&[80, 200, 400]);
         for _ in 0..STEPS {
             if self.random.one_in(fault_interval) {
@@ -141,6 +148,7 @@ impl World {
         (self.write_interval, self.commit_interval) = (u64::MAX, 1);
         let has_recovered = (0..RECOVERY_STEPS).any(|_| {
             self.now += Duration::from_millis(3);
+            self.evacuate();
             self.step();
             self.is_settled()
         });
@@ -191,6 +199,7 @@ impl World {
                     .processes
                     .swap_remove(busy.unwrap_or(pick % self.processes.len()));
                 match action {
+                    _ if self.watch(&process) => {}
                     55..60 if self.is_connected(process.node) => self.poll(&mut process),
                     60..63 => drop(self.hand_over(&mut process)),
                     63..75 => drop(self.run_guest(&mut process)),
@@ -251,6 +260,8 @@ impl World {
             32 if let Some(replica) = committed(&self.log).replicas.get(usize::from(node)) => {
                 self.change(ReplicaChange::Discard(replica.id));
             }
+            33 if self.may_detach => self.hang(node),
+            34 | 35 if self.may_detach => self.hang_primary(),
             _ => self.restore(node),
         }
     }
@@ -269,7 +280,7 @@ impl World {
         self.disks
             .values()
             .filter(|(on, _)| *on == node)
-            .for_each(|(_, disk)| disk.borrow_mut().fault = None);
+            .for_each(|(_, disk)| disk.borrow_mut().recover());
         let node = &mut self.nodes[usize::from(node)];
         (node.is_off, node.has_no_daemon, node.is_isolated) = (false, false, false);
     }
@@ -316,6 +327,7 @@ impl World {
             .iter()
             .filter(|one| view.writers().any(|writer| writer.epoch == one.epoch));
         current
+            .filter(|one| one.reads_primary())
             .filter_map(|one| one.guest.as_ref())
             .for_each(guest::Guest::check_reads);
     }
@@ -391,6 +403,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         "failover",
         "release",
         "primary failure",
+        "remote read",
         "live migration",
         "offline migration",
         "abort",

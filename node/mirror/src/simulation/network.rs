@@ -35,6 +35,9 @@ impl Connection {
     }
 
     fn serve(&mut self, server: &Process) -> std::io::Result<()> {
+        if server.files[&self.link.replica].disk.borrow().is_hung {
+            return Ok(());
+        }
         if let Some(replica) = &mut self.replica {
             // The server waits for its daemon to extend the file.
             let length = server.files[&self.link.replica].disk.borrow().length;

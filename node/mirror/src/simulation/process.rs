@@ -12,7 +12,7 @@ use godwit_proto::id::Epoch;
 use super::World;
 use super::disk::Open;
 use super::guest::Guest;
-use crate::rules::{Finished, Job, MarkBatch, Replica, Request, UndoLog, Writer};
+use crate::rules::{Finished, Job, MarkBatch, Replica, Request, Route, UndoLog, Writer};
 
 #[derive(Default)]
 pub(super) struct Process {
@@ -40,6 +40,12 @@ pub(super) struct Process {
 }
 
 impl Process {
+    /// Whether its guest reads its own file.
+    pub(super) fn reads_primary(&self) -> bool {
+        let route = self.writer.as_ref().map(Writer::route);
+        route.is_none_or(|route| matches!(route, Route::Direct | Route::Watched))
+    }
+
     fn own_terms(&self) -> impl Iterator<Item = VolumeWriter> {
         let current = self
             .writer
@@ -161,6 +167,9 @@ impl World {
     fn open(&mut self, process: &mut Process) -> Option<()> {
         let next = process.next_term()?;
         let files = process.files[&next.replica].try_lock()?;
+        if files.disk.borrow().is_hung {
+            return None;
+        }
         let opened = Replica::open(files.clone(), next.term)
             .ok()
             .filter(|_| !files.has_lost_writes());
@@ -178,6 +187,9 @@ impl World {
         );
         if let Some(writer) = &mut process.writer {
             writer.set_size(process.size);
+            if self.may_detach {
+                writer.allow_detach();
+            }
             if process.guest.is_none() {
                 writer.allow_catch_up();
             }

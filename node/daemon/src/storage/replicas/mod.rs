@@ -1,7 +1,9 @@
 //! Keeps this node's replicas in line with its desired state. No data passes through the daemon: it prepares files, starts servers,
 //! and carries state and proposals between the log and the processes.
 
+mod hang;
 mod local_writer;
+mod primary_check;
 mod seeding;
 mod server_process;
 mod subscriptions;

@@ -12,6 +12,7 @@ use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::ReplicaAction;
 use godwit_mirror::control::{self, Order, ReplicaFiles, Status};
 use godwit_mirror::idle;
+use godwit_mirror::rules::HANG_REASON;
 use godwit_proto::cluster::{
     Command, DesiredVolume, FeatureLevel, Pool, ReplicaChange, ReplicaCommand, ReplicaId,
     ReplicaProblem, ReplicaServer, Replication, VolumeReplica, WriterReport, limits,
@@ -21,7 +22,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::hang::{DeviceActivity, HangDetector};
 use super::local_writer::{LocalWriter, is_used_by_vm};
+use super::primary_check::PrimaryCheck;
 use super::seeding::Seeding;
 use super::subscriptions::Subscriptions;
 use super::{Replicas, ServerProcess};
@@ -50,6 +53,10 @@ pub(super) struct Supervisor {
     voting_term: u64,
     subscriptions: Subscriptions,
     local_writer: LocalWriter,
+    primary_check: PrimaryCheck,
+    hang: HangDetector,
+    /// Whether the VM has just reported that its primary makes no progress.
+    is_stalled: bool,
 }
 
 /// One pass over the files and processes.
@@ -75,6 +82,9 @@ impl Supervisor {
             voting_term: 0,
             subscriptions: Subscriptions::default(),
             local_writer: LocalWriter::default(),
+            primary_check: PrimaryCheck::default(),
+            hang: HangDetector::default(),
+            is_stalled: false,
         }
     }
 
@@ -219,14 +229,19 @@ impl<'a> Pass<'a> {
         let Some(pool) = self.pool(replica) else {
             return;
         };
-        let (id, checked) = (
-            replica.id,
-            self.supervisor.seeding.check_replica(
-                &self.supervisor.node,
-                (pool, &self.desired.volume, replica),
-                &mut self.pause,
+        let (id, writer) = (replica.id, self.replication.writer);
+        let (node, files) = (&self.supervisor.node, (pool, &self.desired.volume, replica));
+        let is_in_use =
+            writer.replica == id && writer.epoch.is_some() && self.replication.replicas.len() > 1;
+        let checked = match is_in_use {
+            true => self.supervisor.primary_check.run(node, files),
+            false => Some(
+                self.supervisor
+                    .seeding
+                    .check_replica(node, files, &mut self.pause),
             ),
-        );
+        };
+        let Some(checked) = checked else { return };
         let failure = self
             .supervisor
             .failures
@@ -246,6 +261,14 @@ impl<'a> Pass<'a> {
                 is_lost: false,
             },
             (Ok(ReplicaAction::Wait), None) => return,
+            // Its server would only hang too. The next writer gets one.
+            (Ok(_), None) if is_in_use && self.supervisor.is_stalled => return,
+            (Ok(_), None) if is_in_use && !replica.is_in_sync() => {
+                if replica.problem.is_some() {
+                    self.changes.push(ReplicaChange::Available(id, None));
+                }
+                return;
+            }
             (Ok(_), None) => {
                 let (writer, has_server) = (
                     self.supervisor.local_writer,
@@ -374,6 +397,7 @@ impl<'a> Pass<'a> {
             self.pause = self.pause.min(WRITER_INTERVAL);
         }
         let mut responding = None;
+        self.supervisor.is_stalled = false;
         for (epoch, dir) in self
             .desired
             .volume
@@ -415,6 +439,8 @@ impl<'a> Pass<'a> {
             epoch,
             files: None,
             problems: self.problems.clone(),
+            may_detach: self.supervisor.node.log.with_state(State::has_level_5),
+            has_store_failed: self.supervisor.node.log.sound().is_err(),
         };
         // A process of format version 3 lets the primary win, which is harmless only for the new copy of a migration.
         let writer = replication.writer;
@@ -436,6 +462,7 @@ impl<'a> Pass<'a> {
                 equal.extend(status.equal_version.map(|version| (volume.id, version)));
             });
             self.supervisor.needs_scrub |= status.needs_scrub;
+            self.check_stall(&mut status);
             if status.has_generations {
                 self.supervisor.voting_term = writer.term;
             } else if hides_scrub
@@ -507,6 +534,23 @@ impl<'a> Pass<'a> {
         self.changes
             .extend(reports.map(|(term, report)| ReplicaChange::Report(term, report)));
         Ok(status)
+    }
+
+    /// Adds the drop of the primary to the writer's reports if its disk hangs (REP-33).
+    fn check_stall(&mut self, status: &mut Status) {
+        self.supervisor.is_stalled = status.stall.is_some();
+        let Some(stall) = status.stall else {
+            return self.supervisor.hang.reset();
+        };
+        let device = DeviceActivity::read(stall.device);
+        if self.supervisor.hang.is_hung(&stall, device, Instant::now()) {
+            let drop = WriterReport::Drop {
+                replica: self.replication.writer.replica,
+                version: self.replication.version,
+                reason: HANG_REASON.into(),
+            };
+            status.reports.insert(0, (stall.term, drop));
+        }
     }
 
     fn erase(&mut self, replica: &VolumeReplica) {

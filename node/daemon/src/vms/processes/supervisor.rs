@@ -12,6 +12,7 @@ use godwit_control_plane::agent::{Doing, End, Found, Launch};
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::socket_buffers;
 use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
+use godwit_guest::guest_process::stuck_exit::has_only_stuck_calls;
 use godwit_proto::cluster::{DiskOwner, Forced, Standby};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId};
@@ -141,10 +142,12 @@ impl GuestSupervisor {
             }
         }
         self.kill();
-        if let Some(process) = &mut process {
-            // Reaps the process if it is a child of this daemon.
-            let _ = process.wait(Duration::from_secs(10));
-        }
+        let is_stuck = self.shared.known().pid.is_some_and(has_only_stuck_calls);
+        // Reaps the process if it is a child of this daemon.
+        let unreaped = process.and_then(|mut process| {
+            let has_ended = !is_stuck && !matches!(process.wait(Duration::from_secs(10)), Ok(None));
+            (!has_ended).then_some(process)
+        });
         if let Some(groups) = &self.groups {
             groups.remove(&self.name());
         }
@@ -156,6 +159,13 @@ impl GuestSupervisor {
         }
         self.shared.known().gone = true;
         self.shared.changed.notify_one();
+        // A disk that hangs keeps the process, and so its cgroup.
+        if let Some(mut process) = unreaped {
+            while matches!(process.wait(Duration::from_hours(1)), Ok(None)) {}
+            if let Some(groups) = &self.groups {
+                groups.remove(&self.name());
+            }
+        }
     }
 
     fn begin(
@@ -318,8 +328,12 @@ impl GuestSupervisor {
         let Some(process) = self.shared.known().process.clone() else {
             return true;
         };
+        let pid = self.shared.known().pid;
+        let is_stuck = || pid.is_some_and(has_only_stuck_calls);
         let deadline = Some(Instant::now() + patience);
-        wait::ready([Watched::readable(&*process)], deadline).is_ok_and(|[dead]| dead)
+        is_stuck()
+            || wait::ready([Watched::readable(&*process)], deadline).is_ok_and(|[dead]| dead)
+            || is_stuck()
     }
 
     fn ended(&self, error: impl FnOnce() -> CodedError) -> Termination {

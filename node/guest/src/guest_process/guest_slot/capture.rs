@@ -77,6 +77,7 @@ impl GuestSlot {
         scratch: Vec<File>,
         memory: Option<&File>,
     ) -> Result<(Vec<PointInTime>, Captured), CodedError> {
+        self.options.mirrors.check_local()?;
         let (capture, frozen) = self.change_as(|guest| {
             if memory.is_some() {
                 self.drop_standby()?;
@@ -115,6 +116,7 @@ impl GuestSlot {
                 inode: stamp.map(|(inode, _)| inode),
             });
         }
+        self.options.mirrors.check_local()?;
         wait_released(&guest)?;
         let captured = Captured {
             number: capture.disks.first().map_or(0, PointInTime::number),

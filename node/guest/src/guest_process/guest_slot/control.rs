@@ -127,6 +127,9 @@ impl GuestSlot {
     /// Resets the guest for a client. A reset runs it, which only a process with the right to do so may.
     pub(super) fn reset_on_request(&self) -> Result<(), CodedError> {
         self.change_as(|guest| {
+            self.options
+                .mirrors
+                .check_kernel(&guest.spec().boot.kernel)?;
             self.drop_standby()?;
             self.check_may_run()?;
             guest.reset().map_err(|error| error.coded())

@@ -2,12 +2,25 @@
 //!
 //! A sync that is still running at the handover would report its error to nobody. So the background syncs end before the pause.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use godwit_mirror::Writeback;
 use godwit_proto::codes::CodedError;
 
-use super::{Mirrors, disk_error};
+use super::{MirroredDisk, Mirrors, Route, disk_error};
+
+impl MirroredDisk {
+    /// The other replicas then have all writes, whatever becomes of the syncs of the file (REP-33).
+    fn is_remote(&self) -> bool {
+        self.mirror.route() == Route::Remote
+            && !self
+                .mirror
+                .writeback()
+                .lost_writes()
+                .load(Ordering::Relaxed)
+    }
+}
 
 impl Mirrors {
     /// Fails if a migration would lose a write error that the guest has yet to get.
@@ -15,7 +28,7 @@ impl Mirrors {
         let failed = self
             .disks()
             .into_iter()
-            .find(|disk| disk.mirror.writeback().has_error());
+            .find(|disk| disk.mirror.writeback().has_error() && !disk.is_remote());
         failed.map_or(Ok(()), |disk| {
             Err(disk_error(&disk.id, "the host has lost some of its writes")
                 .with_fix("check the host's disk, then run `sync` in the guest or restart the VM"))
@@ -35,7 +48,7 @@ impl Mirrors {
 
     fn check_syncs(&self, have_ended: impl Fn(&Writeback) -> bool) -> Result<(), CodedError> {
         let mut busy = self.disks();
-        busy.retain(|disk| !have_ended(disk.mirror.writeback()));
+        busy.retain(|disk| !disk.is_remote() && !have_ended(disk.mirror.writeback()));
         self.check_write_errors()?;
         busy.first().map_or(Ok(()), |disk| {
             Err(

@@ -72,6 +72,8 @@ enum Task {
     /// With the number of failed syncs before the generation was written.
     Round(DataGeneration, u64),
     Audit(Range<u64>),
+    /// Syncs a primary that returns after a hang.
+    Return,
     Grow {
         added: Range<u64>,
     },
@@ -93,7 +95,7 @@ impl<M: Medium> Job<M> {
     /// Runs the job.
     pub fn run(self) -> Finished<M> {
         let result = match &self.task {
-            Task::Sync { .. } => self
+            Task::Sync { .. } | Task::Return => self
                 .primary
                 .write_out_record(false)
                 .and_then(|()| self.primary.sync())
@@ -140,6 +142,9 @@ impl<M: Medium> Writer<M> {
         self.advance_catch_up(now);
         self.advance_read_repair(now);
         self.advance_vote(now);
+        if self.is_detached() {
+            return self.advance_return(now).then(|| self.job(Task::Return));
+        }
         self.begin_audit(now);
         if self.failure.is_some() || self.catch_up.is_some() || self.peers.is_empty() {
             return self.next_reading(now);
@@ -171,6 +176,9 @@ impl<M: Medium> Writer<M> {
 
     /// The next job of an audit, if one is due. It may run during direct writes.
     pub fn next_reading(&mut self, now: Duration) -> Option<Job<M>> {
+        if self.is_detached() {
+            return None;
+        }
         let left = self.advance_audit(now)?;
         Some(self.job(Task::Audit(left)))
     }
@@ -184,6 +192,9 @@ impl<M: Medium> Writer<M> {
     /// When the next comparison or vote is due, unless it waits for a replica.
     #[must_use]
     pub fn next_job_at(&self) -> Option<Duration> {
+        if self.is_detached() {
+            return self.is_return_due().then_some(Duration::ZERO);
+        }
         let is_due = self.is_vote_due()
             || self.is_clearing_urgent()
             || self.read_repairs.is_due()
@@ -200,8 +211,13 @@ impl<M: Medium> Writer<M> {
             return;
         }
         let written = self.background.written.take().unwrap_or_default();
+        self.tick_absence(now);
         match (result, &job.task) {
             (Err(error), Task::Round(..)) => self.write_failed(&error, now),
+            (Ok(_), Task::Return) => self.note_return_synced(),
+            (Err(error), _) if self.is_detached() => self.primary_failed(&error, now),
+            // What it has read may lack the guest's latest writes. It is repeated if the primary returns.
+            (Ok(_), _) if self.is_detached() => {}
             (Ok(_), Task::Round(generation, _)) => {
                 let turn = now.saturating_sub(self.background.began) * COMPARISON_TURNS;
                 self.background.turn_end = now + turn.min(LONGEST_TURN);

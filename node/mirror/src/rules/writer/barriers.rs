@@ -154,6 +154,12 @@ impl<M: Medium> Writer<M> {
     #[must_use]
     pub fn next_zeros(&self, range: Range<u64>) -> Range<u64> {
         match self.barriers {
+            Some(_) if !self.reads_primary() => {
+                range.start
+                    ..(range.start + 1)
+                        .next_multiple_of(M::CHUNK_BYTES)
+                        .min(range.end)
+            }
             Some(_) => range.start..undo::next_chunk(self.primary.medium(), &range).end,
             None => range,
         }
@@ -161,12 +167,14 @@ impl<M: Medium> Writer<M> {
 
     /// Accounts for a change that the primary has yet to apply.
     pub(super) fn note_undo(&mut self, change: &Change) {
+        let reads_primary = self.reads_primary();
         let Some(barriers) = &mut self.barriers else {
             return;
         };
         barriers.needs_barrier = true;
         barriers.bytes += match change {
             Change::Write(..) => undo::cost_of::<M>(change),
+            Change::Zero(_) if !reads_primary => M::CHUNK_BYTES,
             // What is zero already must be free, because a discard that a checkpoint interrupts is repeated from its start.
             Change::Zero(range) => {
                 let medium = self.primary.medium();

@@ -95,6 +95,10 @@ impl<M: Medium> Writer<M> {
     /// If the replicas cannot clear their marks together, a new one keeps those of the primary. It equals the primary, so they
     /// cover its differences from the other replicas too.
     pub(super) fn check_copy_marks(&mut self, now: Duration) {
+        // The marks of a detached primary lack the latest writes.
+        if self.is_detached() {
+            return;
+        }
         // Another new replica may be about to connect, and to show that it is unfinished.
         let is_expected =
             |peer: &Peer| peer.stage >= Stage::Draining || peer.logged.sync == SyncState::New;

@@ -9,6 +9,7 @@ impl<M: Medium> Writer<M> {
     pub fn equal_version(&self) -> Option<u64> {
         let mut members = self.peers.iter().filter(|peer| peer.logged.is_in_sync());
         let are_equal = self.failure.is_none()
+            && !self.is_detached()
             && self.view.writer.term == self.me.term
             && members.all(|peer| peer.stage == Stage::Synced);
         are_equal.then_some(self.view.version)

@@ -111,6 +111,7 @@ impl<M: Medium> Writer<M> {
             && longest >= period * 3 / 4
             && longest / SLOW_FACTOR > second
             && self.view.successor.is_none()
+            && !self.is_detached()
         {
             let reason = format!(
                 "its disk is over {SLOW_FACTOR} times slower than those of the other replicas"

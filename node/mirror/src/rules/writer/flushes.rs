@@ -20,7 +20,7 @@ pub(super) struct Flushes {
 
 impl<M: Medium> Writer<M> {
     /// Starts a flush, and returns its ticket. The caller then calls [`Medium::write_out_record`] on [`Writer::primary`], syncs
-    /// the primary, and calls [`Writer::primary_synced`].
+    /// the primary, and calls [`Writer::primary_synced`]. With [`Route::Remote`](super::Route::Remote), it does only the last.
     pub fn flush(&mut self) -> u64 {
         if let Some(barriers) = &self.barriers {
             barriers.note_flush();
@@ -46,7 +46,7 @@ impl<M: Medium> Writer<M> {
 
     /// Whether the last write has started a flush that the guest has yet to request.
     pub const fn expects_flush(&self) -> bool {
-        self.prediction.ticket.is_some()
+        self.prediction.ticket.is_some() && !self.is_detached()
     }
 
     /// Records that only the other replicas delay this flush.
@@ -142,7 +142,7 @@ impl<M: Medium> Writer<M> {
         while let Some((_, point)) = pending.pop_front_if(|(ticket, _)| *ticket <= done) {
             record.completed = point;
         }
-        if self.peers.iter().all(|peer| peer.stage == Stage::Synced) {
+        if !self.is_detached() && self.peers.iter().all(|peer| peer.stage == Stage::Synced) {
             record.forget_gaps();
         }
         if record == *self.primary.record() {
@@ -153,6 +153,9 @@ impl<M: Medium> Writer<M> {
                 peer.send(Request::Flushes(record.clone()));
             }
         }
-        self.primary.set_record(record);
+        match self.reads_primary() {
+            true => self.primary.set_record(record),
+            false => self.primary.remember_record(record),
+        }
     }
 }

@@ -3,7 +3,6 @@
 //! Marks cannot show that: they go back with the data. So the writer counts rounds in every replica's metadata. A round stores the
 //! next generation on the primary, then on the others, and begins only when they have confirmed the previous one.
 
-use std::io;
 use std::time::Duration;
 
 use godwit_proto::cluster::{SyncState, WriterReport};
@@ -90,7 +89,7 @@ impl<M: Medium> Writer<M> {
                 let reason =
                     "its files were rolled back to an older state; another replica has newer data";
                 self.failure = Some(reason.into());
-                self.primary_failed(&io::Error::other(reason), now);
+                self.stop(reason, now);
             }
             Age::Newer => self.keep_peer(
                 index,

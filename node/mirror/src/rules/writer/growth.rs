@@ -60,7 +60,11 @@ impl<M: Medium> Writer<M> {
 
     /// The range to add, if an attempt is due.
     pub(super) fn due_growth(&mut self, now: Duration) -> Option<Range<u64>> {
-        if !self.is_growing() || self.failure.is_some() || now < self.growth.next_at {
+        if !self.is_growing()
+            || self.failure.is_some()
+            || self.is_detached()
+            || now < self.growth.next_at
+        {
             return None;
         }
         self.growth.next_at = now + RETRY_INTERVAL;

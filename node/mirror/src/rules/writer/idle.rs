@@ -7,6 +7,7 @@ impl<M: Medium> Writer<M> {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.failure.is_none()
+            && !self.is_detached()
             && self.view.successor.is_none()
             && !self.view.scrub.is_requested
             && !self.is_growing()

@@ -100,6 +100,7 @@ impl<M: Medium> Writer<M> {
         let regions = Replica::<M>::regions_of(range);
         if self.peers.is_empty()
             || self.failure.is_some()
+            || self.is_detached()
             || self.marking.has_failed
             || self.primary.check(range).is_err()
             || self.primary.marks().covers(&regions)
@@ -116,6 +117,9 @@ impl<M: Medium> Writer<M> {
 
     /// Starts to mark all misses so far, on all replicas in parallel. The previous batch must have been finished.
     pub fn next_marks(&mut self, now: Duration) -> Option<MarkBatch<M>> {
+        if self.is_detached() {
+            self.marking.wanted.clear();
+        }
         if self.marking.wanted.is_empty() {
             return None;
         }

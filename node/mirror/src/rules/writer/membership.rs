@@ -60,6 +60,7 @@ impl<M: Medium> Writer<M> {
         // No earlier process of this term has seen a version after this one's announcement.
         self.knows_proposals |= view.version > self.view.version && self.view.writer == self.me;
         self.follow_scrub(view.scrub);
+        self.note_version(view);
         if view.scrub.count != self.view.scrub.count {
             // A read may have been repaired since the report.
             let repaired = &mut self.background.repaired_bytes;
@@ -75,6 +76,9 @@ impl<M: Medium> Writer<M> {
     /// Connects to replicas, and checks the time limits.
     pub fn tick(&mut self, now: Duration) {
         let is_announced = self.view.writers().any(|writer| writer == self.me);
+        self.tick_absence(now);
+        // A new connection begins with a resync, which reads the primary.
+        let may_connect = !self.is_detached();
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
             if self.failure.is_some()
@@ -84,12 +88,21 @@ impl<M: Medium> Writer<M> {
                 peer.since = now;
                 continue;
             }
-            if peer.stage == Stage::Down && peer.logged.server.is_some() && now >= peer.next_at {
+            if !may_connect && peer.stage == Stage::Down && !peer.is_member() {
+                (peer.since, peer.active_at) = (now, now);
+            }
+            if may_connect
+                && peer.stage == Stage::Down
+                && peer.logged.server.is_some()
+                && now >= peer.next_at
+            {
                 (peer.stage, peer.active_at) = (Stage::Opening, now);
             }
             self.check_limits(index, now);
         }
-        if let Err(error) = self.tick_digests(now) {
+        if !self.is_detached()
+            && let Err(error) = self.tick_digests(now)
+        {
             self.write_failed(&error, now);
         }
         self.check_copy_marks(now);
@@ -97,6 +110,7 @@ impl<M: Medium> Writer<M> {
     }
 
     fn check_limits(&mut self, index: usize, now: Duration) {
+        let (is_last_source, is_detached) = (self.is_last_source(index), self.is_detached());
         let peer = &mut self.peers[index];
         let is_behind = peer.is_required() && peer.flushed < self.synced;
         let overdue = peer.overdue.filter(|(ticket, _)| peer.flushed < *ticket);
@@ -106,13 +120,18 @@ impl<M: Medium> Writer<M> {
             .is_some_and(|(_, since)| now >= since + STALL_LIMIT);
         let awaits_response = match &peer.pass {
             Some(pass) => pass.ready().is_none() || !peer.backlog.admits_repairs(),
-            None => !matches!(peer.stage, Stage::Down | Stage::Synced) || peer.has_copy_marks(),
+            None => {
+                !matches!(peer.stage, Stage::Down | Stage::Synced)
+                    || peer.has_copy_marks() && !is_detached
+            }
         };
         if !awaits_response && !peer.is_reading && peer.queued == Default::default() {
             peer.active_at = now;
         }
         let stalled_since = Self::stalled_since(peer);
-        if stalled_since.is_some_and(|since| now >= since.max(peer.heard_at) + STALL_LIMIT) {
+        if is_last_source {
+            peer.active_at = now;
+        } else if stalled_since.is_some_and(|since| now >= since.max(peer.heard_at) + STALL_LIMIT) {
             self.fail_peer(index, "it does not respond", now);
         } else if stalled_since.is_some_and(|since| now >= since + HUNG_LIMIT)
             || now >= peer.active_at + RESYNC_STALL_LIMIT
@@ -147,6 +166,7 @@ impl<M: Medium> Writer<M> {
         let times = [
             flush.map(|(_, since)| since),
             peer.backlog.stalled_since(),
+            peer.fetches.front().map(|(_, since)| *since),
             Self::is_full(peer).then_some(peer.active_at),
         ];
         times.into_iter().flatten().min()
@@ -176,21 +196,24 @@ impl<M: Medium> Writer<M> {
     /// Whether the writer is waiting for something that will soon need a report or a new connection.
     #[must_use]
     pub fn is_busy(&self, now: Duration) -> bool {
-        self.peers.iter().any(|peer| match peer.stage {
-            Stage::Down | Stage::Opening => now < peer.since + 2 * STALL_LIMIT,
-            Stage::Synced if !peer.has_copy_marks() => {
-                Self::stalled_since(peer).is_some_and(|since| now > since + STALL_LIMIT / 2)
-            }
-            _ => true,
-        })
+        self.is_absence_busy()
+            || self.peers.iter().any(|peer| match peer.stage {
+                Stage::Down if self.is_detached() && !peer.is_member() => false,
+                Stage::Down | Stage::Opening => now < peer.since + 2 * STALL_LIMIT,
+                Stage::Synced if !peer.has_copy_marks() => {
+                    Self::stalled_since(peer).is_some_and(|since| now > since + STALL_LIMIT / 2)
+                }
+                _ => true,
+            })
     }
 
     /// What to propose to the log, in this order. Proposals may be lost, delayed or repeated.
     pub fn reports(&mut self, now: Duration) -> Vec<WriterReport> {
-        let (view, me, mut reports) = (&self.view, self.me, Vec::new());
         if self.failure.is_some() {
-            return reports;
+            return Vec::new();
         }
+        let own = self.report_absence();
+        let (view, me, mut reports) = (&self.view, self.me, Vec::new());
         if view.writers().all(|writer| writer != me) {
             reports.extend(me.certificate.map(WriterReport::Announce));
         }
@@ -204,8 +227,9 @@ impl<M: Medium> Writer<M> {
         if view.writer.term != me.term {
             return reports;
         }
+        reports.extend(own);
         // Until the primary has grown, a copy lacks what direct writes have put past its size.
-        let may_admit = !view.is_handover_open && !self.is_growing();
+        let may_admit = !view.is_handover_open && !self.is_growing() && !self.is_detached();
         for peer in &mut self.peers {
             let (replica, version, bytes) = (peer.logged.id, view.version, peer.resync_bytes);
             if let Some(reason) = peer.dropping.clone() {
@@ -242,7 +266,7 @@ impl<M: Medium> Writer<M> {
         }
         reports.extend(self.report_conflict());
         reports.extend(self.report_damage());
-        if self.is_scrub_finished() {
+        if !self.is_detached() && self.is_scrub_finished() {
             reports.push(WriterReport::Scrubbed {
                 count: view.scrub.count,
                 repaired_bytes: self.background.repaired_bytes,

@@ -9,6 +9,7 @@ mod background;
 mod barriers;
 mod catch_up;
 mod copy_marks;
+mod detach;
 mod equality;
 mod flow;
 mod flushes;
@@ -19,6 +20,7 @@ mod marks;
 mod membership;
 mod prediction;
 mod read_repair;
+mod remote_reads;
 mod vote;
 
 use std::collections::BTreeMap;
@@ -33,6 +35,7 @@ use godwit_proto::replica_file::JOB_SEAL;
 
 pub use self::background::{Finished, Job};
 pub use self::barriers::FlushClock;
+pub use self::detach::{HANG_REASON, Route};
 pub use self::marks::MarkBatch;
 use super::backlog::cost_of;
 use super::compare::Pass;
@@ -60,6 +63,7 @@ pub struct Writer<M> {
     synced: u64,
     background: background::Background,
     barriers: Option<barriers::Barriers>,
+    detachment: detach::Detachment,
     flow: flow::Flow,
     flushes: flushes::Flushes,
     growth: growth::Growth,
@@ -129,6 +133,7 @@ impl<M: Medium> Writer<M> {
             synced: tickets,
             background: background::Background::default(),
             barriers: None,
+            detachment: detach::Detachment::default(),
             flow: flow::Flow::default(),
             flushes: flushes::Flushes::default(),
             growth: growth::Growth::default(),
@@ -138,6 +143,10 @@ impl<M: Medium> Writer<M> {
         };
         writer.continue_from(writer.primary.record().clone());
         writer.set_view(view, None, now);
+        // Only the writer that has detached a primary knows what it lacks.
+        if writer.is_detached() {
+            writer.stop("its replica on this node is out of sync", now);
+        }
         writer.check_for_restore();
         Some(writer)
     }
@@ -177,33 +186,46 @@ impl<M: Medium> Writer<M> {
             .barriers
             .as_ref()
             .is_some_and(barriers::Barriers::is_full::<M>);
-        self.failure.is_none() && !self.peers.iter().any(blocks) && !awaits_checkpoint
+        self.failure.is_none()
+            && !self.is_leaving()
+            && !self.peers.iter().any(blocks)
+            && !awaits_checkpoint
     }
 
     /// Applies a change to the primary, and queues it for the other replicas.
     ///
     /// # Errors
-    /// The primary's disk is full or has failed.
+    /// The primary's disk is full, or it has failed and the guest cannot continue without it.
     pub fn write(&mut self, change: &Change, now: Duration) -> io::Result<()> {
         let range = change.range();
         self.primary.check(&range)?;
-        let regions = self
-            .primary
-            .mark(&range)
-            .inspect_err(|error| self.write_failed(error, now))?;
+        if self.writes_primary()
+            && let Err(error) = self.primary.mark(&range)
+        {
+            self.write_failed(&error, now);
+            if self.writes_primary() {
+                return Err(error);
+            }
+        }
         self.marking.has_failed = false;
         self.seal = 0;
-        self.background.note_write(&range, regions);
+        self.background
+            .note_write(&range, Replica::<M>::regions_of(&range));
         self.generations.note_write();
         self.flushes.changes += 1;
         self.note_added(change);
         self.note_undo(change);
         let expects_flush = self.prediction.note_write();
-        if let Err(error) = self.primary.medium().apply(change) {
+        if self.writes_primary()
+            && let Err(error) = self.primary.medium().apply(change)
+        {
             self.write_failed(&error, now);
-            self.mirror_remains(range, now);
-            return Err(error);
+            if self.writes_primary() {
+                self.mirror_remains(range, now);
+                return Err(error);
+            }
         }
+        self.note_missed(&range);
         for peer in &mut self.peers {
             if !peer.is_sent::<M>(&range) && peer.was_complete() {
                 peer.obsolete.insert::<M>(&range);
@@ -219,18 +241,35 @@ impl<M: Medium> Writer<M> {
 
     /// Records that the primary's disk has failed. The guest gets the error only if no other replica can take over.
     pub fn primary_failed(&mut self, error: &io::Error, now: Duration) {
+        if self.leave_primary(error, now) {
+            self.tick_absence(now);
+        } else {
+            self.stop(&error.to_string(), now);
+        }
+    }
+
+    /// Records that the primary's files were deleted or replaced.
+    pub fn primary_lost(&mut self, reason: &str, now: Duration) {
+        match self.is_detached() {
+            true => self.give_up_primary(reason, now),
+            false => self.stop(reason, now),
+        }
+    }
+
+    /// Ends all connections. If another replica is in sync, the writer fails, so that the VM restarts there.
+    pub fn stop(&mut self, reason: &str, now: Duration) {
         let has_spare = self
             .peers
             .iter()
             .any(|peer| peer.is_member() && peer.logged.problem.is_none());
-        if has_spare || self.me.epoch.is_none() {
-            self.failure.get_or_insert_with(|| error.to_string());
+        if has_spare || self.me.epoch.is_none() || self.is_detached() {
+            self.failure.get_or_insert_with(|| reason.into());
         }
         self.seal = 0;
         self.background.cancel_clearing();
         self.cancel_audit();
         for peer in &mut self.peers {
-            peer.disconnect(now, &format!("the primary's disk failed: {error}"), true);
+            peer.disconnect(now, &format!("the primary's disk failed: {reason}"), true);
         }
     }
 
@@ -253,10 +292,10 @@ impl<M: Medium> Writer<M> {
         let next = self
             .view
             .successor
-            .filter(|_| self.view.is_handover_open && self.failure.is_none());
+            .filter(|_| self.view.is_handover_open && self.failure.is_none() && !self.is_leaving());
         // In an in-place migration, the successor opens the primary itself, once this writer has released its lock.
         if next.is_some_and(|next| next.replica == self.me.replica && next.term > self.me.term) {
-            return true;
+            return !self.is_detached();
         }
         let peer = next.and_then(|next| {
             self.peers
@@ -289,12 +328,13 @@ impl<M: Medium> Writer<M> {
     #[must_use]
     pub fn close(mut self) -> (BTreeMap<LinkId, Vec<Request>>, Option<Replica<M>>) {
         self.broadcast(&Request::Seal);
+        let is_current = self.failure.is_none() && !self.is_detached();
         let requests = self
             .peers
             .into_iter()
             .map(|peer| (peer.link, peer.outbox))
             .collect();
-        (requests, self.failure.is_none().then_some(self.primary))
+        (requests, is_current.then_some(self.primary))
     }
 
     /// The connections that should exist, each with the requests to take and send.
@@ -427,8 +467,13 @@ impl<M: Medium> Writer<M> {
             }
             Response::Data(data) if peer.is_reading => match self.read_repairs.awaited(peer.link) {
                 Some(response) => (*response, peer.is_reading) = (Some(data), false),
-                None => peer.is_reading = self.vote.as_mut()?.receive(peer.link, data)?,
+                None => match self.vote.as_mut().filter(|vote| vote.awaits(peer.link)) {
+                    Some(vote) => peer.is_reading = vote.receive(peer.link, data)?,
+                    // The repair that has asked for it was given up with the primary.
+                    None => peer.is_reading = false,
+                },
             },
+            Response::Data(data) => self.receive_fetched(index, data)?,
             Response::Recalled(digest) if peer.is_reading => {
                 self.vote.as_mut()?.receive_digest(peer.link, digest)?;
             }
@@ -479,6 +524,7 @@ impl<M: Medium> Writer<M> {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 self.is_primary_full = true;
+                self.pause_return(now);
             }
             _ => self.primary_failed(error, now),
         }

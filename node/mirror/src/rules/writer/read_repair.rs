@@ -43,6 +43,10 @@ impl ReadRepairs {
         self.current.is_some()
     }
 
+    pub(super) fn cancel(&mut self) {
+        self.current = None;
+    }
+
     /// Whether a response is waiting to be used.
     pub(super) fn is_due(&self) -> bool {
         self.current.as_ref().is_some_and(|one| one.data.is_some())
@@ -64,18 +68,22 @@ impl ReadRepairs {
 }
 
 impl<M: Medium> Writer<M> {
-    /// Repeats a guest's read of a part of one chunk, which has failed. `None` while a repair is in progress; the caller tries again.
+    /// Repeats a guest's read of a part of one chunk, which has failed or cannot use the primary. `None` while it waits for
+    /// another replica; the caller tries again.
     pub fn reread(&mut self, range: Range<u64>, now: Duration) -> Option<io::Result<Bytes>> {
         self.advance_read_repair(now);
+        if !self.reads_primary() {
+            return self.read_remote(range, now);
+        }
         if self.read_repairs.is_active() {
             return None;
         }
-        // Also after a failure of the primary, whose content is no longer the volume's.
-        if !self.peers.iter().any(is_source) {
-            return Some(Err(io::Error::other("no other replica is in sync")));
+        if let Some(failure) = &self.failure {
+            return Some(Err(io::Error::other(failure.as_str())));
         }
         match self.primary.medium().read(range.clone()) {
             Ok(data) => Some(Ok(data)),
+            Err(error) if !self.peers.iter().any(is_source) => Some(Err(error)),
             Err(error) => {
                 self.read_failed(range.start, error, now);
                 None
@@ -102,6 +110,9 @@ impl<M: Medium> Writer<M> {
 
     /// Begins to repair the chunk around `offset`, unless another repair is in progress. Without a source, the primary fails.
     pub(super) fn read_failed(&mut self, offset: u64, error: io::Error, now: Duration) {
+        if self.is_detached() || self.primary.medium().is_abandoned() {
+            return self.primary_failed(&error, now);
+        }
         let (size, repairs) = (self.size(), &mut self.read_repairs);
         if repairs.is_active() {
             return;
@@ -191,7 +202,7 @@ impl<M: Medium> Writer<M> {
 }
 
 /// Whether a replica has the primary's content at the end of its stream.
-fn is_source(peer: &Peer) -> bool {
+pub(super) fn is_source(peer: &Peer) -> bool {
     peer.logged.is_usable()
         && peer.stage >= Stage::Draining
         && !peer.is_legacy

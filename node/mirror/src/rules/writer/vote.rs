@@ -69,6 +69,11 @@ impl Vote {
         self.written[index(range.start)..index(range.end)].fill(true);
     }
 
+    pub(super) fn awaits(&self, link: LinkId) -> bool {
+        let theirs = self.others.get(&link);
+        theirs.is_some_and(|theirs| theirs.chunks.len() < self.primary.chunks.len())
+    }
+
     /// Returns whether more data will follow. `None` if the response does not fit.
     pub(super) fn receive(&mut self, link: LinkId, data: Bytes) -> Option<bool> {
         let (own, theirs) = (
@@ -102,6 +107,7 @@ impl<M: Medium> Writer<M> {
             && !self.peers.iter().any(is_awaited)
             && !self.view.is_handover_open
             && self.failure.is_none()
+            && !self.is_detached()
             && !self.read_repairs.is_active()
     }
 
@@ -218,7 +224,10 @@ impl<M: Medium> Writer<M> {
             if Some(right) != own {
                 (self.seal, is_primary_damaged) = (0, true);
                 // In a full pool, for example. The good replicas must then be protected as in any conflict.
-                if self.primary.medium().apply(&repair).is_err() {
+                if let Err(error) = self.primary.medium().apply(&repair) {
+                    if self.primary.medium().is_abandoned() {
+                        return Err(error);
+                    }
                     conflict_bytes += suspect_bytes;
                     continue;
                 }

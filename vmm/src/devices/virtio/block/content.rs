@@ -11,8 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use godwit_proto::PageSet;
 use rustix::fs::{SeekFrom, seek};
 
+use super::DiskRoute;
 use super::disk::{AlignedBuffer, Disk};
 use super::history::DiskHistory;
+use super::watched_sync::WatchedSync;
 
 /// The unit of the log, bytes.
 const PAGE: u64 = 4096;
@@ -97,6 +99,9 @@ impl DiskContent {
         };
         let give_up = || give_up() || mirror.is_blocked();
         for (number, bytes) in pages {
+            if !mirror.route().is_local() {
+                self.history.fail_readers_of_stale_file();
+            }
             self.history.before_write(
                 &self.disk,
                 number * PAGE..number * PAGE + bytes.len() as u64,
@@ -106,19 +111,26 @@ impl DiskContent {
                 .ok_or(io::ErrorKind::Interrupted)??;
         }
         let ticket = mirror.flush(&give_up).ok_or(io::ErrorKind::Interrupted)?;
-        self.sync_file(is_for_host).or_else(|error| {
-            if mirror.failed(&error) {
-                Ok(())
-            } else {
-                Err(error)
-            }
-        })?;
-        mirror.synced(ticket);
-        while mirror.flushed() < ticket {
+        let pause = || {
             if give_up() {
-                return Err(io::ErrorKind::Interrupted.into());
+                return Err(io::Error::from(io::ErrorKind::Interrupted));
             }
             std::thread::sleep(std::time::Duration::from_micros(200));
+            Ok(())
+        };
+        let is_watched = mirror.route() != DiskRoute::Direct
+            || match self.sync_file(is_for_host) {
+                Ok(()) => false,
+                Err(error) if mirror.failed(&error) => mirror.route() != DiskRoute::Direct,
+                Err(error) => return Err(error),
+            };
+        let mut sync = WatchedSync::new(is_for_host);
+        while is_watched && sync.poll(&self.disk, mirror).transpose()?.is_none() {
+            pause()?;
+        }
+        mirror.synced(ticket);
+        while mirror.flushed() < ticket {
+            pause()?;
         }
         Ok(())
     }

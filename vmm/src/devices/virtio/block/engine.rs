@@ -102,6 +102,12 @@ impl<T> Engine<T> {
         begin(ring, Operation::Read { offset }, segments, tag)
     }
 
+    /// Fills `segments` if the page cache has all of their data. Returns whether it has.
+    pub(super) fn read_cached(&mut self, offset: u64, segments: &[Segment]) -> bool {
+        let file = self.disk.file().as_fd();
+        self.disk.direct().is_none() && self.io.read_cached(file, offset, segments).is_ok()
+    }
+
     /// Starts to write `segments` to the disk. A `durable` write is on stable storage when it
     /// finishes. `alone` is as for [`Engine::read`].
     pub(super) fn write(

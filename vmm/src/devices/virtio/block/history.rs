@@ -162,6 +162,15 @@ impl DiskHistory {
         self.size_bytes.store(size_bytes, Ordering::Release);
     }
 
+    /// Fails the readers, because the disk continues on its other replicas (REP-33).
+    pub(super) fn fail_readers_of_stale_file(&self) {
+        for moment in &mut self.state().moments {
+            // Freeing the scratch file could hang too.
+            moment.on_disk.clear();
+            moment.failure = Some("the host's disk hangs or has failed".into());
+        }
+    }
+
     /// Gives the captures of a new disk the same numbers as those of the VM's `other` disks.
     pub(crate) fn number_like(&self, other: &Self) {
         let generation = other.state().generation;

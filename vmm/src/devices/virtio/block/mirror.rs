@@ -1,4 +1,4 @@
-//! The interface through which a disk's writes reach its other replicas. Reads go to the disk's own file.
+//! The interface through which a disk's writes reach its other replicas. Reads go to the disk's own file while it works.
 
 use std::fmt::Debug;
 use std::io;
@@ -8,11 +8,47 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+/// Where the reads and syncs of a mirrored disk go (REP-33).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskRoute {
+    /// To the file.
+    Direct,
+    /// To the file, through [`DiskMirror::offload`] if they may block.
+    Watched,
+    /// The file has failed. Reads use [`DiskMirror::reread`], and flushes wait.
+    Waiting,
+    /// The file is out of date. Reads use [`DiskMirror::reread`], and a flush needs no sync of it.
+    Remote,
+}
+
+impl DiskRoute {
+    /// Whether the file has the disk's content.
+    #[must_use]
+    pub const fn is_local(self) -> bool {
+        matches!(self, Self::Direct | Self::Watched)
+    }
+}
+
 /// Mirrors a disk. A method with `give_up` may block, and returns `None` without success once that function returns true.
 pub trait DiskMirror: Debug + Send + Sync {
     /// Allows a flush, or changes of `ranges`, directly on the file, if there is no other replica. The caller keeps the result
     /// until that has finished.
     fn bypass(&self, ranges: &[Range<u64>]) -> Option<Arc<()>>;
+    /// The current route. For a flush, it must be asked after [`DiskMirror::flush`]. A change signals [`DiskMirror::completions`].
+    fn route(&self) -> DiskRoute {
+        DiskRoute::Direct
+    }
+    /// Runs a read or a sync of the file on another thread, and then signals [`DiskMirror::completions`].
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+    /// Waits for the background syncs before [`DiskMirror::end_sync`].
+    ///
+    /// # Errors
+    /// One has failed. Unlike `end_sync`, this leaves it to the caller whether the guest gets the error.
+    fn take_sync_error(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// Counts a write to the page cache, mirrored or direct, against the limit for unsynced data (REP-20).
     fn note_write(&self, _range: Range<u64>) {}
     /// How long to wait before the next request, if those writes are ahead of the host's disk.
@@ -49,7 +85,7 @@ pub trait DiskMirror: Debug + Send + Sync {
     ) -> Option<io::Result<()>>;
     /// As [`DiskMirror::write`], for zeros.
     fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>>;
-    /// Repeats a read that has failed, and repairs the file from another replica. Returns the start of `range`, at least one byte.
+    /// Reads what the file cannot deliver from another replica, and repairs the file if possible. Returns the start of `range`, at least one byte.
     fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>>;
     /// Starts a flush of the other replicas, and returns its ticket. The caller syncs the file.
     fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64>;
@@ -59,8 +95,8 @@ pub trait DiskMirror: Debug + Send + Sync {
     fn flushed(&self) -> u64;
     /// Signals an edge whenever [`DiskMirror::flushed`] has increased.
     fn completions(&self) -> BorrowedFd<'_>;
-    /// Reports that the file could not be read or synced. Returns whether the VM restarts on another replica; the guest must not
-    /// see the error then.
+    /// Reports that the file could not be read or synced. Returns whether the VM continues or restarts on another replica; the
+    /// guest must not see the error then.
     fn failed(&self, error: &io::Error) -> bool;
     /// Whether no flush will complete before the VM has paused or ended. A vCPU must stop waiting then.
     fn is_blocked(&self) -> bool;

@@ -35,6 +35,7 @@ mod scsi;
 mod space_wait;
 mod unit;
 mod virtio_blk;
+mod watched_sync;
 mod worker;
 
 #[cfg(test)]
@@ -42,7 +43,7 @@ mod tests;
 
 pub use content::DiskContent;
 pub use history::{DiskHistory, PointInTime};
-pub use mirror::DiskMirror;
+pub use mirror::{DiskMirror, DiskRoute};
 
 pub(crate) use config::{BlockConfig, CacheMode, ID_BYTES};
 pub(crate) use counters::BlockCounters;

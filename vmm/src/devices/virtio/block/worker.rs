@@ -9,6 +9,7 @@
 mod deferred;
 mod mirrored;
 mod reread;
+mod watched;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::DiskRoute;
 use super::config::QUEUE_SIZE;
 use super::content::Written;
 use super::counters::{BlockCounters, add};
@@ -51,6 +53,9 @@ const LONELY_REQUESTS: u32 = 32;
 
 /// The pause before a request is retried for which the host had no space.
 const SPACE_RETRY: Duration = Duration::from_millis(100);
+
+/// How often a pause checks the requests on the mirror's threads.
+const WATCHED_POLL: Duration = Duration::from_micros(200);
 
 /// The type of a finished request, for the counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +135,8 @@ pub(super) struct BlockWorker {
     held: Vec<Pending>,
     /// Requests that the mirror is not ready for. A full pause or a wait for space puts them back too.
     deferred: VecDeque<deferred::Deferred>,
+    /// Reads and syncs on the mirror's threads.
+    watched: Vec<watched::Watched>,
 }
 
 impl BlockWorker {
@@ -154,6 +161,7 @@ impl BlockWorker {
             space_wait: None,
             held: Vec::new(),
             deferred: VecDeque::new(),
+            watched: Vec::new(),
         }
     }
 
@@ -180,7 +188,13 @@ impl BlockWorker {
             let _ = self.frontend.kicks()[0].write(1);
         }
         let deferred = self.deferred.iter().map(|one| &one.pending);
-        let kept = self.engine.syncs().chain(&self.held).chain(deferred);
+        let watched = self.watched.iter().map(|one| &one.pending);
+        let kept = self
+            .engine
+            .syncs()
+            .chain(&self.held)
+            .chain(deferred)
+            .chain(watched);
         let mut unfinished: Vec<_> = kept.map(|pending| pending.origin).collect();
         unfinished.sort_unstable();
         let frontend: &dyn Any = &*self.frontend;
@@ -213,6 +227,10 @@ impl BlockWorker {
     }
 
     fn must_wait(&self, pause: Pause) -> bool {
+        self.awaits_engine(pause) || self.awaits_watched(pause)
+    }
+
+    fn awaits_engine(&self, pause: Pause) -> bool {
         match pause {
             Pause::Light => self.engine.in_flight() > self.engine.syncs().count(),
             Pause::Full => self.engine.in_flight() > 0,
@@ -223,11 +241,13 @@ impl BlockWorker {
         while self.must_wait(pause) {
             let step = self.engine.submit().and_then(|()| self.answer_finished());
             let step = step.and_then(|()| {
-                if self.must_wait(pause) {
-                    self.engine.wait()
-                } else {
-                    Ok(())
+                if self.awaits_engine(pause) {
+                    return self.engine.wait();
                 }
+                if self.awaits_watched(pause) {
+                    std::thread::sleep(WATCHED_POLL);
+                }
+                Ok(())
             });
             if let Err(error) = step {
                 // Requests in flight must end before the ring can be saved, so keep waiting.
@@ -300,7 +320,7 @@ impl BlockWorker {
             self.repeat_failed_reads(&|| poller.stop_requested())?;
             // No event announces a request that the kernel rejected or completed only in part, or one
             // that is left in a queue.
-            if budget == 0 || self.engine.has_queued() {
+            if budget == 0 || self.engine.has_queued() || self.has_failed_read() {
                 poller.again(KICK);
             }
             if self.lacks_space() {
@@ -355,6 +375,9 @@ impl BlockWorker {
                 if self.shared.mirror.is_some() {
                     pending.buffers.clone_from(&self.chain.writable);
                 }
+                if pending.bytes > 0 && self.route() != DiskRoute::Direct {
+                    return Ok(self.start_watched_read(pending)?);
+                }
                 let alone = self.alone();
                 self.engine
                     .read(offset, &self.chain.writable, alone, pending)
@@ -407,6 +430,9 @@ impl BlockWorker {
     /// Tells the disk's history what the request in `self.chain` will change.
     fn record(&self, action: &mut Action) {
         let (history, disk) = (&self.shared.history, &self.shared.disk);
+        if !self.route().is_local() {
+            history.fail_readers_of_stale_file();
+        }
         match action {
             Action::Write { offset } => history.before_write(
                 disk,
@@ -455,6 +481,7 @@ impl BlockWorker {
         while let Some((pending, result)) = self.engine.next_done() {
             self.conclude_or_hold(pending, result)?;
         }
+        self.advance_watched()?;
         self.release_held()
     }
 

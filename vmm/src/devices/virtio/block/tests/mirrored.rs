@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-use super::super::DiskMirror;
+use super::super::{DiskMirror, DiskRoute};
 use super::*;
 
 /// Records changes, and confirms flushes when the test says so.
@@ -31,11 +31,29 @@ pub(super) struct Remote {
     content: Mutex<Option<Vec<u8>>>,
     rereads: AtomicU64,
     failures: AtomicU64,
+    route: Mutex<DiskRoute>,
+    /// The offloaded calls, which hang until the test runs them.
+    stuck: Stuck,
+}
+
+#[derive(Default)]
+struct Stuck(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
+
+impl std::fmt::Debug for Stuck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Stuck")
+    }
 }
 
 impl DiskMirror for Remote {
     fn bypass(&self, _: &[Range<u64>]) -> Option<Arc<()>> {
         self.is_alone.load(SeqCst).then(Arc::default)
+    }
+    fn route(&self) -> DiskRoute {
+        *self.route.lock().unwrap()
+    }
+    fn offload(&self, work: Box<dyn FnOnce() + Send>) {
+        self.stuck.0.lock().unwrap().push(work);
     }
     fn prepare_write(&self, range: Range<u64>) -> bool {
         range.end <= self.prepared.load(SeqCst)
@@ -120,7 +138,20 @@ impl Remote {
             content: Mutex::default(),
             rereads: 0.into(),
             failures: 0.into(),
+            route: Mutex::new(DiskRoute::Direct),
+            stuck: Stuck::default(),
         })
+    }
+
+    fn set_route(&self, route: DiskRoute) {
+        *self.route.lock().unwrap() = route;
+        rustix::io::write(&self.event, &1u64.to_ne_bytes()).unwrap();
+    }
+
+    fn run_stuck(&self) {
+        let calls = std::mem::take(&mut *self.stuck.0.lock().unwrap());
+        calls.into_iter().for_each(|call| call());
+        self.set_route(self.route());
     }
 }
 
@@ -330,6 +361,52 @@ fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
     // No replica has the second half of this.
     assert_eq!(rig.read(4, 2048).0, VIRTIO_BLK_S_IOERR);
     assert_eq!(remote.failures.load(SeqCst), 1);
+}
+
+#[test]
+fn stuck_requests_continue_on_the_other_replica_and_their_late_end_changes_nothing() {
+    let (mut rig, remote) = mirrored(MODE);
+    // It cannot be read without blocking, so each read is offloaded.
+    use_file(&rig, "/proc/self/smaps");
+    remote.set_route(DiskRoute::Watched);
+    remote.flushed.store(1, SeqCst);
+    *remote.content.lock().unwrap() = Some(vec![7; 512]);
+    rig.header(HEADER, VIRTIO_BLK_T_IN, 0);
+    rig.header(HEADER + 32, VIRTIO_BLK_T_FLUSH, 0);
+    let read = [
+        readable(HEADER, 16),
+        writable(DATA, 512),
+        writable(STATUS, 1),
+    ];
+    let read = rig.ring.post(&read);
+    let flush = rig
+        .ring
+        .post(&[readable(HEADER + 32, 16), writable(STATUS + 1, 1)]);
+    rig.ring.kick();
+    eventually("both hang", || remote.stuck.0.lock().unwrap().len() == 2);
+
+    // The flush must wait for the log, but a pause must not.
+    remote.set_route(DiskRoute::Waiting);
+    assert_eq!(rig.ring.wait_used(), (read, 513));
+    let queues = rig.device.quiesce();
+    assert!(rig.ring.pop_used().is_none());
+    remote.flushed.store(u64::MAX - 1, SeqCst);
+    remote.set_route(DiskRoute::Remote);
+    rig.activate(queues);
+    assert_eq!(rig.ring.wait_used(), (flush, 1));
+
+    remote.run_stuck();
+    let mut seen = [0; 512];
+    rig.memory
+        .read_slice(&mut seen, GuestAddress(DATA))
+        .unwrap();
+    assert_eq!(seen, [7; 512]);
+    assert_eq!(
+        rig.memory
+            .read_obj::<[u8; 2]>(GuestAddress(STATUS))
+            .unwrap(),
+        [0, 0]
+    );
 }
 
 #[test]

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::super::DiskMirror;
+use super::super::{DiskMirror, DiskRoute};
 use super::{Action, BlockWorker, Kind, Pending, Progress, chain};
 
 /// The ticket of a request that this worker will not complete.
-const NEVER: Option<u64> = Some(u64::MAX);
+pub(super) const NEVER: Option<u64> = Some(u64::MAX);
 
 impl Pending {
     fn begin_sync(&mut self, mirror: &dyn DiskMirror) {
@@ -24,7 +24,10 @@ impl Pending {
 impl BlockWorker {
     /// Whether another request can be taken. A driver that reuses descriptors cannot make the held ones grow.
     pub(super) fn has_room(&self) -> bool {
-        self.engine.has_room() && self.can_defer() && self.held.len() < self.capacity
+        self.engine.has_room()
+            && self.can_defer()
+            && self.can_watch()
+            && self.held.len() < self.capacity
     }
 
     /// How long the next request must wait for a rate limit, or for the host's disk.
@@ -113,6 +116,9 @@ impl BlockWorker {
             self.defer_interrupted(action, pending);
             return Ok(());
         }
+        if mirror.route() != DiskRoute::Direct {
+            return self.start_watched_sync(pending);
+        }
         pending.begin_sync(mirror);
         if let Progress::Done(pending, result) = self.engine.sync(pending) {
             self.conclude_or_hold(pending, result)?;
@@ -167,6 +173,8 @@ impl BlockWorker {
         }
         // A guest must not be able to cause a failover with an invalid buffer.
         let is_disk_fault = |error: &io::Error| match pending.kind {
+            // The other replicas could not deliver it either.
+            Kind::Read if pending.buffers.is_empty() && self.route() == DiskRoute::Remote => false,
             Kind::Read => error.raw_os_error() == Some(libc::EIO),
             _ => pending.kind == Kind::Flush || pending.ticket.is_some(),
         };
@@ -177,6 +185,10 @@ impl BlockWorker {
                 if is_disk_fault(error)
                     && (!pending.buffers.is_empty() || mirror.failed(error)) =>
             {
+                if pending.ticket.is_some() && mirror.route() != DiskRoute::Direct {
+                    pending.is_sync = false;
+                    return self.start_watched_sync(pending);
+                }
                 pending.ticket = NEVER;
             }
             _ => return self.conclude(&pending, result),
@@ -207,6 +219,8 @@ impl BlockWorker {
     pub(super) fn requeue_held(&mut self) -> io::Result<()> {
         self.held
             .extend(self.deferred.drain(..).map(|one| one.pending));
+        self.held
+            .extend(self.watched.drain(..).map(|one| one.pending));
         let mut held = self.held.drain(..).map(|pending| pending.origin).collect();
         self.frontend.requeue(&mut held)
     }

@@ -1,4 +1,4 @@
-//! Repeats failed reads through the mirror, which repairs the file from another replica (REP-24).
+//! Repeats failed reads through the mirror, which repairs the file from another replica (REP-24) or has left it (REP-33).
 
 use std::io;
 
@@ -25,6 +25,10 @@ impl BlockWorker {
             self.conclude_or_hold(pending, result)?;
         }
         Ok(())
+    }
+
+    pub(super) fn has_failed_read(&self) -> bool {
+        self.held.iter().any(|pending| !pending.buffers.is_empty())
     }
 
     fn reread(
