@@ -144,6 +144,8 @@ impl World {
                     self.propose(host, command, request);
                 }
             }
+            Message::Query(key, query) => self.queried(host, from, key, query),
+            Message::Finding(key, finding) => self.record_finding(host, key, finding),
             Message::ToProcess(..) => {}
         }
     }

@@ -126,6 +126,8 @@ enum Broken {
     NoRewind,
     /// A replica accepts the writes of the old primary.
     NoWriterFence,
+    /// Both ends of a broken checkpoint stream propose without asking an arbiter.
+    NoArbiter,
 }
 
 /// The parameters of a run.

@@ -216,6 +216,7 @@ impl World {
             Action::AllowSwitch { migration, guest } => self.switch(host, guest, migration),
             Action::CancelSend { migration, guest } => self.cancel(host, guest, migration),
             Action::Record(_) | Action::Propose(_) => {}
+            Action::Arbitrate(guest, standby) => self.arbitrate(host, guest, &standby),
             Action::PrepareStandby(launch, standby) => {
                 self.prepare_standby(host, &launch, &standby);
             }

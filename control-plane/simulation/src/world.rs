@@ -11,6 +11,7 @@ use godwit_proto::cluster::{
     Applied, Command, DesiredState, DiskLease, Entry, Heartbeat, HeartbeatAnswer, Ledger,
 };
 use godwit_proto::id::{GuestId, MigrationId, NodeId, RequestId};
+use godwit_proto::peer::{StandbyFinding, StandbyQuery};
 
 use super::checks::Checks;
 use super::faults::Fault;
@@ -40,6 +41,8 @@ pub(super) enum Message {
     Answer(HeartbeatAnswer),
     Push(DesiredState),
     Propose(Command, Option<RequestId>),
+    Query(Key, StandbyQuery),
+    Finding(Key, StandbyFinding),
     ToProcess(Key, Signal),
 }
 
@@ -205,6 +208,7 @@ impl World {
             3..10 => self.between(5, 100),
             _ => self.between(0, 3),
         };
+        let delay = delay + self.retransmissions(from, to);
         self.after(delay, Event::Deliver { from, to, message });
     }
 

@@ -95,6 +95,9 @@ pub enum Action {
         /// `Protect`, `Release` or `TakeOver`.
         request: Box<StandbyRequest>,
     },
+    /// Send the queries about this VM's broken checkpoint stream, and pass each finding to
+    /// [`Agent::record_finding`](super::Agent::record_finding).
+    Arbitrate(GuestId, Box<Standby>),
     /// Propose a command to the current leader.
     Propose(Command),
 }

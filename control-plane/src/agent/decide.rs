@@ -27,6 +27,8 @@ pub(super) struct Look<'a> {
     pub(super) now: Duration,
     /// The length of leases.
     pub(super) lease: LeaseProfile,
+    /// When the proofs for this node's VMs end.
+    pub(super) proven_until: Option<Duration>,
     /// Whether a VM elsewhere may still need memory from a process that has yet to respond.
     awaits_adoption: bool,
     /// The new content of the ledger.
@@ -42,16 +44,18 @@ impl Agent {
     /// actions of one call, in order, before the next call.
     pub fn decide(&mut self, now: Duration, found: &[Found]) -> Vec<Action> {
         self.proposals.expire(now);
+        let proven_until = self.proofs().next().map(|proof| proof.until);
         let Some(desired) = self.desired.take() else {
             return Vec::new();
         };
-        self.grace.expire(now, &desired.guests);
+        self.broken_streams.expire(now, &desired.guests);
         let pledges = self.ledger.clone();
         let is_new = now < *self.first_decision.get_or_insert(now) + ADOPTION_TIME;
         let mut look = Look {
             agent: self,
             now,
             lease: desired.lease,
+            proven_until,
             awaits_adoption: is_new && !desired.serves.is_empty(),
             pledges,
             actions: Vec::new(),
@@ -105,7 +109,7 @@ impl Agent {
         let served = self.served.values().copied();
         served
             .chain(self.proposals.deadline())
-            .chain(self.grace.deadline())
+            .chain(self.broken_streams.deadline())
             .min()
     }
 }

@@ -320,10 +320,7 @@ impl World {
             renew_ms: 1000,
             desired: Some(wanted),
             silent: Vec::new(),
-            informed: match knows && host == 0 {
-                true => vec![MIGRATION],
-                false => Vec::new(),
-            },
+            informed: Vec::from_iter((knows && host == 0).then_some(MIGRATION)),
             extension: None,
         };
         let Host { agent, now, .. } = &mut self.hosts[host];
@@ -427,7 +424,7 @@ impl World {
                 before.then(|| Stage::Kept(error()))
             }),
             Action::Record(_) | Action::Propose(_) => {}
-            Action::PrepareStandby(..) | Action::Standby { .. } => unreachable!("no standby"),
+            action => unreachable!("there is no standby: {action:?}"),
         }
         self.look();
     }

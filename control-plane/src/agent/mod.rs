@@ -41,11 +41,12 @@ use godwit_proto::id::{Epoch, GuestId, Incarnation, MigrationId, NodeId, Revisio
 
 use crate::lease::{ClockBound, Grant, NodeLease};
 use proposals::Proposals;
-use standby::GracePeriods;
+use standby::BrokenStreams;
 
 pub use action::{Action, Launch};
 pub use facts::{Doing, End, Found, Sending, Stage};
 pub use peers::MigrationPeers;
+pub use standby::primary_finding;
 
 /// The state of a node's agent.
 #[derive(Clone, Debug)]
@@ -69,7 +70,7 @@ pub struct Agent {
     first_decision: Option<Duration>,
     peers: MigrationPeers,
     proposals: Proposals,
-    grace: GracePeriods,
+    broken_streams: BrokenStreams,
     /// Whether the host is shutting down its guests.
     shutting_down: bool,
 }
@@ -125,7 +126,7 @@ impl Agent {
             first_decision: None,
             peers: MigrationPeers::default(),
             proposals: Proposals::default(),
-            grace: GracePeriods::default(),
+            broken_streams: BrokenStreams::default(),
             shutting_down: false,
         }
     }

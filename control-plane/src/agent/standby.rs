@@ -4,14 +4,14 @@
 //! |---|---|
 //! | the standby listens | `Protect` |
 //! | a checkpoint was acknowledged | propose `Arm` |
-//! | the stream has ended | propose `Drop` |
+//! | the stream has ended | propose `Drop`; if the standby is better connected or asked to take over, only after it had time to |
 //! | the log has removed the standby | `Release` |
 //! | the process has died | report that only after the standby had time to take over |
 //!
 //! | state of the standby | action |
 //! |---|---|
 //! | no process yet | create one, and propose `Ready` |
-//! | it has lost its primary | propose `TakeOver`; pass it on once this node is the owner |
+//! | it has lost its primary | propose `TakeOver` if the arbitration favors it; pass it on once this node is the owner, and has a lease |
 //! | the stream or the process has ended | propose `Drop` |
 
 use std::collections::BTreeMap;
@@ -23,11 +23,14 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId};
+use godwit_proto::peer::StandbyFinding;
 use godwit_proto::process::{StandbyPhase, StandbyRequest};
 
 use super::decide::{Look, process_gone};
-use super::{Action, Doing, End, Found, Sending};
+use super::{Action, Agent, Doing, End, Found, Sending};
 use crate::ownership::Origin;
+use crate::ownership::arbitration::Arbitration;
+use crate::ownership::standby::is_switching_over;
 use crate::state::truncate_error;
 
 /// How long a takeover or a drop may take after the standby's timeout. That includes an election.
@@ -35,22 +38,67 @@ const GRACE: Duration = Duration::from_secs(2);
 /// How often they are proposed during that time, in which clients get no replies.
 const URGENT_RETRY: Duration = Duration::from_millis(50);
 
-/// The end of the grace period of each standby whose stream has broken; `None` once it is over.
+/// The checkpoint streams of this node that have broken, by VM and standby.
 #[derive(Clone, Debug, Default)]
-pub(super) struct GracePeriods(BTreeMap<(GuestId, Epoch), Option<Duration>>);
+pub(super) struct BrokenStreams {
+    /// The end of each grace period; `None` once it is over.
+    grace: BTreeMap<(GuestId, Epoch), Option<Duration>>,
+    arbitrations: BTreeMap<(GuestId, Epoch), Arbitration>,
+}
 
-impl GracePeriods {
+impl BrokenStreams {
     pub(super) fn expire(&mut self, now: Duration, guests: &[DesiredGuest]) {
-        self.0.retain(|(id, epoch), end| {
-            *end = end.filter(|end| now < *end);
+        let exists = |(id, epoch): &(GuestId, Epoch)| {
             guests
                 .iter()
                 .any(|guest| guest.id == *id && current(guest, *epoch).is_some())
+        };
+        self.grace.retain(|key, end| {
+            *end = end.filter(|end| now < *end);
+            exists(key)
+        });
+        self.arbitrations.retain(|key, arbitration| {
+            arbitration.tick(now);
+            exists(key)
         });
     }
 
     pub(super) fn deadline(&self) -> Option<Duration> {
-        self.0.values().flatten().copied().min()
+        let queries = self
+            .arbitrations
+            .values()
+            .filter_map(Arbitration::next_query);
+        self.grace.values().flatten().copied().chain(queries).min()
+    }
+}
+
+/// What a node with the processes `found` knows about the primary of `guest` with `epoch`.
+#[must_use]
+pub fn primary_finding(found: &[Found], guest: GuestId, epoch: Epoch) -> Option<StandbyFinding> {
+    let mut alive = found.iter().filter(|process| process.is_alive());
+    // The epoch of an adopted process is certain only once it has responded.
+    let is_it = |it: &&Found| it.guest == guest && (it.epoch == epoch || it.is_unread);
+    let Some(process) = alive.find(is_it) else {
+        return Some(StandbyFinding::PrimaryGone);
+    };
+    match &process.standby.as_ref()?.phase {
+        phase if is_switching_over(phase) => Some(StandbyFinding::PrimaryGone),
+        StandbyPhase::Ended(_) => Some(StandbyFinding::PrimaryContinues),
+        _ => None,
+    }
+}
+
+impl Agent {
+    /// Records a result of [`Action::Arbitrate`] for the standby with `epoch`.
+    pub fn record_finding(
+        &mut self,
+        now: Duration,
+        (guest, epoch): (GuestId, Epoch),
+        finding: StandbyFinding,
+    ) {
+        if let Some(arbitration) = self.broken_streams.arbitrations.get_mut(&(guest, epoch)) {
+            arbitration.record(now, finding);
+        }
     }
 }
 
@@ -98,7 +146,9 @@ impl Look<'_> {
             (_, Some(StandbyPhase::WantsTakeover(checkpoint))) => {
                 // It may be armed without this node knowing yet.
                 if standby.is_armed || self.is_in_grace(desired, standby) {
-                    self.change_standby(desired, standby, StandbyChange::TakeOver(*checkpoint));
+                    if self.arbitrate(desired, standby, Arbitration::favors_takeover) {
+                        self.change_standby(desired, standby, StandbyChange::TakeOver(*checkpoint));
+                    }
                 } else {
                     let error = CodedError::new(
                         ErrorCode::LinkLost,
@@ -135,11 +185,15 @@ impl Look<'_> {
             self.primary(desired, process);
             return false;
         }
-        // The report of a crash would remove the standby, and boot the VM.
-        let has_crashed =
-            process.is_none_or(|process| matches!(process.doing, Doing::Ended(End::Failed(_))));
+        // This report would remove the standby, and boot the VM.
+        let would_boot = process.is_none_or(|process| {
+            matches!(
+                process.doing,
+                Doing::Ended(End::Failed(_) | End::Interrupted(_))
+            )
+        });
         let standby = desired.controls.standby.as_deref();
-        has_crashed
+        would_boot
             && standby.is_some_and(|standby| standby.is_armed && self.is_in_grace(desired, standby))
     }
 
@@ -155,14 +209,17 @@ impl Look<'_> {
                     let error = truncate_error(error.causing("the standby could not take over"));
                     self.report(desired, Some(process), ObservedState::Failed(error));
                 }
-                _ => self.request(desired, StandbyRequest::TakeOver),
+                _ if self.has_lasting_proof() => self.request(desired, StandbyRequest::TakeOver),
+                _ => {}
             }
         } else if let Some(standby) = current(desired, status.epoch) {
             match &status.phase {
                 StandbyPhase::Protected if !standby.is_armed => {
                     self.change_standby(desired, standby, StandbyChange::Arm);
                 }
-                StandbyPhase::Ended(error) => self.drop_standby(desired, standby, error.clone()),
+                phase @ StandbyPhase::Ended(error) if self.may_drop(desired, standby, phase) => {
+                    self.drop_standby(desired, standby, error.clone());
+                }
                 _ => {}
             }
         } else if status.epoch <= desired.aborted.unwrap_or(desired.epoch) {
@@ -188,10 +245,55 @@ impl Look<'_> {
         }
     }
 
+    /// Whether a primary whose stream has ended in `phase` should keep the VM.
+    fn may_drop(
+        &mut self,
+        desired: &DesiredGuest,
+        standby: &Standby,
+        phase: &StandbyPhase,
+    ) -> bool {
+        if !standby.is_armed || !self.is_in_grace(desired, standby) {
+            return true;
+        }
+        match phase {
+            StandbyPhase::Ended(Some(error)) if error.code() == ErrorCode::LinkLost => {
+                self.arbitrate(desired, standby, Arbitration::favors_drop)
+            }
+            phase => !is_switching_over(phase),
+        }
+    }
+
+    /// Keeps the queries going, and returns whether their findings so far favor this end.
+    fn arbitrate(
+        &mut self,
+        desired: &DesiredGuest,
+        standby: &Standby,
+        favors: fn(&Arbitration, Duration) -> bool,
+    ) -> bool {
+        let arbitrations = &mut self.agent.broken_streams.arbitrations;
+        let arbitration = arbitrations
+            .entry((desired.id, standby.epoch))
+            .or_insert_with(|| Arbitration::new(timeout(standby), self.now));
+        if arbitration.begin_query(self.now) {
+            self.actions
+                .push(Action::Arbitrate(desired.id, Box::new(standby.clone())));
+        }
+        favors(arbitration, self.now)
+    }
+
+    /// A standby that has no proof at the end of its rewind fails, and the VM boots. After an outage, the takeover can be
+    /// committed before the lease is renewed.
+    fn has_lasting_proof(&self) -> bool {
+        let margin = Duration::from_millis((self.lease.duration_ms / 4).into());
+        self.proven_until
+            .is_some_and(|until| until > self.now + margin)
+    }
+
     /// Whether the grace period lasts, which the first call begins.
     fn is_in_grace(&mut self, desired: &DesiredGuest, standby: &Standby) -> bool {
-        let end = self.now + Duration::from_millis(standby.timeout_ms.into()) + GRACE;
-        let period = self.agent.grace.0.entry((desired.id, standby.epoch));
+        let end = self.now + timeout(standby) + GRACE;
+        let periods = &mut self.agent.broken_streams.grace;
+        let period = periods.entry((desired.id, standby.epoch));
         period.or_insert(Some(end)).is_some()
     }
 
@@ -243,6 +345,10 @@ impl Look<'_> {
             self.actions.push(Action::Propose(command));
         }
     }
+}
+
+fn timeout(standby: &Standby) -> Duration {
+    Duration::from_millis(standby.timeout_ms.into())
 }
 
 /// The VM's standby, if it has this epoch.

@@ -15,9 +15,6 @@ use super::in_flight::Subject;
 use crate::plan;
 use crate::state::State;
 
-/// How long an armed standby may take to propose its takeover, before its VM is booted instead.
-const TAKEOVER_TIME: Duration = Duration::from_secs(2);
-
 /// The epoch and the counter of a disk lease that is not released.
 pub type LeaseReading = (Epoch, u64);
 
@@ -63,6 +60,7 @@ impl Controller {
         if !lost.any(|node| state.guests_on(node.id).next().is_some()) {
             return;
         }
+        self.standbys.note_lost_primaries(now, state);
         let mut deadlines = Vec::new();
         let mut is_postponed = |guest: &Guest| {
             let until = self
@@ -89,12 +87,8 @@ impl Controller {
     }
 
     fn postponed_until(&self, state: &State, guest: &Guest) -> Option<Duration> {
-        if let Some(standby) = guest.standby().filter(|standby| standby.is_armed) {
-            // A primary without its daemon keeps sending checkpoints until its mandate expires.
-            let lease_ms = state.lease(standby.primary)?.profile.duration_ms;
-            let silence =
-                Duration::from_millis(u64::from(lease_ms) + u64::from(standby.timeout_ms));
-            return Some(self.last_heard(standby.primary) + silence + TAKEOVER_TIME);
+        if let Some(deadline) = self.standbys.takeover_deadline(guest) {
+            return Some(deadline);
         }
         if !state.has_disk_lease(guest) {
             return None;

@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
     Command, FailoverPolicy, Guest, GuestCommand, GuestControl, StandbyChange, StandbyCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, NodeId, Timestamp};
+use godwit_proto::id::{Epoch, GuestId, NodeId, Revision, Timestamp};
 
 use super::Controller;
 use super::in_flight::Subject;
@@ -23,6 +23,9 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A standby that took over has worked, so the next one is worth having soon.
 const MAX_BACKOFF_AFTER_TAKEOVER: Duration = Duration::from_secs(4);
+/// How long an armed standby may take to propose its takeover once the primary's lease has expired, before the VM boots instead.
+/// After an outage, its node may still be reconnecting.
+const TAKEOVER_TIME: Duration = Duration::from_secs(5);
 /// How often to check whether a suspected node has responded.
 const SUSPECT_POLL: Duration = Duration::from_millis(100);
 
@@ -33,12 +36,33 @@ pub(super) struct Standbys {
     assigned: BTreeMap<GuestId, (Epoch, Duration)>,
     /// The cluster time of each VM's latest loss, and when it was first seen.
     lost: BTreeMap<GuestId, (Timestamp, Duration)>,
+    /// For each VM with an armed standby and a lost node: the revision of that node's lease, and when it was first seen.
+    lost_primaries: BTreeMap<GuestId, (Revision, Duration)>,
     /// The cluster time at which each node last reported that its daemon has just started.
     pub(super) restarted: BTreeMap<NodeId, Timestamp>,
     pub(super) wake_at: Option<Duration>,
 }
 
 impl Standbys {
+    /// Starts the time in which the standbys of lost nodes can take over.
+    pub(super) fn note_lost_primaries(&mut self, now: Duration, state: &State) {
+        let lost = state.standby_guests().filter_map(|guest| {
+            let standby = guest
+                .standby()
+                .filter(|it| it.is_armed && !state.holds_lease(it.primary))?;
+            let revision = state.lease(standby.primary)?.meta.revision;
+            let since = first_seen(&mut self.lost_primaries, guest.id, revision, now);
+            Some((guest.id, (revision, since)))
+        });
+        self.lost_primaries = lost.collect();
+    }
+
+    /// Until when a VM must not boot, because its standby may take over.
+    pub(super) fn takeover_deadline(&self, guest: &Guest) -> Option<Duration> {
+        let (_, since) = self.lost_primaries.get(&guest.id)?;
+        Some(*since + TAKEOVER_TIME)
+    }
+
     /// Whether `deadline` has passed. If not, the controller wakes then.
     fn has_passed(&mut self, deadline: Duration, now: Duration) -> bool {
         if now < deadline {

@@ -25,6 +25,7 @@
 //! clocks at the limits of their drift. It finds two copies running at once as soon as one of the
 //! rules is left out.
 
+pub mod arbitration;
 #[cfg(test)]
 mod model;
 mod runner;

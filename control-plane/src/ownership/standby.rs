@@ -25,6 +25,18 @@ pub fn heartbeat_interval(timeout: Duration) -> Duration {
     timeout / 8
 }
 
+/// Why a primary ends its stream to make the standby take over (SBY-16).
+#[must_use]
+pub fn switchover_reason() -> CodedError {
+    CodedError::new(ErrorCode::NodeNotReady, "the VM's host is shutting down")
+}
+
+/// Whether a primary in this phase has ended its stream with the [`switchover_reason`].
+#[must_use]
+pub fn is_switching_over(phase: &StandbyPhase) -> bool {
+    matches!(phase, StandbyPhase::Ended(Some(error)) if error.code() == ErrorCode::NodeNotReady)
+}
+
 /// The end that runs the VM. It has at most one checkpoint in flight, and is discarded at a release.
 #[derive(Clone, Debug)]
 pub struct Primary {

@@ -41,6 +41,7 @@ use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
 use crate::vms::history::LoadHistory;
 use crate::vms::processes::Guests;
+use crate::vms::standby_arbiter::StandbyArbiter;
 use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
 
@@ -229,6 +230,13 @@ impl Node {
             peers.clone(),
             vm_handlers.clone(),
         ));
+        let arbiter =
+            StandbyArbiter::new(id, replica.clone(), peers.clone(), opened.guests.clone());
+        let arbiter = opened
+            .agent
+            .arbiter
+            .get_or_init(|| Arc::new(arbiter))
+            .clone();
         let notifier = Notifier::new(id, &name, log.clone(), peers.clone(), storage.clone());
         let jobs = Arc::new(Jobs {
             cluster: credentials.cluster(),
@@ -263,6 +271,7 @@ impl Node {
             trust: PeerTrust::new(replica.clone(), log.clone()),
             clocks: PeerClocks::default(),
             agent: opened.agent,
+            arbiter,
             guests: vm_handlers.clone(),
             key: key.clone(),
             admission: admission.clone(),

@@ -39,8 +39,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Migrate or shut down this host's VMs before the host shuts down
 ///
 /// systemd runs this automatically through godwit-shutdown.service. `host_shutdown` in the node's config.json controls
-/// whether VMs migrate. Shutting them down requires neither quorum nor the daemon. The node then runs no VMs until its
-/// daemon next starts, which also restarts the VMs that were shut down.
+/// whether VMs migrate. A remaining VM with an armed standby switches over to it. Shutting VMs down requires neither quorum
+/// nor the daemon. The node then runs no VMs until its daemon next starts, which also restarts the VMs that were shut down.
 #[derive(Args, Debug)]
 pub(super) struct PrepareShutdown {
     /// Data directory of the node
@@ -121,15 +121,17 @@ impl PrepareShutdown {
         };
         let grace = |id: GuestId| {
             let own = vms.get(&id.to_string()).map(|(_, grace)| *grace);
-            let grace = self.grace.or(own).unwrap_or(UNKNOWN_GRACE);
+            self.grace.or(own).unwrap_or(UNKNOWN_GRACE)
+        };
+        let announce = |id: GuestId, grace: Duration| {
             let (name, seconds) = (name(id), grace.as_secs());
             output.say(&format!("VM {name} has {seconds} s to shut down"));
-            grace
         };
         let mut outcomes = Vec::new();
-        shut_down_vms(data, grace, |id, outcome| {
+        shut_down_vms(data, grace, announce, |id, outcome| {
             let name = name(id);
             output.say(&match &outcome {
+                Outcome::SwitchedOver => format!("VM {name} has switched over to its standby"),
                 Outcome::ShutDown => format!("VM {name} has shut down"),
                 Outcome::Forced(grace) => format!(
                     "warning: VM {name} did not shut down within {} s and was forced off",
@@ -217,8 +219,10 @@ fn await_release(client: &Client, node: &str) {
 
 fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), CodedError> {
     let (mut shut_down, mut forced, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut switched_over = Vec::new();
     for (name, outcome) in outcomes {
         match outcome {
+            Outcome::SwitchedOver => switched_over.push(name.as_str()),
             Outcome::ShutDown => shut_down.push(name.as_str()),
             Outcome::Forced(_) | Outcome::Suspended => forced.push(name.as_str()),
             Outcome::Failed(_) => failed.push(name.as_str()),
@@ -229,12 +233,17 @@ fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), Co
         return Err(CodedError::new(ErrorCode::Other, text)
             .with_fix("see guest.log in their subdirectories of the node's `guests` directory"));
     }
-    let line = format!(
+    let mut line = format!(
         "the host can shut down; VMs shut down: {}, forced off: {}",
         shut_down.len(),
         forced.len()
     );
-    session.done(&json!({"shut_down": shut_down, "forced": forced}), &line)
+    let mut document = json!({"shut_down": shut_down, "forced": forced});
+    if !switched_over.is_empty() {
+        line = format!("{line}, switched over: {}", switched_over.len());
+        document["switched_over"] = json!(switched_over);
+    }
+    session.done(&document, &line)
 }
 
 fn or_warn<T>(output: Output, consequence: &str, result: Result<T, CodedError>) -> Option<T> {

@@ -202,6 +202,10 @@ impl Vmm {
 /// Gives the running guest of a cluster time to shut down, because a signal asks its process to exit. This is the last
 /// resort on a host that shuts down without `godwit node prepare-shutdown`.
 fn shut_down_guest(machine: &GuestSlot) {
+    // A takeover undoes the shutdown, so that need not wait for the outcome.
+    if machine.switch_over() {
+        tracing::info!("received a termination signal; asked the standby to take over");
+    }
     if machine.is_running() != Ok(true) {
         return;
     }

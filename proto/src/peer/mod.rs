@@ -7,12 +7,14 @@
 
 mod request;
 mod response;
+mod standby;
 
 pub use request::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest,
     Relayed, RelayedNotification, VolumeSource,
 };
 pub use response::{Joined, Peer, PeerResponse};
+pub use standby::{StandbyFinding, StandbyQuery};
 
 pub use crate::message::MessageError;
 

@@ -171,6 +171,8 @@ pub enum PeerRequest {
     /// Open a tunnel between the nodes' forwarders, with this secret and these UDP ports of the sender: [`PeerResponse::Text`]
     /// with the receiver's ports, if its forwarder runs. Requires feature level 4.
     OpenTunnel(Box<([u8; 32], [u16; 4])>),
+    /// A question about a broken checkpoint stream: [`PeerResponse::Standby`]. Requires feature level 5.
+    Standby(Box<super::StandbyQuery>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

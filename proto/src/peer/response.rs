@@ -34,6 +34,8 @@ pub enum PeerResponse {
     NotLeader(Option<Peer>),
     /// The request failed.
     Error(CodedError),
+    /// What the responding node has found out about a broken checkpoint stream, if anything.
+    Standby(Option<super::StandbyFinding>),
 }
 
 /// What a machine needs to run as a node.

@@ -20,6 +20,9 @@ pub enum StandbyRequest {
     TakeOver,
     /// Wait up to 5 s until the status differs from this one: `Ok`.
     Wait(Option<StandbyStatus>),
+    /// End the stream so that the standby takes over: `Ok`, immediately. The VM runs with its output held, until the process is
+    /// destroyed or released. Released versions reject it.
+    SwitchOver,
 }
 
 /// The status of a primary or a standby. A process has none after a release, or once it has resumed the VM.

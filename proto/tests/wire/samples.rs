@@ -217,6 +217,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::ShareMemory => "share-memory",
         Request::TakeMemory => "take-memory",
         Request::ConsoleSession(_) => "console-session",
+        Request::Standby(request) if **request == StandbyRequest::SwitchOver => "switch-over",
         Request::Standby(_) => "standby",
         Request::SetLimits(_) => "set-limits",
         Request::Capture { .. } => "capture",
@@ -332,6 +333,7 @@ pub(crate) fn requests() -> Vec<Request> {
             ..minimal_guest_spec()
         })),
         Request::GuestAgent,
+        Request::Standby(Box::new(StandbyRequest::SwitchOver)),
         Request::Standby(Box::new(StandbyRequest::Wait(Some(StandbyStatus {
             epoch: godwit_proto::id::Epoch::new(9),
             phase: StandbyPhase::WantsTakeover(7),

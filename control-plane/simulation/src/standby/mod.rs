@@ -4,10 +4,14 @@
 //! |---|---|
 //! | `stream` | both ends of the checkpoint stream, around the production rules |
 //! | `replicas` | the disks: terms, barriers and the reports of their nodes |
+//! | `arbiter` | the queries about a broken stream, and a host that loses packets |
 //! | `history` | what the client has seen, and the checks against it |
 //! | `tests` | the cluster, random and single faults, and rules that are broken on purpose |
+//! | `partial_fault_tests` | lossy links, outages of the whole network, and hosts that shut down |
 
+mod arbiter;
 mod history;
+mod partial_fault_tests;
 mod replicas;
 mod stream;
 mod tests;
@@ -38,6 +42,8 @@ pub(crate) struct Standbys {
     /// The host of the writer with each term.
     writers: BTreeMap<(GuestId, u64), usize>,
     replicas: BTreeMap<(GuestId, usize), Replica>,
+    /// A host, and the percentage of its packets that are lost in each direction.
+    lossy: Option<(usize, u64)>,
 }
 
 /// The part of a process that standbys concern.

@@ -33,7 +33,7 @@ impl World {
         (volume.id, replication)
     }
 
-    fn reaches(&self, host: usize, server: usize) -> bool {
+    pub(super) fn reaches(&self, host: usize, server: usize) -> bool {
         let found = &self.hosts[server];
         host == server
             || !self.is_cut(host, server) && found.daemon.is_some() && found.stopped_until.is_none()

@@ -224,6 +224,7 @@ impl World {
         let is_slow = !self.healing && self.random.one_in(1_000);
         let arrival = self.now + self.between(0, if is_slow { 600 } else { 3 });
         if let Some((to, peer)) = self.vm(host, key).peer
+            && let arrival = arrival + self.retransmissions(host, to)
             && let Some(process) = self.process(to, peer)
             && process.vm.peer == Some((host, key))
         {

@@ -12,7 +12,7 @@ use crate::{Broken, Setup};
 
 const SEEDS: u64 = 2;
 
-fn setup(seed: u64) -> Setup {
+pub(super) fn setup(seed: u64) -> Setup {
     Setup {
         has_standbys: true,
         nodes: 3 + usize::from(seed.is_multiple_of(3)),

@@ -2,9 +2,13 @@
 
 use godwit_proto::cluster::{GuestControl, Standby, StandbyChange};
 use godwit_proto::id::Timestamp;
+use godwit_proto::peer::StandbyFinding;
 use godwit_proto::process::{StandbyPhase, StandbyRequest, StandbyStatus};
 
 use super::*;
+use crate::agent::primary_finding;
+use crate::lease::Grant;
+use crate::ownership::standby::switchover_reason;
 
 const STANDBY: Epoch = Epoch::new(3);
 
@@ -38,15 +42,15 @@ fn process(epoch: u64, doing: Doing, phase: StandbyPhase) -> [Found; 1] {
 }
 
 fn change(actions: &[Action]) -> Option<StandbyChange> {
-    match actions {
-        [Action::Propose(Command::Guest(GuestCommand::Control { control, .. }))] => {
+    actions.iter().find_map(|action| match action {
+        Action::Propose(Command::Guest(GuestCommand::Control { control, .. })) => {
             match &**control {
                 GuestControl::Standby(command) => Some(command.change.clone()),
                 _ => None,
             }
         }
         _ => None,
-    }
+    })
 }
 
 #[test]
@@ -96,16 +100,70 @@ fn a_takeover_is_repeated_quickly_and_given_up_unless_the_standby_is_armed() {
     for is_armed in [false, true] {
         let mut agent = agent(&Ledger::default());
         let found = process(3, Doing::Starting, StandbyPhase::WantsTakeover(7));
-        let first = decide(
-            &mut agent,
-            &with_standby(guest(3, Role::Standby), is_armed),
-            &found,
-        );
-        assert_eq!(change(&first), Some(StandbyChange::TakeOver(7)));
+        let desired = with_standby(guest(3, Role::Standby), is_armed);
+        let first = decide(&mut agent, &desired, &found);
+        assert!(matches!(first[..], [Action::Arbitrate(GUEST, _)]));
+        agent.record_finding(s(1), (GUEST, STANDBY), StandbyFinding::StandbyBetter);
+        let second = again(&mut agent, &found);
+        assert_eq!(change(&second), Some(StandbyChange::TakeOver(7)));
         assert_eq!(again(&mut agent, &found), []);
-        assert_eq!(agent.decide(Duration::from_millis(1_050), &found), first);
+        assert_eq!(agent.decide(Duration::from_millis(1_050), &found), second);
+        agent.record_finding(s(4), (GUEST, STANDBY), StandbyFinding::StandbyBetter);
         let last = change(&agent.decide(s(4), &found)).unwrap();
         assert_eq!(matches!(last, StandbyChange::Drop(Some(_))), !is_armed);
-        assert_eq!(agent.next_wake(), Some(s(5)));
     }
+}
+
+#[test]
+fn a_primary_delays_its_drop_for_a_standby_that_should_take_over() {
+    let silence = CodedError::new(ErrorCode::LinkLost, "silent");
+    for (error, links, waits, finding) in [
+        (
+            silence.clone(),
+            StandbyFinding::Equal,
+            false,
+            StandbyFinding::PrimaryContinues,
+        ),
+        (
+            silence,
+            StandbyFinding::StandbyBetter,
+            true,
+            StandbyFinding::PrimaryContinues,
+        ),
+        (
+            switchover_reason(),
+            StandbyFinding::Equal,
+            true,
+            StandbyFinding::PrimaryGone,
+        ),
+    ] {
+        let mut agent = agent(&Ledger::default());
+        let found = process(2, Doing::Running, StandbyPhase::Ended(Some(error.clone())));
+        assert_eq!(primary_finding(&found, GUEST, Epoch::new(2)), Some(finding));
+        let desired = with_standby(guest(2, Role::Owner), true);
+        assert_eq!(change(&decide(&mut agent, &desired, &found)), None);
+        agent.record_finding(s(1), (GUEST, STANDBY), links);
+        assert_eq!(change(&again(&mut agent, &found)).is_none(), waits);
+        let late = change(&agent.decide(s(4), &found));
+        assert_eq!(late, Some(StandbyChange::Drop(Some(error))));
+    }
+}
+
+#[test]
+fn a_committed_takeover_waits_for_a_lease() {
+    let mut agent = agent(&Ledger::default());
+    let found = process(3, Doing::Starting, StandbyPhase::WantsTakeover(7));
+    agent.learn(&state(6, vec![guest(3, Role::Owner)])).unwrap();
+    let mut takes_over = |renewed_at, now| {
+        let grant = Grant {
+            incarnation: Incarnation::new(1),
+            valid_for: s(10),
+        };
+        agent.lease.renewed(s(renewed_at), grant);
+        let is_request = |action: &Action| matches!(action, Action::Standby { .. });
+        agent.decide(s(now), &found).iter().any(is_request)
+    };
+    assert!(!takes_over(0, 9), "it would expire during the rewind");
+    assert!(!takes_over(0, 30));
+    assert!(takes_over(30, 30));
 }

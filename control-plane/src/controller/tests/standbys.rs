@@ -167,11 +167,12 @@ fn a_vm_boots_if_its_standby_fails_or_does_not_take_over() {
     while world.workload.state.holds_lease(node(1)) {
         world.pass(1, &[node(1)]);
     }
+    world.pass(3, &[node(1)]);
     assert!(
         world.standby().is_some(),
         "a takeover is better than a boot"
     );
-    world.pass(3, &[node(1)]);
+    world.pass(4, &[node(1)]);
     assert_eq!(owner(&world), booted);
 
     cluster.standby(2, Change::TakeOver(1)).unwrap();

@@ -6,8 +6,8 @@
 mod conditions;
 
 use godwit_proto::cluster::{
-    EventKind, Guest, ObjectRef, ObservedState, Owner, RunIntent, Standby, StandbyChange,
-    StandbyCommand, StandbyLoss,
+    CordonCause, EventKind, Guest, Node, ObjectRef, ObservedState, Owner, RunIntent, Standby,
+    StandbyChange, StandbyCommand, StandbyLoss,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
@@ -85,6 +85,19 @@ impl State {
                 guest.controls.standby.current = Some(Box::new(standby));
                 self.put_guest(context, guest);
                 self.happened(context, object, EventKind::Updated, message);
+            }
+            // Without its standby, the VM of a lost node would boot.
+            (StandbyChange::Drop(_), Some(standby))
+                if node == standby.primary
+                    && standby.is_armed
+                    && self.has_level_5()
+                    && !self.holds_lease(node) =>
+            {
+                return Err(wrong_state(
+                    &guest,
+                    "keeps its standby while its node has no lease",
+                    "",
+                ));
             }
             (StandbyChange::Drop(error), Some(standby))
                 if [standby.node, standby.primary].contains(&node) =>
@@ -210,12 +223,18 @@ impl State {
         checkpoint: u64,
     ) {
         let id = guest.id;
-        let message = format!(
-            "VM {} is failing over to its standby on {}, which lost contact with {}",
-            guest.meta.name,
-            self.name_of(standby.node),
-            self.name_of(standby.primary)
-        );
+        let name = &guest.meta.name;
+        let (to, from) = (self.name_of(standby.node), self.name_of(standby.primary));
+        let cordon = self.node(standby.primary).and_then(Node::cordon_cause);
+        let message = if self.has_level_5() && cordon == Some(CordonCause::HostShutdown) {
+            format!(
+                "VM {name} is switching over to its standby on {to}, because {from} is shutting down"
+            )
+        } else {
+            format!(
+                "VM {name} is failing over to its standby on {to}, which lost contact with {from}"
+            )
+        };
         guest.ownership.owner = Owner::Node {
             node: standby.node,
             epoch: standby.epoch,

@@ -258,6 +258,14 @@ fn a_standby_outlasts_a_pause_a_disk_snapshot_a_cordon_and_the_primarys_lease() 
 }
 
 #[test]
+fn a_lost_node_cannot_drop_the_standby_of_its_vm() {
+    let mut cluster = Cluster::armed();
+    cluster.lapse(1).unwrap();
+    cluster.standby(1, Change::Drop(None)).unwrap_err();
+    cluster.standby(2, Change::Drop(None)).unwrap();
+}
+
+#[test]
 fn a_recovery_removes_every_standby() {
     for lost in 1..=3 {
         let mut state = Cluster::armed().workload.state;

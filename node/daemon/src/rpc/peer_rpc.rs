@@ -31,6 +31,7 @@ use crate::rpc::workers;
 use crate::storage::images::Images;
 use crate::storage::rbd::RbdPools;
 use crate::vms::agent::AgentLoop;
+use crate::vms::standby_arbiter::StandbyArbiter;
 use godwit_peers::peers::{BoxFuture, Handler, Peers, Reply};
 
 /// Passes each request to the part of the node that answers it, if the peer may ask.
@@ -42,6 +43,7 @@ pub(crate) struct PeerRpc {
     pub(crate) trust: PeerTrust,
     pub(crate) clocks: PeerClocks,
     pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) arbiter: Arc<StandbyArbiter>,
     pub(crate) guests: Arc<VmHandlers>,
     pub(crate) key: Arc<CaKey>,
     pub(crate) rbd: Arc<RbdPools>,
@@ -166,6 +168,10 @@ impl PeerRpc {
                     let kept = self.agent.tokens.receive(&self.log, from, migration, token);
                     kept.await.map_or_else(PeerResponse::Error, |()| PeerResponse::Done)
                 }
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::Standby(query) => match self.trust.check_member(from).await {
+                Ok(()) => self.arbiter.respond(*query).await,
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::KernelTunnel => match self.trust.check_member(from).await {

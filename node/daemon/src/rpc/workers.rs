@@ -13,7 +13,7 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId};
-use godwit_proto::peer::{DataRequest, PeerRequest};
+use godwit_proto::peer::{DataRequest, PeerRequest, StandbyQuery};
 
 /// Checks a request of a worker, before the checks that apply to all nodes.
 pub(crate) fn check_request(
@@ -113,6 +113,12 @@ impl Worker<'_> {
             PeerRequest::RenewCertificate(_) => true,
             // The offer admits only the frames of the sender's own VMs.
             PeerRequest::KernelTunnel => true,
+            PeerRequest::Standby(query) => match **query {
+                StandbyQuery::Links { primary, standby } => [primary, standby].contains(&self.id),
+                StandbyQuery::Primary(guest, _) => {
+                    self.state.standbys_on(self.id).any(|vm| vm.id == guest)
+                }
+            },
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
             PeerRequest::EndGuest { guest } => self.may_stop(*guest),

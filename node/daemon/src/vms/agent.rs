@@ -16,7 +16,7 @@ use godwit_proto::cluster::{
     Standby, Window, released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{MigrationId, NodeId, Revision};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, Revision};
 use godwit_proto::process::StandbyRequest;
 use tokio::sync::Notify;
 use tokio::task::block_in_place;
@@ -33,6 +33,7 @@ use crate::vms::ledger::LedgerFile;
 use crate::vms::migration_tokens::MigrationTokens;
 use crate::vms::migrations;
 use crate::vms::processes::Guests;
+use crate::vms::standby_arbiter::StandbyArbiter;
 
 /// The pause between heartbeats while no leader answers.
 const UNHEARD: Duration = Duration::from_millis(200);
@@ -69,6 +70,8 @@ pub(crate) struct AgentLoop {
     renewals: LeaseRenewals,
     /// Checks free space before a migration is admitted. Set before the agent acts.
     pub(crate) space: OnceLock<Arc<SpaceGuard>>,
+    /// Set before the agent acts.
+    pub(crate) arbiter: OnceLock<Arc<StandbyArbiter>>,
     pub(crate) tokens: Arc<MigrationTokens>,
     /// The volumes in the desired state.
     pub(crate) volumes: tokio::sync::watch::Sender<Vec<godwit_proto::cluster::DesiredVolume>>,
@@ -94,6 +97,7 @@ impl AgentLoop {
             learned: Notify::new(),
             renewals: LeaseRenewals::default(),
             space: OnceLock::new(),
+            arbiter: OnceLock::new(),
             tokens: Arc::new(MigrationTokens::new(me)),
             volumes: Default::default(),
         }))
@@ -382,7 +386,14 @@ impl AgentLoop {
                         .take()
                         .map(|token| self.tokens.resolve(session, token));
                 }
+                if *request == StandbyRequest::TakeOver {
+                    // The other task may not have passed on the latest renewal yet.
+                    self.prove();
+                }
                 guests.order_standby(guest, epoch, request);
+            }
+            Action::Arbitrate(guest, standby) => {
+                tokio::spawn(self.clone().arbitrate(guest, standby));
             }
             Action::Propose(command) if is_about_standby(&command) => {
                 tokio::spawn(self.clone().propose_standby(log.clone(), command));
@@ -397,6 +408,18 @@ impl AgentLoop {
         let knows = |state: &State| state.migration(migration).is_some();
         log.learn(LEARN_TIME, knows).await;
         self.learned.notify_one();
+    }
+
+    async fn arbitrate(self: Arc<Self>, guest: GuestId, standby: Box<Standby>) {
+        let record = |finding| {
+            tracing::debug!(%guest, ?finding, "a finding about a broken checkpoint stream");
+            self.agent()
+                .record_finding(boot_time(), (guest, standby.epoch), finding);
+            self.learned.notify_one();
+        };
+        if let Some(arbiter) = self.arbiter.get() {
+            arbiter.ask(guest, &standby, record).await;
+        }
     }
 
     /// A VM's clients may be waiting for this command, and the node that has failed may be the leader.

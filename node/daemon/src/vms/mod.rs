@@ -10,3 +10,4 @@ pub(crate) mod migration_tokens;
 pub(crate) mod migrations;
 pub(crate) mod processes;
 pub(crate) mod stalls;
+pub(crate) mod standby_arbiter;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use godwit_client::EventFilter;
+use godwit_proto::api::{Guest, StandbyCondition};
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -211,6 +212,44 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
         let said = voter.join().unwrap();
         assert!(has_waited && said.code == Some(0), "{}", said.stderr);
     });
+}
+
+#[test]
+fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
+    let mut cluster = Cluster::with_long_leases(3);
+    let options = ["--stop-grace", "0", "--node", "b"];
+    cluster.create_with(0, "db", "standby", IDLE, &options);
+    let show = |cluster: &Cluster, node| {
+        let vm: Guest = cluster.api(node).show("db").wait().unwrap();
+        (vm.node.map(|node| node.name), vm.standby.unwrap())
+    };
+    let mut missed = 0;
+    let (host, before) = loop {
+        let (host, before) = cluster.until("the standby is armed", |cluster| {
+            Some(show(cluster, 0)).filter(|(_, standby)| standby.state == StandbyCondition::Armed)
+        });
+        let host = NAMES
+            .iter()
+            .position(|name| Some(*name) == host.as_deref())
+            .unwrap();
+        let result = cluster.shut_down_host(host, &[]);
+        if result["switched_over"] == json!(["db"]) {
+            break (host, before);
+        }
+        // Only a false suspicion on an overloaded machine may have cost the standby in between.
+        cluster.start(host);
+        cluster.done(host, &["vm", "show", "db"]);
+        let events = cluster.events_of("db");
+        let suspicions =
+            events.matches("lost its standby").count() + events.matches("lost contact").count();
+        missed += 1;
+        assert!(missed <= suspicions.min(2), "{result} {events}");
+    };
+    let after = cluster.until("the VM has resumed", |cluster| {
+        let (_, after) = show(cluster, (host + 1) % 3);
+        (after.takeovers + after.failed_takeovers > before.takeovers).then_some(after)
+    });
+    assert_eq!(after.failed_takeovers, 0);
 }
 
 #[test]

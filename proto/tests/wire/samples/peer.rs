@@ -5,7 +5,7 @@ use godwit_proto::frame;
 use godwit_proto::id::{Epoch, GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
 use godwit_proto::peer::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, Joined, LIMITS, NewVolume, Peer,
-    PeerRequest, PeerResponse, VolumeSource,
+    PeerRequest, PeerResponse, StandbyFinding, StandbyQuery, VolumeSource,
 };
 use godwit_proto::process::ConsoleKind;
 
@@ -86,6 +86,10 @@ fn requests() -> Vec<PeerRequest> {
             created: true,
         },
         PeerRequest::TakeFrames,
+        PeerRequest::Standby(Box::new(StandbyQuery::Links {
+            primary: NodeId::from_bytes([5; 16]),
+            standby: NodeId::from_bytes([6; 16]),
+        })),
         PeerRequest::OpenTunnel(Box::new(([7; 32], [40_001, 40_002, 40_003, 40_004]))),
         PeerRequest::ReadVolume {
             migration,
@@ -166,6 +170,7 @@ fn responses() -> Vec<PeerResponse> {
         },
         PeerResponse::NotLeader(Some(peer)),
         PeerResponse::Error(coded_error()),
+        PeerResponse::Standby(Some(StandbyFinding::PrimaryContinues)),
     ]
 }
 
@@ -193,6 +198,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ConsoleSession(_) => "console-session",
         PeerRequest::Connect { .. } => "connect",
         PeerRequest::TakeFrames => "take-frames",
+        PeerRequest::Standby(_) => "standby",
         PeerRequest::OpenTunnel(_) => "open-tunnel",
         PeerRequest::WatchProgress { .. } => "watch-progress",
         PeerRequest::Relay(_) => "relay",
@@ -227,6 +233,7 @@ fn response_name(response: &PeerResponse) -> &'static str {
         PeerResponse::Awaiting { .. } => "awaiting",
         PeerResponse::NotLeader(_) => "not-leader",
         PeerResponse::Error(_) => "error",
+        PeerResponse::Standby(_) => "standby",
     }
 }
 

@@ -17,7 +17,7 @@ use godwit_proto::id::{
     TargetId, Timestamp, VolumeId,
 };
 use godwit_proto::peer::{
-    CloneRequest, CloneStep, DataRequest, JoinRequest, NewVolume, Peer, VolumeSource,
+    CloneRequest, CloneStep, DataRequest, JoinRequest, NewVolume, Peer, StandbyQuery, VolumeSource,
 };
 use godwit_proto::process::ConsoleKind;
 use godwit_proto::raft::{
@@ -224,7 +224,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 53] = [
+const TABLE: [(&str, &str); 55] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -264,6 +264,7 @@ const TABLE: [(&str, &str); 53] = [
     ("settle-volume", "+++mm-nd"),
     ("take-frames", "+++mm-n+"),
     ("open-tunnel", "+++mm-n+"),
+    ("standby", "+++mm-nd"),
     ("data revision", "+++mm-n+"),
     ("data secret", "+++mm-nd"),
     ("data changes", "+++mm-nd"),
@@ -439,6 +440,7 @@ fn request(
         },
         "take-frames" => PeerRequest::TakeFrames,
         "open-tunnel" => PeerRequest::OpenTunnel(Box::default()),
+        "standby" => PeerRequest::Standby(Box::new(StandbyQuery::Primary(guest, Epoch::new(1)))),
         "data revision" => data(DataRequest::Revision),
         "data secret" => data(DataRequest::Secret(TargetId::from_bytes([1; 16]))),
         "data changes" => data(DataRequest::Changes {

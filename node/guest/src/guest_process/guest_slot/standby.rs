@@ -4,11 +4,12 @@ use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::ownership::standby::{is_switching_over, switchover_reason};
 use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Epoch;
 use godwit_proto::process::{
-    AwaitRequest, ExitReason, GuestStats, MigrateRequest, Response, StandbyRequest,
+    AwaitRequest, ExitReason, GuestStats, MigrateRequest, Response, StandbyPhase, StandbyRequest,
 };
 
 use super::GuestSlot;
@@ -76,6 +77,11 @@ impl GuestSlot {
                     ));
                 }
             },
+            StandbyRequest::SwitchOver if self.switch_over() => {}
+            StandbyRequest::SwitchOver => {
+                let text = "the VM has no standby that could take over";
+                return Err(CodedError::new(ErrorCode::WrongState, text));
+            }
             StandbyRequest::Wait(known) => {
                 protection
                     .status
@@ -83,6 +89,19 @@ impl GuestSlot {
             }
         }
         Ok(Response::Ok)
+    }
+
+    /// Asks the standby to take over, and returns whether there is one. Whatever the guest does from here on has an effect only
+    /// if the standby is dropped instead (SBY-16).
+    pub fn switch_over(&self) -> bool {
+        let protection = &self.protection;
+        let phase = protection.status.status().map(|status| status.phase);
+        let is_protected = phase
+            .is_some_and(|phase| phase == StandbyPhase::Protected || is_switching_over(&phase));
+        let primary = protection.primary().filter(|_| is_protected);
+        primary
+            .inspect(|primary| primary.abandon(switchover_reason()))
+            .is_some()
     }
 
     pub(super) fn stats(&self) -> Result<GuestStats, CodedError> {

@@ -141,13 +141,12 @@ impl PrimaryEnd {
         let runtime = heartbeat_runtime()?;
         let mut link = runtime.block_on(while_alive(&self.signals, self.connect(&offer)))?;
         let (bulk, end) = (link.bulk.remove(0), self.clone());
-        let mut heard = Instant::now();
         let heartbeats = runtime.spawn(checkpoint::exchange_signals(
             Side::Source,
             (link.control, link.peer),
             heartbeat_interval(timeout(&self.standby)),
             self.signals.subscribe(),
-            move |event| end.handle(event, &mut heard),
+            move |event| end.handle(event),
         ));
         self.end(self.replicate(guest, &offer, bulk).err());
         let may_open = locked(&self.rules).may_open();
@@ -178,17 +177,12 @@ impl PrimaryEnd {
         Ok(link)
     }
 
-    fn handle(&self, event: Event, heard: &mut Instant) {
-        if let Event::Heard(_) = event {
-            *heard = Instant::now();
-        }
+    fn handle(&self, event: Event) {
         self.update(|rules| match event {
             Event::Tick => {
                 rules.tick(self.began.elapsed());
-                // This node may be the one that is cut off, and then only a takeover helps.
-                if let StandbyPhase::Ended(Some(error)) = rules.phase()
-                    && heard.elapsed() >= timeout(&self.standby) / 2
-                {
+                // This node may be the one that is cut off or loses packets, and then only a takeover helps (SBY-14).
+                if let StandbyPhase::Ended(Some(error)) = rules.phase() {
                     signal(&self.signals, Signal::Lost(error));
                 }
             }

@@ -43,6 +43,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
         PeerRequest::OpenTunnel(_) => &["open-tunnel"],
+        PeerRequest::Standby(_) => &["standby"],
         PeerRequest::Data(request) => match **request {
             DataRequest::Revision => &["data revision"],
             DataRequest::Secret(_) => &["data secret"],
