@@ -125,6 +125,22 @@ pub fn impairments<'a>(state: &'a State, guest: &'a Guest) -> impl Iterator<Item
     faults.filter(|fault| is_needed_by(state, guest, *fault))
 }
 
+/// Whether each disk that a VM has in `pool` has an in-sync replica on a node where that pool works.
+pub(crate) fn has_healthy_replicas(state: &State, guest: &Guest, pool: PoolId) -> bool {
+    let volumes = guest
+        .template
+        .volumes
+        .iter()
+        .filter_map(|disk| state.volume(disk.volume));
+    volumes.filter(|volume| volume.pool == pool).all(|volume| {
+        let mut nodes = volume
+            .mirrored()
+            .into_iter()
+            .flat_map(|found| state.working_nodes(found));
+        nodes.any(|node| pool_fault(state, node, pool).is_none())
+    })
+}
+
 /// The required rule that a VM breaks because its standby has taken over. Other failovers keep all required rules, and a rule
 /// that is created later does not apply to running VMs.
 #[must_use]

@@ -59,20 +59,7 @@ fn can_escape(state: &State, guest: &Guest, fault: Fault) -> bool {
         // An HA pause announces work on the network.
         Fault::Network(..) => state.ha_pause().is_none(),
         // The only copy of a disk cannot be read from a pool that has failed.
-        Fault::Pool(id, _) if is_local(state, id) => {
-            let volumes = guest
-                .template
-                .volumes
-                .iter()
-                .filter_map(|disk| state.volume(disk.volume));
-            volumes.filter(|volume| volume.pool == id).all(|volume| {
-                let mut nodes = volume
-                    .mirrored()
-                    .into_iter()
-                    .flat_map(|found| state.working_nodes(found));
-                nodes.any(|node| health::pool_fault(state, node, id).is_none())
-            })
-        }
+        Fault::Pool(id, _) if is_local(state, id) => health::has_healthy_replicas(state, guest, id),
         _ => true,
     }
 }

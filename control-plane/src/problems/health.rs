@@ -1,9 +1,7 @@
 //! The problems that follow from the conditions of nodes, and from the HA pause.
 
 use godwit_proto::api::ProblemKind as Kind;
-use godwit_proto::cluster::{
-    Condition, Fault, Guest, NetworkFault, Node, ObjectRef, PoolKind, RunIntent,
-};
+use godwit_proto::cluster::{Condition, Fault, Guest, NetworkFault, Node, ObjectRef, RunIntent};
 
 use super::Problem;
 use crate::health::{self, Health};
@@ -90,20 +88,23 @@ fn add_links(state: &State, found: &mut Vec<Problem>) {
 }
 
 fn of_vm(state: &State, vm: &Guest) -> Option<Problem> {
-    let is_local = |id| {
-        state
-            .pool(id)
-            .is_some_and(|pool| pool.kind == PoolKind::Local)
+    let uses_remote_replicas = |fault| {
+        matches!(fault, Fault::Pool(id, _) if health::has_healthy_replicas(state, vm, id))
+            && state.runs_without_local_replica(vm)
     };
     let cause = match vm.intent {
         RunIntent::Stopped => return None,
-        _ if vm.ownership.runners().any(|(node, _)| state.is_silent(node)) => {
+        _ if vm
+            .ownership
+            .runners()
+            .any(|(node, _)| state.is_silent(node)) =>
+        {
             let problem = Problem::of(Kind::VmDown, vm);
             return Some(problem.because("its node does not respond, and HA is paused"));
         }
-        RunIntent::Running => health::impairments(state, vm).find(|fault| {
-            !matches!(fault, Fault::Pool(id, _) if is_local(*id) && state.runs_without_local_replica(vm))
-        })?,
+        RunIntent::Running => {
+            health::impairments(state, vm).find(|fault| !uses_remote_replicas(*fault))?
+        }
     };
     let cause = health::summary(state, cause);
     let detail = match plan::why_stranded(state, vm) {
