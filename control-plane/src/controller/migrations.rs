@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, FailoverPolicy, Migration, MigrationCommand, MigrationPhase, NodeState,
-    RunIntent,
+    AbortCause, Command, FailoverPolicy, Migration, MigrationCommand, MigrationPhase,
+    MigrationReason, NodeState, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -12,6 +12,7 @@ use godwit_proto::migrate::TimeoutAction;
 
 use super::Controller;
 use super::in_flight::Subject;
+use crate::health::{self, Health};
 use crate::state::State;
 
 /// How long a target may take to become ready.
@@ -113,6 +114,15 @@ impl Controller {
         if guest.intent == RunIntent::Stopped && !migration.offline {
             let message = "the VM is being stopped";
             return Some(CodedError::new(ErrorCode::Cancelled, message));
+        }
+        if migration.reason == MigrationReason::HostFault
+            && let Some(fault) = Health::of(state).obstacle(guest, migration.target)
+        {
+            let message = format!(
+                "the target node has a fault too: {}",
+                health::summary(state, fault)
+            );
+            return Some(CodedError::new(ErrorCode::Unschedulable, message));
         }
         if self
             .copy_deadlines

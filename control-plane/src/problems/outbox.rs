@@ -31,9 +31,9 @@ const MAX_RETRY: Duration = Duration::from_secs(120);
 /// How long a problem must last, in all of its recent occurrences, to be sent. Routine work causes some of them briefly.
 const fn delay(kind: Kind) -> Duration {
     Duration::from_secs(match kind {
-        Kind::VmDown
-        | Kind::VmStalled
-        | Kind::VolumeUnavailable
+        // With the time to notice it, an outage of 45 s is always sent.
+        Kind::VmDown | Kind::VmStalled => 20,
+        Kind::VolumeUnavailable
         | Kind::VmUnprotected
         | Kind::NoFailoverCapacity
         | Kind::VmOpen

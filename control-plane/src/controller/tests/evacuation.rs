@@ -125,6 +125,15 @@ fn a_failed_evacuation_is_repeated_after_a_wait() {
 }
 
 #[test]
+fn an_evacuation_turns_to_another_node_when_its_target_gets_a_fault() {
+    let mut world = diskless();
+    world.apply(report(1, &[UNPLUGGED]));
+    let (first, _) = world.next_move(10).unwrap();
+    world.apply(report(first, &[UNPLUGGED]));
+    assert_ne!(world.next_move(15).unwrap().0, first);
+}
+
+#[test]
 fn a_rule_that_a_takeover_has_broken_is_mended() {
     let mut world = World::of(with_broken_rule().workload);
     assert_eq!(world.next_move(10).unwrap().0, 1);

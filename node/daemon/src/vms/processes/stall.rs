@@ -15,7 +15,7 @@ use super::Guests;
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// Several times the longest pause between two readings.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// What a VM waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
