@@ -18,8 +18,12 @@ pub(crate) fn pause(target: &mut FaultyLab, time: Duration) -> Result<String, Fa
     Ok(String::new())
 }
 
-pub(crate) fn resume(target: &mut FaultyLab) -> Result<String, Failure> {
-    run(target, &["resume"])?;
+pub(crate) fn resume(target: &mut FaultyLab, is_forced: bool) -> Result<String, Failure> {
+    let words: &[&str] = match is_forced {
+        true => &["resume", "--force"],
+        false => &["resume"],
+    };
+    run(target, words)?;
     target.claims.set_ha_pause(None);
     Ok(String::new())
 }

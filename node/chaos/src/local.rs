@@ -200,9 +200,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         interruptible: true,
         ..godwit_lab::Options::new(&options.program, "chaos", &NODE_NAMES[..nodes])
     })?;
-    for node in 0..nodes {
-        lab.set_command(node, vec![options.node_program.clone().into()]);
-    }
+    lab.set_program(&options.node_program);
     let seed = match plan {
         Plan::Random { seed, .. } => Some(seed.to_string()),
         Plan::Scenario(_) => None,
@@ -529,8 +527,10 @@ impl Run {
             Action::PauseHa(time) => workload.step(target, step, Kind::Operation, |_, t| {
                 ha_pause::pause(t, *time)
             }),
-            Action::ResumeHa => {
-                workload.step(target, step, Kind::Operation, |_, t| ha_pause::resume(t))
+            Action::ResumeHa { is_forced } => {
+                workload.step(target, step, Kind::Operation, |_, t| {
+                    ha_pause::resume(t, *is_forced)
+                })
             }
             Action::WaitFailover(vm) => {
                 let fault = target.oldest_fault();
@@ -576,7 +576,9 @@ impl Run {
         self.workload.judge(rolled, Check::Recovery, timeout)?;
         self.target.roll = None;
         if self.target.claims.is_ha_paused() {
-            let resumed = retry(&mut self.target, self.timeout, ha_pause::resume);
+            let resumed = retry(&mut self.target, self.timeout, |target| {
+                ha_pause::resume(target, false)
+            });
             self.workload
                 .judge(resumed, Check::Recovery, self.timeout)?;
         }

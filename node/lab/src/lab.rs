@@ -199,6 +199,14 @@ impl Lab {
         claimed.map_err(|error| unusable(&self.dir, &error))
     }
 
+    /// Makes all nodes and [`Self::operator_command`] use another `godwit` binary than the lab's watchdog.
+    pub fn set_program(&mut self, program: &Path) {
+        self.options.program = program.into();
+        for node in &mut self.nodes {
+            node.command = vec![program.into()];
+        }
+    }
+
     /// Sets [`Host::command`] for a node's next daemon, as an upgrade does.
     pub fn set_command(&mut self, index: usize, command: Vec<OsString>) {
         self.nodes[index].command = command;

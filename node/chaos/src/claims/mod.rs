@@ -169,7 +169,10 @@ impl Claims {
         let (state, now) = (lock(&self.state), Instant::now());
         let is_kill = matches!(episode.kind, FaultKind::KillNode | FaultKind::PowerCut)
             && state.is_settled(now);
-        let is_switch = episode.kind == FaultKind::RebootSwitch;
+        // A VM pauses if its daemon is down, for example.
+        let is_harmless = |other: &Record| other.ended.is_some() || other.episode.kind.is_partial();
+        let is_switch =
+            episode.kind == FaultKind::RebootSwitch && state.records.iter().all(is_harmless);
         let ha_pause = state.ha_pause.filter(|_| is_switch);
         drop(state);
         let list = || api().with_timeout(VIEW_TIMEOUT).list::<Guest>().wait().ok();

@@ -107,7 +107,7 @@ pub(crate) enum Action {
     WaitReachable(String),
     WaitProtectedVms,
     PauseHa(Duration),
-    ResumeHa,
+    ResumeHa { is_forced: bool },
     Roll,
     UpgradeCluster,
     Heal,

@@ -353,7 +353,9 @@ impl Known<'_> {
                 let time = args.option("for", parse_duration)?;
                 Action::PauseHa(time.unwrap_or(DEFAULT_HA_PAUSE))
             }
-            "resume-ha" => Action::ResumeHa,
+            "resume-ha" => Action::ResumeHa {
+                is_forced: args.flag("force")?,
+            },
             "rot-replica" => self.replica_step(ReplicaStepKind::Rot, &mut args)?,
             "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
             "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
