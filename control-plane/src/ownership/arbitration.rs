@@ -143,20 +143,14 @@ fn is_fresh(at: Duration, now: Duration) -> bool {
 
 /// An arbiter's comparison of its links to both ends. It sends each a series of pings, one at a time. The transport repeats
 /// lost packets, so loss shows as fewer replies by the deadline. Times count from the first ping.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct LinkProbe {
     /// Of the primary's node, and of the standby's.
     replies: [u32; 2],
-    deadline: Duration,
-}
-
-impl Default for LinkProbe {
-    fn default() -> Self {
-        Self {
-            replies: [0; 2],
-            deadline: Self::MAX_TIME,
-        }
-    }
+    /// When the first end had answered [`Self::FEW_PINGS`].
+    few_answered_at: Option<Duration>,
+    /// When the first end had answered all.
+    all_answered_at: Option<Duration>,
 }
 
 impl LinkProbe {
@@ -166,20 +160,30 @@ impl LinkProbe {
     pub const MAX_TIME: Duration = Duration::from_millis(500);
     /// A busy host may need this long, and a dead one delays its takeover by as much.
     const MIN_TIME: Duration = Duration::from_millis(100);
+    /// Enough to outpace an end that has not replied at all, so that a dead host is found quickly on a slow link too.
+    const FEW_PINGS: u32 = 4;
 
     /// When the probe is over, as far as is known now.
     #[must_use]
     pub fn deadline(&self) -> Duration {
-        self.deadline
+        let pace = match self.replies {
+            [Self::PINGS, Self::PINGS] => return Duration::ZERO,
+            [0, _] | [_, 0] => self.few_answered_at,
+            _ => self.all_answered_at,
+        };
+        pace.map_or(Self::MAX_TIME, |at| {
+            (2 * at).clamp(Self::MIN_TIME, Self::MAX_TIME)
+        })
     }
 
     /// Counts a reply.
     pub fn reply(&mut self, is_from_primary: bool, elapsed: Duration) {
-        self.replies[usize::from(!is_from_primary)] += 1;
-        if self.replies == [Self::PINGS; 2] {
-            self.deadline = Duration::ZERO;
-        } else if self.replies.contains(&Self::PINGS) {
-            self.deadline = self.deadline.min(Self::MIN_TIME.max(2 * elapsed));
+        let replies = &mut self.replies[usize::from(!is_from_primary)];
+        *replies += 1;
+        if *replies == Self::FEW_PINGS {
+            self.few_answered_at.get_or_insert(elapsed);
+        } else if *replies == Self::PINGS {
+            self.all_answered_at.get_or_insert(elapsed);
         }
     }
 
@@ -258,6 +262,7 @@ mod tests {
         };
         assert_eq!(probe(1, 5), (Some(Equal), 0));
         assert_eq!(probe(999, 1), (Some(StandbyBetter), 100));
+        assert_eq!(probe(999, 10), (Some(StandbyBetter), 100));
         assert_eq!(probe(1, 20), (Some(PrimaryBetter), 100));
         assert_eq!(probe(25, 20), (Some(Equal), 0));
         assert_eq!(probe(999, 150), (Some(StandbyBetter), 500));
