@@ -53,6 +53,8 @@ pub use standby::primary_finding;
 pub struct Agent {
     node: NodeId,
     lease: NodeLease,
+    /// The longest renewal so far. A change of the lease setting does not apply to the lease that the node holds.
+    longest_grant: Option<Duration>,
     desired: Option<DesiredState>,
     /// The pledges that are on disk.
     ledger: BTreeMap<GuestId, Pledge>,
@@ -116,6 +118,7 @@ impl Agent {
         Self {
             node,
             lease: NodeLease::new(bound),
+            longest_grant: None,
             desired: None,
             ledger: pledges.map(|pledge| (pledge.guest, *pledge)).collect(),
             seen: ledger.seen,
@@ -172,6 +175,7 @@ impl Agent {
                 valid_for,
             };
             self.lease.renewed(asked, grant);
+            self.longest_grant = self.longest_grant.max(Some(valid_for));
             let pause = self.desired.as_ref().and_then(|desired| desired.ha_pause);
             if let Some(extension) = answer.extension.filter(|it| Some(it.request) == pause) {
                 self.lease.extended(asked, incarnation, extension);

@@ -284,7 +284,12 @@ impl Look<'_> {
     /// A standby that has no proof at the end of its rewind fails, and the VM boots. After an outage, the takeover can be
     /// committed before the lease is renewed.
     fn has_lasting_proof(&self) -> bool {
-        let margin = Duration::from_millis((self.lease.duration_ms / 4).into());
+        let configured = Duration::from_millis(self.lease.duration_ms.into());
+        let margin = self
+            .agent
+            .longest_grant
+            .map_or(configured, |held| held.min(configured))
+            / 4;
         self.proven_until
             .is_some_and(|until| until > self.now + margin)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::cluster::{Command, Fault, Guest, Owner};
+use godwit_proto::cluster::{Command, Fault, Guest, Owner, PoolKind};
 use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 
@@ -14,8 +14,12 @@ use crate::scheduler::{Space, has_local_volumes};
 use crate::state::{State, VmAction};
 use crate::{health, plan};
 
-/// When a switch or a file server fails, the other nodes report that within this time.
+/// When a switch, a file server or Ceph fails, the other nodes report that within these times.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+const SHARED_SETTLE_TIME: Duration = Duration::from_secs(6);
+const RBD_SETTLE_TIME: Duration = Duration::from_secs(25);
+/// The most VMs for which one plan seeks a node. With a fault on every node, all VMs are misplaced, and none finds one.
+const MAX_PER_PLAN: usize = 32;
 /// A node that has had a fault is no target for this long, so a VM stays if its own node only recovers a little later.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
 /// The time between the first two migrations of a VM, whether they succeed or not. It doubles with each further one.
@@ -27,8 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What a leader remembers about evacuations. Its successor starts all waits again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evacuations {
-    /// Since when each VM has been misplaced.
-    since: BTreeMap<GuestId, Duration>,
+    /// When to seek a node for each misplaced VM.
+    due_at: BTreeMap<GuestId, Duration>,
+    /// The earliest time for the next plan, after one that found no node.
+    next_plan_at: Duration,
     attempts: BTreeMap<GuestId, Attempts>,
     /// The faults of the last plan have `None`, and recent ones the time of their end.
     faults: BTreeMap<(NodeId, Fault), Option<Duration>>,
@@ -58,7 +64,7 @@ impl Evacuations {
 
     fn is_due(&self, now: Duration, guest: &Guest) -> bool {
         let attempts = self.attempts.get(&guest.id);
-        now >= self.since[&guest.id] + SETTLE_TIME
+        now >= self.due_at[&guest.id]
             && attempts
                 .is_none_or(|last| now >= last.next_at || last.epoch == guest.ownership.highest)
     }
@@ -91,7 +97,7 @@ impl Controller {
             .attempts
             .retain(|_, last| now < last.next_at + MAX_BACKOFF);
         memory
-            .since
+            .due_at
             .retain(|guest, _| misplaced.contains_key(guest));
         memory.wake_at = (!misplaced.is_empty()).then_some(now + POLL_INTERVAL);
         let terms = Terms {
@@ -100,7 +106,12 @@ impl Controller {
         };
         let mut due = Vec::new();
         for (id, reason) in &misplaced {
-            memory.since.entry(*id).or_insert(now);
+            let settled_at = || {
+                now + state
+                    .guest(*id)
+                    .map_or(SETTLE_TIME, |guest| settle_time(state, guest))
+            };
+            memory.due_at.entry(*id).or_insert_with(settled_at);
             due.extend(state.guest(*id).filter(|guest| {
                 matches!(guest.ownership.owner, Owner::Node { node, .. } if !state.is_silent(node))
                     && memory.is_due(now, guest)
@@ -110,11 +121,15 @@ impl Controller {
                     && (self.space.is_some() || !has_local_volumes(state, guest))
             }));
         }
-        if due.is_empty() {
+        if due.is_empty() || now < memory.next_plan_at {
             return;
         }
-        // The smallest VMs first, because that brings the most of them back soonest.
-        due.sort_by_key(|guest| guest.template.memory_bytes);
+        // In turn, and the smallest first, because that brings the most VMs back soonest.
+        due.sort_by_key(|guest| (memory.due_at[&guest.id], guest.template.memory_bytes));
+        due.truncate(MAX_PER_PLAN);
+        memory
+            .due_at
+            .extend(due.iter().map(|guest| (guest.id, now)));
         let recovering = |guest: &Guest| {
             let faults = memory
                 .faults
@@ -124,7 +139,11 @@ impl Controller {
         };
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
-        for step in plan::relocate(state, space, due.into_iter(), recovering) {
+        let steps = plan::relocate(state, space, due.into_iter(), recovering);
+        if steps.is_empty() {
+            self.evacuations.next_plan_at = now + POLL_INTERVAL;
+        }
+        for step in steps {
             let Some(guest) = state.guest(step.guest) else {
                 continue;
             };
@@ -139,6 +158,18 @@ impl Controller {
             self.propose(Subject::Guest(guest.id), command, now, state, commands);
         }
     }
+}
+
+fn settle_time(state: &State, guest: &Guest) -> Duration {
+    let times = health::impairments(state, guest).map(|fault| match fault {
+        Fault::Pool(id, _) => match state.pool(id) {
+            Some(pool) if pool.rbd.is_some() => RBD_SETTLE_TIME,
+            Some(pool) if pool.kind == PoolKind::Shared => SHARED_SETTLE_TIME,
+            _ => SETTLE_TIME,
+        },
+        _ => SETTLE_TIME,
+    });
+    times.min().unwrap_or(SETTLE_TIME)
 }
 
 /// Whether a misplaced VM has local volumes.

@@ -104,7 +104,9 @@ impl Controller {
             .filter(|(_, is_overdue)| *is_overdue);
         let silent: BTreeSet<NodeId> = overdue.map(|(node, _)| node).collect();
         for node in state.nodes() {
-            let is_silent = silent.contains(&node.id);
+            // A new leader counts each lease from its election, which says nothing about the node.
+            let is_silent = silent.contains(&node.id)
+                || !self.heard.contains_key(&node.id) && state.is_silent(node.id);
             if is_silent != node.conditions.iter().any(|one| one.fault == Fault::Silent) {
                 let command = self.leader_report(LeaderReport::Silent(node.id, is_silent));
                 self.propose(Subject::Node(node.id), command, now, state, commands);
@@ -114,7 +116,7 @@ impl Controller {
             return;
         };
         if pause.phase == HaPausePhase::EndingByForce {
-            // The administrator has vouched only for the nodes that were shown as silent.
+            // The state ends this phase when another node falls silent.
             let shown = silent.iter().filter(|node| state.is_silent(**node));
             shown.for_each(|node| self.table.revoke_extension(*node));
         }

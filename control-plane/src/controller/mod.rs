@@ -163,7 +163,8 @@ impl Controller {
     /// may have been down, and the other nodes get time to reconnect.
     pub fn elected_after(&mut self, outage: Duration) {
         if self.table.shortest().is_some_and(|lease| outage > lease) {
-            self.table.postpone(outage);
+            // Its leases count from the election, so only the time to reconnect is missing.
+            self.table.postpone(outage.min(MAX_ELECTION_GRACE) / 2);
         }
     }
 
@@ -430,6 +431,9 @@ impl Controller {
 /// The minimum time between plans. Plans look at all guests and nodes, so they are not made for
 /// every single change.
 const PLAN_EVERY: Duration = Duration::from_millis(20);
+
+/// The most time that a new leader adds to the leases after an outage.
+const MAX_ELECTION_GRACE: Duration = Duration::from_secs(10);
 
 /// A third of a lease: a node that misses renewals for that long still has time for another one.
 fn max_quorum_gap(table: &LeaseTable) -> Duration {

@@ -33,25 +33,14 @@ impl<'a> Health<'a> {
     #[must_use]
     pub fn of(state: &'a State) -> Self {
         let mut lossy: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for node in with_conditions(state) {
-            for condition in &node.conditions {
-                // A worker could keep VMs off any node by blaming it.
-                if let Fault::Link(peer) = condition.fault
-                    && state.holds_lease(peer)
-                    && !node.id.is_worker()
-                {
-                    lossy.entry(node.id).or_default().insert(peer);
-                    lossy.entry(peer).or_default().insert(node.id);
-                }
+        for (node, peer) in state.inventory().lossy_links() {
+            // A worker could keep VMs off any node by blaming it.
+            if state.holds_lease(peer) && !node.is_worker() {
+                lossy.entry(node).or_default().insert(peer);
+                lossy.entry(peer).or_default().insert(node);
             }
         }
         Self { state, lossy }
-    }
-
-    /// The nodes that may be unfit for some VM.
-    pub fn suspects(&self) -> BTreeSet<NodeId> {
-        let reporting = with_conditions(self.state).map(|node| node.id);
-        reporting.chain(self.lossy.keys().copied()).collect()
     }
 
     /// The peers of a node whose own NIC or cable is the likely cause of their packet loss: it has several lossy links, and
@@ -71,9 +60,8 @@ impl<'a> Health<'a> {
     /// The fault for which `node` should not get `guest` or its standby.
     #[must_use]
     pub fn obstacle(&self, guest: &Guest, node: NodeId) -> Option<Fault> {
-        let is_general = |fault: &Fault| matches!(fault, Fault::Cpu | Fault::Silent);
         faults_on(self.state, node)
-            .find(|fault| is_general(fault) || is_needed_by(self.state, guest, *fault))
+            .find(|fault| excludes(self.state, guest, *fault))
             .or_else(|| Some(Fault::Link(*self.blamed_links(node)?.first()?)))
     }
 }
@@ -95,6 +83,11 @@ pub fn faults_on(state: &State, node: NodeId) -> impl Iterator<Item = Fault> {
 #[must_use]
 pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
     faults_on(state, node).find(|fault| matches!(fault, Fault::Pool(id, _) if *id == pool))
+}
+
+/// Whether a node with `fault` is unfit for a VM.
+pub(crate) fn excludes(state: &State, guest: &Guest, fault: Fault) -> bool {
+    matches!(fault, Fault::Cpu | Fault::Silent) || is_needed_by(state, guest, fault)
 }
 
 /// Whether `fault` takes a network or a pool from a VM.

@@ -131,6 +131,22 @@ fn a_vm_is_not_protected_by_a_node_where_it_would_not_work() {
 }
 
 #[test]
+fn a_failover_accepts_packet_loss_if_the_fit_nodes_are_full() {
+    let mut cluster = Cluster::new(4);
+    cluster.create_vm(&[]);
+    cluster.start(1).unwrap();
+    for number in [3, 4] {
+        cluster.join(number, |report| {
+            report.capacity.reserved_bytes = report.capacity.memory_bytes - 1
+        });
+    }
+    cluster.has(2, &[Fault::Link(node(3)), Fault::Link(node(4))]);
+    cluster.lapse(1).unwrap();
+    assert_eq!(plan::fail_over(cluster.state()).steps[0].node, node(2));
+    cluster.fail_over(2).unwrap();
+}
+
+#[test]
 fn a_standby_stays_but_protects_nothing_if_its_primary_has_the_same_fault() {
     let mut cluster = Cluster::armed();
     (1..=2).for_each(|number| cluster.has(number, &[UNPLUGGED]));

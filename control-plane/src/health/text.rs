@@ -67,7 +67,7 @@ pub fn describe_pause(pause: &HaPause) -> String {
             format!("until {until}, HA VMs keep running without a quorum, and do not fail over")
         }
         HaPausePhase::Ending | HaPausePhase::EndingByForce => {
-            format!("HA resumes when every node has confirmed that, and at {until} at the latest")
+            format!("HA resumes when every node has confirmed that, or else at about {until}")
         }
     }
 }

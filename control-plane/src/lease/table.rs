@@ -8,7 +8,7 @@ use godwit_proto::id::{Incarnation, NodeId};
 
 use super::bound::ClockBound;
 
-/// After a long time without a quorum, nodes get this long to reconnect, in addition to a whole lease.
+/// After a long time without a quorum, nodes get this long to reconnect, in addition to the rest of their lease.
 const MAX_RECONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// The leases of all nodes, as one leader counts them by its own clock.
@@ -34,6 +34,10 @@ struct Held {
     length: Duration,
     /// No node relies on the lease after this.
     expires: Duration,
+    /// The total time without a quorum since the last renewal.
+    outages: Duration,
+    /// How far `expires` has been postponed since then.
+    postponed: Duration,
     /// The lease was reported as lapsed. It is never renewed, even if the lapse is not committed.
     lapsing: bool,
     /// No node relies on an extension for an HA pause after this, by any clock.
@@ -104,12 +108,13 @@ impl LeaseTable {
         self.leases.values().map(|held| held.length).min()
     }
 
-    /// Gives nodes time to reconnect after `outage` without a quorum, in which no lease could be renewed. The time doubles,
-    /// because connections back off while they are down. Waiting longer than a lease is always safe.
+    /// Gives nodes time to reconnect after `outage` without a quorum, in which no lease could be renewed. They get more than
+    /// that time back, because connections back off while they are down. Waiting longer than a lease is always safe.
     pub fn postpone(&mut self, outage: Duration) {
         for held in self.leases.values_mut() {
-            let latest = self.confirmed + held.length + outage.min(MAX_RECONNECT_TIME);
-            held.expires = held.expires.max(latest.min(held.expires + outage * 2));
+            held.outages += outage;
+            let postponed = held.outages + held.outages.min(MAX_RECONNECT_TIME);
+            held.expires += postponed - std::mem::replace(&mut held.postponed, postponed);
         }
     }
 
@@ -123,7 +128,7 @@ impl LeaseTable {
     ) -> Option<Duration> {
         let held = self.leases.get_mut(&node)?;
         if std::mem::replace(&mut held.extended_until, until) > now {
-            held.expires = held.expires.max(now + held.length);
+            held.expires = held.expires.max(now + held.length + held.postponed);
         }
         Some(held.length)
     }
@@ -157,6 +162,8 @@ impl LeaseTable {
             incarnation,
             length,
             expires: now + length,
+            outages: Duration::ZERO,
+            postponed: Duration::ZERO,
             lapsing: false,
             extended_until: Duration::ZERO,
         };
@@ -209,7 +216,9 @@ impl LeaseTable {
                 for_ms: u64::try_from(silent).unwrap_or(u64::MAX),
             });
         }
-        held.expires = held.expires.max(until);
+        // No node relies on the postponement.
+        held.expires = (held.expires - held.postponed).max(until);
+        (held.outages, held.postponed) = (Duration::ZERO, Duration::ZERO);
         Ok(Grant {
             incarnation,
             valid_for,

@@ -112,6 +112,11 @@ impl<'a> Draft<'a> {
     fn boot(&mut self, guest: &Guest, restarted: &Guest) -> bool {
         let demand = Demand::new(self.state, &self.inventory, restarted, Purpose::Start);
         let chosen = self.scheduler.choose(&self.inventory, &demand);
+        // The fit nodes may be full. The VM migrates to one when it can.
+        let chosen = chosen.or_else(|| {
+            self.scheduler
+                .choose(&self.inventory, &demand.with_network_faults()?)
+        });
         // A VM without its published port is better than one that stays down.
         let chosen = chosen.or_else(|| {
             self.scheduler

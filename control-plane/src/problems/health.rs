@@ -8,14 +8,22 @@ use crate::health::{self, Health};
 use crate::plan;
 use crate::state::State;
 
+/// Finding out why a VM does not migrate takes a check of every node.
+const MAX_EXPLAINED: usize = 32;
+
 pub(super) fn add(state: &State, found: &mut Vec<Problem>) {
+    let mut explanations = MAX_EXPLAINED;
     for node in health::with_conditions(state) {
         found.extend(
             node.conditions
                 .iter()
                 .filter_map(|one| of_condition(state, node, one)),
         );
-        found.extend(state.guests_on(node.id).filter_map(|vm| of_vm(state, vm)));
+        found.extend(
+            state
+                .guests_on(node.id)
+                .filter_map(|vm| of_vm(state, vm, &mut explanations)),
+        );
     }
     add_links(state, found);
     for vm in state.standby_guests() {
@@ -87,7 +95,7 @@ fn add_links(state: &State, found: &mut Vec<Problem>) {
     }
 }
 
-fn of_vm(state: &State, vm: &Guest) -> Option<Problem> {
+fn of_vm(state: &State, vm: &Guest, explanations: &mut usize) -> Option<Problem> {
     let uses_remote_replicas = |fault| {
         matches!(fault, Fault::Pool(id, _) if health::has_healthy_replicas(state, vm, id))
             && state.runs_without_local_replica(vm)
@@ -107,6 +115,10 @@ fn of_vm(state: &State, vm: &Guest) -> Option<Problem> {
         }
     };
     let cause = health::summary(state, cause);
+    if *explanations == 0 {
+        return Some(Problem::of(Kind::VmUnreachable, vm).because(&format!("{cause} on its node")));
+    }
+    *explanations -= 1;
     let detail = match plan::why_stranded(state, vm) {
         Some(reason) => format!("{cause} on its node; it does not migrate, because {reason}"),
         None => format!("{cause} on its node; the cluster is trying to migrate it"),

@@ -172,8 +172,8 @@ impl Scheduler {
                 }
             }
         }
-        for (slot, _) in demand.unhealthy() {
-            candidates.remove(slot);
+        if let Some(unfit) = demand.rejected_for_faults() {
+            candidates.subtract(unfit);
         }
         for (slot, _) in inventory.ports.conflicts(demand) {
             candidates.remove(slot);

@@ -1,7 +1,7 @@
 //! The requirements of a guest.
 
 use godwit_proto::cluster::{
-    BootCpu, CpuChoice, CpuLevel, Fault, Guest, Labels, Owner, PoolKind, RunIntent,
+    BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent,
 };
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 use godwit_proto::pc::PcSupport;
@@ -12,7 +12,7 @@ use super::locality::{Binding, bindings, common_nodes};
 use super::ports::{Port, host_ports};
 use super::set::{NodeSet, Slot};
 use super::space::{LocalVolume, local_volumes};
-use crate::health::Health;
+use super::unfit::Unfit;
 use crate::state::State;
 
 /// The reason for placing a guest.
@@ -69,7 +69,7 @@ pub struct Demand<'a> {
     /// other node can take the guest.
     pub(super) failed: Vec<Slot>,
     /// The other nodes that have a fault that concerns the guest.
-    unhealthy: Vec<(Slot, Fault)>,
+    pub(super) unfit: Unfit,
     /// Whether those may be used, because the guest would be no better off without them (HLT-07).
     accepts_faults: bool,
 }
@@ -174,7 +174,7 @@ impl<'a> Demand<'a> {
             rules: inventory.rules.of_guest(&guest.labels()),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             failed: failed.iter().filter_map(slot).collect(),
-            unhealthy: Vec::new(),
+            unfit: Unfit::default(),
             accepts_faults: false,
         };
         demand.read_health(state, inventory, guest);
@@ -182,40 +182,48 @@ impl<'a> Demand<'a> {
     }
 
     fn read_health(&mut self, state: &State, inventory: &Inventory, guest: &Guest) {
-        let health = Health::of(state);
-        let faults = health.suspects().into_iter();
-        let faults =
-            faults.filter_map(|node| Some((inventory.slot(node)?, health.obstacle(guest, node)?)));
-        let (own, others): (Vec<_>, _) = faults.partition(|(slot, _)| self.present.contains(slot));
-        self.unhealthy = others;
-        if self.unhealthy.is_empty()
-            || self.purpose.is_move() && own.is_empty() && !self.present.is_empty()
+        self.unfit = Unfit::of(state, inventory, guest);
+        let is_own_fit = self
+            .present
+            .iter()
+            .all(|slot| !self.unfit.nodes.contains(*slot));
+        for slot in &self.present {
+            self.unfit.nodes.remove(*slot);
+            self.unfit.unusable.remove(*slot);
+        }
+        if self.unfit.nodes.is_empty()
+            || self.purpose.is_move() && is_own_fit && !self.present.is_empty()
         {
             return;
         }
-        let has = |set: Option<&NodeSet>, slot| set.is_some_and(|set| set.contains(slot));
-        let open = inventory.schedulable.iter();
-        self.accepts_faults = !open.chain(self.last_resort.iter().copied()).any(|slot| {
-            !self.present.contains(&slot)
-                && self.unhealthy.iter().all(|(other, _)| *other != slot)
-                && self.has_volumes_on(inventory.id(slot))
-                && self
-                    .pools
-                    .iter()
-                    .all(|id| has(inventory.reaching(*id), slot))
-                && self
-                    .networks
-                    .iter()
-                    .all(|id| has(inventory.having(*id), slot))
-        });
+        let mut fit = inventory.schedulable.clone();
+        self.last_resort.iter().for_each(|slot| fit.insert(*slot));
+        self.present.iter().for_each(|slot| fit.remove(*slot));
+        fit.subtract(&self.unfit.nodes);
+        let pools = self.pools.iter().map(|id| inventory.reaching(*id));
+        for needed in pools.chain(self.networks.iter().map(|id| inventory.having(*id))) {
+            fit.intersect(needed.unwrap_or(&NodeSet::new()));
+        }
+        self.accepts_faults = match self.bound.is_empty() {
+            true => fit.is_empty(),
+            false => !common_nodes(&self.bound)
+                .filter_map(|node| inventory.slot(node))
+                .any(|slot| fit.contains(slot)),
+        };
     }
 
     /// The nodes that cannot take the guest because of a fault.
-    pub(super) fn unhealthy(&self) -> impl Iterator<Item = (Slot, Fault)> {
-        self.unhealthy
-            .iter()
-            .copied()
-            .filter(|_| !self.accepts_faults)
+    pub(super) fn rejected_for_faults(&self) -> Option<&NodeSet> {
+        (!self.accepts_faults).then_some(&self.unfit.nodes)
+    }
+
+    /// The same requirements, except that the node may lack a network or lose packets; `None` if no node does.
+    pub(crate) fn with_network_faults(&self) -> Option<Self> {
+        (self.unfit.nodes.len() > self.unfit.unusable.len()).then(|| {
+            let mut relaxed = self.clone();
+            relaxed.unfit.nodes.copy_from(&self.unfit.unusable);
+            relaxed
+        })
     }
 
     /// Whether every node that could take the guest has a fault.

@@ -13,7 +13,6 @@ use super::demand::{CpuNeed, Demand};
 use super::inventory::Inventory;
 use super::rules::IndexedRule;
 use super::space::Shortage;
-use crate::health;
 use crate::state::State;
 
 /// A reason why a node cannot take a guest.
@@ -419,10 +418,13 @@ pub fn check(
         true => Vec::new(),
         false => check_node(node),
     };
-    let faults = demand.unhealthy().filter(|(at, _)| *at == slot);
-    found.extend(faults.map(|(_, fault)| Rejection::Unhealthy {
-        fault: health::summary(state, fault),
-    }));
+    if demand
+        .rejected_for_faults()
+        .is_some_and(|unfit| unfit.contains(slot))
+    {
+        let fault = demand.unfit.reason(state, node);
+        found.push(Rejection::Unhealthy { fault });
+    }
     let host = inventory.host(slot);
     let (needed, free) = (demand.amount_on(slot), host.free());
     if needed.memory_mib > free.memory_mib {

@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    CpuBaseline, CpuLevel, Guest, Node, NodeProcessor, NodeState, Owner, PlacementRule, Scheduling,
-    Settings,
+    CpuBaseline, CpuLevel, Fault, Guest, Node, NodeProcessor, NodeState, Owner, PlacementRule,
+    Scheduling, Settings,
 };
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 
@@ -40,6 +40,8 @@ pub struct Inventory {
     pub(super) schedulable: NodeSet,
     /// The nodes that hold a lease and have conditions.
     with_conditions: BTreeSet<NodeId>,
+    /// Those nodes by fault, without the faults of single VMs.
+    faults: BTreeMap<Fault, NodeSet>,
     labels: BTreeMap<String, BTreeMap<String, NodeSet>>,
     pools: BTreeMap<PoolId, NodeSet>,
     networks: BTreeMap<NetworkId, NodeSet>,
@@ -84,6 +86,7 @@ impl Inventory {
             bands: Bands::new(),
             schedulable: NodeSet::new(),
             with_conditions: BTreeSet::new(),
+            faults: BTreeMap::new(),
             labels: BTreeMap::new(),
             pools: BTreeMap::new(),
             networks: BTreeMap::new(),
@@ -139,6 +142,11 @@ impl Inventory {
         }
         if node.state == NodeState::Ready && !node.conditions.is_empty() {
             self.with_conditions.insert(node.id);
+            for condition in &node.conditions {
+                if !matches!(condition.fault, Fault::Unresponsive(_)) {
+                    self.faults.entry(condition.fault).or_default().insert(slot);
+                }
+            }
         }
         for (key, value) in node.meta.labels.iter() {
             let values = self.labels.entry(key.to_owned()).or_default();
@@ -319,6 +327,19 @@ impl Inventory {
         self.with_conditions.iter().copied()
     }
 
+    /// Each node that reports a lossy link, and its peer.
+    pub(crate) fn lossy_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        let links = self.faults.iter().filter_map(|(fault, nodes)| match fault {
+            Fault::Link(peer) => Some(nodes.iter().map(|slot| (self.id(slot), *peer))),
+            _ => None,
+        });
+        links.flatten()
+    }
+
+    pub(super) fn faults(&self) -> impl Iterator<Item = (Fault, &NodeSet)> {
+        self.faults.iter().map(|(fault, nodes)| (*fault, nodes))
+    }
+
     /// Lifts the limit on migrations, in plans that leave open when each migration happens.
     pub fn unlimited(&mut self) {
         self.settings.migrations_per_node = u32::MAX;
@@ -394,6 +415,10 @@ impl Inventory {
         }
         lines.push(format!("schedulable: {}", names(&self.schedulable)));
         lines.push(format!("with conditions: {:?}", self.with_conditions));
+        lines.extend(
+            self.faults()
+                .map(|(fault, set)| format!("{fault:?}: {}", names(set))),
+        );
         for (key, values) in &self.labels {
             let values = values.iter();
             lines.extend(values.map(|(value, set)| format!("{key}={value}: {}", names(set))));
@@ -521,6 +546,7 @@ impl Inventory {
         labels
             .chain(self.pools.values_mut())
             .chain(self.networks.values_mut())
+            .chain(self.faults.values_mut())
             .chain(self.baselines.values_mut().map(|(_, nodes)| nodes))
             .chain(&mut self.levels)
             .chain(self.cpus.values_mut())
@@ -532,6 +558,7 @@ impl Inventory {
         });
         self.pools.retain(|_, nodes| !nodes.is_empty());
         self.networks.retain(|_, nodes| !nodes.is_empty());
+        self.faults.retain(|_, nodes| !nodes.is_empty());
         self.cpus.retain(|_, nodes| !nodes.is_empty());
         self.in_software.retain(|_, nodes| !nodes.is_empty());
     }

@@ -30,6 +30,7 @@ mod set;
 mod space;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unfit;
 
 pub use choose::Scheduler;
 pub(crate) use cpu::boot_cpu;

@@ -118,7 +118,8 @@ impl State {
     }
 
     /// Starts a VM again that has shut down for a reboot. It never leaves the node in between, so a cordon cannot keep it
-    /// down, and a drain does not end. The controller takes over if the node is lost, or only others fit the pending change.
+    /// down, and a drain does not end. The controller takes over if the node is lost, if the VM has left a disk there,
+    /// or if only others fit the pending change.
     pub(super) fn finish_reboot(&mut self, context: &Context<'_>, guest: &Guest, node: NodeId) {
         let (object, name) = (ObjectRef::Guest(guest.id), &guest.meta.name);
         self.happened(
@@ -129,7 +130,10 @@ impl State {
         );
         let mut restarted = as_restarted(guest);
         let fits = self.change_fits_on(&restarted, node);
-        if self.want_ready(node).is_ok() && (fits || !self.can_restart_changed(&restarted)) {
+        if self.want_ready(node).is_ok()
+            && !self.has_detached_volume(guest)
+            && (fits || !self.can_restart_changed(&restarted))
+        {
             if fits {
                 self.apply_pending_change(context, &mut restarted);
             }

@@ -51,6 +51,10 @@ impl State {
             ),
             false => (HaPausePhase::Ending, "HA is resuming"),
         };
+        // Each new request starts the leader's count again.
+        if phase == pause.phase {
+            return Ok(ObjectRef::Settings);
+        }
         let pause = HaPause {
             request: context.revision,
             phase,
@@ -91,6 +95,18 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         self.want_ha_pause(request)?;
         Ok(self.put_ha_pause(context, None, Some("the HA pause has ended".into())))
+    }
+
+    /// The administrator has vouched only for the nodes that were silent at the time.
+    pub(super) fn withdraw_force(&mut self, context: &Context<'_>) {
+        if let Some(mut pause) = self
+            .ha_pause()
+            .filter(|pause| pause.phase == HaPausePhase::EndingByForce)
+        {
+            pause.phase = HaPausePhase::Ending;
+            let message = "another node has fallen silent, so HA no longer resumes by force";
+            self.put_ha_pause(context, Some(pause), Some(message.into()));
+        }
     }
 
     fn want_ha_pause(&self, request: Revision) -> Result<HaPause, Refusal> {

@@ -74,10 +74,11 @@ impl State {
         is_silent: bool,
     ) -> Result<ObjectRef, Refusal> {
         let mut faults = self.faults_of(id)?;
-        match is_silent {
-            true => faults.insert(Fault::Silent, String::new()),
-            false => faults.remove(&Fault::Silent),
-        };
+        if !is_silent {
+            faults.remove(&Fault::Silent);
+        } else if faults.insert(Fault::Silent, String::new()).is_none() {
+            self.withdraw_force(context);
+        }
         self.put_conditions(context, id, faults)
     }
 

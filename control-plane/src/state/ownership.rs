@@ -77,6 +77,12 @@ impl State {
     ) -> Result<(), Refusal> {
         let node = self.nodes.want(node)?;
         let demand = Demand::new(self, self.inventory(), guest, purpose);
+        // An automatic restart on a node with a poor network is better than none.
+        let is_restart = purpose == Purpose::Start && guest.intent == RunIntent::Running;
+        let demand = demand
+            .with_network_faults()
+            .filter(|_| is_restart)
+            .unwrap_or(demand);
         let mut rejections = check(self, self.inventory(), &demand, node);
         rejections.retain(|rejection| matches!(rejection, Rejection::Port { .. }) == of_ports);
         match rejections.is_empty() {

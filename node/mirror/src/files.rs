@@ -131,10 +131,15 @@ impl Files {
 
     /// After a failed sync, the page cache has data that the disk lacks, and would pass a comparison.
     pub(crate) fn drop_cache(&self) {
-        self.has_failed.store(true, Ordering::Release);
+        self.set_failed();
         if let Err(error) = fadvise(&self.open.data, 0, None, Advice::DontNeed) {
             tracing::warn!(%error, "cannot drop the cache of a replica that has failed");
         }
+    }
+
+    /// The file lacks writes that have completed, so this process begins no further term on it.
+    pub(crate) fn set_failed(&self) {
+        self.has_failed.store(true, Ordering::Release);
     }
 
     pub(crate) fn has_failed(&self) -> bool {

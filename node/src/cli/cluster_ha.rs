@@ -69,7 +69,6 @@ impl HaArgs {
 
 fn pause(session: &Session, seconds: u32) -> Result<HaStatus, CodedError> {
     session.change(session.client.pause_ha(&PauseHa { seconds }))?;
-    let phase = |status: &HaStatus| status.pause.as_ref().map(|pause| pause.phase);
     let status = wait(session, |status| {
         phase(status) != Some(HaPausePhase::Starting) || !status.silent.is_empty()
     })?;
@@ -84,7 +83,8 @@ fn pause(session: &Session, seconds: u32) -> Result<HaStatus, CodedError> {
 fn resume(session: &Session, force: bool) -> Result<HaStatus, CodedError> {
     session.change(session.client.resume_ha(&ResumeHa { force }))?;
     let status = wait(session, |status| {
-        status.pause.is_none() || !force && !status.silent.is_empty()
+        status.pause.is_none()
+            || phase(status) == Some(HaPausePhase::Ending) && !status.silent.is_empty()
     })?;
     let Some(pause) = &status.pause else {
         return Ok(status);
@@ -108,6 +108,10 @@ fn wait(session: &Session, is_final: impl Fn(&HaStatus) -> bool) -> Result<HaSta
         }
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn phase(status: &HaStatus) -> Option<HaPausePhase> {
+    status.pause.as_ref().map(|pause| pause.phase)
 }
 
 fn obstacle(status: &HaStatus) -> String {

@@ -134,6 +134,27 @@ fn an_evacuation_turns_to_another_node_when_its_target_gets_a_fault() {
 }
 
 #[test]
+fn a_vm_that_has_left_its_own_disk_migrates_or_reboots_on_the_node_of_its_replica() {
+    let mut cluster = Cluster::running(3);
+    cluster.drop_replica(1, 1).unwrap();
+    assert_eq!(
+        World::of(cluster.workload.clone()).next_move(10).unwrap().0,
+        2
+    );
+
+    let reboot = GuestCommand::Control {
+        guest: VM,
+        control: Box::new(godwit_proto::cluster::GuestControl::Reboot),
+        expected: None,
+    };
+    cluster.apply(Command::Guest(reboot)).unwrap();
+    cluster.observe(ObservedState::Stopped).unwrap();
+    let mut world = World::of(cluster.workload);
+    world.pass(5, &[]);
+    assert_eq!(world.owner(VM), node(2));
+}
+
+#[test]
 fn a_rule_that_a_takeover_has_broken_is_mended() {
     let mut world = World::of(with_broken_rule().workload);
     assert_eq!(world.next_move(10).unwrap().0, 1);

@@ -99,6 +99,20 @@ fn resuming_waits_for_a_silent_node_unless_it_is_forced() {
 }
 
 #[test]
+fn force_does_not_apply_to_a_node_that_was_not_yet_silent() {
+    let (mut world, dead) = World::paused();
+    let cut_off = world.nodes()[2];
+    world.pass_confirming(3, &[dead, cut_off]);
+    world.apply(Command::Health(HealthCommand::ResumeHa { force: true }));
+    world.pass_confirming(100, &[dead, cut_off]);
+    let state = &world.workload.state;
+    assert!(!state.holds_lease(dead) && state.is_silent(cut_off));
+    world.elect();
+    world.pass_confirming(2, &[dead, cut_off]);
+    assert!(world.workload.state.is_silent(cut_off));
+}
+
+#[test]
 fn a_shorter_request_does_not_shorten_a_pause_and_absurd_ones_are_rejected() {
     let (mut world, dead) = World::paused();
     for seconds in [0, 9, 4 * 3600 + 1, u32::MAX] {

@@ -62,3 +62,18 @@ fn a_leader_that_is_elected_after_a_long_outage_gives_nodes_time_to_reconnect() 
         assert_eq!(!world.workload.state.holds_lease(late), is_lost);
     }
 }
+
+#[test]
+fn a_dead_node_is_lost_although_the_quorum_comes_and_goes() {
+    let mut world = World::new(3, 0);
+    let dead = world.nodes()[2];
+    for _ in 0..10 {
+        world.without_quorum(8);
+        world.pass(4, &[dead]);
+    }
+    let lost = world
+        .nodes()
+        .into_iter()
+        .filter(|node| !world.workload.state.holds_lease(*node));
+    assert_eq!(Vec::from_iter(lost), [dead]);
+}

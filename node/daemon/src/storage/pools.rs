@@ -1,6 +1,6 @@
 //! What this node reports about the cluster's pools: availability, capacity, free space and unexplained files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,6 +28,8 @@ pub(crate) struct Pools {
     capacities: Mutex<Vec<PoolRoom>>,
     /// The last probe of each RBD pool: its capacity, or `None` if it is unavailable.
     rbd: Mutex<BTreeMap<PoolId, Option<PoolRoom>>>,
+    /// The RBD pools whose last two probes have failed.
+    unreachable: Mutex<BTreeSet<PoolId>>,
     /// The files in local pools that the log does not explain, each as its path and a reason.
     unexplained: Mutex<Vec<String>>,
     /// Locked during a measurement, so that a file system that hangs blocks only one thread.
@@ -42,6 +44,7 @@ impl Pools {
             storage,
             capacities: Mutex::default(),
             rbd: Mutex::default(),
+            unreachable: Mutex::default(),
             unexplained: Mutex::default(),
             measuring: Arc::default(),
         })
@@ -86,12 +89,17 @@ impl Pools {
 
     /// Records the probe of an RBD pool, which is too slow to be part of [`Self::probe`].
     pub(crate) fn set_rbd_status(&self, pool: PoolId, capacity: Option<PoolRoom>) {
-        locked(&self.rbd).insert(pool, capacity);
+        let has_failed = capacity.is_none();
+        let had_failed = locked(&self.rbd).insert(pool, capacity) == Some(None);
+        match has_failed && had_failed {
+            true => locked(&self.unreachable).insert(pool),
+            false => locked(&self.unreachable).remove(&pool),
+        };
     }
 
-    /// Whether the last probe of an RBD pool has failed.
+    /// Whether the probes of an RBD pool keep failing.
     pub(crate) fn is_rbd_unreachable(&self, pool: PoolId) -> bool {
-        locked(&self.rbd).get(&pool).is_some_and(Option::is_none)
+        locked(&self.unreachable).contains(&pool)
     }
 
     fn rbd_status(&self, pool: PoolId) -> Option<(PoolId, Option<PoolRoom>)> {

@@ -568,6 +568,12 @@ impl Inner {
         let Some(writer) = self.writer.take() else {
             return;
         };
+        // Only this writer knows what the primary has missed, and the log may not have dropped it yet.
+        if let Some(files) = self.files.get(&writer.identity().replica)
+            && !writer.reads_primary()
+        {
+            files.set_failed();
+        }
         (self.closed_term, self.tickets) = (writer.identity().term, writer.last_ticket());
         self.route = match writer.is_detached() {
             true => Route::Waiting,

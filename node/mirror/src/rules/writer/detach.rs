@@ -194,7 +194,7 @@ impl<M: Medium> Writer<M> {
     }
 
     /// Whether the primary has the volume's content.
-    pub(super) fn reads_primary(&self) -> bool {
+    pub(crate) fn reads_primary(&self) -> bool {
         self.phase().is_none_or(|phase| phase >= Phase::Syncing)
     }
 

@@ -30,6 +30,8 @@ impl WatchedSync {
         mirror: &Arc<dyn DiskMirror>,
     ) -> Option<io::Result<()>> {
         match self.result.as_ref().map(Receiver::try_recv) {
+            // A concurrent sync may have taken the file's error, and then only the log can complete this one.
+            Some(Ok(Ok(()))) if mirror.route() == DiskRoute::Waiting => self.result = None,
             Some(Ok(result)) => return Some(result),
             Some(Err(TryRecvError::Disconnected)) => self.result = None,
             Some(Err(TryRecvError::Empty)) | None => {}
