@@ -45,7 +45,15 @@ let browser = null;
 const frozen = [];
 /** @type {(pid: number) => void} */
 const freeze = (pid) => frozen.push(pid) && process.kill(pid, 'SIGSTOP');
-const thaw = () => frozen.splice(0).forEach((pid) => process.kill(pid, 'SIGCONT'));
+function thaw() {
+  for (const pid of frozen.splice(0)) {
+    try {
+      process.kill(pid, 'SIGCONT');
+    } catch {
+      // It has exited, and the others must still be cleaned up.
+    }
+  }
+}
 try {
   const address = await start({ others: ['bravo', 'charlie'] });
   const [, bravo, charlie] = processIds();
@@ -57,12 +65,13 @@ try {
   const fresh = await tab(context);
   await fresh.goto(address);
   await fresh.locator('main h1').waitFor();
-  const tabs = await Promise.all(VIEWS.map(async (hash) => {
+  const tabs = [];
+  for (const hash of VIEWS) {
     const page = await tab(context);
     await page.goto(address.split('#')[0] + hash);
     await page.locator('main h1').waitFor();
-    return page;
-  }));
+    tabs.push(page);
+  }
   const [overview, , vm, node] = tabs;
 
   const { items: pools } = await ask('GET', '/v1/pools');
