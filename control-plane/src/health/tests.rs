@@ -137,7 +137,7 @@ fn a_failover_accepts_packet_loss_if_the_fit_nodes_are_full() {
     cluster.start(1).unwrap();
     for number in [3, 4] {
         cluster.join(number, |report| {
-            report.capacity.reserved_bytes = report.capacity.memory_bytes - 1
+            report.capacity.reserved_bytes = report.capacity.memory_bytes - 1;
         });
     }
     cluster.has(2, &[Fault::Link(node(3)), Fault::Link(node(4))]);

@@ -465,7 +465,7 @@ impl State {
         match cause {
             AbortCause::NotOpened | AbortCause::SourceKept => take_back(&mut guest, handoff),
             AbortCause::TargetNeverRan if !self.has_detached_volume(&guest) => {
-                revive(&mut guest, handoff)
+                revive(&mut guest, handoff);
             }
             AbortCause::TargetNeverRan | AbortCause::TargetGone => {
                 take_back(&mut guest, handoff);

@@ -173,7 +173,7 @@ impl State {
                 match handoff.window {
                     Window::Closed => take_back(&mut guest, handoff),
                     Window::Open if self.has_detached_volume(&guest) => {
-                        take_back(&mut guest, handoff)
+                        take_back(&mut guest, handoff);
                     }
                     Window::Open => revive(&mut guest, handoff),
                 }

@@ -105,7 +105,7 @@ impl State {
                 Window::Open
                     if lost.contains(&handoff.target) && self.has_detached_volume(&guest) =>
                 {
-                    take_back(&mut guest, handoff)
+                    take_back(&mut guest, handoff);
                 }
                 Window::Open if lost.contains(&handoff.target) => revive(&mut guest, handoff),
                 Window::Open => pass_on(&mut guest, handoff),

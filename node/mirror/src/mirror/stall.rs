@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::{Inner, Mirror};
 use crate::control::{Order, ReplicaFiles, Stall, Status};
 use crate::link::{Network, Prober};
-use crate::rules::{LinkEvent, LinkId, PROBE, Response, Route};
+use crate::rules::{LinkEvent, LinkId, PROBE, Response, Route, Writer};
 use crate::watched::{CHECK_INTERVAL, NOTICE_TIME, Watch};
 use crate::{io_threads, locked};
 
@@ -121,7 +121,7 @@ impl Mirror {
             let is_armed = &writer.primary().watch.is_armed;
             is_armed.store(inner.route != Route::Direct, Ordering::Release);
         }
-        let wanted = || inner.writer.iter().flat_map(|writer| writer.spares());
+        let wanted = || inner.writer.iter().flat_map(Writer::spares);
         if !wanted().eq(watchdog.spares.iter().map(|spare| spare.link)) {
             let spare = |link| {
                 Some(Spare {

@@ -166,7 +166,7 @@ impl World {
         let content = &mut guest.content[range.clone()];
         match change {
             _ if result.is_err() => {
-                content.copy_from_slice(&guest.file.disk.borrow().cached[range])
+                content.copy_from_slice(&guest.file.disk.borrow().cached[range]);
             }
             Change::Write(_, data) => content.copy_from_slice(&data),
             Change::Zero(_) => content.fill(0),

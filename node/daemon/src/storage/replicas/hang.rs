@@ -7,6 +7,8 @@ use rustix::fs::{major, minor};
 
 /// How long the device must have been observed.
 const OBSERVATION_TIME: Duration = Duration::from_millis(500);
+/// Without counters, a hang looks like overload, for which a healthy host must not be evacuated.
+const UNKNOWN_DEVICE_LIMIT: Duration = Duration::from_secs(10);
 
 /// The counters of a block device, from `Documentation/block/stat.rst`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl HangDetector {
         device: Option<DeviceActivity>,
         now: Instant,
     ) -> bool {
-        let is_quiet = device.is_none_or(|device| {
+        let is_quiet = device.map_or(stall.time >= UNKNOWN_DEVICE_LIMIT, |device| {
             let seen = self.0.get_or_insert(Observation {
                 began: now,
                 completed: device.completed,
@@ -105,7 +107,7 @@ mod tests {
     #[test]
     fn an_overloaded_disk_is_left_only_if_it_starves_the_vm() {
         assert_eq!(hangs_after(true, |_| Some((9, 4))), Some(20));
-        assert_eq!(hangs_after(true, |_| None), Some(20));
+        assert_eq!(hangs_after(true, |_| None), Some(100));
         // A frozen file system still serves reads.
         assert_eq!(hangs_after(true, |time| Some((time, 0))), Some(20));
         assert_eq!(hangs_after(true, |time| Some((time / 10, 4))), Some(200));

@@ -43,7 +43,7 @@ impl PrimaryCheck {
         );
         // The supervisor may have ended.
         spawn_blocking(move || {
-            drop(sender.send(node.storage.check_replica(&files.0, &files.1, &files.2)))
+            drop(sender.send(node.storage.check_replica(&files.0, &files.1, &files.2)));
         });
         let checked = result.recv_timeout(TIMEOUT).ok();
         self.0 = checked.is_none().then(|| (result, volume.clone()));
