@@ -1,3 +1,4 @@
+// @ts-check
 // Checks that tabs that stay open through changes and faults show what a new tab shows, and claim nothing that is unconfirmed.
 import './own-network.mjs';
 
@@ -14,7 +15,7 @@ const CATCH_UP_MS = 25_000;
 /** The text of a view, without its charts and ages. @type {(page: Page) => Promise<string>} */
 async function content(page) {
   const text = await page.evaluate(() => [...document.querySelectorAll('.history')]
-    .reduce((rest, chart) => rest.replace(chart.innerText, ''), document.querySelector('main').innerText));
+    .reduce((rest, chart) => rest.replace(/** @type {HTMLElement} */ (chart).innerText, ''), document.querySelector('main').innerText));
   return text.replace(/\s+/g, ' ').replace(/just now|(\d[\d.]* (ms|s|min) ?)+(ago)?/g, 'AGE');
 }
 
@@ -44,7 +45,10 @@ const untilCluster = (is) => until(`the cluster has ${is}`, async () => is(await
 let browser = null;
 const frozen = [];
 /** @type {(pid: number) => void} */
-const freeze = (pid) => frozen.push(pid) && process.kill(pid, 'SIGSTOP');
+function freeze(pid) {
+  frozen.push(pid);
+  process.kill(pid, 'SIGSTOP');
+}
 function thaw() {
   for (const pid of frozen.splice(0)) {
     try {

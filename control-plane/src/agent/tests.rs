@@ -343,10 +343,8 @@ fn a_policy_is_real_when_the_process_has_it() {
     assert_eq!(report.generation, Generation::new(4));
 }
 
-#[test]
-fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
-    let mut agent = agent(&Ledger::default());
-    let renewed = |incarnation| HeartbeatAnswer {
+fn renewed(incarnation: u64) -> HeartbeatAnswer {
+    HeartbeatAnswer {
         sequence: 1,
         lease: LeaseAnswer::Renewed {
             incarnation: Incarnation::new(incarnation),
@@ -357,7 +355,12 @@ fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
         informed: Vec::new(),
         extension: None,
         silent: Vec::new(),
-    };
+    }
+}
+
+#[test]
+fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
+    let mut agent = agent(&Ledger::default());
     agent.answered(s(10), &renewed(1)).unwrap();
     assert_eq!(agent.proofs().count(), 0, "nothing is known to be its own");
     agent.learn(&state(5, vec![guest(2, Role::Owner)])).unwrap();
@@ -382,19 +385,7 @@ fn a_proof_is_for_what_was_this_nodes_under_the_lease_that_it_holds() {
 #[test]
 fn a_target_has_a_proof_from_the_opening_of_the_window_on() {
     let mut agent = agent(&Ledger::default());
-    let renewed = HeartbeatAnswer {
-        sequence: 1,
-        lease: LeaseAnswer::Renewed {
-            incarnation: Incarnation::new(1),
-            valid_for_ms: 10_000,
-        },
-        renew_ms: 2_000,
-        desired: None,
-        informed: Vec::new(),
-        extension: None,
-        silent: Vec::new(),
-    };
-    agent.answered(s(10), &renewed).unwrap();
+    agent.answered(s(10), &renewed(1)).unwrap();
     for (revision, window, proofs) in [(5, Window::Closed, 0), (6, Window::Open, 1)] {
         let target = guest(9, Role::Target(moving(window, None)));
         agent.learn(&state(revision, vec![target])).unwrap();

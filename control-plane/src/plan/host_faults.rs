@@ -1,4 +1,4 @@
-//! Plans the migrations that take VMs off a node with a fault, or mend a rule that a takeover has broken (HLT-09).
+//! Plans the migrations that take VMs off a node with a fault, or fix a rule that a takeover has broken (HLT-09).
 
 use std::collections::BTreeMap;
 
@@ -108,7 +108,7 @@ pub fn relocate<'a>(
         closed.iter().for_each(|node| draft.inventory.open(*node));
         if let Some(target) = target {
             draft.migrate(guest, target);
-            // One VM's move may mend a rule for all of them.
+            // One VM's move may fix a rule for all of them.
             if health::broken_rule(state, guest).is_some() {
                 break;
             }

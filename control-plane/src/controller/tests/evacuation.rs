@@ -155,7 +155,7 @@ fn a_vm_that_has_left_its_own_disk_migrates_or_reboots_on_the_node_of_its_replic
 }
 
 #[test]
-fn a_rule_that_a_takeover_has_broken_is_mended() {
+fn a_rule_that_a_takeover_has_broken_is_fixed() {
     let mut world = World::of(with_broken_rule().workload);
     assert_eq!(world.next_move(10).unwrap().0, 1);
 }
