@@ -424,6 +424,8 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             json!({"conf": "c", "keyring": "k", "user": "u"}),
         ),
         ("POST", "/v1/cluster/join-tokens", json!({"worker": true})),
+        ("POST", "/v1/cluster/ha/pause", json!({"seconds": 60})),
+        ("POST", "/v1/cluster/ha/resume", json!({"force": true})),
         (
             "POST",
             "/v1/image-pulls",
