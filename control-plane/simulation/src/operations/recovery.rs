@@ -43,7 +43,7 @@ impl World {
                 pause = 0;
             }
             // Only timers are left.
-            self.now += pause;
+            self.skip(pause);
             pause = (2 * pause).clamp(1, 4 * OPERATOR_TIMEOUT_S);
         }
         let state = self.state.clone();

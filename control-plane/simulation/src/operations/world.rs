@@ -144,6 +144,16 @@ impl World {
         self.delete_copies();
     }
 
+    /// Skips idle time. The leader keeps its quorum meanwhile, or it would postpone the expiry of leases (OWN-19).
+    pub(super) fn skip(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now += 1;
+            if let Some((controller, ..)) = &mut self.leader {
+                controller.confirmed(Duration::from_secs(self.now));
+            }
+        }
+    }
+
     fn lead(&mut self) {
         let now = Duration::from_secs(self.now);
         let (mut controller, mut jobs, mut rolls) = self.leader.take().unwrap_or_else(|| {

@@ -7,10 +7,10 @@ use godwit_control_plane::plan::{self, ReplicaFacts};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{
-    AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, GuestCommand, Labels,
-    MigrationCommand, MigrationReason, NodeCommand, NodeReport, ObservedState, Owner, PoolKind,
-    RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaServer, Replication, ResourceCommand,
-    VolumeAttachment, Window,
+    AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, GuestCommand, GuestControl,
+    HardwareReport, Labels, MigrationCommand, MigrationReason, NodeCommand, NodeReport,
+    ObservedState, Owner, PoolKind, RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaServer,
+    Replication, ResourceCommand, VolumeAttachment, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, VolumeId};
@@ -117,8 +117,10 @@ impl World {
         if self.is_traced {
             println!("{:?} {command:?}", self.now);
         }
-        if self.log.apply(command).is_ok() {
-            self.note(event);
+        match self.log.apply(command) {
+            Ok(_) => self.note(event),
+            Err(refusal) if self.is_traced => println!("  rejected: {refusal:?}"),
+            Err(_) => {}
         }
     }
 
@@ -153,6 +155,31 @@ impl World {
                 size_bytes: size.min(SIZE as u64) * SCALE,
             }),
         );
+    }
+
+    /// Reports the end of a hardware change, which would block a migration.
+    pub(super) fn end_hardware_change(&mut self) {
+        let guest = self.log.state.guest(VM).unwrap();
+        let (Owner::Node { node, epoch }, true) = (self.owner(), guest.controls.is_changing())
+        else {
+            return;
+        };
+        let template = &guest.template;
+        let report = HardwareReport {
+            node,
+            epoch,
+            generation: guest.meta.generation,
+            devices: template.volumes.iter().map(|one| one.id.clone()).collect(),
+            vcpus: template.vcpus,
+            memory_bytes: template.memory_bytes,
+            problem: None,
+        };
+        let command = GuestCommand::Control {
+            guest: VM,
+            control: Box::new(GuestControl::Report(report)),
+            expected: None,
+        };
+        self.commit("other entry", Command::Guest(command));
     }
 
     /// Expires a lease at any time, even while the VM keeps running there.

@@ -30,6 +30,7 @@ impl World {
             .is_some_and(|since| self.now.as_secs() > since + 40);
         let target = view.in_sync().next().map(|one| number(one.node));
         if let Some(target) = target.filter(|_| is_due && self.random.one_in(200)) {
+            self.end_hardware_change();
             self.migrate(target);
         }
     }
