@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Action, Agent, Found, MigrationPeers};
-use godwit_proto::cluster::{DesiredState, Heartbeat, HeartbeatAnswer, Ledger};
+use godwit_proto::cluster::{
+    Command, DesiredState, Heartbeat, HeartbeatAnswer, Ledger, NodeCommand,
+};
 use godwit_proto::id::{JobId, MigrationId, Revision};
 
 use super::Broken;
-use super::log::Leader;
+use super::log::{Leader, pretend_quorum};
 use super::offline::Transfer;
 use super::process::Timer;
 use super::world::{Event, Message, World};
@@ -207,7 +209,15 @@ impl World {
         let Some(controller) = &mut leader.controller else {
             return;
         };
-        let commands = controller.tick(clock, &found.replica);
+        let mut commands = controller.tick(clock, &found.replica);
+        if self.setup.broken == Broken::ForwardedLapse {
+            let mut deposed = controller.clone();
+            pretend_quorum(&mut deposed, clock);
+            let more = deposed.tick(clock, &found.replica).into_iter();
+            commands.extend(
+                more.filter(|one| matches!(one, Command::Node(NodeCommand::LapseLease { .. }))),
+            );
+        }
         let mut pushes = Vec::new();
         let revision = found.replica.revision();
         for node in controller.outdated(&found.replica).collect::<Vec<_>>() {

@@ -310,16 +310,18 @@ impl World {
             self.count("acknowledged");
         }
         let bound = self.setup.bound();
-        let clock = match self.setup.broken {
-            Broken::NoWaiting => Duration::ZERO,
-            _ => self.clock(host),
-        };
+        let (clock, waits) = (self.clock(host), self.setup.broken != Broken::NoWaiting);
         let found = &mut self.hosts[host];
         if let Some(daemon) = &mut found.daemon
             && let Role::Leader(leader) = &mut daemon.role
             && leader.lead == id
         {
-            leader.controller = Some(Controller::elected(clock, bound, &found.replica));
+            let elected_at = clock.saturating_sub(if waits { Duration::ZERO } else { PRETENDED });
+            let mut controller = Controller::elected(elected_at, bound, &found.replica);
+            if !waits {
+                pretend_quorum(&mut controller, clock);
+            }
+            leader.controller = Some(controller);
         }
     }
 
@@ -474,4 +476,14 @@ impl World {
 
 fn self_revision(state: &godwit_control_plane::state::State) -> String {
     format!("r{}", state.revision().next())
+}
+
+/// How far back [`pretend_quorum`] reaches: longer than any lease.
+const PRETENDED: Duration = Duration::from_secs(60);
+
+/// Makes a leader believe that it has had a quorum until `now`. Otherwise OWN-19 would hide a rule that is broken on purpose.
+pub(super) fn pretend_quorum(controller: &mut Controller, now: Duration) {
+    for back in (0..=300).rev() {
+        controller.confirmed(now.saturating_sub(PRETENDED * back / 300));
+    }
 }

@@ -404,9 +404,9 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
 fn found(broken: Broken) -> String {
     // These only save time: seeds that are likely to detect the rarer rules.
     let first = match broken {
-        Broken::ForwardedLapse => 175,
+        Broken::ForwardedLapse => 13,
         Broken::StaleCopy => 34,
-        Broken::NoSourceCheck => 17,
+        Broken::NoSourceCheck => 35,
         Broken::SingleReport => 13,
         Broken::NoHandoverMark => 93,
         Broken::NoSeal => 10,
