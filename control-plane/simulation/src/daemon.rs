@@ -210,7 +210,9 @@ impl World {
             return;
         };
         let mut commands = controller.tick(clock, &found.replica);
-        if self.setup.broken == Broken::ForwardedLapse {
+        if self.setup.broken == Broken::ForwardedLapse
+            && found.replica.reign() != self.truth.reign()
+        {
             let mut deposed = controller.clone();
             pretend_quorum(&mut deposed, clock);
             let more = deposed.tick(clock, &found.replica).into_iter();

@@ -463,7 +463,7 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             // A second runner also leaves the other copy of a local volume behind.
             Broken::NoRelinquish => &["one runner", "no lost write"],
             // The other runner may have stopped by the time that the process continues.
-            Broken::LateClock => &["one runner", "memory fits the disks"],
+            Broken::LateClock | Broken::FromArrival => &["one runner", "memory fits the disks"],
             _ => &["one runner", "not taken while it runs"],
         };
         assert!(
