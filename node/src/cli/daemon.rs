@@ -15,7 +15,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::dashboard_args::DashboardArgs;
 use super::group::Group;
-use super::output::{Output, log_to};
+use super::output::{Output, log_behind};
 use super::processor::ProcessorArg;
 use crate::priority;
 use godwit_daemon::Options;
@@ -103,13 +103,13 @@ impl Daemon {
 
     fn run(&self, socket: &Path) -> Result<(), CodedError> {
         let failed = |error: std::io::Error| CodedError::from_error(ErrorCode::Other, &error);
-        log_to(self.log, None);
+        priority::first();
+        log_behind(self.log).map_err(failed)?;
         // A witness needs no accelerator. An unreadable configuration is reported later.
         let config = DataDir::existing(&self.data_dir).and_then(|data| NodeConfig::load(&data));
         if !config.is_ok_and(|config| config.witness) {
             self.processor.announce(Output::default())?;
         }
-        priority::first();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
             .build()

@@ -40,10 +40,8 @@ impl Forwarder {
     }
 
     fn run(&self) -> Result<(), Box<dyn Error>> {
-        log_to(
-            LevelFilter::INFO,
-            Some(Arc::new(GuestLog::of_process(None)?)),
-        );
+        let log = Arc::new(GuestLog::of_process(None)?);
+        log_to(LevelFilter::INFO, Some(log.clone()));
         rustix::thread::set_name(c"godwit-forward")?;
         rustix::process::setsid()?;
         // Busy VMs must not delay each other's packets.
@@ -63,6 +61,7 @@ impl Forwarder {
                 tracing::warn!("the jail is incomplete: {missing}");
             }
         }
+        log.write_behind()?;
         Ok(control::serve(
             socket.listener(),
             &Signals::install()?,

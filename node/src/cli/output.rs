@@ -156,6 +156,18 @@ pub fn log_to(level: LevelFilter, guest: Option<Arc<GuestLog>>) {
     }
 }
 
+/// Starts the daemon's log on stderr, which may lead to a disk that hangs.
+///
+/// # Errors
+/// There is no stderr, or a thread cannot be created.
+pub fn log_behind(level: LevelFilter) -> std::io::Result<()> {
+    let log = Arc::new(GuestLog::to_stderr()?);
+    log.write_behind()?;
+    let format = tracing_subscriber::fmt::format().with_target(false);
+    log_by(level, format, log.is_terminal(), log);
+    Ok(())
+}
+
 fn log_by<F, W>(level: LevelFilter, format: F, is_terminal: bool, writer: W)
 where
     F: FormatEvent<Registry, DefaultFields> + Send + Sync + 'static,

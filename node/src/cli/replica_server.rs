@@ -61,10 +61,8 @@ impl ReplicaServer {
     }
 
     fn run(&self) -> Result<(), Box<dyn Error>> {
-        log_to(
-            LevelFilter::INFO,
-            Some(Arc::new(GuestLog::of_process(None)?)),
-        );
+        let log = Arc::new(GuestLog::of_process(None)?);
+        log_to(LevelFilter::INFO, Some(log.clone()));
         crate::priority::usual();
         rustix::process::setsid()?;
         let udp = UdpSocket::bind((self.address, 0))?;
@@ -83,6 +81,7 @@ impl ReplicaServer {
                 tracing::warn!("the jail is incomplete: {missing}");
             }
         }
+        log.write_behind()?;
         let signals = Signals::install()?;
         let process = ReplicaProcess::start(self.id, udp)?;
         control::serve(socket.listener().try_clone()?, move |order, files| {

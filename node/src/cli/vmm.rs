@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::fs::{File, OpenOptions};
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -29,6 +28,7 @@ use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
 use godwit_system::socket::Socket;
 use godwit_system::wait::{self, Watched};
+use godwit_system::write_behind::WriteBehind;
 
 /// Time between two checks whether the process is still needed.
 const LOOK: Duration = Duration::from_secs(1);
@@ -150,6 +150,7 @@ impl Vmm {
                 }
             }
         }
+        log.write_behind().map_err(failed)?;
         let signals = Signals::install().map_err(failed)?;
         let mirrors = options.mirrors.clone();
         let machine = GuestSlot::new(options).map_err(failed)?;
@@ -225,7 +226,7 @@ fn shut_down_guest(machine: &GuestSlot) {
 }
 
 /// Writes the frame that clients get. A reader can tell a half-written frame from a whole one.
-fn write_end(mut file: File, reason: &ExitReason) -> Result<(), Box<dyn Error>> {
+fn write_end(file: File, reason: &ExitReason) -> Result<(), Box<dyn Error>> {
     let frame = Response::Exited(reason.clone()).to_frame(VERSIONS.newest())?;
-    Ok(file.write_all(&frame)?)
+    Ok(WriteBehind::write_once(file, &frame)?)
 }

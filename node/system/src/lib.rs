@@ -23,4 +23,5 @@ pub mod socket;
 pub mod unix_path;
 pub mod version;
 pub mod wait;
+pub mod write_behind;
 pub mod write_out;

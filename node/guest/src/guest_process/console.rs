@@ -2,8 +2,8 @@
 //! socket, and attached clients.
 //!
 //! Output to stdout waits until stdout takes it. So a slow reader, such as a pager, slows the guest
-//! down, but it cannot delay the end of the process. Output to a file waits for the file. Clients of a
-//! socket never delay the guest.
+//! down, but it cannot delay the end of the process. A regular file delays it only briefly, and clients of
+//! a socket never do.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, PipeWriter};
@@ -27,6 +27,7 @@ use godwit_vmm::opened::OpenedFiles;
 use super::screen::Viewers;
 use godwit_system::socket::{Socket, SocketError};
 use godwit_system::wait::{self, Flag, Watched};
+use godwit_system::write_behind::WriteBehind;
 
 /// Why a serial port or console cannot be connected.
 #[derive(Debug, thiserror::Error)]
@@ -187,7 +188,14 @@ impl End {
                     source,
                 })?;
                 end.file = new;
-                Some(Box::new(WriteSink::new(file)))
+                // The reader of a pipe may slow the guest down, but a disk that hangs must not stop it.
+                Some(match file.metadata().map_err(connect)?.is_file() {
+                    true => Box::new(FileSink {
+                        out: WriteBehind::new(file).map_err(connect)?,
+                        has_warned: false,
+                    }),
+                    false => Box::new(WriteSink::new(file)),
+                })
             }
             SerialSpec::Socket(path) => {
                 let socket = Socket::bind(Path::new(path));
@@ -359,6 +367,30 @@ impl Sink for Both {
     fn write(&mut self, bytes: &[u8]) {
         self.0.write(bytes);
         self.1.write(bytes);
+    }
+
+    fn flush(&mut self) {
+        self.0.flush();
+    }
+}
+
+/// Writes output to a regular file.
+struct FileSink {
+    out: WriteBehind,
+    has_warned: bool,
+}
+
+impl Sink for FileSink {
+    fn write(&mut self, bytes: &[u8]) {
+        if let Err(error) = self.out.append(bytes)
+            && !std::mem::replace(&mut self.has_warned, true)
+        {
+            tracing::warn!(%error, "cannot write serial output; output is being dropped");
+        }
+    }
+
+    fn flush(&mut self) {
+        self.out.flush();
     }
 }
 

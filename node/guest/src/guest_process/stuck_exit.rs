@@ -5,7 +5,11 @@
 use std::fs;
 
 /// The threads that make only such calls.
-const THREADS: [&str; 2] = ["mirror-io", "writeback"];
+const THREADS: [&str; 3] = [
+    "mirror-io",
+    "writeback",
+    godwit_system::write_behind::THREAD,
+];
 
 /// Whether nothing else is left of the process `pid`.
 #[must_use]

@@ -4,7 +4,9 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use crate::write_behind::WriteBehind;
 
 /// The size, in bytes, above which the middle of a log is removed.
 const MOST: u64 = 4 << 20;
@@ -20,6 +22,15 @@ const GAP: &[u8] =
 /// The log of a process that runs a guest.
 #[derive(Debug)]
 pub struct GuestLog {
+    file: SharedFile,
+    behind: OnceLock<WriteBehind>,
+}
+
+#[derive(Clone, Debug)]
+struct SharedFile(Arc<LogFile>);
+
+#[derive(Debug)]
+struct LogFile {
     out: File,
     /// The same file, if it belongs to this process, to remove its middle. It is opened a second time because a descriptor that
     /// appends cannot write in the middle, and at once because a process in a jail cannot open it later.
@@ -33,11 +44,7 @@ impl GuestLog {
     /// # Errors
     /// There is no stderr.
     pub fn to_stderr() -> io::Result<Self> {
-        Ok(Self {
-            out: io::stderr().as_fd().try_clone_to_owned()?.into(),
-            whole: None,
-            turn: Mutex::default(),
-        })
+        Ok(Self::new(stderr()?, None))
     }
 
     /// Logs to `file`, which must append, or to stderr. If that is a file, it belongs to this process and is kept
@@ -46,51 +53,82 @@ impl GuestLog {
     /// # Errors
     /// There is no stderr.
     pub fn of_process(file: Option<File>) -> io::Result<Self> {
-        let mut log = Self::to_stderr()?;
-        if let Some(file) = file {
-            log.out = file;
+        let out = file.map_or_else(stderr, Ok)?;
+        // A file that this user may not open is not shortened.
+        let whole = out.metadata()?.is_file().then(|| open_whole(&out).ok());
+        Ok(Self::new(out, whole.flatten()))
+    }
+
+    fn new(out: File, whole: Option<File>) -> Self {
+        let turn = Mutex::default();
+        Self {
+            file: SharedFile(Arc::new(LogFile { out, whole, turn })),
+            behind: OnceLock::new(),
         }
-        if log.out.metadata()?.is_file() {
-            // A file that this user may not open is not shortened.
-            log.whole = open_whole(&log.out).ok();
-        }
-        Ok(log)
+    }
+
+    /// From now on, a disk that hangs blocks no message. This starts a thread, so a process enters its jail first.
+    ///
+    /// # Errors
+    /// The thread cannot be created.
+    pub fn write_behind(&self) -> io::Result<()> {
+        let behind = WriteBehind::new(self.file.clone())?;
+        self.behind.get_or_init(|| behind);
+        Ok(())
     }
 
     /// Whether the log is a terminal.
     #[must_use]
     pub fn is_terminal(&self) -> bool {
-        self.out.is_terminal()
+        self.file.0.out.is_terminal()
     }
 
     /// Removes the middle of the log if it is too long.
     pub fn shorten(&self) {
-        self.shorten_in(&self.turn());
+        // A write in progress does that too, and may hang.
+        if let Ok(turn) = self.file.0.turn.try_lock() {
+            self.file.0.shorten(&turn);
+        }
     }
+}
 
-    fn shorten_in(&self, _turn: &MutexGuard<'_, ()>) {
+impl LogFile {
+    fn shorten(&self, _turn: &MutexGuard<'_, ()>) {
         if let Some(whole) = &self.whole {
             // The error cannot be logged here; the next message tries again.
             let _ = shorten_to(&self.out, whole, MOST, KEPT);
         }
     }
-
-    fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-impl Write for &GuestLog {
+impl Write for SharedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let turn = self.turn();
-        let written = (&self.out).write(bytes)?;
-        self.shorten_in(&turn);
+        let turn = self.0.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = (&self.0.out).write(bytes)?;
+        self.0.shorten(&turn);
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+impl Write for &GuestLog {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.behind.get() {
+            Some(behind) => behind.append(bytes).map(|()| bytes.len()),
+            None => self.file.clone().write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn stderr() -> io::Result<File> {
+    Ok(io::stderr().as_fd().try_clone_to_owned()?.into())
 }
 
 /// Removes the middle of `log` if it is too long. Its writers must append; they go on at its end.
@@ -265,7 +303,7 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         assert!(text.len() as u64 <= MOST && text.starts_with('x'));
         assert!(text.ends_with("\nerror: why\n"));
-        assert!(GuestLog::to_stderr().unwrap().whole.is_none());
+        assert!(GuestLog::to_stderr().unwrap().file.0.whole.is_none());
     }
 
     #[test]

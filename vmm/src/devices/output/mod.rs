@@ -275,6 +275,10 @@ impl Sink for GatedSink {
         }
         request_mark(state);
     }
+
+    fn flush(&mut self) {
+        locked(&self.sink).flush();
+    }
 }
 
 impl Outlet for Mutex<Box<dyn Sink>> {

@@ -60,6 +60,13 @@ impl Serial {
         self.paused.store(true, Ordering::Relaxed);
     }
 
+    /// Has the sink deliver the output so far.
+    pub fn flush_output(&self) {
+        let _chip = self.chip();
+        let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
+        sink.flush();
+    }
+
     /// Accepts input again.
     pub fn resume(&self) {
         let _chip = self.chip();

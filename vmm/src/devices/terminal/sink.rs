@@ -9,6 +9,9 @@ pub trait Sink: Send {
     /// Accepts all of `bytes`. Bytes that cannot be delivered are dropped, and counted if the sink
     /// has a counter.
     fn write(&mut self, bytes: &[u8]);
+
+    /// Delivers what the sink has buffered. Called when the guest pauses.
+    fn flush(&mut self) {}
 }
 
 /// Drops everything.

@@ -1,13 +1,13 @@
 //! Captures the VM for snapshots and backups, records its writes for the next backup, and talks to its guest agent.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_proto::api::{Consistency, GuestAgent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
+use godwit_system::write_behind::WriteBehind;
 use godwit_vmm::guest::{AgentChannel, Guest, PointInTime};
 
 use super::GuestSlot;
@@ -227,7 +227,7 @@ impl GuestSlot {
             return;
         }
         let record = super::json(&ChangeRecord::of(&guest.disk_histories()));
-        if let Err(error) = file.write_all_at(record.as_bytes(), 0) {
+        if let Err(error) = WriteBehind::write_once(file, record.as_bytes()) {
             tracing::warn!(%error, "cannot record which blocks have changed; the next backup will read all of them");
         }
     }

@@ -1,6 +1,8 @@
 //! Statistics of a disk, readable from any thread.
 
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 /// Counters of one disk since it was opened. Each is exact, but they are not read at the same
 /// moment.
@@ -18,6 +20,32 @@ pub(crate) struct BlockCounters {
     pub(super) space_waits: AtomicU64,
     pub(super) space_waits_ended: AtomicU64,
     pub(super) throttled: AtomicU64,
+    /// Since when the host's storage has had requests and completed none, in milliseconds from [`EPOCH`], or 0.
+    waiting_since: AtomicU64,
+}
+
+static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+fn now_ms() -> u64 {
+    EPOCH.elapsed().as_millis() as u64 + 1
+}
+
+impl BlockCounters {
+    /// How long the host's storage has completed none of the disk's requests.
+    pub(crate) fn stall_time(&self) -> Duration {
+        match self.waiting_since.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => Duration::from_millis(now_ms().saturating_sub(since)),
+        }
+    }
+
+    /// Only the disk's worker calls this.
+    pub(super) fn set_waiting(&self, is_waiting: bool) {
+        if is_waiting != (self.waiting_since.load(Ordering::Relaxed) != 0) {
+            let since = if is_waiting { now_ms() } else { 0 };
+            self.waiting_since.store(since, Ordering::Relaxed);
+        }
+    }
 }
 
 macro_rules! readers {
