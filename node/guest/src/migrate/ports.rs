@@ -145,6 +145,8 @@ pub struct GuestPort {
 impl GuestPort {
     /// How long a paused VM waits for a sync of its disks, before the migration fails.
     const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+    /// A VM is not paused while a disk has made no progress for this long.
+    const STALL_LIMIT: Duration = Duration::from_secs(10);
 
     /// The port for `guest`, which runs here and leaves.
     pub fn leaving(guest: Arc<Guest>, holder: Arc<Holder>, local_disks: Mirrors) -> Self {
@@ -193,6 +195,13 @@ impl GuestPort {
 
 impl ports::Pausable for GuestPort {
     fn prepare_pause(&self, budget: Duration) -> Result<(), CodedError> {
+        if let Some(disk) = self.guest.stalled_disk(Self::STALL_LIMIT) {
+            let text = format!(
+                "the VM cannot be paused, because the storage of disk {disk} does not respond on the source"
+            );
+            return Err(CodedError::new(ErrorCode::Disk, text)
+                .with_fix("repair that storage, and migrate again"));
+        }
         self.mirrors.prepare_handover(budget)?;
         self.local_disks.suspend_syncs()
     }

@@ -105,6 +105,7 @@ impl DiskContent {
             self.history.before_write(
                 &self.disk,
                 number * PAGE..number * PAGE + bytes.len() as u64,
+                Some(&**mirror),
             );
             mirror
                 .write(number * PAGE, bytes.to_vec(), &give_up)
@@ -181,7 +182,8 @@ impl DiskContent {
     pub fn write(&self, first: u64, bytes: &[u8]) -> io::Result<()> {
         let (offset, len) = self.within(first, bytes.len() as u64);
         let inside = &bytes[..len as usize];
-        self.history.before_write(&self.disk, offset..offset + len);
+        self.history
+            .before_write(&self.disk, offset..offset + len, None);
         let written = if self.disk.direct().is_some() {
             let mut aligned = AlignedBuffer::new(inside.len());
             aligned.bytes_mut().copy_from_slice(inside);
@@ -202,7 +204,8 @@ impl DiskContent {
         match len == 0 || self.is_hole(first, count) {
             true => Ok(()),
             false => {
-                self.history.before_write(&self.disk, offset..offset + len);
+                self.history
+                    .before_write(&self.disk, offset..offset + len, None);
                 self.disk.write_zeroes(offset, len, true)
             }
         }

@@ -18,7 +18,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use godwit_proto::PageSet;
 use rustix::fs::{FallocateFlags, fallocate};
 
+use super::DiskMirror;
 use super::disk::Disk;
+use super::mirror::run_watched;
 
 const MIN_REGION_BYTES: u64 = 1 << 20;
 /// Bounds the table of changes to 1 MiB.
@@ -164,11 +166,8 @@ impl DiskHistory {
 
     /// Fails the readers, because the disk continues on its other replicas (REP-33).
     pub(super) fn fail_readers_of_stale_file(&self) {
-        for moment in &mut self.state().moments {
-            // Freeing the scratch file could hang too.
-            moment.on_disk.clear();
-            moment.failure = Some("the host's disk hangs or has failed".into());
-        }
+        let moments = &mut self.state().moments;
+        moments.iter_mut().for_each(Moment::fail_as_stale);
     }
 
     /// Gives the captures of a new disk the same numbers as those of the VM's `other` disks.
@@ -197,14 +196,26 @@ impl DiskHistory {
     }
 
     /// Must precede every change of the disk.
-    pub(super) fn before_write(&self, disk: &Disk, range: Range<u64>) {
+    pub(super) fn before_write(
+        &self,
+        disk: &Arc<Disk>,
+        range: Range<u64>,
+        mirror: Option<&dyn DiskMirror>,
+    ) {
         let mut state = self.state();
         self.mark(&mut state, &range);
         for moment in &mut state.moments {
-            if let Err(error) = moment.save(disk, &range) {
-                moment.fail(format!(
+            let ranges = moment.mark_saved(disk, &range);
+            if ranges.is_empty() {
+                continue;
+            }
+            let (disk, scratch) = (disk.clone(), moment.scratch.clone());
+            match run_watched(mirror, move || copy(&disk, &scratch, ranges)) {
+                Some(Ok(())) => {}
+                Some(Err(error)) => moment.fail(format!(
                     "cannot keep the old content of a block that the VM overwrites: {error}"
-                ));
+                )),
+                None => moment.fail_as_stale(),
             }
         }
     }
@@ -272,9 +283,8 @@ impl DiskHistory {
 }
 
 impl Moment {
-    /// An error leaves the tables wrong, so it must fail the moment.
-    fn save(&mut self, disk: &Disk, range: &Range<u64>) -> io::Result<()> {
-        const STEP_BYTES: u64 = 1 << 20;
+    /// Returns what must be copied to the scratch file before `range` changes. If that fails, so must the moment.
+    fn mark_saved(&mut self, disk: &Disk, range: &Range<u64>) -> Vec<Range<u64>> {
         let reads_pages = disk
             .direct()
             .is_none_or(|needed| u64::from(needed.offset) <= PAGE_BYTES);
@@ -300,18 +310,7 @@ impl Moment {
                 self.partly_saved.insert(block, after);
             }
         }
-        let mut buffer = Vec::new();
-        for copy in copies {
-            let end = copy.end.min(disk.bytes());
-            for offset in (copy.start..end).step_by(STEP_BYTES as usize) {
-                buffer.resize((end - offset).min(STEP_BYTES) as usize, 0);
-                disk.read_exact_at(&mut buffer, offset)?;
-                if buffer.iter().any(|byte| *byte != 0) {
-                    self.scratch.write_all_at(&buffer, offset)?;
-                }
-            }
-        }
-        Ok(())
+        copies
     }
 
     /// Forgets the blocks of `range`, and returns the bytes that were saved.
@@ -337,6 +336,28 @@ impl Moment {
         // The guest may need the space.
         free(&self.scratch, &(0..self.saved.capacity() * BLOCK_BYTES));
     }
+
+    fn fail_as_stale(&mut self) {
+        // Freeing the scratch file could hang too.
+        self.on_disk.clear();
+        self.failure = Some("the host's disk hangs or has failed".into());
+    }
+}
+
+fn copy(disk: &Disk, scratch: &File, ranges: Vec<Range<u64>>) -> io::Result<()> {
+    const STEP_BYTES: u64 = 1 << 20;
+    let mut buffer = Vec::new();
+    for range in ranges {
+        let end = range.end.min(disk.bytes());
+        for offset in (range.start..end).step_by(STEP_BYTES as usize) {
+            buffer.resize((end - offset).min(STEP_BYTES) as usize, 0);
+            disk.read_exact_at(&mut buffer, offset)?;
+            if buffer.iter().any(|byte| *byte != 0) {
+                scratch.write_all_at(&buffer, offset)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn free(scratch: &File, range: &Range<u64>) {

@@ -6,7 +6,10 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
+
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Where the reads and syncs of a mirrored disk go (REP-33).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,4 +103,25 @@ pub trait DiskMirror: Debug + Send + Sync {
     fn failed(&self, error: &io::Error) -> bool;
     /// Whether no flush will complete before the VM has paused or ended. A vCPU must stop waiting then.
     fn is_blocked(&self) -> bool;
+}
+
+/// Runs `work`, which uses the disk's file, and waits for it. `None` if the mirror leaves that file first.
+pub(super) fn run_watched<T: Send + 'static>(
+    mirror: Option<&dyn DiskMirror>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let Some(mirror) = mirror.filter(|mirror| mirror.route() != DiskRoute::Direct) else {
+        return Some(work());
+    };
+    mirror.route().is_local().then_some(())?;
+    let (sender, receiver) = sync_channel(1);
+    // The caller may have stopped waiting.
+    mirror.offload(Box::new(move || drop(sender.send(work()))));
+    loop {
+        match receiver.recv_timeout(ROUTE_CHECK_INTERVAL) {
+            Ok(result) => return Some(result),
+            Err(RecvTimeoutError::Timeout) if mirror.route().is_local() => {}
+            Err(_) => return None,
+        }
+    }
 }

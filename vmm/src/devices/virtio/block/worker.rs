@@ -310,7 +310,10 @@ impl BlockWorker {
                 }
                 budget -= 1;
                 self.taken += 1;
-                self.begin(request, poller)?;
+                self.note_waiting(true);
+                let begun = self.begin(request, poller);
+                self.note_waiting(self.engine.in_flight() > 0);
+                begun?;
             }
             if let Err(error) = self.engine.submit() {
                 tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
@@ -433,14 +436,16 @@ impl BlockWorker {
         if !self.route().is_local() {
             history.fail_readers_of_stale_file();
         }
+        let mirror = self.shared.mirror.as_deref();
         match action {
             Action::Write { offset } => history.before_write(
                 disk,
                 *offset..*offset + chain::total_len(&self.chain.readable),
+                mirror,
             ),
             Action::WriteZeroes(ranges) => ranges
                 .iter()
-                .for_each(|r| history.before_write(disk, r.offset..r.offset + r.len)),
+                .for_each(|r| history.before_write(disk, r.offset..r.offset + r.len, mirror)),
             Action::Discard(ranges) => {
                 ranges.retain(|r| history.may_discard(r.offset..r.offset + r.len));
             }
@@ -479,10 +484,18 @@ impl BlockWorker {
 
     fn answer_finished(&mut self) -> io::Result<()> {
         while let Some((pending, result)) = self.engine.next_done() {
+            self.note_waiting(false);
+            self.note_waiting(self.engine.in_flight() > 0);
             self.conclude_or_hold(pending, result)?;
         }
         self.advance_watched()?;
         self.release_held()
+    }
+
+    /// A mirror has its own limits, and may wait for other reasons.
+    fn note_waiting(&self, is_waiting: bool) {
+        let counters = &self.shared.counters;
+        counters.set_waiting(is_waiting && self.shared.mirror.is_none());
     }
 
     /// Counts and completes a request that was tried.

@@ -36,7 +36,7 @@ impl Tracked {
 
     /// Zeros become a hole.
     fn write(&self, range: Range<u64>, byte: u8) {
-        self.history.before_write(&self.disk, range.clone());
+        self.history.before_write(&self.disk, range.clone(), None);
         let length = range.end - range.start;
         match byte {
             0 => self.disk.write_zeroes(range.start, length, true).unwrap(),

@@ -457,3 +457,30 @@ fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats
     assert_eq!(rig.ring.wait_used().0, head);
     assert_eq!(std::fs::read(&standby.path).unwrap()[..3072], data);
 }
+
+#[test]
+fn a_write_does_not_wait_for_a_backups_copy_on_a_disk_that_was_left() {
+    use super::super::{BlockConfig, disk::Disk, history::DiskHistory};
+
+    let (file, scratch) = (
+        tempfile::NamedTempFile::new().unwrap(),
+        tempfile::tempfile(),
+    );
+    std::fs::write(&file, [7; 4096]).unwrap();
+    let config = BlockConfig::writable(file.path().into());
+    let disk = Arc::new(Disk::open(&config, &crate::opened::OpenedFiles::default()).unwrap());
+    let (history, remote) = (DiskHistory::new(&disk), Remote::new());
+    let backup = history.capture(scratch.unwrap());
+    remote.set_route(DiskRoute::Watched);
+    std::thread::scope(|scope| {
+        scope.spawn(|| history.before_write(&disk, 0..512, Some(&*remote)));
+        eventually("the copy hangs", || {
+            remote.stuck.0.lock().unwrap().len() == 1
+        });
+        remote.set_route(DiskRoute::Remote);
+    });
+    remote.set_route(DiskRoute::Watched);
+    remote.run_stuck();
+    let error = backup.read(0, &mut [0; 4096]).unwrap_err();
+    assert_eq!(error.to_string(), "the host's disk hangs or has failed");
+}
