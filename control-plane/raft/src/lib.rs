@@ -31,7 +31,7 @@
 //! 2. Configuration and status: `config`, `role`, `timers`.
 //! 3. Outgoing requests: `silence`, `notices`, `outgoing`.
 //! 4. Incoming requests: `senders`, `fetch_server`, `incoming`.
-//! 5. Catch-up outside of the Raft group: `fetching`.
+//! 5. Catch-up outside of the Raft group, or without a store: `fetching`, `read_ahead`.
 //! 6. The interface: `retry`, `replica`.
 
 #![forbid(unsafe_code)]
@@ -47,6 +47,7 @@ mod log;
 mod notices;
 mod outgoing;
 mod pace;
+mod read_ahead;
 pub mod recovery;
 mod replica;
 mod retry;

@@ -33,6 +33,7 @@ use super::link::{self, PeerLink};
 use super::log::Log;
 use super::outgoing::{Network, Stored};
 use super::pace::{self, paced};
+use super::read_ahead;
 use super::retry::{Again, Patience, RETRY_AFTER};
 use super::role::Role;
 use super::senders::Senders;
@@ -44,6 +45,8 @@ use crate::store::{Command, Store, StoreConfig, StoreError};
 
 /// How long a membership change may take.
 const CHANGE_WITHIN: Duration = Duration::from_secs(30);
+/// How long a write may take before the state advances without the store.
+const STALL_TIME: Duration = Duration::from_secs(1);
 /// How long [`Replica::propose_patiently`] waits for a commit beyond [`Timing::deadline`].
 pub const SLOW_DISK: Duration = Duration::from_secs(20);
 
@@ -390,7 +393,27 @@ impl Replica {
                 HandleError::NotVoter(from.id).to_string(),
             ));
         }
-        fetching::catch_up(&inner.raft, &inner.shared, &inner.network, from).await
+        let stalled = async {
+            while !self.is_store_stalled() {
+                sleep(STALL_TIME).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stalled => self.read_ahead(from).await,
+            result = fetching::catch_up(&inner.raft, &inner.shared, &inner.network, from) => result,
+        }
+    }
+
+    pub(crate) async fn read_ahead(&self, from: &Member) -> Result<(), FetchError> {
+        read_ahead::run(&self.inner.shared, &self.inner.network, from).await
+    }
+
+    /// Whether the store has failed, or a write takes long. Only [`Replica::catch_up`] then advances the state.
+    #[must_use]
+    pub fn is_store_stalled(&self) -> bool {
+        let store = &self.inner.store;
+        store.failure().is_some() || store.write_time() >= STALL_TIME
     }
 
     /// The voters in the last applied membership, including this node if it votes.

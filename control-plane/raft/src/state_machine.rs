@@ -21,7 +21,7 @@ use super::types::{
     BadMembership, EntryPayload, LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig,
     log_id, log_id_record, stored_membership, stored_membership_record,
 };
-use crate::store::{Store, StoreError};
+use crate::store::{Logged, Payload, Store, StoreError};
 
 /// Why the lock is never poisoned.
 const NO_PANIC: &str = "neither applying nor reading panics";
@@ -79,6 +79,21 @@ struct Applied {
     state: State,
     last: Option<LogId>,
     membership: StoredMembership,
+    /// A later state that readers see instead, with its last entry.
+    ahead: Option<(State, godwit_proto::raft::LogId)>,
+}
+
+impl Applied {
+    fn visible(&self) -> Option<godwit_proto::raft::LogId> {
+        let ahead = self.ahead.as_ref().map(|(_, last)| *last);
+        ahead.or_else(|| self.last.as_ref().map(log_id_record))
+    }
+
+    fn set_last(&mut self, last: Option<LogId>) {
+        self.last = last;
+        self.ahead
+            .take_if(|(_, ahead)| Some(ahead.index) <= last.map(|id| id.index));
+    }
 }
 
 /// The cluster's state as openraft's state machine.
@@ -110,7 +125,34 @@ pub(super) enum StateMachineError {
 
 impl Shared {
     pub(super) fn with_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
-        self.read(|applied| read(&applied.state))
+        self.read(|applied| match &applied.ahead {
+            Some((state, _)) => read(state),
+            None => read(&applied.state),
+        })
+    }
+
+    /// The last entry of the state that readers see.
+    pub(super) fn visible(&self) -> Option<godwit_proto::raft::LogId> {
+        self.read(Applied::visible)
+    }
+
+    /// Shows readers these consecutive committed entries, although the store may lack them.
+    pub(super) fn apply_ahead(&self, entries: &[Logged]) {
+        for entry in entries {
+            self.write(|applied| {
+                // openraft may have applied it meanwhile.
+                if applied.visible().map_or(0, |id| id.index + 1) != entry.id.index {
+                    return;
+                }
+                let own = &applied.state;
+                let (state, last) = applied.ahead.get_or_insert_with(|| (own.clone(), entry.id));
+                *last = entry.id;
+                if let Payload::Command(command) = &entry.payload {
+                    let _response = state.apply(command.entry());
+                }
+            });
+        }
+        self.tell();
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<Revision> {
@@ -150,8 +192,9 @@ impl Shared {
     fn tell(&self) {
         let revision = self.with_state(State::revision);
         self.changes.send_if_modified(|told| {
-            let is_new = *told != revision;
-            *told = revision;
+            // Two tasks may call this at once.
+            let is_new = *told < revision;
+            *told = revision.max(*told);
             is_new
         });
     }
@@ -165,11 +208,13 @@ impl ReplicatedState {
                 state: State::new(""),
                 last: None,
                 membership: StoredMembership::default(),
+                ahead: None,
             },
             Some(snapshot) => Applied {
                 state: *restore(Arc::new(snapshot.chunks)).await?,
                 last: snapshot.head.last.map(log_id),
                 membership: stored_membership(&snapshot.head.membership)?,
+                ahead: None,
             },
         };
         let (changes, _) = watch::channel(applied.state.revision());
@@ -187,7 +232,7 @@ impl ReplicatedState {
 
     fn apply_entry(&self, id: LogId, payload: &EntryPayload) -> Outcome {
         self.shared.write(|applied| {
-            applied.last = Some(id);
+            applied.set_last(Some(id));
             let response = match payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => {
@@ -257,7 +302,7 @@ impl RaftStateMachine<TypeConfig> for ReplicatedState {
         save(&self.store, meta, &chunks).await?;
         self.shared.write(|applied| {
             applied.state = *state;
-            applied.last = meta.last_log_id;
+            applied.set_last(meta.last_log_id);
             applied.membership = meta.last_membership.clone();
         });
         self.shared.tell();

@@ -33,7 +33,7 @@ const SNAPSHOT: &str = "snapshot";
 const CACHE_BYTES: usize = 16 << 20;
 
 /// The name of the database file.
-const FILE: &str = "store.redb";
+pub const FILE: &str = "store.redb";
 /// The file that names the store's owner, written when the database is created. If it exists and
 /// the database does not, the database was lost and must not be created again.
 const OWNER: &str = "store.owner";

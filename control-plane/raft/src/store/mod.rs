@@ -40,10 +40,12 @@ use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use godwit_proto::raft::{LogId, SnapshotHead, StoreIdentity, StoredMembership, Vote};
 use tokio::sync::{mpsc, oneshot};
 
+pub use database::FILE as DATABASE_FILE;
 pub use entry::{Command, Logged, Payload};
 pub use error::StoreError;
 
@@ -95,6 +97,8 @@ struct View {
     /// entries.
     truncations: usize,
     failure: Option<Arc<StoreError>>,
+    /// When the commit in progress began.
+    writing_since: Option<Instant>,
 }
 
 /// The ends of a log.
@@ -350,6 +354,13 @@ impl Store {
         self.inner.view().failure.clone()
     }
 
+    /// How long the commit in progress has taken.
+    #[must_use]
+    pub fn write_time(&self) -> Duration {
+        let since = self.inner.view().writing_since;
+        since.map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
     /// Completes pending writes, ends the writer thread and closes the files. No clone can read or
     /// write afterwards.
     pub async fn close(&self) {
@@ -456,6 +467,7 @@ impl View {
             synced: disk::index_after(content.last),
             truncations: 0,
             failure: None,
+            writing_since: None,
         }
     }
 

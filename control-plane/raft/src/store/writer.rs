@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::thread;
+use std::time::Instant;
 
 use godwit_proto::raft::{LogId, Marks, SnapshotHead, Vote};
 use tokio::sync::mpsc;
@@ -118,6 +119,7 @@ impl Writer {
         let Batch { jobs, is_last } = batch;
         let (writes, done): (Vec<_>, Vec<_>) =
             jobs.into_iter().map(|job| (job.write, job.done)).unzip();
+        self.inner.view().writing_since = Some(Instant::now());
         if self.failure.is_none()
             && let Err(error) = commit(&self.inner, &writes, &mut self.written)
         {
@@ -126,6 +128,7 @@ impl Writer {
             self.inner.fail(Arc::clone(&error));
             self.failure = Some(error);
         }
+        self.inner.view().writing_since = None;
         if is_last {
             self.inner.close();
         }

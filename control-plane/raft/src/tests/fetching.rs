@@ -102,3 +102,36 @@ async fn the_log_is_read_by_members_only() {
     });
     hub.say(4, 1, call).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_that_is_ahead_of_its_store_never_goes_back_and_applies_no_entry_twice() {
+    let hub = Hub::of_three().await;
+    hub.admit(4).await;
+    hub.have_lead(1).await;
+    let (leader, reader) = (hub.replica(1), hub.open(4).await);
+    let revision = |replica: &crate::Replica| replica.with_state(|state| state.revision());
+    for round in 1..=3 {
+        let stored = reader.role().borrow().last_log;
+        let committed = hub.propose(round * 10).await;
+        hub.caught_up(1).await;
+        reader.read_ahead(&member(1)).await.unwrap();
+        assert_eq!(revision(&reader), committed.revision);
+        assert_eq!(*reader.changes().borrow(), committed.revision);
+        assert!(round > 1 || reader.role().borrow().last_log == stored);
+
+        // The store works again.
+        let committed = hub.propose(round * 10 + 1).await;
+        hub.caught_up(1).await;
+        let mut seen = revision(&reader);
+        eventually(async || {
+            reader.catch_up(&member(1)).await.unwrap();
+            assert!(std::mem::replace(&mut seen, revision(&reader)) <= seen);
+            (seen >= committed.revision).then_some(())
+        })
+        .await;
+        assert_eq!(
+            (seen, networks(&reader)),
+            (committed.revision, networks(&leader))
+        );
+    }
+}
