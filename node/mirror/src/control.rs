@@ -64,9 +64,6 @@ pub struct Order {
     /// Whether the log accepts the drop of a primary (REP-33).
     #[serde(default)]
     pub may_detach: bool,
-    /// Whether the node cannot write its own state. It then cannot migrate a VM, so one without its primary restarts elsewhere.
-    #[serde(default)]
-    pub has_store_failed: bool,
 }
 
 /// A primary that has not finished a call for a while.

@@ -465,9 +465,6 @@ impl Inner {
             }
             writer.set_size(order.size_bytes);
             writer.set_view(view, order.resync_rate, now);
-            if order.has_store_failed && writer.has_failed_primary() {
-                writer.stop("its disk has failed, and so has the node's own", now);
-            }
             // Without another replica, the open file is the last copy, and a resync can still save it.
             if let Some((_, problem)) = order
                 .problems

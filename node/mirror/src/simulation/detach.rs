@@ -192,6 +192,23 @@ fn a_vm_leaves_a_primary_that_fails_and_does_not_return_to_it() {
 }
 
 #[test]
+fn a_call_that_fails_after_a_long_time_stops_no_vm() {
+    let mut world = World::busy(0, 2);
+    let (began, ended) = (world.now, world.now + std::time::Duration::from_secs(40));
+    let vm = world.processes.iter_mut().find(|one| one.epoch.is_some());
+    let writer = vm.and_then(|one| one.writer.as_mut()).unwrap();
+    writer.primary_failed(&std::io::Error::other("timeout"), began);
+    writer.tick(ended);
+    assert!(writer.is_detached());
+    assert_eq!(writer.failure(), None);
+    writer.tick(ended + std::time::Duration::from_secs(26));
+    assert!(
+        writer.failure().is_some(),
+        "the log has not dropped it in time"
+    );
+}
+
+#[test]
 fn when_all_disks_hang_the_vm_waits_and_the_last_replica_stays_in_sync() {
     for (seed, is_detached) in [(0, false), (1, true)] {
         let mut world = World::busy(seed, 2);

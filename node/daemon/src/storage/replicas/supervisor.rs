@@ -440,7 +440,6 @@ impl<'a> Pass<'a> {
             files: None,
             problems: self.problems.clone(),
             may_detach: self.supervisor.node.log.with_state(State::has_level_5),
-            has_store_failed: self.supervisor.node.log.sound().is_err(),
         };
         // A process of format version 3 lets the primary win, which is harmless only for the new copy of a migration.
         let writer = replication.writer;

@@ -74,7 +74,7 @@ pub(super) struct Absence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     /// Until this time at most.
-    Leaving(Duration),
+    Leaving(Option<Duration>),
     /// Until this time at least.
     Detached(Duration),
     /// From here on, the primary gets the guest's writes.
@@ -117,13 +117,6 @@ impl<M: Medium> Writer<M> {
     #[must_use]
     pub const fn is_detached(&self) -> bool {
         self.detachment.absence.is_some()
-    }
-
-    /// Whether the primary is detached, and will not return in this term.
-    #[must_use]
-    pub fn has_failed_primary(&self) -> bool {
-        let absence = self.detachment.absence.as_ref();
-        absence.is_some_and(|absence| absence.is_final)
     }
 
     /// Stops using the primary after `error`. Returns whether the guest can continue without it.
@@ -171,6 +164,10 @@ impl<M: Medium> Writer<M> {
         };
         match absence.phase {
             Phase::Leaving(_) if is_dropped => absence.phase = Phase::Detached(now + delay),
+            // The time of the fault was taken before the call that found it, which may have blocked for longer than the timeout.
+            Phase::Leaving(None) if now > self.detachment.left_at => {
+                absence.phase = Phase::Leaving(Some(now + LEAVE_TIMEOUT));
+            }
             Phase::Synced if is_in_sync && are_fetches_done => {
                 self.detachment.absence = None;
                 self.background.clear_soon();
@@ -182,7 +179,7 @@ impl<M: Medium> Writer<M> {
         if !has_source && (absence.is_final || !absence.missed.is_empty()) {
             let reason = format!("{}, and no other replica is connected", absence.reason);
             self.stop(&reason, now);
-        } else if matches!(absence.phase, Phase::Leaving(deadline) if now >= deadline) {
+        } else if matches!(absence.phase, Phase::Leaving(Some(deadline)) if now >= deadline) {
             let reason = absence.reason.clone();
             self.stop(&reason, now);
         }
@@ -367,7 +364,7 @@ impl<M: Medium> Writer<M> {
             && (self.view.replica(self.me.replica)).is_some_and(|own| !own.is_in_sync());
         let phase = match is_dropped {
             true => Phase::Detached(now + self.return_delay()),
-            false => Phase::Leaving(now + LEAVE_TIMEOUT),
+            false => Phase::Leaving(None),
         };
         reason.truncate(reason.floor_char_boundary(limits::MAX_TEXT_BYTES / 2));
         let absence = self.detachment.absence.get_or_insert_with(|| Absence {
