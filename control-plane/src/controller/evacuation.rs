@@ -75,8 +75,7 @@ impl Evacuations {
             .attempts
             .get(&guest.id)
             .map_or(0, |last| last.count + u32::from(last.epoch != epoch));
-        let backoff = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(count));
-        let next_at = now + backoff.min(MAX_BACKOFF);
+        let next_at = now + backoff(count);
         self.attempts.insert(
             guest.id,
             Attempts {
@@ -112,6 +111,12 @@ impl Controller {
                     .map_or(SETTLE_TIME, |guest| settle_time(state, guest))
             };
             memory.due_at.entry(*id).or_insert_with(settled_at);
+            // The wait begins when an attempt ends.
+            if let Some(last) = memory.attempts.get_mut(id)
+                && (state.guest(*id)).is_some_and(|guest| state.migration_of(guest).is_some())
+            {
+                last.next_at = now + backoff(last.count);
+            }
             due.extend(state.guest(*id).filter(|guest| {
                 matches!(guest.ownership.owner, Owner::Node { node, .. } if !state.is_silent(node))
                     && memory.is_due(now, guest)
@@ -158,6 +163,11 @@ impl Controller {
             self.propose(Subject::Guest(guest.id), command, now, state, commands);
         }
     }
+}
+
+fn backoff(attempts: u32) -> Duration {
+    let doubled = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(attempts));
+    doubled.min(MAX_BACKOFF)
 }
 
 fn settle_time(state: &State, guest: &Guest) -> Duration {

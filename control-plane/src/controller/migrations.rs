@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, FailoverPolicy, Migration, MigrationCommand, MigrationPhase,
-    MigrationReason, NodeState, RunIntent,
+    AbortCause, Command, FailoverPolicy, Fault, Guest, Migration, MigrationCommand, MigrationPhase,
+    MigrationReason, NodeState, PoolFault, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -115,13 +115,7 @@ impl Controller {
             let message = "the VM is being stopped";
             return Some(CodedError::new(ErrorCode::Cancelled, message));
         }
-        if migration.reason == MigrationReason::HostFault
-            && let Some(fault) = Health::of(state).obstacle(guest, migration.target)
-        {
-            let message = format!(
-                "the target node has a fault too: {}",
-                health::summary(state, fault)
-            );
+        if let Some(message) = host_fault(state, guest, migration) {
             return Some(CodedError::new(ErrorCode::Unschedulable, message));
         }
         if self
@@ -153,6 +147,34 @@ impl Controller {
             .filter(|until| *until > now)
             .min()
     }
+}
+
+/// The fault for which a migration would hang, or leave its VM worse off. It would also keep other VMs from leaving (HLT-10).
+fn host_fault(state: &State, guest: &Guest, migration: &Migration) -> Option<String> {
+    health::with_conditions(state).next()?;
+    let health = Health::of(state);
+    let is_source_fit = health.obstacle(guest, migration.source).is_none();
+    let needs_fit_target =
+        migration.reason == MigrationReason::HostFault || is_source_fit && !migration.offline;
+    let hangs = |fault: &Fault| {
+        matches!(
+            fault,
+            Fault::Pool(_, PoolFault::Hanging) | Fault::DataDirectory
+        ) && health::excludes(state, guest, *fault)
+    };
+    let on_target = health::faults_on(state, migration.target).find(hangs);
+    let on_target = on_target.or_else(|| {
+        health
+            .obstacle(guest, migration.target)
+            .filter(|_| needs_fit_target)
+    });
+    if let Some(fault) = on_target {
+        let cause = health::summary(state, fault);
+        return Some(format!("the target node has a fault: {cause}"));
+    }
+    let pool = health::hanging_local_pool(state, guest)?;
+    let cause = health::summary(state, Fault::Pool(pool, PoolFault::Hanging));
+    (state.is_copying_disks(migration)).then(|| format!("the disks cannot be copied: {cause}"))
 }
 
 /// The actions `post-copy` and `pause` ask for the migration to finish, so they wait for the disks.

@@ -11,7 +11,9 @@ mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use godwit_proto::cluster::{Fault, Guest, NetworkFault, Node, Owner, PlacementRule, Strength};
+use godwit_proto::cluster::{
+    Fault, Guest, NetworkFault, Node, Owner, PlacementRule, PoolFault, PoolKind, Strength,
+};
 use godwit_proto::id::{NodeId, PoolId};
 
 use crate::scheduler::{Demand, Purpose};
@@ -87,7 +89,8 @@ pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
 
 /// Whether a node with `fault` is unfit for a VM.
 pub(crate) fn excludes(state: &State, guest: &Guest, fault: Fault) -> bool {
-    matches!(fault, Fault::Cpu | Fault::Silent) || is_needed_by(state, guest, fault)
+    matches!(fault, Fault::Cpu | Fault::Silent | Fault::DataDirectory)
+        || is_needed_by(state, guest, fault)
 }
 
 /// Whether `fault` takes a network or a pool from a VM.
@@ -101,9 +104,12 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
             .iter()
             .filter_map(|disk| state.volume(disk.volume))
             .any(|volume| volume.pool == id),
-        Fault::Link(_) | Fault::Cpu | Fault::Clock | Fault::Silent | Fault::Unresponsive(_) => {
-            false
-        }
+        Fault::Link(_)
+        | Fault::Cpu
+        | Fault::Clock
+        | Fault::Silent
+        | Fault::Unresponsive(_)
+        | Fault::DataDirectory => false,
     }
 }
 
@@ -131,6 +137,14 @@ pub(crate) fn has_healthy_replicas(state: &State, guest: &Guest, pool: PoolId) -
             .into_iter()
             .flat_map(|found| state.working_nodes(found));
         nodes.any(|node| pool_fault(state, node, pool).is_none())
+    })
+}
+
+/// The local pool from which a running VM's disks cannot be copied, because it hangs.
+pub(crate) fn hanging_local_pool(state: &State, guest: &Guest) -> Option<PoolId> {
+    impairments(state, guest).find_map(|fault| match fault {
+        Fault::Pool(id, PoolFault::Hanging) if state.pool(id)?.kind == PoolKind::Local => Some(id),
+        _ => None,
     })
 }
 

@@ -59,7 +59,8 @@ fn only_a_fault_that_concerns_a_vm_keeps_it_off_a_node() {
         Fault::Clock,
         Fault::Link(node(3)),
     ];
-    let cases = [UNPLUGGED, HANGING, Fault::Cpu].map(|fault| (fault, vec![3]));
+    let cases =
+        [UNPLUGGED, HANGING, Fault::Cpu, Fault::DataDirectory].map(|fault| (fault, vec![3]));
     for (fault, expected) in cases
         .into_iter()
         .chain(harmless.map(|fault| (fault, vec![2, 3])))
@@ -275,4 +276,36 @@ fn conditions_need_feature_level_5_and_a_node_cannot_report_silence() {
     let mut cluster = Cluster::new(1);
     cluster.apply(report(1, &[Fault::Silent])).unwrap_err();
     cluster.apply(report(1, &[Fault::Cpu; 257])).unwrap_err();
+}
+
+#[test]
+fn no_plan_copies_a_disk_that_cannot_be_read() {
+    let mut detached = Cluster::running(3);
+    detached.drop_replica(1, 1).unwrap();
+    assert_eq!(detached.targets(Purpose::Move), [2]);
+    let last_replicas = plan::last_replicas(detached.state());
+    assert_eq!(Vec::from_iter(last_replicas), [(node(2), vec![VM])]);
+
+    let mut cluster = Cluster::running(3);
+    cluster.has(1, &[HANGING]);
+    assert_eq!(cluster.targets(Purpose::Move), [2]);
+    cluster.has(2, &[HANGING]);
+    cluster.clone().migrate(3).unwrap_err();
+    let plan = plan::drain(cluster.state(), node(1));
+    assert!(plan.steps.is_empty());
+    assert!(
+        plan.blocked[0]
+            .error
+            .message
+            .contains("its pool is hanging")
+    );
+}
+
+#[test]
+fn a_replica_that_was_left_stays_a_problem_while_its_pool_hangs() {
+    let mut cluster = Cluster::running(3);
+    cluster.drop_replica(1, 2).unwrap();
+    assert_eq!(cluster.problems(Kind::ReplicaDamaged), []);
+    cluster.has(2, &[HANGING]);
+    assert_eq!(cluster.problems(Kind::ReplicaDamaged).len(), 1);
 }

@@ -37,6 +37,7 @@ pub fn summary(state: &State, fault: Fault) -> String {
         }
         Fault::Cpu => "its CPU is below the cluster's baseline".into(),
         Fault::Clock => "its clock differs from those of the other nodes".into(),
+        Fault::DataDirectory => "it cannot write to its data directory".into(),
         Fault::Silent => "it does not respond".into(),
         Fault::Unresponsive(id) => {
             let name = state.guest(id).map_or(DELETED, |vm| &vm.meta.name);

@@ -11,6 +11,7 @@ use godwit_proto::id::{GuestId, MigrationId, NodeId};
 use godwit_proto::migrate::Terms;
 
 use super::{Draft, Plan, Step};
+use crate::health;
 use crate::scheduler::{Purpose, Rejection, Space};
 use crate::state::{State, VmAction, truncate_error};
 
@@ -150,6 +151,15 @@ pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Opti
             "the node with its disks is down",
             "start the node",
         ),
+        _ if health::hanging_local_pool(state, guest)
+            .is_some_and(|pool| !health::has_healthy_replicas(state, guest, pool)) =>
+        {
+            (
+                ErrorCode::Disk,
+                "its pool is hanging, and no healthy node has a replica of its disks",
+                "repair the pool's disk",
+            )
+        }
         _ if moves(guest) => return None,
         _ => (
             ErrorCode::WrongState,

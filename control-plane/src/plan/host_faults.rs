@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    Fault, Guest, HostFaultPolicy, MigrationReason, Owner, PoolKind, RunIntent,
+    Fault, Guest, HostFaultPolicy, MigrationReason, Owner, PoolFault, PoolKind, RunIntent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
@@ -11,7 +11,7 @@ use super::drain::moves;
 use super::{Draft, Step};
 use crate::health;
 use crate::scheduler::{Demand, Inventory, Purpose, Rejection, Space, check};
-use crate::state::State;
+use crate::state::{State, VmAction};
 
 /// The running VMs that should leave their nodes, and why.
 #[must_use]
@@ -120,9 +120,9 @@ pub fn relocate<'a>(
 /// Why a VM that has lost its network or storage stays on its node. `None` if it is migrating, or is about to.
 #[must_use]
 pub fn why_stranded(state: &State, guest: &Guest) -> Option<&'static str> {
-    if matches!(guest.ownership.owner, Owner::Moving(_)) {
+    let Owner::Node { node, .. } = guest.ownership.owner else {
         return None;
-    }
+    };
     if state.settings().on_host_fault == HostFaultPolicy::Alert {
         return Some("the setting --on-host-fault is `alert`");
     }
@@ -143,5 +143,19 @@ pub fn why_stranded(state: &State, guest: &Guest) -> Option<&'static str> {
             .iter()
             .all(|one| matches!(one, Rejection::MigrationLimit { .. }))
     });
-    (!is_possible).then_some("no healthy node can take it")
+    if !is_possible {
+        return Some("no healthy node can take it");
+    }
+    let hangs =
+        |fault| matches!(fault, Fault::Pool(id, PoolFault::Hanging) if !is_local(state, id));
+    if health::impairments(state, guest).any(hangs) {
+        return Some(
+            "requests that are stuck in the pool could overwrite later writes; repair the pool, or power the node off",
+        );
+    }
+    if state.conflict(guest, VmAction::Evacuate).is_some() {
+        return Some("another operation on it is in progress");
+    }
+    (inventory.migrations_of(node) >= state.settings().migrations_per_node)
+        .then_some("it has to wait for other migrations")
 }

@@ -38,7 +38,7 @@ pub use failback::{Return, call_home, return_home, returns};
 pub use failover::{fail_over, fail_over_except, releases};
 pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};
 pub use host_faults::{misplaced, relocate, why_stranded};
-pub use node_loss::{Survival, survival};
+pub use node_loss::{Survival, last_replicas, survival};
 pub use protection::{Protection, survives_node_loss};
 pub(crate) use replicas::replica_fault;
 pub use replicas::{MAX_COPIES_PER_NODE, ReplicaFacts, ReplicaPlan, replicas};

@@ -69,6 +69,22 @@ pub(super) fn survival_with(
     worst
 }
 
+/// For each node, the VMs that run elsewhere and depend on it, because their own replica has failed and it has the last one.
+#[must_use]
+pub fn last_replicas(state: &State) -> BTreeMap<NodeId, Vec<GuestId>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for volume in state.volumes() {
+        if let (Some(guest), Some(replication)) = (volume.attached, volume.mirrored())
+            && replication.is_detached()
+            && let [node] = state.working_nodes(replication).collect::<Vec<_>>()[..]
+        {
+            let guests = found.entry(node).or_default();
+            guests.extend((!guests.contains(&guest)).then_some(guest));
+        }
+    }
+    found
+}
+
 /// Tries out the loss of one node after the other.
 pub(super) struct Losses<'a> {
     state: &'a State,

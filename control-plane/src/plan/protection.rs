@@ -7,7 +7,7 @@ use godwit_proto::id::{GuestId, NodeId};
 
 use super::horizon::Horizon;
 use super::node_loss::Losses;
-use crate::scheduler::{bindings, check, common_nodes};
+use crate::scheduler::{Demand, Purpose, Rejection, bindings, check, common_nodes};
 use crate::state::State;
 
 /// Checks whether a VM would restart on another node if its node were lost right now. Use [`Protection`] for many VMs.
@@ -73,6 +73,9 @@ fn check_volumes(state: &State, guest: &Guest, lost: NodeId) -> Result<(), Strin
     if bindings.is_empty() || common_nodes(&bindings).any(survives) {
         return Ok(());
     }
+    if let Some(reason) = forbidden_elsewhere(state, guest, survives) {
+        return Err(reason);
+    }
     let single = bindings
         .iter()
         .find(|binding| !binding.nodes.iter().copied().any(survives));
@@ -85,6 +88,29 @@ fn check_volumes(state: &State, guest: &Guest, lost: NodeId) -> Result<(), Strin
             None => "no other node has in-sync replicas of all of its volumes".into(),
         },
     )
+}
+
+/// Says so if the VM's rules or labels exclude all `others`, which therefore get no replicas.
+fn forbidden_elsewhere(
+    state: &State,
+    guest: &Guest,
+    others: impl Fn(NodeId) -> bool,
+) -> Option<String> {
+    let demand = Demand::new(state, state.inventory(), guest, Purpose::Start).unbound();
+    let mut reason = None;
+    for node in state.hosts().filter(|node| others(node.id)) {
+        let mut rejections = check(state, state.inventory(), &demand, node).into_iter();
+        let rule = rejections.find(|one| {
+            matches!(
+                one,
+                Rejection::Label { .. } | Rejection::NodeAffinity { .. }
+            )
+        })?;
+        reason.get_or_insert_with(|| {
+            format!("it may run on no other node; {}: {rule}", node.meta.name)
+        });
+    }
+    reason
 }
 
 /// The state does not list the voters, so this assumes those that [`voters`](crate::voters) converges to: only the leader

@@ -185,7 +185,10 @@ fn add_volume(state: &State, volume: &Volume, found: &mut Vec<Problem>) {
     for replica in &replication.replicas {
         let is_detached = replica.id == replication.writer.replica && !replica.is_in_sync();
         let cause = replica.problem.as_ref().map(|problem| &problem.reason);
-        let cause = cause.or(replica.error.as_ref().filter(|_| is_detached));
+        // The problem must not end just because the VM has left.
+        let has_fault = || crate::health::pool_fault(state, replica.node, replica.pool).is_some();
+        let is_unusable = is_detached || !replica.is_in_sync() && has_fault();
+        let cause = cause.or(replica.error.as_ref().filter(|_| is_unusable));
         if let (Some(cause), Some(node)) = (cause, state.node(replica.node)) {
             found.push(
                 problem(Kind::ReplicaDamaged)

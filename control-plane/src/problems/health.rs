@@ -54,13 +54,14 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
             Problem::of(Kind::NetworkDown, state.network(id)?).on("node", name)
         }
         Fault::Cpu => Problem::of(Kind::CpuBelowBaseline, node),
+        Fault::DataDirectory => Problem::of(Kind::StoreFailed, node),
         Fault::Clock => Problem::of(Kind::ClockSkew, node),
         Fault::Silent => return Some(Problem::of(Kind::NodeSilent, node)),
         Fault::Unresponsive(id) => {
             // A worker could name any VM.
             let is_here = |vm: &&Guest| vm.ownership.runners().any(|(runner, _)| runner == node.id);
             let detail = format!(
-                "its process on node {name} does not respond; check the host, or use `godwit vm stop --force`"
+                "its process on node {name} does not respond; check that host and the VM's storage"
             );
             return Some(
                 Problem::of(Kind::VmStalled, state.guest(id).filter(is_here)?).because(&detail),

@@ -13,6 +13,7 @@ use super::ports::{Port, host_ports};
 use super::set::{NodeSet, Slot};
 use super::space::{LocalVolume, local_volumes};
 use super::unfit::Unfit;
+use crate::health;
 use crate::state::State;
 
 /// The reason for placing a guest.
@@ -93,6 +94,15 @@ impl<'a> Demand<'a> {
     /// before it becomes part of the state.
     #[must_use]
     pub fn new(state: &State, inventory: &Inventory, guest: &'a Guest, purpose: Purpose) -> Self {
+        let cannot_copy = || {
+            state.runs_without_local_replica(guest)
+                || health::hanging_local_pool(state, guest)
+                    .is_some_and(|pool| health::has_healthy_replicas(state, guest, pool))
+        };
+        let purpose = match purpose {
+            Purpose::Move if cannot_copy() => Purpose::MoveWithoutVolumes,
+            purpose => purpose,
+        };
         let template = &guest.template;
         let mut pools = Vec::new();
         let mut bound = Vec::new();

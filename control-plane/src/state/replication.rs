@@ -95,6 +95,17 @@ impl State {
                     ),
                     "migrate it to a node whose replica is in sync",
                 )
+            } else if crate::health::hanging_local_pool(self, guest) == Some(volume.pool)
+                && !replication
+                    .on(target)
+                    .is_some_and(VolumeReplica::is_in_sync)
+            {
+                (
+                    format!(
+                        "uses volume {name}, which cannot be copied because its pool is hanging"
+                    ),
+                    "repair the pool's disk, or migrate the VM to a node whose replica is in sync",
+                )
             } else if replication.on(target).is_none()
                 && replication.replicas.len() >= Replication::MAX_REPLICAS
             {

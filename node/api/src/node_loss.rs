@@ -122,7 +122,13 @@ fn assess(
         return Assessment::warning("not possible", &detail);
     }
     let (mut has_ha_vms, mut worst) = (false, None);
+    let last_replicas = plan::last_replicas(state);
     for node in nodes {
+        if let Some(guests) = last_replicas.get(&node) {
+            let (node, guests) = (named_node(state, node).name, names(state, guests));
+            let detail = format!("if {node} failed, {guests} would have no working replica");
+            return Assessment::warning("not possible", &detail);
+        }
         let (ha, waiting): (Vec<_>, Vec<_>) =
             started_on(state, node).partition(|guest| guest.failover != FailoverPolicy::Never);
         has_ha_vms |= !ha.is_empty();

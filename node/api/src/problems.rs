@@ -70,7 +70,10 @@ pub(super) fn visible(
                 || key.kind == ProblemKind::NodeLost
                 || state.project_of(key.object).is_some())
     });
-    found.extend(status.problem());
+    if let Some(own) = status.problem() {
+        found.retain(|problem| problem.key != own.key);
+        found.push(own);
+    }
     if is_member {
         found.iter_mut().for_each(|problem| problem.detail.clear());
     }

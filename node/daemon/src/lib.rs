@@ -44,6 +44,7 @@ use godwit_storage::Storage;
 use tokio::task::JoinSet;
 
 pub use self::consensus::{backoff::Backoff, leader_client::LeaderClient};
+pub use godwit_storage::ProbeProcess;
 
 use self::audit::AuditLog;
 use self::config::{DataDir, NodeConfig};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use godwit_proto::id::NodeId;
 use godwit_raft::Replica;
 use godwit_storage::Storage;
+use tokio::sync::watch;
 
 use crate::audit::AuditLog;
 use crate::config::NodeConfig;
@@ -72,6 +73,8 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) rotation: Arc<Rotation>,
     pub(crate) audit: Arc<AuditLog>,
+    /// A fault of the data directory that the log does not get, because the other voters cannot write either.
+    pub(crate) unlogged_fault: watch::Sender<Option<String>>,
     pub(crate) replica: Replica,
     pub(crate) levels: Arc<LevelGate>,
     pub(crate) round_trips: Arc<RoundTrips>,
@@ -283,6 +286,7 @@ impl Node {
         });
         Arc::new(Self {
             id,
+            unlogged_fault: watch::Sender::new(None),
             name,
             rotation,
             audit: opened.audit,

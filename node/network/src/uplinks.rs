@@ -99,17 +99,21 @@ impl Interface {
 pub struct BridgeWatch {
     /// The bridge's index, and the name of its last uplink.
     uplink: Option<(u32, String)>,
+    /// Whether the bridge was lost while VMs used it. That fault does not end because they have left.
+    is_lost: bool,
 }
 
 impl BridgeWatch {
-    /// The fault of the bridge `name`, with its cause. A missing bridge is a fault only while VMs on this host use it.
+    /// The fault of the bridge `name`, with its cause. A missing bridge is a fault only if VMs on this host have used it.
     pub fn check(
         &mut self,
         interfaces: &Interfaces,
         name: &str,
         is_used: bool,
     ) -> Option<(NetworkFault, String)> {
+        let is_used = std::mem::take(&mut self.is_lost) || is_used;
         let Some(bridge) = interfaces.0.iter().find(|one| one.name == name) else {
+            self.is_lost = is_used;
             return is_used.then(|| {
                 (
                     NetworkFault::NoBridge,
@@ -119,6 +123,7 @@ impl BridgeWatch {
         };
         let uplinks = interfaces.uplinks(bridge);
         if bridge.flags & IFF_UP == 0 && (is_used || !uplinks.is_empty()) {
+            self.is_lost = is_used;
             return Some((NetworkFault::NoBridge, format!("bridge {name} is down")));
         }
         let Some(first) = uplinks.first() else {

@@ -192,6 +192,9 @@ enum Command {
     RbdHelper(rbd::RbdHelper),
     #[command(hide = true)]
     JobWorker(job::JobWorker),
+    /// Test files for the daemon, on disks that may hang
+    #[command(hide = true)]
+    DiskProbe,
     #[command(hide = true)]
     Vmm(vmm::Vmm),
     #[command(hide = true)]
@@ -246,6 +249,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Job(command) => command.execute(),
         Command::Operation(command) => command.execute(),
         Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),
+        Command::DiskProbe => godwit_daemon::ProbeProcess::main(),
         Command::Apply(command) => command.run(),
         Command::Inventory(command) => command.run(),
         Command::Project(command) => command.execute(),

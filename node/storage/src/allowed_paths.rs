@@ -229,6 +229,10 @@ impl AllowedPaths {
     /// could be named as another's kernel.
     fn create_default_pool(&self) -> Result<PathBuf, PathError> {
         let path = self.default_pool.clone();
+        // On a frozen file system, even an attempt to create it would block.
+        if path.is_dir() {
+            return Ok(path);
+        }
         match fs::DirBuilder::new().mode(0o700).create(&path) {
             Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
                 let path = path.display().to_string();

@@ -27,6 +27,7 @@ mod metadata_reserve;
 mod pool_probe;
 mod pool_space;
 mod pools;
+mod probe_process;
 mod rbd;
 #[cfg(test)]
 mod test_node;
@@ -47,6 +48,7 @@ pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::volumes::{InitialContent, JobAccess, LocalCopy, SeededFile, VolumeFile};
 pub use pool_probe::PoolDevice;
+pub use probe_process::ProbeProcess;
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

@@ -2,18 +2,19 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use godwit_proto::cluster::{Pool, PoolFault};
-use rustix::fs::{OFlags, fcntl_setfl, major, minor};
+use rustix::fs::{major, minor};
 use rustix::io::Errno;
 
 use crate::Storage;
 use crate::allowed_paths::PathError;
 use crate::pools::MARKER;
+use crate::probe_process::ProbeProcess;
 
-/// Direct I/O needs a buffer and a length that are multiples of the largest sector size.
-const SECTOR_BYTES: usize = 4096;
+const MAX_MARKER_BYTES: u64 = 4096;
 
 /// The device under a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +45,11 @@ impl Storage {
     ///
     /// # Errors
     /// The fault, and the error that showed it.
-    pub fn test_pool(&self, pool: &Pool) -> Result<PoolDevice, (PoolFault, String)> {
+    pub fn test_pool(
+        &self,
+        pool: &Pool,
+        probe: &ProbeProcess,
+    ) -> Result<PoolDevice, (PoolFault, String)> {
         let directory = self
             .allowed
             .open_pool(&pool.path)
@@ -56,34 +61,29 @@ impl Storage {
             let marker = match directory.open_existing(MARKER) {
                 // The marker of a shared pool may belong to the user of another node.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    directory.read(MARKER, SECTOR_BYTES as u64)?;
+                    directory.read(MARKER, MAX_MARKER_BYTES)?;
                     return fs::metadata(directory.path());
                 }
                 marker => marker?,
             };
-            read_uncached(&marker)?;
-            marker.write_at(&[], 0)?;
+            probe.test(&marker)?;
             marker.metadata()
         };
         test()
             .map(|found| PoolDevice(found.dev()))
             .map_err(|error| classify(&error))
     }
-}
 
-fn read_uncached(file: &File) -> io::Result<()> {
-    let mut buffer = vec![0; 2 * SECTOR_BYTES];
-    let start = buffer.as_ptr().align_offset(SECTOR_BYTES);
-    let read = fcntl_setfl(file, OFlags::DIRECT)
-        .map_err(io::Error::from)
-        .and_then(|()| file.read_at(&mut buffer[start..start + SECTOR_BYTES], 0));
-    fcntl_setfl(file, OFlags::empty())?;
-    match read {
-        // Some file systems have no direct I/O.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {
-            file.read_at(&mut buffer, 0).map(drop)
-        }
-        read => read.map(drop),
+    /// As [`Self::test_pool`], for any file that this user may write.
+    ///
+    /// # Errors
+    /// The fault, and the error that showed it.
+    pub fn test_path(path: &Path, probe: &ProbeProcess) -> Result<PoolDevice, (PoolFault, String)> {
+        let file = File::options().read(true).write(true).open(path);
+        let found = file.and_then(|file| probe.test(&file).and_then(|()| file.metadata()));
+        found
+            .map(|found| PoolDevice(found.dev()))
+            .map_err(|error| (classify(&error).0, error.to_string()))
     }
 }
 

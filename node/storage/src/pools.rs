@@ -217,7 +217,12 @@ impl Storage {
             let (path, cause) = match self.allowed.open_pool(&pool.path) {
                 Ok(found) => (
                     found.path().display().to_string(),
-                    format!("does not contain this pool's {MARKER} file"),
+                    match read_marker(&found) {
+                        Err(error) if error.raw_os_error().is_some() => {
+                            format!("cannot be read: {error}")
+                        }
+                        _ => format!("does not contain this pool's {MARKER} file"),
+                    },
                 ),
                 Err(PathError::Absent { path }) => (path, "does not exist".into()),
                 Err(error) => return error.coded(ErrorCode::Disk),

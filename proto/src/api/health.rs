@@ -49,6 +49,8 @@ pub enum ConditionKind {
     Silent,
     /// The process of a VM does not respond.
     VmUnresponsive,
+    /// The disk of the data directory hangs or fails.
+    DataDirectory,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -69,6 +71,7 @@ impl From<Fault> for ConditionKind {
             Fault::Clock => Self::ClockSkew,
             Fault::Silent => Self::Silent,
             Fault::Unresponsive(_) => Self::VmUnresponsive,
+            Fault::DataDirectory => Self::DataDirectory,
         }
     }
 }

@@ -74,7 +74,7 @@ pub enum Severity {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
-    /// The responding node cannot write the cluster state.
+    /// A node cannot write the cluster state.
     StoreFailed,
     /// The responding node is not a member.
     NotMember,

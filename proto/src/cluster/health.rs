@@ -39,6 +39,8 @@ pub enum Fault {
     Silent,
     /// The process of this running VM does not respond to its daemon.
     Unresponsive(GuestId),
+    /// The disk of the data directory hangs or fails, so the node can start nothing.
+    DataDirectory,
 }
 
 /// How a pool fails.

@@ -120,6 +120,7 @@ fn a_failed_evacuation_is_repeated_after_a_wait() {
     let mut world = diskless();
     world.apply(report(1, &[UNPLUGGED]));
     world.next_move(10).unwrap();
+    world.pass(30, &[]);
     world.with_cluster(|cluster| cluster.abort(AbortCause::NotOpened).unwrap());
     assert!((9..=11).contains(&world.next_move(30).unwrap().1));
 }
@@ -131,6 +132,30 @@ fn an_evacuation_turns_to_another_node_when_its_target_gets_a_fault() {
     let (first, _) = world.next_move(10).unwrap();
     world.apply(report(first, &[UNPLUGGED]));
     assert_ne!(world.next_move(15).unwrap().0, first);
+}
+
+#[test]
+fn any_migration_is_aborted_when_a_fault_would_stall_it_or_cut_its_vm_off() {
+    let cases = [
+        (&[(3, HANGING)][..], true),
+        (&[(3, Fault::DataDirectory)], true),
+        (&[(3, UNPLUGGED)], true),
+        (&[(1, HANGING), (2, HANGING)], true),
+        (&[(1, UNPLUGGED), (2, UNPLUGGED), (3, UNPLUGGED)], false),
+        (&[(3, Fault::Clock)], false),
+    ];
+    for (faults, is_aborted) in cases {
+        let mut cluster = Cluster::running(3);
+        cluster.migrate(3).unwrap();
+        let mut world = World::of(cluster.workload);
+        for (number, fault) in faults {
+            world.apply(report(*number, &[*fault]));
+        }
+        world.pass(1, &[]);
+        let state = &world.workload.state;
+        let migration = state.migration_of(state.guest(VM).unwrap());
+        assert_eq!(migration.is_none(), is_aborted, "{faults:?}");
+    }
 }
 
 #[test]

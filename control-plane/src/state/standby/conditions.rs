@@ -79,6 +79,14 @@ impl State {
         let (node, epoch) = want_running(guest)?;
         self.want_ready(node)?;
         check_not_lingering(guest)?;
+        // Its pause would wait for the disk.
+        if health::impairments(self, guest).any(|fault| matches!(fault, Fault::Pool(..))) {
+            return Err(wrong_state(
+                guest,
+                "gets no standby while its pool has a fault",
+                "see `godwit cluster status`",
+            ));
+        }
         if guest.observed.generation < guest.leased_from {
             return Err(wrong_state(
                 guest,

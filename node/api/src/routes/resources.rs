@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::health;
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{self, CreateNetwork, CreatePoolWithOptions, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
@@ -331,6 +332,16 @@ async fn create_volume(
         fits.clone()?;
         let node = request.node.as_deref();
         let node = node.map(|name| find::node(state, name).map(|node| node.id));
+        let (node, pool) = (node.transpose()?, state.resolve::<Pool>(&request.pool)?.id);
+        if let Some(fault) = node.and_then(|node| health::pool_fault(state, node, pool)) {
+            let text = format!(
+                "cannot create a volume on this node: {}",
+                health::summary(state, fault)
+            );
+            return Err(CodedError::new(Disk, text)
+                .with_fix("repair the pool, or choose another node")
+                .into());
+        }
         let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
         let create = ResourceCommand::CreateVolume {
             replicas: match request.node.is_some()
@@ -341,8 +352,8 @@ async fn create_volume(
             },
             id,
             name: request.name.clone(),
-            pool: state.resolve::<Pool>(&request.pool)?.id,
-            node: node.transpose()?,
+            pool,
+            node,
             size_bytes: request.size_bytes,
             content: Some(VolumeContent {
                 is_blank: !has_data,

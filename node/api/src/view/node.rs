@@ -76,7 +76,7 @@ fn conditions(state: &State, node: &Node) -> Vec<api::NodeCondition> {
             Fault::Network(id, _) => Some(named_network(state, id)),
             Fault::Link(id) => Some(named_node(state, id)),
             Fault::Unresponsive(id) => Some(super::named_guest(state, id)),
-            Fault::Cpu | Fault::Clock | Fault::Silent => None,
+            Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => None,
         },
         message: health::describe(state, condition),
         since: condition.since.into(),

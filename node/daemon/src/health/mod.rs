@@ -23,15 +23,17 @@ use crate::vms::processes::Guests;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a committed report is trusted over the local copy of the log.
 const REPORT_MEMORY: Duration = Duration::from_secs(60);
+/// The number of samples within which a working cluster commits a report.
+const COMMIT_SAMPLES: u64 = 5;
 const MAX_DETAIL_BYTES: usize = 200;
 
 /// Runs as long as the daemon. No probe blocks this task.
 pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
-    let mut pools = pools::PoolProbes::default();
+    let mut pools = pools::PoolProbes::new(guests.program.path.clone());
     let mut networks = networks::NetworkProbes::default();
     let mut links = links::LinkProbes::default();
     let mut clock = clock::ClockProbe::default();
-    let mut tracker = None;
+    let (mut tracker, mut unlogged_samples) = (None, 0_u64);
     let (mut report, mut reported) = (JoinSet::new(), None::<(Faults, Duration)>);
     loop {
         next_poll(INTERVAL).await;
@@ -65,6 +67,13 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         let mut faults = tracker.update(boot_time(), sample);
         node.log
             .with_state(|state| faults.retain(|fault, _| has_subject(state, *fault)));
+        let is_logged = committed
+            .iter()
+            .any(|one| one.fault == Fault::DataDirectory);
+        let unlogged = faults.get(&Fault::DataDirectory).filter(|_| !is_logged);
+        unlogged_samples = unlogged.map_or(0, |_| unlogged_samples + 1);
+        let unlogged = unlogged.filter(|_| unlogged_samples > COMMIT_SAMPLES);
+        node.unlogged_fault.send_replace(unlogged.cloned());
         let known = committed
             .iter()
             .map(|one| &one.fault)
@@ -100,6 +109,6 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         Fault::Network(id, _) => state.network(id).is_some(),
         Fault::Link(id) => state.holds_lease(id),
         Fault::Unresponsive(id) => state.guest(id).is_some(),
-        Fault::Cpu | Fault::Clock | Fault::Silent => true,
+        Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => true,
     }
 }

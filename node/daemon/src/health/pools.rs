@@ -1,14 +1,17 @@
-//! Probes each pool in a separate thread, which may hang for good (HLT-02).
+//! Probes each pool and the data directory (HLT-02). Each probe has a thread, because it may take forever.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use godwit_control_plane::health::Faults;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Fault, Pool, PoolFault};
 use godwit_proto::id::{NodeId, PoolId};
-use godwit_storage::PoolDevice;
+use godwit_storage::{PoolDevice, ProbeProcess, Storage};
 
+use crate::config::DataDir;
 use crate::node::Node;
 
 // These count samples instead of seconds, so that time in which the daemon itself was frozen does not count.
@@ -22,9 +25,15 @@ const UNKNOWN_DEVICE_LIMIT: u32 = 15;
 const BUSY_DEVICE_LIMIT: u32 = 60;
 
 type Outcome = Result<PoolDevice, (PoolFault, String)>;
+type Test = Box<dyn FnOnce() -> Outcome + Send>;
 
-#[derive(Default)]
-pub(super) struct PoolProbes(BTreeMap<PoolId, Probe>);
+pub(super) struct PoolProbes {
+    process: Arc<ProbeProcess>,
+    pools: BTreeMap<PoolId, Probe>,
+    data_directory: Probe,
+    /// The pools that had a fault in the last sample. That does not end because their VMs have left.
+    reported: BTreeSet<PoolId>,
+}
 
 #[derive(Default)]
 struct Probe {
@@ -43,15 +52,25 @@ struct Wait {
 }
 
 impl PoolProbes {
+    pub(super) fn new(program: PathBuf) -> Self {
+        Self {
+            process: Arc::new(ProbeProcess::new(program)),
+            pools: BTreeMap::new(),
+            data_directory: Probe::default(),
+            reported: BTreeSet::new(),
+        }
+    }
+
     pub(super) fn sample(&mut self, node: &Node, faults: &mut Faults) {
         let pools: Vec<Pool> = node.log.with_state(|state| {
             let own = state.node(node.id).filter(|own| !own.is_witness());
             let pools = state.pools().filter(|_| own.is_some());
             pools.cloned().collect()
         });
-        self.0
+        self.sample_data_directory(node, faults);
+        self.pools
             .retain(|id, _| pools.iter().any(|pool| pool.id == *id));
-        let mut used = None;
+        let (mut used, reported) = (None, std::mem::take(&mut self.reported));
         for pool in &pools {
             let found = match pool.rbd {
                 Some(_) => node.pools.is_rbd_unreachable(pool.id).then(|| {
@@ -60,7 +79,11 @@ impl PoolProbes {
                         "Ceph does not respond or rejects this node".into(),
                     )
                 }),
-                None => self.0.entry(pool.id).or_default().sample(node, pool),
+                None => self.pools.entry(pool.id).or_default().sample(|| {
+                    let (storage, pool) = (node.storage.clone(), pool.clone());
+                    let process = self.process.clone();
+                    Box::new(move || storage.test_pool(&pool, &process))
+                }),
             };
             // A node may lack a pool on purpose.
             let mut is_expected = |fault| {
@@ -74,15 +97,32 @@ impl PoolProbes {
                             .contains(&pool.id)
                 })
             };
-            if let Some((fault, detail)) = found.filter(|(fault, _)| is_expected(*fault)) {
+            if let Some((fault, detail)) =
+                found.filter(|(fault, _)| reported.contains(&pool.id) || is_expected(*fault))
+            {
+                self.reported.insert(pool.id);
                 faults.insert(Fault::Pool(pool.id, fault), detail);
             }
         }
     }
+
+    fn sample_data_directory(&mut self, node: &Node, faults: &mut Faults) {
+        let probed = self.data_directory.sample(|| {
+            let path = DataDir::untouched(node.storage.data_dir()).replica();
+            let path = path.join(godwit_raft::store::DATABASE_FILE);
+            let process = self.process.clone();
+            Box::new(move || Storage::test_path(&path, &process))
+        });
+        // A missing file says nothing about the disk.
+        let probed = probed.filter(|(fault, _)| *fault != PoolFault::Unreachable);
+        let failed = node.log.sound().err().map(|error| error.message);
+        let detail = failed.or(probed.map(|(_, detail)| detail));
+        faults.extend(detail.map(|detail| (Fault::DataDirectory, detail)));
+    }
 }
 
 impl Probe {
-    fn sample(&mut self, node: &Node, pool: &Pool) -> Option<(PoolFault, String)> {
+    fn sample(&mut self, test: impl FnOnce() -> Test) -> Option<(PoolFault, String)> {
         self.wait.samples += 1;
         if let Some(finished) = self.running.take_if(|thread| thread.is_finished()) {
             let outcome = finished.join().ok()?;
@@ -98,9 +138,8 @@ impl Probe {
                 ));
             }
         } else if self.wait.samples >= PROBE_INTERVAL || self.error.is_some() {
-            let (storage, pool) = (node.storage.clone(), pool.clone());
             let thread = thread::Builder::new().name("pool-probe".into());
-            self.running = thread.spawn(move || storage.test_pool(&pool)).ok();
+            self.running = thread.spawn(test()).ok();
             self.wait = Wait::default();
         }
         self.error.clone()

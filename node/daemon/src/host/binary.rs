@@ -32,6 +32,14 @@ pub(crate) fn recorded(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }
 
+/// Whether the process in `dir` is known to run another binary than `installed`.
+pub(crate) fn differs(dir: &Path, installed: &str) -> bool {
+    match fs::read_to_string(dir.join(FILE)) {
+        Ok(own) => own != installed,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 /// Whether this daemon runs another binary than the one at `program`, or there is none.
 pub(crate) fn is_daemon_outdated(program: &Path) -> bool {
     identity(Path::new("/proc/self/exe")).is_ok_and(|own| identity(program).ok() != Some(own))

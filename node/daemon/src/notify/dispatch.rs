@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_api::{Cluster, ProblemList};
+use godwit_control_plane::health::faults_on;
 use godwit_control_plane::problems::{Batch, Episode, Outbox, Problem, quorum_delay};
 use godwit_proto::api::ProblemKind::{NoQuorum, StoreFailed};
-use godwit_proto::cluster::{Alert, Command, NotifyCommand, Receiver};
+use godwit_proto::cluster::{Alert, Command, Fault, NotifyCommand, Receiver};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::ReceiverId;
 use godwit_proto::peer::DataRequest;
@@ -92,15 +93,20 @@ impl Notifier {
                 outage.total() >= self.log.with_state(|state| quorum_delay(state, self.me));
             let leads = status.leader == Some(self.me) && own.is_none();
             let problems = leads.then(|| self.log.with_state(|state| list.of(state)));
+            // The leader sends what the log has.
+            let is_logged = own.as_ref().is_some_and(|own| own.key.kind == StoreFailed)
+                && self.log.with_state(|state| {
+                    faults_on(state, self.me).any(|fault| fault == Fault::DataDirectory)
+                });
             for receiver in receivers {
                 let [of_node, of_cluster] = channels.entry(receiver.id).or_default();
                 of_node.is_covered &= own
                     .as_ref()
                     .is_some_and(|problem| problem.key.kind == NoQuorum);
                 let sent = self.own_alerts.of(receiver.id);
-                let own = own
-                    .clone()
-                    .filter(|_| !sent.is_empty() || is_lasting && !of_node.is_covered);
+                let own = own.clone().filter(|_| {
+                    !sent.is_empty() || is_lasting && !of_node.is_covered && !is_logged
+                });
                 if let Some(batch) = of_node.poll(now, own.as_slice(), &sent) {
                     of_node
                         .delivery

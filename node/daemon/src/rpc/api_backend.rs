@@ -25,6 +25,8 @@ use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
 
 /// A voter that has not answered the leader for so long cannot be reached. It is asked several times a second.
 const SILENCE: Duration = Duration::from_secs(1);
+/// After this time, a voter no longer counts for the quorum that the leader reports.
+const QUORUM_SILENCE: Duration = Duration::from_secs(4);
 
 /// A node, as the API's [`Cluster`].
 pub(crate) struct ApiBackend(pub(crate) Arc<Node>);
@@ -78,7 +80,7 @@ impl Cluster for ApiBackend {
 
     fn status(&self) -> ClusterStatus {
         let role = self.0.replica.role().borrow().clone();
-        let has_majority = role.leader.is_some() && self.0.log.sees_majority();
+        let has_majority = self.has_quorum();
         let voters = role.voters.iter();
         let voters = voters.map(|voter| (*voter, self.reaches(*voter, &role, has_majority)));
         ClusterStatus {
@@ -96,7 +98,8 @@ impl Cluster for ApiBackend {
             quorum: has_majority,
             standing: self.0.membership.shown(),
             held_up: self.0.membership.held_up(),
-            fault: self.0.replica.fault().map(|fault| fault.to_string()),
+            fault: (self.0.replica.fault().map(|fault| fault.to_string()))
+                .or_else(|| self.0.unlogged_fault.borrow().clone()),
         }
     }
 
@@ -109,8 +112,16 @@ impl Cluster for ApiBackend {
     }
 
     fn has_quorum(&self) -> bool {
-        let has_leader = self.0.replica.role().borrow().leader.is_some();
-        has_leader && self.0.log.sees_majority()
+        let role = self.0.replica.role();
+        let role = role.borrow();
+        // A leader that is cut off still renews its own lease for a while.
+        let is_silent = |voter: &&NodeId| {
+            let answered = role.answered.get(*voter).filter(|_| **voter != self.0.id);
+            role.am_leader && answered.is_some_and(|at| at.elapsed() >= QUORUM_SILENCE)
+        };
+        let silent = role.voters.iter().filter(is_silent).count();
+        let is_cut_off = silent > 0 && 2 * silent >= role.voters.len();
+        role.leader.is_some() && !is_cut_off && self.0.log.sees_majority()
     }
 
     fn issue_join_token(

@@ -29,7 +29,7 @@ use crate::membership::joining::Joining;
 use crate::storage::space_guard::SpaceGuard;
 use crate::storage::volumes::Volumes;
 use crate::vms::lease_renewals::LeaseRenewals;
-use crate::vms::ledger::LedgerFile;
+use crate::vms::ledger::{LedgerFile, LedgerWriter};
 use crate::vms::migration_tokens::MigrationTokens;
 use crate::vms::migrations;
 use crate::vms::processes::Guests;
@@ -57,11 +57,14 @@ const LEAST_PAUSE: Duration = Duration::from_millis(100);
 /// How long this node's replica may take to learn of a migration.
 const LEARN_TIME: Duration = Duration::from_secs(2);
 
+/// How long the actions that do not depend on the ledger wait for it.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// This node's agent.
 pub(crate) struct AgentLoop {
     me: NodeId,
     agent: Mutex<Agent>,
-    ledger: LedgerFile,
+    ledger: Mutex<LedgerWriter>,
     guests: Arc<Guests>,
     /// The leader says that there is a new desired state.
     woken: Notify,
@@ -91,7 +94,7 @@ impl AgentLoop {
         Ok(Arc::new(Self {
             me,
             agent: Mutex::new(agent),
-            ledger,
+            ledger: Mutex::new(LedgerWriter::new(ledger)),
             guests,
             woken: Notify::new(),
             learned: Notify::new(),
@@ -265,6 +268,7 @@ impl AgentLoop {
 
     /// Decides and acts once. Returns whether to decide again at once.
     fn decide(self: &Arc<Self>, log: &Arc<ClusterLog>, volumes: &Arc<Volumes>) -> bool {
+        let mut again = self.finish_ledger(Duration::ZERO);
         // Take receipts first: a process and its receipt are forgotten once the process is destroyed.
         for (migration, receipt) in self.guests.take_receipts() {
             tokio::spawn(migrations::commit_receipt(log.clone(), migration, receipt));
@@ -283,18 +287,11 @@ impl AgentLoop {
                 revision.unwrap_or_default(),
             )
         };
-        let mut again = false;
         for action in actions {
             match action {
                 Action::Record(ledger) => {
-                    if let Err(error) = self.ledger.store(&ledger) {
-                        // The remaining actions depend on the ledger, so they are not carried out.
-                        tracing::error!(%error, "cannot write the agent ledger; no VMs will start on this node until \
-                         the write succeeds");
-                        return false;
-                    }
-                    self.agent().recorded(&ledger);
-                    again = true;
+                    let has_begun = self.ledger().begin(ledger);
+                    again |= has_begun && self.finish_ledger(LEDGER_TIMEOUT);
                 }
                 action => {
                     if let Err(error) = self.carry_out(log, volumes, revision, action) {
@@ -307,6 +304,14 @@ impl AgentLoop {
             self.prove();
         }
         again
+    }
+
+    /// Returns whether the agent has learned of a new ledger on disk.
+    fn finish_ledger(&self, timeout: Duration) -> bool {
+        let written = self.ledger().finish(timeout);
+        written
+            .inspect(|ledger| self.agent().recorded(ledger))
+            .is_some()
     }
 
     /// Carries out an action that follows from the desired state of `revision`.
@@ -495,6 +500,10 @@ impl AgentLoop {
                 }
             }
         });
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, LedgerWriter> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn agent(&self) -> MutexGuard<'_, Agent> {

@@ -3,6 +3,9 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::thread;
+use std::time::Duration;
 
 use godwit_proto::cluster::Ledger;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -10,7 +13,55 @@ use godwit_proto::record::{RecordReader, RecordWriter};
 use godwit_system::atomic_file::replace_in;
 
 /// The file of the ledger. It is replaced as a whole, and is on disk before the agent acts on it.
+#[derive(Clone)]
 pub(crate) struct LedgerFile(PathBuf);
+
+/// Writes the ledger on another thread, so that VMs can leave a node whose disk hangs (HLT-15).
+pub(crate) struct LedgerWriter {
+    file: LedgerFile,
+    /// The result of the write in progress. A second one could overtake it.
+    pending: Option<Receiver<Result<Ledger, CodedError>>>,
+    has_failed: bool,
+}
+
+impl LedgerWriter {
+    pub(crate) const fn new(file: LedgerFile) -> Self {
+        Self {
+            file,
+            pending: None,
+            has_failed: false,
+        }
+    }
+
+    /// Starts to write `ledger`, unless a write is in progress. Returns whether it has.
+    pub(crate) fn begin(&mut self, ledger: Ledger) -> bool {
+        if self.pending.is_some() {
+            return false;
+        }
+        let (file, (sender, receiver)) = (self.file.clone(), sync_channel(1));
+        let builder = thread::Builder::new().name("ledger".into());
+        // Without a thread, `finish` finds the channel closed.
+        let _ = builder.spawn(move || drop(sender.send(file.store(&ledger).map(|()| ledger))));
+        self.pending = Some(receiver);
+        true
+    }
+
+    /// The ledger that is now on disk, if the write in progress ends within `timeout`.
+    pub(crate) fn finish(&mut self, timeout: Duration) -> Option<Ledger> {
+        let result = match self.pending.as_ref()?.recv_timeout(timeout) {
+            Ok(result) => result,
+            Err(RecvTimeoutError::Timeout) => return None,
+            Err(error) => Err(CodedError::from_error(ErrorCode::Other, &error)),
+        };
+        self.pending = None;
+        if !std::mem::replace(&mut self.has_failed, result.is_err())
+            && let Err(error) = &result
+        {
+            tracing::error!(%error, "cannot write the agent ledger; no VMs will start on this node until the write succeeds");
+        }
+        result.ok()
+    }
+}
 
 impl LedgerFile {
     pub(crate) fn new(path: PathBuf) -> Self {

@@ -22,6 +22,10 @@ pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Disk,
                 "check the pool's disk or server, and the kernel log",
             ),
+            ConditionKind::DataDirectory => (
+                ErrorCode::Store,
+                "check that disk, its free space, and the kernel log",
+            ),
             ConditionKind::NoBridge | ConditionKind::NoCarrier => (
                 ErrorCode::Tap,
                 "check the bridge, its cable and the switch port",

@@ -42,8 +42,7 @@ impl Guests {
             return BTreeSet::new();
         };
         let running = self.running().into_iter();
-        let outdated = running
-            .filter(|process| binary::recorded(&process.dir).is_none_or(|own| own != installed));
+        let outdated = running.filter(|process| binary::differs(&process.dir, &installed));
         outdated.map(|process| process.guest).collect()
     }
 

@@ -19,6 +19,7 @@ use super::{ProcessKey, end};
 use crate::config::DataDir;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_guest::guest_process::stuck_exit::has_only_stuck_calls;
 
 /// The time between two presses of the power button. A guest that is still booting misses the first.
 const PRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,7 +131,10 @@ fn shut_down(
         Err(error) if end::is_absent(&error) => return None,
         Err(error) => return Some(Outcome::Failed(error.coded())),
     };
-    let mut has_exited = |timeout| process.wait(timeout).is_ok_and(|exit| exit.is_some());
+    let mut has_exited = |timeout| {
+        process.wait(timeout).is_ok_and(|exit| exit.is_some())
+            || has_only_stuck_calls(process.pid())
+    };
     if switch_over(dir, &mut has_exited) {
         return Some(Outcome::SwitchedOver);
     }
@@ -185,10 +189,16 @@ fn switch_over(dir: &Path, mut has_exited: impl FnMut(Duration) -> bool) -> bool
         return false;
     };
     let standby = client.standing().map(|status| status.standby);
-    if !matches!(standby, Ok(Some(status)) if status.phase == StandbyPhase::Protected)
-        || client.standby(StandbyRequest::SwitchOver).is_err()
-    {
+    if !matches!(standby, Ok(Some(status)) if status.phase == StandbyPhase::Protected) {
         return false;
+    }
+    let give_up = |reason: &str| {
+        let vm = ProcessKey::parse(dir).map(|key| key.0.to_string());
+        tracing::warn!(vm, "the VM cannot switch over to its standby: {reason}");
+        false
+    };
+    if let Err(error) = client.standby(StandbyRequest::SwitchOver) {
+        return give_up(&error.to_string());
     }
     let deadline = Instant::now() + TAKEOVER_TIMEOUT;
     while !has_exited(POLL_INTERVAL) {
@@ -196,8 +206,14 @@ fn switch_over(dir: &Path, mut has_exited: impl FnMut(Duration) -> bool) -> bool
         let is_released = client
             .standing()
             .is_ok_and(|status| !status.standby.as_ref().is_some_and(is_pending));
-        if is_released || Instant::now() >= deadline {
-            return false;
+        if has_exited(Duration::ZERO) {
+            break;
+        }
+        if is_released {
+            return give_up("the cluster has removed the standby; see `godwit event list`");
+        }
+        if Instant::now() >= deadline {
+            return give_up("no takeover was committed in time; the cluster may have no quorum");
         }
     }
     true
