@@ -211,6 +211,11 @@ impl FaultyLab {
             failed_nodes: failed.map(|index| names[index].clone()).collect(),
             vm: vm.transpose()?.as_deref().map(key),
             is_flapping: fault.flap.is_some(),
+            without_logs: matches!(
+                fault.kind,
+                FaultKind::FullDisk | FaultKind::FailDisk | FaultKind::HangDisk
+            )
+            .then(|| names[node].clone()),
         };
         Ok(self.claims.begin(episode, || self.api()))
     }
@@ -286,7 +291,8 @@ impl FaultyLab {
         for node in 0..self.lab.names().len() {
             let here = || self.active.iter().filter(move |one| one.node == node);
             let has = |kind| here().any(|one| one.fault.kind == kind && one.is_present());
-            let stalled = here().any(|one| one.is_stalling(FaultKind::SlowDisk));
+            let stalled =
+                has(FaultKind::HangDisk) || here().any(|one| one.is_stalling(FaultKind::SlowDisk));
             let is_pool_stalled = stalled
                 || has(FaultKind::HangPool)
                 || here().any(|one| one.is_stalling(FaultKind::SlowPool));

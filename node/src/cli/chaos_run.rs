@@ -42,7 +42,7 @@ pub(super) struct Run {
     seed: Option<Seed>,
     /// Comma-separated faults to inject: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node, reboot,
     /// kill-replica, partition, delay, loss, reboot-switch; as root, also power-cut, full-disk, slow-disk, fail-disk,
-    /// fail-replica, hang-pool, slow-pool, fail-pool, pull-cable [default: all]
+    /// fail-replica, hang-disk, hang-pool, slow-pool, fail-pool, pull-cable [default: all]
     #[arg(
         long,
         value_name = "LIST",

@@ -38,6 +38,8 @@ pub(crate) struct Episode {
     /// The key of the only VM that it hits.
     pub(crate) vm: Option<String>,
     pub(crate) is_flapping: bool,
+    /// The node whose serial logs show no progress because of it.
+    pub(crate) without_logs: Option<String>,
 }
 
 impl Episode {
@@ -47,6 +49,7 @@ impl Episode {
             failed_nodes: nodes.into(),
             vm: None,
             is_flapping: false,
+            without_logs: None,
         }
     }
 }
@@ -140,9 +143,7 @@ impl State {
     /// Whether a fault keeps the serial logs on `node` from showing progress.
     fn hides_logs(&self, node: &str) -> bool {
         self.records.iter().any(|Record { episode, ended, .. }| {
-            matches!(episode.kind, FaultKind::FullDisk | FaultKind::FailDisk)
-                && ended.is_none()
-                && episode.failed_nodes.iter().any(|failed| failed == node)
+            ended.is_none() && episode.without_logs.as_deref() == Some(node)
         })
     }
 }

@@ -456,11 +456,13 @@ pub enum FaultKind {
     PullCable,
     /// All links between nodes are off, and return one by one.
     RebootSwitch,
+    /// All writes to a node's data directory and its pool block.
+    HangDisk,
 }
 
 impl FaultKind {
     /// All kinds, with their names.
-    pub const NAMES: [(&str, Self); 21] = [
+    pub const NAMES: [(&str, Self); 22] = [
         ("kill-daemon", Self::KillDaemon),
         ("freeze-daemon", Self::FreezeDaemon),
         ("kill-vm", Self::KillVm),
@@ -482,6 +484,7 @@ impl FaultKind {
         ("fail-pool", Self::FailPool),
         ("pull-cable", Self::PullCable),
         ("reboot-switch", Self::RebootSwitch),
+        ("hang-disk", Self::HangDisk),
     ];
 
     /// The kills, freezes, partitions and power cuts.
@@ -502,7 +505,8 @@ impl FaultKind {
     /// Whether the fault leaves every host running, so that it is no reason to boot a VM.
     #[must_use]
     pub fn is_partial(self) -> bool {
-        self.needs_pool_disk() || matches!(self, Self::PullCable | Self::RebootSwitch)
+        self.needs_pool_disk()
+            || matches!(self, Self::PullCable | Self::RebootSwitch | Self::HangDisk)
     }
 
     pub(crate) fn needs_pool_disk(self) -> bool {
@@ -521,7 +525,12 @@ impl FaultKind {
     pub(crate) fn needs_disk(self) -> bool {
         matches!(
             self,
-            Self::PowerCut | Self::FullDisk | Self::SlowDisk | Self::FailDisk | Self::FailReplica
+            Self::PowerCut
+                | Self::FullDisk
+                | Self::SlowDisk
+                | Self::FailDisk
+                | Self::FailReplica
+                | Self::HangDisk
         ) || self.needs_pool_disk()
     }
 }
