@@ -1,11 +1,12 @@
-//! The system calls of a lab that need `unsafe`: sessions, namespaces, TUN devices, file system ioctls, CPU clocks, and ptrace.
+//! The system calls of a lab that need `unsafe`: sessions, namespaces, TUN devices, file system ioctls, CPU clocks, ptrace,
+//! and seccomp.
 
 #![allow(unsafe_code)]
 
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -134,6 +135,65 @@ pub(crate) fn seize_thread(thread: libc::pid_t) -> io::Result<()> {
         check(unsafe { libc::ptrace(request, thread, 0_usize, 0_usize) } as libc::c_int)?;
     }
     Ok(())
+}
+
+/// Makes each `fsync` and `fdatasync` of this thread, and of the threads and processes that it starts, wait for
+/// [`continue_call`]. Returns the listener (`seccomp_unotify(2)`).
+pub(crate) fn intercept_syncs() -> io::Result<OwnedFd> {
+    let instruction = |code: u32, k, jt| libc::sock_filter {
+        code: code as u16,
+        jt,
+        jf: 0,
+        k,
+    };
+    let skip_if = |call: libc::c_long, count| {
+        let code = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
+        instruction(code, call as u32, count)
+    };
+    let mut filter = [
+        // The number of the call.
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        skip_if(libc::SYS_fsync, 2),
+        skip_if(libc::SYS_fdatasync, 1),
+        instruction(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+        instruction(libc::BPF_RET, libc::SECCOMP_RET_USER_NOTIF, 0),
+    ];
+    let program = libc::sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
+    rustix::thread::set_no_new_privs(true)?;
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
+    // SAFETY: the call only reads `program` and its instructions, which outlive it.
+    let fd =
+        unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) } as libc::c_int;
+    check(fd)?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Waits for an intercepted call.
+pub(crate) fn next_call(listener: &OwnedFd) -> io::Result<libc::seccomp_notif> {
+    // SAFETY: the struct consists of integers, and the kernel requires it to be zero.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    let request = libc::SECCOMP_IOCTL_NOTIF_RECV;
+    // SAFETY: the request encodes the size of `call`, which outlives the ioctl and is all that it accesses.
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), request, &raw mut call) })?;
+    Ok(call)
+}
+
+/// Lets the kernel execute an intercepted call.
+pub(crate) fn continue_call(listener: &OwnedFd, id: u64) -> io::Result<()> {
+    let mut response = libc::seccomp_notif_resp {
+        id,
+        val: 0,
+        error: 0,
+        flags: libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32,
+    };
+    let request = libc::SECCOMP_IOCTL_NOTIF_SEND;
+    // SAFETY: the request encodes the size of `response`, which outlives the ioctl and is all that it accesses.
+    check(unsafe { libc::ioctl(listener.as_raw_fd(), request, &raw mut response) })
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

@@ -21,6 +21,7 @@ mod relay;
 mod router;
 mod s3;
 mod setup;
+mod sync_gate;
 mod tools;
 
 use std::fmt::Display;
@@ -36,6 +37,7 @@ pub use outside::{LAN, LAN_PREFIX};
 pub use port::ReservedPort;
 pub use s3::S3Server;
 pub use setup::{RBD_POOL, SECOND_POOL, SHARED_POOL, file_pool};
+pub use sync_gate::SyncGate;
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {
     CodedError::new(ErrorCode::Other, format!("{what}: {error}"))

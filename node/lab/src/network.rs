@@ -105,8 +105,8 @@ pub(crate) fn routed(count: usize, links: &Arc<Links>) -> io::Result<Vec<Site>> 
     Ok(sites)
 }
 
-/// A namespace belongs to a thread, so changing it in a short-lived one leaves the caller where it is.
-fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+/// A namespace or a seccomp filter belongs to a thread, so changing it in a short-lived one leaves the caller where it is.
+pub(crate) fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let joined = thread::scope(|scope| scope.spawn(work).join());
     joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
