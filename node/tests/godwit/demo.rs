@@ -1,10 +1,14 @@
 //! The main job, as the README tells to try it.
 
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::channel;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use godwit_testkit::{Load, claim};
+use godwit_lab::SyncGate;
+use godwit_testkit::{Load, claim, skipped};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{PATIENCE, Running, godwit};
@@ -34,6 +38,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
         names,
         [
             "form a cluster",
+            "hang a disk",
             "place four guests",
             "move a guest under load",
             "migrate a VM with its disk",
@@ -47,6 +52,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     assert!(document["migration"]["blackout_ms"].as_f64().unwrap() > 0.0);
     assert_eq!(document["takeover"]["lost_replies"], 0);
     assert!(document["takeover"]["replies"].as_u64().unwrap() > 0);
+    check_disk_hang(&document);
     let invariants = &document["invariants"];
     for broken in ["dual_run", "lost", "wrong_pages", "lost_writes"] {
         assert_eq!(invariants[broken], 0, "{invariants}");
@@ -68,6 +74,51 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
         assert!(Instant::now() < deadline, "{:?}", shown.stdout);
         sleep(Duration::from_millis(100));
     }
+}
+
+fn check_disk_hang(document: &serde_json::Value) {
+    let (hang, detail) = (&document["disk_hang"], &document["steps"][1]["detail"]);
+    let detail = detail.as_str().unwrap();
+    if let Some(why) = detail.strip_prefix("skipped: this ") {
+        return skipped!("{why}");
+    }
+    assert_eq!(hang["source"], "charlie", "{detail}");
+    assert_ne!(hang["target"], "charlie", "{detail}");
+    assert_eq!(hang["rebooted"], false, "{detail}");
+    assert_eq!(hang["lost_replies"], 0, "{detail}");
+    assert!(hang["gap_ms"].as_f64().unwrap() > 0.0, "{detail}");
+}
+
+#[test]
+fn the_demo_s_hanging_disk_holds_only_the_syncs_in_its_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let parent = parent.path().canonicalize().unwrap();
+    std::fs::create_dir(parent.join("pool")).unwrap();
+    let script = "while read file; do : >$file; sync --data $file && echo $file; done";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).current_dir(&parent);
+    shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let (gate, mut shell) = match SyncGate::around(&parent.join("pool"), || shell.spawn().unwrap())
+    {
+        Ok(started) => started,
+        Err(error) => return skipped!("needs seccomp notifications: {error}"),
+    };
+    let (mut input, output) = (shell.stdin.take().unwrap(), shell.stdout.take().unwrap());
+    let (sender, synced) = channel();
+    let mut lines = BufReader::new(output).lines();
+    std::thread::spawn(move || lines.try_for_each(|line| sender.send(line.unwrap())));
+    let next = || synced.recv_timeout(PATIENCE).unwrap();
+
+    writeln!(input, "pool/before").unwrap();
+    assert_eq!(next(), "pool/before");
+    gate.set_closed(true);
+    writeln!(input, "outside\npool/held").unwrap();
+    assert_eq!(next(), "outside");
+    assert!(synced.recv_timeout(Duration::from_millis(300)).is_err());
+    gate.set_closed(false);
+    assert_eq!(next(), "pool/held");
+    drop(input);
+    assert!(shell.wait().unwrap().success());
 }
 
 /// Processes that work in a directory, by their command lines.
@@ -100,6 +151,8 @@ fn a_demo_that_is_interrupted_cleans_up() {
     let lab = dir.path().join("lab");
     let left = Left(&lab);
     let mut demo = Running::start(dir.path(), &["demo", "--dir", lab.to_str().unwrap()]);
+    // On a busy machine, the steps before may together take longer than the wait for one line.
+    while !demo.line("").contains("Creating four VMs") {}
     // Each guest is explained.
     for guest in ["web-1", "web-2", "db"] {
         demo.line(&format!("         {guest} is placed on "));

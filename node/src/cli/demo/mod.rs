@@ -1,4 +1,4 @@
-//! `godwit demo` shows a cluster at work on one machine: three nodes form a cluster, guests are placed,
+//! `godwit demo` shows a cluster at work on one machine: three nodes form a cluster, a disk hangs, VMs are placed,
 //! one migrates under load and one with its disk, a node is drained, nodes die, and a crowded node is rebalanced.
 //! Meanwhile the demo checks what must hold.
 //!
@@ -7,6 +7,8 @@
 
 mod cluster;
 mod crowd;
+mod hang;
+mod ledger;
 mod report;
 mod standby;
 mod steps;

@@ -19,6 +19,7 @@ pub(super) struct Report {
     titles: Vec<&'static str>,
     migration: Value,
     takeover: Value,
+    disk_hang: Value,
     invariants: Value,
     ok: bool,
 }
@@ -39,6 +40,7 @@ impl Report {
             titles: Vec::new(),
             migration: Value::Null,
             takeover: Value::Null,
+            disk_hang: Value::Null,
             invariants: Value::Null,
             ok: true,
         }
@@ -82,12 +84,14 @@ impl Report {
 
     /// Adds what the client of the VM with a standby has seen.
     pub(super) fn takeover(&mut self, replies: &Replies) {
-        self.takeover = json!({
-            "gap_ms": replies.gap.as_secs_f64() * 1e3,
-            "replies": replies.count,
-            "lost_replies": replies.lost,
-            "rebooted": replies.has_booted,
-        });
+        self.takeover = client_view(replies);
+    }
+
+    /// Adds what the client of the VM on the hanging disk has seen, and between which nodes the VM has migrated.
+    pub(super) fn disk_hang(&mut self, replies: &Replies, source: &str, target: &str) {
+        self.disk_hang = client_view(replies);
+        self.disk_hang["source"] = source.into();
+        self.disk_hang["target"] = target.into();
     }
 
     /// Adds the results of the checks. `samples` is how often a VM process was asked whether it runs.
@@ -139,6 +143,7 @@ impl Report {
                 "steps": self.steps,
                 "migration": self.migration,
                 "takeover": self.takeover,
+                "disk_hang": self.disk_hang,
                 "invariants": self.invariants,
             });
             println!("{}", self.format.document(&document));
@@ -181,4 +186,13 @@ impl Report {
         println!("\n{verdict} after {seconds:.1} s.");
         self.ok
     }
+}
+
+fn client_view(replies: &Replies) -> Value {
+    json!({
+        "gap_ms": replies.gap.as_secs_f64() * 1e3,
+        "replies": replies.count,
+        "lost_replies": replies.lost,
+        "rebooted": replies.has_booted,
+    })
 }

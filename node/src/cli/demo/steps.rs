@@ -33,6 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(150);
 /// # Errors
 /// A step failed.
 pub(super) fn after_forming(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    super::hang::hang(cluster, report)?;
     place(cluster, report)?;
     migrate(cluster, report)?;
     migrate_disk(cluster, report)?;
