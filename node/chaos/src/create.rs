@@ -36,7 +36,7 @@ impl Workload {
         target: &mut impl Target,
         vm: &str,
         (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
-        (node, is_on_lan): (Option<&str>, bool),
+        (node, is_on_lan, has_failover): (Option<&str>, bool, bool),
         (dirty_rate, is_unthrottled): (u64, bool),
         (has_hot_plug, has_tpm, has_standby): (bool, bool, bool),
     ) -> Result<String, Failure> {
@@ -56,8 +56,7 @@ impl Workload {
             standby: has_standby,
             ..CreateGuest::new(vm)
         };
-        // A local disk ties its VM to one node.
-        if disk != DiskKind::Local {
+        if has_failover {
             guest.failover = Failover::Restart { priority: 0 };
         }
         let memory_load = if data_disks > 0 {

@@ -32,12 +32,13 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn start(sockets: &[PathBuf]) -> Self {
+    /// They send nothing while `is_paused` is set.
+    pub(crate) fn start(sockets: &[PathBuf], is_paused: &Arc<AtomicBool>) -> Self {
         let (stop, started) = (Arc::new(AtomicBool::new(false)), Instant::now());
         let threads = (0..CLIENTS).map(|client| {
             let apis: Vec<_> = sockets.iter().map(|path| godwit_lab::api(path)).collect();
-            let stop = stop.clone();
-            thread::spawn(move || run(client, &apis, started, &stop))
+            let (stop, is_paused) = (stop.clone(), is_paused.clone());
+            thread::spawn(move || run(client, &apis, started, &stop, &is_paused))
         });
         let threads = threads.collect();
         Self { stop, threads }
@@ -70,13 +71,22 @@ impl Drop for Clients {
     }
 }
 
-fn run(client: usize, apis: &[Client], started: Instant, stop: &AtomicBool) -> Vec<Entry> {
+fn run(
+    client: usize,
+    apis: &[Client],
+    started: Instant,
+    stop: &AtomicBool,
+    is_paused: &AtomicBool,
+) -> Vec<Entry> {
     let mut random = Random::new(client as u64);
     let (mut entries, mut revision, mut current) = (Vec::new(), 0, 0);
     for count in 1.. {
         thread::sleep(Duration::from_millis(random.below(MAX_PAUSE_MS)));
         if stop.load(Ordering::Relaxed) {
             break;
+        }
+        if is_paused.load(Ordering::Relaxed) {
+            continue;
         }
         let value = count * CLIENTS as u64 + client as u64;
         let began = started.elapsed();

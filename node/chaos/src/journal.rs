@@ -52,6 +52,8 @@ pub enum Check {
     Boots,
     /// During an HA pause, a switch outage pauses no VM that needs no other node.
     HaPause,
+    /// The user's hook succeeds.
+    Hook,
 }
 
 impl Check {
@@ -78,6 +80,7 @@ impl Check {
             Self::Protection => "protected VMs fail over",
             Self::Boots => "no VM boots without cause",
             Self::HaPause => "VMs run during an HA pause",
+            Self::Hook => "the hook succeeds",
             Self::Probe => "the probe succeeds",
         }
     }

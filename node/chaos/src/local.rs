@@ -14,21 +14,21 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use crate::claims::{Claims, Monitor};
 use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
-use crate::generate::{
-    AllOperations, BackupRounds, Seed, mixed_faults, standby_faults, switch_outages,
-};
+use crate::generate::{AllOperations, BackupRounds, mixed_faults, standby_faults, switch_outages};
 use crate::history::Clients;
+use crate::hook::Hook;
 use crate::images::Images;
 use crate::journal::{Check, Journal, Kind};
 use crate::maintenance::{Binaries, Roll};
 use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{
-    Action, DiskKind, FaultKind, FileSystem, NODE_NAMES, Operation, ReplicaStepKind, Scenario,
-    Step, unthrottle,
+    Action, FaultKind, FileSystem, NODE_NAMES, ReplicaStepKind, Scenario, Step, unthrottle,
 };
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, ha_pause, orphans, pool_files, preflight};
+
+pub use crate::plan::Plan;
 
 /// How to run a throwaway cluster.
 #[derive(Clone, Debug)]
@@ -45,131 +45,8 @@ pub struct Options {
     pub recovery_timeout: Duration,
     /// Whether to print progress, and to keep the files of a failed run.
     pub attended: bool,
-}
-
-/// Where the steps come from.
-#[derive(Clone, Debug)]
-pub enum Plan {
-    /// A scenario, run to its end.
-    Scenario(Scenario),
-    /// Steps that are drawn until the time is up.
-    Random {
-        /// The seed.
-        seed: Seed,
-        /// How long steps are drawn.
-        duration: Duration,
-        /// The number of nodes.
-        nodes: usize,
-        /// The number of VMs.
-        vms: usize,
-        /// The kinds of faults.
-        faults: Vec<FaultKind>,
-        /// Whether every type of operation runs, overlapping, on VMs with several replicated disks.
-        all_operations: bool,
-        /// Concentrates on backups, and replaces `duration`: the run ends with the round in which this many have succeeded.
-        backups: Option<u64>,
-        /// Replaces `duration` and `vms`: this many faults hit one VM with a standby.
-        standby: Option<u64>,
-        /// Replaces `duration`, `vms` and `faults`: the switch reboots this many times.
-        switch_outages: Option<u64>,
-        /// How many of the VMs write as fast as they can.
-        unthrottled: usize,
-        /// What the nodes keep their files on.
-        file_system: FileSystem,
-    },
-}
-
-impl Plan {
-    /// Random plans never use RBD, so that a seed has the same steps on every host.
-    fn needs_ceph(&self) -> bool {
-        let is_rbd = |step: &Step| match step.action {
-            Action::Operation(Operation::Create { disk, .. }) => disk == DiskKind::Rbd,
-            _ => false,
-        };
-        matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
-    }
-
-    /// Whether the plan has a fault for which `is_wanted` holds.
-    fn has_fault(&self, is_wanted: impl Fn(FaultKind) -> bool) -> bool {
-        match self {
-            Self::Random { seed, faults, .. } => {
-                (faults.iter()).any(|kind| seed.has_fault(*kind) && is_wanted(*kind))
-            }
-            Self::Scenario(scenario) => scenario
-                .steps
-                .iter()
-                .any(|step| matches!(&step.action, Action::Fault(fault) if is_wanted(fault.kind))),
-        }
-    }
-
-    fn needs_lan(&self) -> bool {
-        let is_on_lan = |step: &Step| match step.action {
-            Action::Operation(Operation::Create { is_on_lan, .. }) => is_on_lan,
-            _ => false,
-        };
-        match self {
-            Self::Random { .. } => self.has_fault(FaultKind::is_partial),
-            Self::Scenario(scenario) => {
-                scenario.steps.iter().any(is_on_lan)
-                    || self.has_fault(|kind| kind == FaultKind::PullCable)
-            }
-        }
-    }
-
-    /// Plans without TCP migrations keep the default jail.
-    fn needs_tcp(&self) -> bool {
-        match self {
-            Self::Random { seed, .. } => seed.varies_transfer(),
-            Self::Scenario(scenario) => scenario.steps.iter().any(Step::uses_tcp),
-        }
-    }
-
-    /// Whether the lab must be prepared for a type of operation that ordinary seeds do not draw.
-    fn needs(&self, kind: OperationType) -> bool {
-        match self {
-            Self::Random { all_operations, .. } => *all_operations,
-            Self::Scenario(scenario) => scenario
-                .steps
-                .iter()
-                .any(|step| step.operation_type() == Some(kind)),
-        }
-    }
-
-    /// How long the cluster may delay a restart on purpose. Outages in quick succession look like a crash loop (CLU-07).
-    fn restart_backoff(&self) -> Duration {
-        match self {
-            Self::Random {
-                all_operations: true,
-                ..
-            }
-            | Self::Random {
-                backups: Some(_), ..
-            }
-            | Self::Random {
-                standby: Some(_), ..
-            } => Duration::from_mins(5),
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// The numbers of nodes and VMs.
-    fn size(&self) -> (usize, usize) {
-        match self {
-            Self::Random {
-                seed, nodes, vms, ..
-            } => (
-                *nodes,
-                *vms + usize::from(seed.has_hot_plug()) + usize::from(self.needs_lan()),
-            ),
-            Self::Scenario(scenario) => {
-                let names = scenario.steps.iter().filter_map(|step| match &step.action {
-                    Action::Operation(Operation::Create { vm, .. }) => Some(vm),
-                    _ => None,
-                });
-                (scenario.nodes, names.collect::<BTreeSet<_>>().len())
-            }
-        }
-    }
+    /// A shell command that must succeed at the start, after each check, and at each `hook` step.
+    pub hook: Option<String>,
 }
 
 /// Runs `plan` until its end or the first violation. Returns the report and the steps that were executed.
@@ -223,6 +100,10 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         damage: Damage::default(),
         images: Images::default(),
         binaries: Binaries::new(&options.node_program),
+        hook: Hook {
+            command: options.hook.clone(),
+            ..Hook::default()
+        },
         executed: Vec::new(),
         api_calls: 0,
         echoes: 0,
@@ -237,7 +118,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     let total = run.workload.canaries.total();
     let operations = run.executed.len() as u64;
     let evidence = run.target.claims.evidence();
-    let checks = [
+    let mut checks = vec![
         (Check::SingleInstance, samples, "VM process samples"),
         (Check::DurableWrites, total.flushed_writes, "flushed writes"),
         (Check::Memory, total.memory_checks, "canary reports"),
@@ -278,6 +159,9 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Boots, evidence.boots, "boots"),
         (Check::HaPause, evidence.spared_vms, "VMs in switch outages"),
     ];
+    if options.hook.is_some() {
+        checks.push((Check::Hook, run.hook.runs, "runs"));
+    }
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
     report.power_cuts = run.target.power_cuts;
@@ -324,6 +208,7 @@ struct Run {
     damage: Damage,
     images: Images,
     binaries: Binaries,
+    hook: Hook,
     executed: Vec<Step>,
     api_calls: u64,
     echoes: u64,
@@ -393,7 +278,7 @@ impl Run {
             .into_iter()
             .map(|node| lab.socket(node))
             .collect();
-        let clients = Clients::start(&sockets);
+        let clients = Clients::start(&sockets, &self.hook.is_running);
         let (claims, journal) = (self.target.claims.clone(), self.workload.journal.clone());
         let monitor = Monitor::start(lab, &sockets, claims, journal.clone())?;
         let mut wanted_backups = None;
@@ -435,6 +320,7 @@ impl Run {
                 }))
             }
         };
+        self.hook.run(&mut self.target, &journal, "start")?;
         for step in steps.take_while(|_| !journal.has_violations()) {
             self.executed.push(step.clone());
             self.step(&step)?;
@@ -445,6 +331,7 @@ impl Run {
             }
         }
         self.check(true)?;
+        self.hook.run(&mut self.target, &journal, "end")?;
         self.api_calls = clients.check(&journal);
         if !journal.has_violations() {
             self.workload.check_disks(&mut self.target, self.timeout)?;
@@ -494,19 +381,31 @@ impl Run {
                 .backups
                 .set_away(false)
                 .and_then(|()| target.heal()),
-            Action::Check => self.check(false),
+            Action::Check => {
+                self.check(false)?;
+                self.hook
+                    .run(&mut self.target, &self.workload.journal, "check")
+            }
             Action::Operation(operation) => workload.step(target, step, Kind::Operation, |w, t| {
                 w.perform(t, operation)
             }),
             Action::WaitWrites { vm, node } => workload.step(target, step, Kind::Check, |w, t| {
                 w.wait_writes(t, vm, node.as_ref())
             }),
-            Action::WaitReplicas { .. } | Action::WaitFailover(_) | Action::WaitTakeover(_)
+            Action::WaitReplicas { .. }
+            | Action::WaitFailover(_)
+            | Action::WaitTakeover(_)
+            | Action::Expect(..)
+            | Action::Hook(_)
                 if self.has_skipped_fault =>
             {
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())
             }
+            Action::Expect(vm, outcomes) => {
+                workload.step(target, step, Kind::Check, |w, t| w.expect(t, vm, outcomes))
+            }
+            Action::Hook(point) => self.hook.run(target, &workload.journal, point),
             Action::WaitReplicas { vm, state } => {
                 workload.step(target, step, Kind::Check, |w, t| {
                     w.wait_replicas(t, vm, *state)

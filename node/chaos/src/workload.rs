@@ -253,13 +253,14 @@ impl Workload {
                 has_tpm,
                 has_standby,
                 is_on_lan,
+                has_failover,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
                 let place = self.create(
                     target,
                     vm,
                     (*disk, *data_disks, *bus),
-                    (node.as_deref(), *is_on_lan),
+                    (node.as_deref(), *is_on_lan, *has_failover),
                     (*dirty_rate, *is_unthrottled),
                     (*has_hot_plug, *has_tpm, *has_standby),
                 )?;

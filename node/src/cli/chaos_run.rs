@@ -95,7 +95,7 @@ pub(super) struct Run {
     common: Common,
     /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node, the only faults are canceled and
     /// timed-out migrations
-    #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink", "node_binary"])]
+    #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink", "node_binary", "hook"])]
     cluster: bool,
     /// Print the plan without changing anything
     #[arg(long, help_heading = "Your own cluster", requires = "cluster")]
@@ -162,6 +162,10 @@ struct Common {
     /// The `godwit` binary that the nodes run, such as another release [default: this one]
     #[arg(long, value_name = "FILE")]
     node_binary: Option<PathBuf>,
+    /// Shell command that must succeed before the first step, after each check and at each `hook` step. It gets the first
+    /// node's socket in `GODWIT_SOCKET`, and the occasion in `GODWIT_CHAOS_POINT`
+    #[arg(long, value_name = "COMMAND")]
+    hook: Option<String>,
     #[command(flatten)]
     processor: ProcessorArg,
     #[command(flatten)]
@@ -294,6 +298,7 @@ impl Common {
             dir: self.dir.clone().unwrap_or_else(std::env::temp_dir),
             recovery_timeout: self.recovery_timeout,
             attended: true,
+            hook: self.hook.clone(),
         };
         let (mut report, executed) = local::run(&options, plan)?;
         if let Some(logs) = report

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::AFTEREFFECT;
+use super::outcome::Aftermath;
 use crate::canary::{Instance, parse};
 
 /// Something that happens again and again while a VM is well.
@@ -48,6 +49,10 @@ pub(crate) struct Activity {
     pub(super) booted: BTreeSet<Instance>,
     /// By epoch, when its process was last seen paused.
     pub(super) paused: BTreeMap<u64, Instant>,
+    /// `None` until a fault begins after its first progress.
+    pub(super) aftermath: Option<Aftermath>,
+    /// Whether the webhook has a critical problem that names it.
+    pub(super) is_alerted: bool,
     has_disk: bool,
     durable: Option<(Instance, u64)>,
     /// By epoch and node, when a process was last seen.
@@ -72,6 +77,9 @@ impl Activity {
         match (keyword, fields.get("durable").copied()) {
             _ if line.starts_with("godwit-payload version=") && self.booted.insert(instance) => {
                 self.boot(now, instance.0, node);
+                if let Some(after) = &mut self.aftermath {
+                    after.has_booted = true;
+                }
             }
             ("blk", Some(durable)) if self.durable < Some((instance, durable)) => {
                 (self.has_disk, self.durable) = (true, Some((instance, durable)));
@@ -80,6 +88,9 @@ impl Activity {
             _ => return,
         }
         self.progress.record(now);
+        if let Some(after) = &mut self.aftermath {
+            after.has_moved |= after.origin != node;
+        }
         let place = Some((instance.0, node.into()));
         if self.place != place {
             (self.place, self.arrived) = (place, Some(now));

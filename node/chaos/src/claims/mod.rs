@@ -4,6 +4,7 @@
 mod activity;
 mod alerts;
 mod monitor;
+mod outcome;
 mod receiver;
 mod steps;
 #[cfg(test)]
@@ -211,10 +212,8 @@ impl Claims {
         });
         drop(state);
         for (id, _) in self.canaries.named() {
-            self.canaries.with_activity(&id, |activity| {
-                activity.progress.longest_gap = Duration::ZERO;
-                activity.replies.longest_gap = Duration::ZERO;
-            });
+            self.canaries
+                .with_activity(&id, |activity| activity.begin_fault(now));
         }
         index
     }

@@ -134,6 +134,7 @@ impl Judge {
         loop {
             let is_last = self.shared.stop.load(Ordering::Relaxed);
             self.receiver.serve();
+            self.share_alerts();
             self.shared.claims.judge_faults(Instant::now());
             let is_done = |index: &usize| {
                 let api = &apis[*index];
@@ -148,6 +149,14 @@ impl Judge {
                 return;
             }
             thread::park_timeout(POLL);
+        }
+    }
+
+    fn share_alerts(&self) {
+        let canaries = &self.shared.claims.canaries;
+        for (vm, _) in canaries.named() {
+            let is_alerted = self.receiver.open.iter().any(|(_, named)| *named == vm);
+            canaries.with_activity(&vm, |seen| seen.is_alerted = is_alerted);
         }
     }
 

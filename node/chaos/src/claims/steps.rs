@@ -9,7 +9,7 @@ use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, lock};
 
 /// Progress and replies from before a fault may be noticed this much later.
-const REPORT_DELAY: Duration = Duration::from_millis(500);
+pub(super) const REPORT_DELAY: Duration = Duration::from_millis(500);
 
 impl Workload {
     /// Waits until a VM makes progress and, on the LAN, replies. Reports its longest gaps since the latest fault began.

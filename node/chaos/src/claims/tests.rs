@@ -81,3 +81,36 @@ fn an_outage_of_45_seconds_must_be_listed_and_received() {
         assert_eq!(watch.judge(clock.at(56), false, false), None);
     }
 }
+
+#[test]
+fn the_outcome_of_a_fault_follows_from_boots_moves_and_pauses() {
+    const BOOT: &str = "godwit-payload version=1";
+    const WRITE: &str = "blk durable=9";
+    let clock = Clock(Instant::now());
+    let outcomes = |lines: &[(u64, &str, &str)], is_paused, has_migration| {
+        let mut seen = Activity::default();
+        seen.read(clock.at(0), (1, None), "a", BOOT);
+        seen.begin_fault(clock.at(1));
+        seen.saw_process(clock.at(2), 1, "a", is_paused);
+        for (second, (epoch, node, line)) in (10..).zip(lines) {
+            seen.read(clock.at(second), (*epoch, None), node, line);
+        }
+        let found = seen.outcomes((clock.at(3), clock.at(13)), false, has_migration);
+        Vec::from_iter(found.iter().map(|outcome| outcome.name())).join(" ")
+    };
+    assert_eq!(outcomes(&[], false, false), "stalls");
+    assert_eq!(outcomes(&[], true, false), "stalls pauses");
+    let stays = [(1, "a", WRITE)];
+    assert_eq!(outcomes(&stays, false, false), "keeps-running continues");
+    assert_eq!(outcomes(&stays, true, false), "continues");
+    let moves = [(2, "b", "blk durable=8"), (2, "b", WRITE)];
+    assert_eq!(outcomes(&moves, false, true), "migrates");
+    assert_eq!(outcomes(&moves, false, false), "switches-over");
+    let boots = |node| outcomes(&[(2, node, BOOT), (2, node, WRITE)], false, false);
+    assert_eq!(
+        [boots("a"), boots("b")],
+        ["boots-in-place", "boots-elsewhere"]
+    );
+    let returns = [(2, "b", WRITE), (3, "a", "blk durable=8"), (3, "a", WRITE)];
+    assert_eq!(outcomes(&returns, false, true), "");
+}

@@ -1,6 +1,7 @@
 //! Scenarios: the steps of a run, one per line. `docs/guide/chaos-scenarios.md` has the format.
 
 mod file_system;
+mod outcome;
 mod parse;
 mod parse_fault;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use crate::backups::TargetStep;
 use crate::images::{ImageStage, Method};
 
 pub use file_system::FileSystem;
+pub(crate) use outcome::Outcome;
 pub use parse::{ParseError, parse_duration};
 
 /// The version of the file format.
@@ -106,6 +108,8 @@ pub(crate) enum Action {
     WaitTakeover(String),
     WaitReachable(String),
     WaitProtectedVms,
+    Expect(String, Vec<Outcome>),
+    Hook(String),
     PauseHa(Duration),
     ResumeHa { is_forced: bool },
     Roll,
@@ -136,6 +140,8 @@ pub(crate) enum Operation {
         has_standby: bool,
         /// Whether its NIC is on the bridged network, where a client outside the cluster reaches it.
         is_on_lan: bool,
+        /// Whether the canary restarts on another node when its own fails.
+        has_failover: bool,
     },
     Start(String),
     Stop(String),

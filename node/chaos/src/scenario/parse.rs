@@ -14,8 +14,8 @@ use godwit_system::size::Size;
 
 use super::{
     Action, CopyKind, DiskKind, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
-    NodeRef, Operation, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage, Step,
-    Transfer, VERSION,
+    NodeRef, Operation, Outcome, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage,
+    Step, Transfer, VERSION,
 };
 use crate::backups::TargetStep;
 use crate::backups::faults::{FileKind, Harm};
@@ -28,7 +28,7 @@ const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, r
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, \
-    wait-reachable, wait-protected-vms, pause-ha, resume-ha, heal, check";
+    wait-reachable, wait-protected-vms, expect, hook, pause-ha, resume-ha, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -325,6 +325,12 @@ impl Known<'_> {
             _ => (false, words),
         };
         let (verb, rest) = words.split_first().ok_or("`try` requires a step")?;
+        // Only `expect` has a second word that is not an option.
+        let (outcomes, rest) = match (*verb, rest) {
+            ("expect", [vm, outcomes]) => (*outcomes, std::slice::from_ref(vm)),
+            ("expect", _) => return Err("`expect` requires a VM and an outcome".into()),
+            _ => ("", rest),
+        };
         let mut args = Arguments::new(verb, rest)?;
         let action = match *verb {
             "wait" => Action::Wait(parse_duration(args.subject("a duration")?)?),
@@ -349,6 +355,11 @@ impl Known<'_> {
             "wait-takeover" => Action::WaitTakeover(self.vm(args.subject("a VM")?)?),
             "wait-reachable" => Action::WaitReachable(self.vm(args.subject("a VM")?)?),
             "wait-protected-vms" => Action::WaitProtectedVms,
+            "expect" => Action::Expect(
+                self.vm(args.subject("a VM")?)?,
+                Outcome::parse_any(outcomes)?,
+            ),
+            "hook" => Action::Hook(args.subject("a name")?.into()),
             "pause-ha" => {
                 let time = args.option("for", parse_duration)?;
                 Action::PauseHa(time.unwrap_or(DEFAULT_HA_PAUSE))
@@ -443,8 +454,16 @@ impl Known<'_> {
                     ("nvme", Some(DiskBus::Nvme)),
                 ];
                 let networks = [("nat", false), ("lan", true)];
+                let policies = [("never", false), ("restart", true)];
+                let failover = args.option("failover", |name| choice("policy", name, &policies))?;
+                if has_standby && failover.is_some() {
+                    return Err("standby=yes excludes failover".into());
+                }
+                // A local disk ties its VM to one node.
+                let is_local = args.options.get("disk").is_none_or(|disk| *disk == "local");
                 Operation::Create {
                     vm,
+                    has_failover: failover.unwrap_or(!is_local),
                     is_on_lan: args
                         .option("net", |name| choice("network", name, &networks))?
                         .unwrap_or(false),
