@@ -11,6 +11,7 @@ mod code;
 mod documents;
 mod features;
 mod fields;
+mod ha_table;
 mod layout;
 mod licences;
 mod sources;
