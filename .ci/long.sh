@@ -18,6 +18,7 @@ concurrent_steps=(
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
     debian_first_hour debian_standby sealed_secret emulated_host hyperv_host migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
+    dashboard_faults dashboard_chaos
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || concurrent_steps+=(debian_cloudhv)
 # The second uses the files of the first.
@@ -287,6 +288,20 @@ chaos_all_operations() { run_chaos chaos_all_operations run --all-operations --d
 chaos_backups() { run_chaos chaos_backups run --backups 500; }
 chaos_standby_faults() { run_chaos chaos_standby_faults run --standby 100; }
 unheld_output() { run_ignored 10m --test=godwit a_primary_that_does_not_hold_its_output; }
+
+# watch_chaos STEP ARGUMENT...: keeps the dashboard open through a chaos run.
+watch_chaos() {
+    local log=target/chaos/$1.txt
+    apt_install chromium curl iproute2 nftables e2fsprogs
+    install_dashboard_tools
+    cargo build --locked
+    mkdir -p target/chaos
+    timeout --verbose --signal=INT --kill-after=60 45m node chaos-tests/dashboard/check-chaos.mjs "${@:2}" | tee "$log"
+    sed -n "s/^ *Not tested:* */SKIPPED $1: /p" "$log"
+}
+
+dashboard_faults() { watch_chaos dashboard_faults replay chaos-tests/dashboard/faults.chaos; }
+dashboard_chaos() { watch_chaos dashboard_chaos run --seed 1@10 --duration 10m; }
 
 # replay_scenario STEP FILE
 replay_scenario() {

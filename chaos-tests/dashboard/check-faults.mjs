@@ -4,40 +4,10 @@ import './own-network.mjs';
 
 import { browse, tools } from './browser.mjs';
 import { ask, cli, end, processIds, start, until } from './cluster.mjs';
-import { audit, check, finish, messages, shows, tab } from './page.mjs';
-
-/** @typedef {import('playwright-core').Page} Page */
+import { openTabs } from './open-tabs.mjs';
+import { audit, check, finish, messages, shows } from './page.mjs';
 
 const VIEWS = ['#/', '#/guests', '#/guests/web', '#/nodes/alpha', '#/volumes'];
-/** Less than the interval at which the page reads everything without a reason. */
-const CATCH_UP_MS = 25_000;
-
-/** The text of a view, without its charts and ages. @type {(page: Page) => Promise<string>} */
-async function content(page) {
-  const text = await page.evaluate(() => [...document.querySelectorAll('.history')]
-    .reduce((rest, chart) => rest.replace(/** @type {HTMLElement} */ (chart).innerText, ''), document.querySelector('main').innerText));
-  return text.replace(/\s+/g, ' ').replace(/just now|(\d[\d.]* (ms|s|min) ?)+(ago)?/g, 'AGE');
-}
-
-/**
- * @param {Page[]} tabs One for each of `VIEWS`.
- * @param {Page} fresh
- * @param {string} what
- * @returns {Promise<void>}
- */
-async function compare(tabs, fresh, what) {
-  await fresh.reload();
-  const differences = [];
-  for (const [index, hash] of VIEWS.entries()) {
-    await fresh.evaluate((to) => (location.hash = to), hash);
-    let texts = [];
-    await until('the tabs agree', async () => {
-      texts = await Promise.all([tabs[index], fresh].map(content));
-      return texts[0] === texts[1];
-    }, CATCH_UP_MS).catch(() => differences.push(`${hash} open: ${texts[0]}\n${hash} new: ${texts[1]}`));
-  }
-  check(`open tabs show what a new one shows ${what}`, !differences.length, differences.join('\n'));
-}
 
 /** @type {(is: (status: Record<string, any>) => boolean) => Promise<void>} */
 const untilCluster = (is) => until(`the cluster has ${is}`, async () => is(await ask('GET', '/v1/cluster')));
@@ -63,19 +33,7 @@ try {
   const [, bravo, charlie] = processIds();
   await untilCluster((status) => status.voters.length === 3 && !status.voters_changing && status.feature_level === status.supported_feature_level);
   browser = await browse(tools('playwright-core'));
-  const context = await browser.newContext({ viewport: { width: 1440, height: 900 }, bypassCSP: true });
-  // The load differs from one reading to the next.
-  await context.routeWebSocket(/\/v1\/usage/, () => null);
-  const fresh = await tab(context);
-  await fresh.goto(address);
-  await fresh.locator('main h1').waitFor();
-  const tabs = [];
-  for (const hash of VIEWS) {
-    const page = await tab(context);
-    await page.goto(address.split('#')[0] + hash);
-    await page.locator('main h1').waitFor();
-    tabs.push(page);
-  }
+  const { tabs, compare } = await openTabs(browser, address, VIEWS);
   const [overview, , vm, node] = tabs;
 
   const { items: pools } = await ask('GET', '/v1/pools');
@@ -85,19 +43,19 @@ try {
   await ask('POST', '/v1/guests', { ...small, name: 'web', node: 'bravo', failover: { restart: {} } });
   await untilCluster((status) => status.guests.running === 2);
   cli('vm', 'migrate', 'web', '--to', 'alpha');
-  await compare(tabs, fresh, 'after VMs were created and migrated');
+  await compare('after VMs were created and migrated');
   await shows(vm, '.facts', /Protected\s*Yes/);
 
   freeze(charlie);
   await untilCluster((status) => status.nodes.lost === 1);
-  await compare(tabs, fresh, 'after a node was lost');
+  await compare('after a node was lost');
   const { summary } = (await ask('GET', '/v1/cluster')).survival;
   for (const page of [overview, node]) await shows(page, '.facts', `Not possible${summary.detail}`);
   check('the dashboard and the CLI use the same words for a failover', cli('cluster', 'status').includes(`not possible: ${summary.detail}`));
 
   freeze(bravo);
   await untilCluster((status) => status.unconfirmed?.nodes.unknown === 3);
-  await compare(tabs, fresh, 'without a quorum');
+  await compare('without a quorum');
   await shows(overview, '.facts', /3 unknown.*last confirmed.*2 unknown.*Unknown/);
   await shows(overview, '.connection', 'No quorum');
   await shows(vm, '.title', /Unknown \(was running/);
@@ -109,7 +67,7 @@ try {
 
   thaw();
   await untilCluster((status) => status.nodes.ready === 3 && status.guests.running === 2 && !status.unconfirmed);
-  await compare(tabs, fresh, 'after the quorum has returned');
+  await compare('after the quorum has returned');
   // Charts and plans cannot be read without their node or the quorum.
   const errors = messages.filter((line) => !/\/(history|rebalance)$/.test(line));
   check('nothing on the console', !errors.length, errors.slice(0, 3).join(' / '));

@@ -100,7 +100,12 @@ export async function start({ name = 'check', others = ['bravo'], options } = {}
     await node(other, ['join', '-'], run(['cluster', 'token', '--data-dir', alpha]));
     await until(`${other} is ready`, async () => (await ask('GET', '/v1/cluster')).nodes.ready === n + 2);
   }
-  const ui = spawn(program, ['ui', '--no-browser', '-o', 'json', '--socket', join(alpha, 'api.sock')], { stdio: ['ignore', 'pipe', 'inherit'] });
+  return startUi(join(alpha, 'api.sock'));
+}
+
+/** Starts `godwit ui` for the node with this socket, and returns the login link. @type {(socket: string) => Promise<string>} */
+export async function startUi(socket) {
+  const ui = spawn(program, ['ui', '--no-browser', '-o', 'json', '--socket', socket], { stdio: ['ignore', 'pipe', 'inherit'] });
   running.push(ui);
   let told = '';
   for await (const part of ui.stdout) {
