@@ -18,7 +18,7 @@ use super::steps::node_of;
 /// The node whose disk hangs. It has joined last, so its restarts rarely cause an election.
 const VICTIM: usize = NODES.len() - 1;
 /// Longer than any node waits for a disk if another replica works.
-const SILENCE_LIMIT: Duration = Duration::from_secs(30);
+const SILENCE_LIMIT: Duration = Duration::from_secs(45);
 /// A longer gap is not the usual one of 2 s, so the demo explains it.
 const USUAL_GAP_LIMIT: Duration = Duration::from_secs(5);
 
@@ -59,34 +59,14 @@ fn until_victim_is_ready(cluster: &Cluster) -> Result<(), CodedError> {
     })
 }
 
+/// Takes a new VM through the hang, deletes it, and describes what its client has seen.
 fn run_gated(
     cluster: &mut Cluster,
     gate: &SyncGate,
     report: &mut Report,
 ) -> Result<String, CodedError> {
     until_victim_is_ready(cluster)?;
-    if let Some(detail) = run_vm(cluster, "orders", gate, report)? {
-        return Ok(detail);
-    }
-    // If the machine stalls for seconds, the VM loses its connection to the other replica, and needs its own disk to restore it.
-    let silence = format!("the VM did not reply for {} s", SILENCE_LIMIT.as_secs());
-    report.say(&format!(
-        "{silence}, as happens if its other replica stalls too; repeating the step once"
-    ));
-    match run_vm(cluster, "orders-2", gate, report)? {
-        Some(detail) => Ok(format!("{detail} (second attempt)")),
-        None => Err(CodedError::new(ErrorCode::TimedOut, silence)),
-    }
-}
-
-/// Takes a new VM through the hang, deletes it, and describes what its client has seen. `None` if it has stayed silent.
-fn run_vm(
-    cluster: &mut Cluster,
-    name: &str,
-    gate: &SyncGate,
-    report: &mut Report,
-) -> Result<Option<String>, CodedError> {
-    let (client, from) = (cluster.client(0), NODES[VICTIM]);
+    let (client, name, from) = (cluster.client(0), "orders", NODES[VICTIM]);
     client
         .create(&ledger::prepare(&client, name, from)?)
         .wait()?;
@@ -98,13 +78,11 @@ fn run_vm(
         "a client talks to the new VM {name}, which flushes to its replicated disk before each reply"
     ));
     gate.set_closed(true);
-    let replies = until_migrated(cluster, &vm)?;
+    let replies = until_migrated(cluster, &vm);
     gate.set_closed(false);
+    let replies = replies?;
     let to = NODES[node_of(&client, name)?];
     ledger::delete(cluster, name, 0)?;
-    let Some(replies) = replies else {
-        return Ok(None);
-    };
     report.disk_hang(&replies, from, to);
     if replies.gap > USUAL_GAP_LIMIT {
         report.say(
@@ -112,34 +90,36 @@ fn run_vm(
              and 10 s on tmpfs, overlayfs, Btrfs or ZFS (--dir selects another file system)",
         );
     }
-    Ok(Some(format!(
+    Ok(format!(
         "{name} continued on its other replica and migrated from {from} to {to} without a reboot: \
          {} ms gap in flushes and replies, {} of {} replies lost",
         replies.gap.as_millis(),
         replies.lost,
         replies.count
-    )))
+    ))
 }
 
-/// Waits until the VM has replied for a while from another node. Returns its replies with their longest gap, or `None` after
-/// [`SILENCE_LIMIT`].
-fn until_migrated(cluster: &Cluster, vm: &Guest) -> Result<Option<Replies>, CodedError> {
+/// Waits until the VM has replied for a while from another node. Returns its replies with their longest gap.
+fn until_migrated(cluster: &Cluster, vm: &Guest) -> Result<Replies, CodedError> {
     let before = cluster.canaries.replies(&vm.id);
     let (mut count, mut replied_at) = (before.count, Instant::now());
     let (mut gap, mut count_on_source) = (Duration::ZERO, count);
     // No request to the API, because its time would count as a gap.
     let replies = cluster.until("the VM replies from another node", |cluster| {
         let (replies, silence) = (cluster.canaries.replies(&vm.id), replied_at.elapsed());
-        if replies.count == count {
-            return Ok((silence > SILENCE_LIMIT).then_some(None));
+        if replies.count == count && silence > SILENCE_LIMIT {
+            let text = format!("VM {} has not replied for {} s", vm.name, silence.as_secs());
+            return Err(CodedError::new(ErrorCode::TimedOut, text));
+        } else if replies.count == count {
+            return Ok(None);
         }
         (count, replied_at, gap) = (replies.count, Instant::now(), gap.max(silence));
         if replies.epoch == before.epoch {
             count_on_source = count;
         }
-        Ok((count >= count_on_source + ENOUGH_REPLIES).then_some(Some(Replies { gap, ..replies })))
+        Ok((count >= count_on_source + ENOUGH_REPLIES).then_some(Replies { gap, ..replies }))
     })?;
-    if replies.as_ref().is_some_and(|replies| replies.has_booted) {
+    if replies.has_booted {
         let text = format!("VM {} rebooted while its disk hung", vm.name);
         return Err(CodedError::new(ErrorCode::Other, text));
     }
