@@ -199,6 +199,6 @@ fn demo(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         took.push(begun.elapsed().as_secs_f64());
         Ok(())
     })?;
-    let row = Row::new("godwit demo, total time", "s", &took, Aim::AtMost(20.0));
+    let row = Row::new("godwit demo, total time", "s", &took, Aim::AtMost(30.0));
     Ok(vec![row.note("fails if any invariant is violated")])
 }

@@ -40,10 +40,11 @@ use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_proto::raft::{LogId, SnapshotHead, StoreIdentity, StoredMembership, Vote};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 pub use database::FILE as DATABASE_FILE;
 pub use entry::{Command, Logged, Payload};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::Instant;
 
 use godwit_proto::raft::{LogId, Marks, SnapshotHead, Vote};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::database::Changes;
 use super::disk::{index_after, later};

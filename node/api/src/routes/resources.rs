@@ -338,9 +338,9 @@ async fn create_volume(
                 "cannot create a volume on this node: {}",
                 health::summary(state, fault)
             );
-            return Err(CodedError::new(Disk, text)
-                .with_fix("repair the pool, or choose another node")
-                .into());
+            return Err(
+                CodedError::new(Disk, text).with_fix("repair the pool, or choose another node")
+            );
         }
         let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
         let create = ResourceCommand::CreateVolume {
