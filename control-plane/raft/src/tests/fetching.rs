@@ -1,5 +1,6 @@
 //! Tests replicas outside of the Raft group.
 
+use godwit_control_plane::state::State;
 use godwit_proto::raft::{FetchRequest, LogId, RaftCall, Vote, VoteRequest};
 
 use super::hub::{Hub, eventually, member, networks, node, role_where};
@@ -109,7 +110,7 @@ async fn a_state_that_is_ahead_of_its_store_never_goes_back_and_applies_no_entry
     hub.admit(4).await;
     hub.have_lead(1).await;
     let (leader, reader) = (hub.replica(1), hub.open(4).await);
-    let revision = |replica: &crate::Replica| replica.with_state(|state| state.revision());
+    let revision = |replica: &crate::Replica| replica.with_state(State::revision);
     for round in 1..=3 {
         let stored = reader.role().borrow().last_log;
         let committed = hub.propose(round * 10).await;
