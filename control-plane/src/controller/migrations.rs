@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     AbortCause, Command, FailoverPolicy, Fault, Guest, Migration, MigrationCommand, MigrationPhase,
-    MigrationReason, NodeState, PoolFault, RunIntent,
+    MigrationReason, NodeState, PoolFault, PoolKind, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -172,9 +172,11 @@ fn host_fault(state: &State, guest: &Guest, migration: &Migration) -> Option<Str
         let cause = health::summary(state, fault);
         return Some(format!("the target node has a fault: {cause}"));
     }
-    let pool = health::hanging_local_pool(state, guest)?;
+    let local = health::hanging_pool(state, guest, PoolKind::Local);
+    let pool = health::hanging_pool(state, guest, PoolKind::Shared)
+        .or(local.filter(|_| state.is_copying_disks(migration)))?;
     let cause = health::summary(state, Fault::Pool(pool, PoolFault::Hanging));
-    (state.is_copying_disks(migration)).then(|| format!("the disks cannot be copied: {cause}"))
+    Some(format!("the source node has a fault: {cause}"))
 }
 
 /// The actions `post-copy` and `pause` ask for the migration to finish, so they wait for the disks.

@@ -140,10 +140,10 @@ pub(crate) fn has_healthy_replicas(state: &State, guest: &Guest, pool: PoolId) -
     })
 }
 
-/// The local pool from which a running VM's disks cannot be copied, because it hangs.
-pub(crate) fn hanging_local_pool(state: &State, guest: &Guest) -> Option<PoolId> {
+/// A pool of a running VM that hangs. A local one cannot be copied from, and in a shared one, a handover would hang too.
+pub(crate) fn hanging_pool(state: &State, guest: &Guest, kind: PoolKind) -> Option<PoolId> {
     impairments(state, guest).find_map(|fault| match fault {
-        Fault::Pool(id, PoolFault::Hanging) if state.pool(id)?.kind == PoolKind::Local => Some(id),
+        Fault::Pool(id, PoolFault::Hanging) if state.pool(id)?.kind == kind => Some(id),
         _ => None,
     })
 }

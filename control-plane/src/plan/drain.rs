@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     Blocker, Departure, DrainPlan, Guest, MigrationCommand, MigrationReason, ObservedState, Owner,
-    PlannedMove, RunIntent, limits,
+    PlannedMove, PoolKind, RunIntent, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -151,7 +151,7 @@ pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Opti
             "the node with its disks is down",
             "start the node",
         ),
-        _ if health::hanging_local_pool(state, guest)
+        _ if health::hanging_pool(state, guest, PoolKind::Local)
             .is_some_and(|pool| !health::has_healthy_replicas(state, guest, pool)) =>
         {
             (
@@ -160,6 +160,11 @@ pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Opti
                 "repair the pool's disk",
             )
         }
+        _ if health::hanging_pool(state, guest, PoolKind::Shared).is_some() => (
+            ErrorCode::Disk,
+            "its shared pool is hanging on this node",
+            "repair the pool, or power the node off",
+        ),
         _ if moves(guest) => return None,
         _ => (
             ErrorCode::WrongState,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    Fault, Guest, HostFaultPolicy, MigrationReason, Owner, PoolFault, PoolKind, RunIntent,
+    Fault, Guest, HostFaultPolicy, MigrationReason, Owner, PoolKind, RunIntent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
@@ -46,9 +46,11 @@ pub fn misplaced(state: &State) -> BTreeMap<GuestId, MigrationReason> {
         );
     }
     found.retain(|id, _| {
-        state
-            .guest(*id)
-            .is_some_and(|guest| guest.intent == RunIntent::Running && moves(guest))
+        state.guest(*id).is_some_and(|guest| {
+            guest.intent == RunIntent::Running
+                && moves(guest)
+                && health::hanging_pool(state, guest, PoolKind::Shared).is_none()
+        })
     });
     found
 }
@@ -126,6 +128,11 @@ pub fn why_stranded(state: &State, guest: &Guest) -> Option<&'static str> {
     if state.settings().on_host_fault == HostFaultPolicy::Alert {
         return Some("the setting --on-host-fault is `alert`");
     }
+    if health::hanging_pool(state, guest, PoolKind::Shared).is_some() {
+        return Some(
+            "writes that are stuck in the pool could overwrite later ones; repair the pool, or power the node off",
+        );
+    }
     let mut faults = health::impairments(state, guest).peekable();
     let is_network = matches!(faults.peek(), Some(Fault::Network(..)));
     if !faults.any(|fault| can_escape(state, guest, fault)) {
@@ -145,13 +152,6 @@ pub fn why_stranded(state: &State, guest: &Guest) -> Option<&'static str> {
     });
     if !is_possible {
         return Some("no healthy node can take it");
-    }
-    let hangs =
-        |fault| matches!(fault, Fault::Pool(id, PoolFault::Hanging) if !is_local(state, id));
-    if health::impairments(state, guest).any(hangs) {
-        return Some(
-            "requests that are stuck in the pool could overwrite later writes; repair the pool, or power the node off",
-        );
     }
     if state.conflict(guest, VmAction::Evacuate).is_some() {
         return Some("another operation on it is in progress");

@@ -96,7 +96,7 @@ impl<'a> Demand<'a> {
     pub fn new(state: &State, inventory: &Inventory, guest: &'a Guest, purpose: Purpose) -> Self {
         let cannot_copy = || {
             state.runs_without_local_replica(guest)
-                || health::hanging_local_pool(state, guest)
+                || health::hanging_pool(state, guest, PoolKind::Local)
                     .is_some_and(|pool| health::has_healthy_replicas(state, guest, pool))
         };
         let purpose = match purpose {

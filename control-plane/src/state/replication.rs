@@ -6,8 +6,8 @@
 mod takeover;
 
 use godwit_proto::cluster::{
-    EventKind, FailoverPolicy, Guest, Migration, MigrationPhase, ObjectRef, Owner, ReplicaId,
-    Replication, SyncState, Volume, VolumeReplica, VolumeWriter, Window,
+    EventKind, FailoverPolicy, Guest, Migration, MigrationPhase, ObjectRef, Owner, PoolKind,
+    ReplicaId, Replication, SyncState, Volume, VolumeReplica, VolumeWriter, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, NodeId, Timestamp, VolumeId};
@@ -58,6 +58,13 @@ impl State {
         guest: &Guest,
         target: NodeId,
     ) -> Result<(), Refusal> {
+        if crate::health::hanging_pool(self, guest, PoolKind::Shared).is_some() {
+            return Err(Refusal::GuestState {
+                name: guest.meta.name.clone(),
+                found: "uses a shared pool that is hanging on its node".into(),
+                fix: "repair the pool, or power the node off",
+            });
+        }
         let is_mixed = self.has_unconverted_volumes(guest);
         for (volume, replication) in self.replicated_volumes(guest) {
             let name = &volume.meta.name;
@@ -95,7 +102,7 @@ impl State {
                     ),
                     "migrate it to a node whose replica is in sync",
                 )
-            } else if crate::health::hanging_local_pool(self, guest) == Some(volume.pool)
+            } else if crate::health::hanging_pool(self, guest, PoolKind::Local) == Some(volume.pool)
                 && !replication
                     .on(target)
                     .is_some_and(VolumeReplica::is_in_sync)

@@ -23,6 +23,7 @@ mod mirror;
 pub mod rules;
 mod server;
 mod session;
+mod silence;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

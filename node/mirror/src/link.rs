@@ -1,7 +1,7 @@
 //! The writer's end of a connection to a replica.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,14 @@ use quinn::{RecvStream, SendStream};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
 use crate::locked;
 use crate::rules::{HEARTBEAT_INTERVAL, LinkEvent, PROBE, Request, Response, Weight};
+use crate::silence::until_silent;
 use crate::wire::{Frame, tuning};
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Smaller payloads are copied into one buffer, and larger ones are passed to QUIC as they are.
 const BATCH_BYTES: usize = 64 << 10;
 /// Repairs are compressed while a byte waits longer than this for the link, which is about 2 Gb/s.
@@ -64,6 +67,7 @@ pub(crate) struct Link {
     /// The writer limits what is in it.
     queue: UnboundedSender<Item>,
     task: JoinHandle<()>,
+    is_needed: Arc<AtomicBool>,
 }
 
 enum Item {
@@ -91,15 +95,26 @@ impl Link {
         report: Report,
     ) -> Self {
         let (queue, requests) = unbounded_channel();
+        let is_needed = Arc::<AtomicBool>::default();
+        let needed = is_needed.clone();
         let task = network.runtime.spawn(async move {
-            if let Err(error) = run(network, &server, term, requests, &report).await {
+            if let Err(error) = run(network, &server, term, requests, &report, &needed).await {
                 report(LinkEvent::Broken(format!(
                     "no connection to UDP address {}: {error}",
                     server.address
                 )));
             }
         });
-        Self { queue, task }
+        Self {
+            queue,
+            task,
+            is_needed,
+        }
+    }
+
+    /// Sets whether the connection must outlast a silence.
+    pub(crate) fn set_needed(&self, is_needed: bool) {
+        self.is_needed.store(is_needed, Ordering::Relaxed);
     }
 
     pub(crate) fn send(&self, request: Request) {
@@ -128,15 +143,15 @@ async fn run(
     term: u64,
     requests: UnboundedReceiver<Item>,
     report: &Report,
+    is_needed: &AtomicBool,
 ) -> io::Result<()> {
     let address = server.address.parse().map_err(io::Error::other)?;
-    let connection = pinned::connect(
-        address,
-        Fingerprint::from_bytes(server.certificate),
-        &network.identity,
-        &tuning(),
-    )
-    .await?;
+    let (certificate, tuning) = (Fingerprint::from_bytes(server.certificate), tuning());
+    let connecting = pinned::connect(address, certificate, &network.identity, &tuning);
+    let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "timed out");
+    let connection = timeout(CONNECT_TIMEOUT, connecting)
+        .await
+        .map_err(|_| timed_out())??;
     let (mut sending, receiving) = connection.open_bi().await?;
     sending.write_chunk(Frame::open(term).to_bytes()).await?;
     // The first response, and a failure.
@@ -145,6 +160,7 @@ async fn run(
         biased;
         result = receive(receiving, &expected, report) => result,
         result = send(sending, requests, &expected, report) => result,
+        () = until_silent(&connection, || is_needed.load(Ordering::Relaxed)) => Err(timed_out()),
     }
 }
 

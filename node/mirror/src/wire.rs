@@ -61,9 +61,9 @@ pub(crate) fn tuning() -> Tuning {
         protocol: PROTOCOL,
         bulk_streams: 0,
         stream_window_bytes: 4 << 20,
-        // Only an idle connection depends on this: any request starts `dead_after` too.
         keep_alive: Duration::from_secs(3),
-        dead_after: Duration::from_secs(5),
+        // `silence` ends most connections much earlier.
+        dead_after: Duration::from_mins(5),
         large_packets_within: None,
         ..Tuning::default()
     }

@@ -407,6 +407,7 @@ impl Mirror {
         inner
             .links
             .retain(|id, _| writer.links().any(|(wanted, ..)| wanted == *id));
+        let is_detached = writer.is_detached();
         for (id, server, requests) in writer.links() {
             let link = inner.links.entry(id).or_insert_with(|| {
                 let mirror = self.me.clone();
@@ -414,6 +415,7 @@ impl Mirror {
                     move |event| mirror.upgrade().map_or((), |mirror| mirror.post(id, event));
                 Link::open(network, server.clone(), id.term, Arc::new(report))
             });
+            link.set_needed(is_detached);
             requests.drain(..).for_each(|request| link.send(request));
         }
         let flushed = writer.flushed();
