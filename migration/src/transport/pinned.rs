@@ -65,8 +65,8 @@ fn endpoint(
     server: Option<ServerConfig>,
     slack: Duration,
 ) -> io::Result<Endpoint> {
-    // The pauses between retransmissions double, so neither they nor the wait for a dead peer's timeout are longer.
-    let distant = tuning.dead_after / 2;
+    // Keep-alives count as distant, and the first retransmissions do not.
+    let distant = (tuning.dead_after / 2).min(tuning.keep_alive * 9 / 10);
     Endpoint::new_with_abstract_socket(
         tuning.endpoint().map_err(io::Error::other)?,
         server,
