@@ -112,8 +112,7 @@ impl Cluster for ApiBackend {
     }
 
     fn has_quorum(&self) -> bool {
-        let role = self.0.replica.role();
-        let role = role.borrow();
+        let role = self.0.replica.role().borrow().clone();
         // A leader that is cut off still renews its own lease for a while.
         let is_silent = |voter: &&NodeId| {
             let answered = role.answered.get(*voter).filter(|_| **voter != self.0.id);
