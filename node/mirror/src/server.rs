@@ -195,7 +195,7 @@ async fn authenticate(
         until_silent(&watched, || current.borrow().is_detached).await;
         // The session then ends as on any lost connection.
         watched.close(0_u8.into(), b"timed out");
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     let replaced = async move {
         let mut changes = access.subscribe();
