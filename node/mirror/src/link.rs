@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::locked;
 use crate::rules::{HEARTBEAT_INTERVAL, LinkEvent, PROBE, Request, Response, Weight};
 use crate::silence::until_silent;
+use crate::watched::Watch;
 use crate::wire::{Frame, tuning};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,18 +88,21 @@ impl Prober {
 }
 
 impl Link {
-    /// Connects to `server` for the writer with `term`. `report` must not block.
+    /// Connects to `server` for the writer with `term`, whose calls to the primary are in `watch`. `report` must not block.
     pub(crate) fn open(
         network: &'static Network,
         server: ReplicaServer,
         term: u64,
+        watch: Arc<Watch>,
         report: Report,
     ) -> Self {
         let (queue, requests) = unbounded_channel();
         let is_needed = Arc::<AtomicBool>::default();
-        let needed = is_needed.clone();
+        let flag = is_needed.clone();
+        // The writer cannot set the flag while it is stuck.
+        let needed = move || flag.load(Ordering::Relaxed) || watch.is_stalled();
         let task = network.runtime.spawn(async move {
-            if let Err(error) = run(network, &server, term, requests, &report, &needed).await {
+            if let Err(error) = run(network, &server, term, requests, &report, needed).await {
                 report(LinkEvent::Broken(format!(
                     "no connection to UDP address {}: {error}",
                     server.address
@@ -143,7 +147,7 @@ async fn run(
     term: u64,
     requests: UnboundedReceiver<Item>,
     report: &Report,
-    is_needed: &AtomicBool,
+    is_needed: impl Fn() -> bool,
 ) -> io::Result<()> {
     let address = server.address.parse().map_err(io::Error::other)?;
     let (certificate, tuning) = (Fingerprint::from_bytes(server.certificate), tuning());
@@ -160,7 +164,7 @@ async fn run(
         biased;
         result = receive(receiving, &expected, report) => result,
         result = send(sending, requests, &expected, report) => result,
-        () = until_silent(&connection, || is_needed.load(Ordering::Relaxed)) => Err(timed_out()),
+        () = until_silent(&connection, is_needed) => Err(timed_out()),
     }
 }
 

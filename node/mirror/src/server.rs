@@ -20,7 +20,6 @@ use crate::files::Files;
 use crate::link::Network;
 use crate::rules::Response;
 use crate::session::session;
-use crate::silence::until_silent;
 use crate::wire::{Frame, tuning};
 use crate::{Mirror, Start};
 
@@ -47,8 +46,6 @@ struct Access {
     newest: (u64, u64),
     /// The takeover of a standby on this replica.
     rewind: Option<Rewind>,
-    /// Whether the VM runs without its primary.
-    is_detached: bool,
 }
 
 impl ReplicaProcess {
@@ -87,12 +84,10 @@ impl ReplicaProcess {
             .filter_map(|writer| Some((writer.term, writer.certificate?)))
             .collect();
         let rewind = view.rewind.filter(|_| view.writer.replica == self.replica);
-        let is_detached = view.is_detached();
         let status = self.mirror.handle(order, files);
         let files = self.mirror.files(self.replica);
         self.access.send_modify(|access| {
             (access.writers, access.files, access.rewind) = (writers, files, rewind);
-            access.is_detached = is_detached;
         });
         Status {
             server: Some(self.server.clone()),
@@ -190,13 +185,6 @@ async fn authenticate(
         }
     });
     let (files, id) = granted.ok_or_else(denied)?;
-    let (watched, current) = (connection.clone(), access.subscribe());
-    let closed_if_silent = async move {
-        until_silent(&watched, || current.borrow().is_detached).await;
-        // The session then ends as on any lost connection.
-        watched.close(0_u8.into(), b"timed out");
-        std::future::pending::<()>().await;
-    };
     let replaced = async move {
         let mut changes = access.subscribe();
         drop(
@@ -215,7 +203,6 @@ async fn authenticate(
         let result = tokio::select! {
             biased;
             () = replaced => Ok(()),
-            () = closed_if_silent => Ok(()),
             result = session(&files, &first, &mut sending, &mut receiving, buffer) => result,
         };
         if let Err(error) = &result {

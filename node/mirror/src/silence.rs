@@ -1,7 +1,7 @@
-//! Notices that the other end of a connection is gone.
+//! Notices that a replica's server is gone. A server needs no such limit, because a new connection replaces the old one.
 //!
-//! QUIC's idle timeout cannot do that, because it is fixed for a connection's life. While a VM runs without its primary, a new
-//! connection could not be resynced, so this one must outlast an outage of the network (REP-33).
+//! QUIC's idle timeout cannot do that, because it is fixed for a connection's life. While the primary hangs or is detached, a
+//! new connection could not be resynced, so this one must outlast an outage of the network (REP-33).
 
 use std::time::Duration;
 

@@ -81,6 +81,11 @@ impl Watch {
         Some(progress.map_or(oldest, |at| at.max(oldest)).elapsed())
     }
 
+    /// Whether the disk may be hanging.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_for() >= Some(NOTICE_TIME)
+    }
+
     fn is_abandoned(&self) -> bool {
         if self.may_abandon.load(Ordering::Acquire) && self.stalled_for() >= Some(Stall::HANG_TIME)
         {
@@ -119,7 +124,7 @@ impl Watch {
                 Err(_) => return Err(abandoned()),
             }
             // The daemon does not poll a volume that was idle before this call.
-            if !has_notified && self.stalled_for() >= Some(NOTICE_TIME) {
+            if !has_notified && self.is_stalled() {
                 has_notified = true;
                 idle::notify();
             }
@@ -261,6 +266,10 @@ impl Medium for WatchedFiles {
 
     fn sync_metadata_since(&self, failures: u64) -> io::Result<()> {
         self.call(move |files| files.sync_metadata_since(failures))
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.watch.is_stalled()
     }
 
     fn is_abandoned(&self) -> bool {

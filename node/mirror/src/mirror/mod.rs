@@ -407,13 +407,19 @@ impl Mirror {
         inner
             .links
             .retain(|id, _| writer.links().any(|(wanted, ..)| wanted == *id));
-        let is_detached = writer.is_detached();
+        let (is_detached, watch) = (writer.is_detached(), writer.primary().watch.clone());
         for (id, server, requests) in writer.links() {
             let link = inner.links.entry(id).or_insert_with(|| {
                 let mirror = self.me.clone();
                 let report =
                     move |event| mirror.upgrade().map_or((), |mirror| mirror.post(id, event));
-                Link::open(network, server.clone(), id.term, Arc::new(report))
+                Link::open(
+                    network,
+                    server.clone(),
+                    id.term,
+                    watch.clone(),
+                    Arc::new(report),
+                )
             });
             link.set_needed(is_detached);
             requests.drain(..).for_each(|request| link.send(request));

@@ -212,7 +212,7 @@ impl Mirror {
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            if began.elapsed() >= LOCK_TIMEOUT && watch.stalled_for() >= Some(NOTICE_TIME) {
+            if began.elapsed() >= LOCK_TIMEOUT && watch.is_stalled() {
                 locked(&self.watchdog).pending = Some(receiver);
                 return None;
             }

@@ -109,6 +109,10 @@ pub trait Medium: Clone {
     fn sync_metadata_since(&self, _failures: u64) -> io::Result<()> {
         self.sync_metadata()
     }
+    /// Whether a call of another thread has made no progress for a while.
+    fn is_stalled(&self) -> bool {
+        false
+    }
     /// Whether a call has failed because the disk hangs. It may still take effect, and all others fail until [`Medium::resume`].
     fn is_abandoned(&self) -> bool {
         false

@@ -412,6 +412,10 @@ impl Medium for Open {
         Ok(self.disk.borrow().modified)
     }
 
+    fn is_stalled(&self) -> bool {
+        self.disk.borrow().is_hung
+    }
+
     fn is_abandoned(&self) -> bool {
         self.watch.is_abandoned.get()
     }

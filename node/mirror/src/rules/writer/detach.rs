@@ -200,10 +200,10 @@ impl<M: Medium> Writer<M> {
         matches!(self.phase(), Some(Phase::Leaving(_)))
     }
 
-    /// Whether the volume's content is only on this replica's connection, so that no time limit may end it.
+    /// Whether the volume's content can be read only over this replica's connection, so that no time limit may end it.
     pub(super) fn is_last_source(&self, index: usize) -> bool {
         let mut sources = self.peers.iter().filter(|peer| is_source(peer));
-        !self.reads_primary()
+        (!self.reads_primary() || self.may_detach() && self.primary.medium().is_stalled())
             && is_source(&self.peers[index])
             && sources.all(|peer| peer.link == self.peers[index].link)
     }
