@@ -37,7 +37,7 @@ impl Workload {
         vm: &str,
         (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
         (node, is_on_lan, has_failover): (Option<&str>, bool, bool),
-        (dirty_rate, is_unthrottled): (u64, bool),
+        (dirty_rate, filled_bytes, is_unthrottled): (u64, u64, bool),
         (has_hot_plug, has_tpm, has_standby): (bool, bool, bool),
     ) -> Result<String, Failure> {
         match target.api().show::<Guest>(vm).wait() {
@@ -51,7 +51,7 @@ impl Workload {
         project::create_for(&target.api(), vm)?;
         let mut guest = CreateGuest {
             labels: [(CANARY_LABEL.into(), "0".into())].into(),
-            memory_bytes: CANARY_MEMORY_BYTES,
+            memory_bytes: CANARY_MEMORY_BYTES.saturating_add(filled_bytes),
             node: node.map(Into::into),
             standby: has_standby,
             ..CreateGuest::new(vm)
@@ -65,6 +65,9 @@ impl Workload {
             MEMORY_LOAD
         };
         let mut cmdline = format!("{memory_load},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
+        if filled_bytes > 0 {
+            cmdline += &format!(" dirty={filled_bytes},entropy:100,rate:1");
+        }
         if let Some(limits) = &self.confinement {
             guest
                 .labels

@@ -423,6 +423,9 @@ impl Run {
             Action::WaitProtectedVms => {
                 workload.step(target, step, Kind::Check, |w, t| w.wait_protected_vms(t))
             }
+            Action::HogCpu(time) => workload.step(target, step, Kind::Check, |_, t| {
+                crate::claims::hog_cpu(t, *time)
+            }),
             Action::PauseHa(time) => workload.step(target, step, Kind::Operation, |_, t| {
                 ha_pause::pause(t, *time)
             }),

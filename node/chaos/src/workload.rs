@@ -247,6 +247,7 @@ impl Workload {
                 disk,
                 node,
                 dirty_rate,
+                filled_bytes,
                 has_hot_plug,
                 data_disks,
                 is_unthrottled,
@@ -261,7 +262,7 @@ impl Workload {
                     vm,
                     (*disk, *data_disks, *bus),
                     (node.as_deref(), *is_on_lan, *has_failover),
-                    (*dirty_rate, *is_unthrottled),
+                    (*dirty_rate, *filled_bytes, *is_unthrottled),
                     (*has_hot_plug, *has_tpm, *has_standby),
                 )?;
                 if matches!(disk, DiskKind::Replicated(_)) {

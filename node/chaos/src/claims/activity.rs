@@ -53,7 +53,8 @@ pub(crate) struct Activity {
     pub(super) aftermath: Option<Aftermath>,
     /// Whether the webhook has a critical problem that names it.
     pub(super) is_alerted: bool,
-    has_disk: bool,
+    /// Whether it has been seen to write.
+    pub(super) has_disk: bool,
     durable: Option<(Instance, u64)>,
     /// By epoch and node, when a process was last seen.
     processes: BTreeMap<(u64, String), Instant>,

@@ -3,6 +3,7 @@
 
 mod activity;
 mod alerts;
+mod cpu_hog;
 mod monitor;
 mod outcome;
 mod receiver;
@@ -23,6 +24,7 @@ use crate::{echo, host, lock};
 
 pub(crate) use activity::Activity;
 use activity::Boot;
+pub(crate) use cpu_hog::hog_cpu;
 pub(crate) use monitor::Monitor;
 
 /// How long a fault may have effects after it has ended, and how long the cluster may take to notice one.
@@ -103,6 +105,8 @@ struct State {
     /// When a check last found the cluster healthy.
     recovered: Option<Instant>,
     ha_pause: Option<Instant>,
+    /// See `Receiver::last_alert`.
+    last_alert: Option<(Instant, String)>,
     failovers: Vec<Failover>,
     spared: Vec<Spared>,
     evidence: Evidence,

@@ -153,6 +153,7 @@ impl Judge {
     }
 
     fn share_alerts(&self) {
+        (lock(&self.shared.claims.state).last_alert).clone_from(&self.receiver.last_alert);
         let canaries = &self.shared.claims.canaries;
         for (vm, _) in canaries.named() {
             let is_alerted = self.receiver.open.iter().any(|(_, named)| *named == vm);

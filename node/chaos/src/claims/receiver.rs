@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_client::{Client, Error};
 use godwit_proto::api::{self, CreateReceiver, Notification, ReceiverType};
@@ -19,6 +19,8 @@ pub(super) struct Receiver {
     generation: u64,
     pub(super) is_registered: bool,
     pub(super) messages: u64,
+    /// The arrival and the title of the latest new problem of any kind.
+    pub(super) last_alert: Option<(Instant, String)>,
     /// The outages that were sent, and not resolved.
     pub(super) open: BTreeSet<Outage>,
 }
@@ -31,6 +33,7 @@ impl Receiver {
             generation: 1,
             is_registered: false,
             messages: 0,
+            last_alert: None,
             open: BTreeSet::new(),
         })
     }
@@ -96,6 +99,9 @@ impl Receiver {
         let message: Notification = serde_json::from_reader(body)?;
         if head[0].starts_with(&format!("post /{} ", self.name())) {
             self.messages += 1;
+            if let Some(problem) = message.problems.first() {
+                self.last_alert = Some((Instant::now(), problem.title.clone()));
+            }
             self.open = &self.open - &outages(&message.resolved);
             self.open.extend(outages(&message.problems));
         }

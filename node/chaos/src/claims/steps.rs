@@ -25,8 +25,14 @@ impl Workload {
             let has_violations = self.journal.has_violations();
             self.canaries.with_activity(&vm.id, |seen| {
                 require(
-                    has_violations || seen.is_reachable_since(since, is_on_lan),
+                    has_violations
+                        || seen.is_reachable_since(since, is_on_lan)
+                            && (seen.has_disk || vm.disks.is_empty()),
                     || match seen.is_reachable_since(since, false) {
+                        // A canary reads its whole disk first, which takes minutes on an overloaded host.
+                        true if !seen.has_disk && !vm.disks.is_empty() => {
+                            "the VM has not begun to write".into()
+                        }
                         true => "the VM does not reply".into(),
                         false => "the VM makes no progress".into(),
                     },

@@ -108,6 +108,7 @@ pub(crate) enum Action {
     WaitTakeover(String),
     WaitReachable(String),
     WaitProtectedVms,
+    HogCpu(Duration),
     Expect(String, Vec<Outcome>),
     Hook(String),
     PauseHa(Duration),
@@ -128,6 +129,8 @@ pub(crate) enum Operation {
         bus: Option<DiskBus>,
         /// Bytes of memory written per second.
         dirty_rate: u64,
+        /// Bytes of further memory, which it fills with data that does not compress.
+        filled_bytes: u64,
         /// Whether the canary accepts [`Operation::Change`], and no copies.
         has_hot_plug: bool,
         /// The number of permanent disks after the first.

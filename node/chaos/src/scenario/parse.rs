@@ -28,7 +28,7 @@ const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, r
     upgrade-cluster, cancel-operation, restore-retained, create-pool, grow-pool, delete-pool, pull-image, import-image, \
     schedule-backups, damage-target, unmount-target, mount-target, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, wait-standby, wait-takeover, \
-    wait-reachable, wait-protected-vms, expect, hook, pause-ha, resume-ha, heal, check";
+    wait-reachable, wait-protected-vms, hog-cpu, expect, hook, pause-ha, resume-ha, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -355,6 +355,7 @@ impl Known<'_> {
             "wait-takeover" => Action::WaitTakeover(self.vm(args.subject("a VM")?)?),
             "wait-reachable" => Action::WaitReachable(self.vm(args.subject("a VM")?)?),
             "wait-protected-vms" => Action::WaitProtectedVms,
+            "hog-cpu" => Action::HogCpu(parse_duration(args.subject("a duration")?)?),
             "expect" => Action::Expect(
                 self.vm(args.subject("a VM")?)?,
                 Outcome::parse_any(outcomes)?,
@@ -461,8 +462,13 @@ impl Known<'_> {
                 }
                 // A local disk ties its VM to one node.
                 let is_local = args.options.get("disk").is_none_or(|disk| *disk == "local");
+                let filled_bytes = args.option("fill", size)?.unwrap_or(0);
+                if filled_bytes > 0 && (has_hot_plug || data_disks > 0) {
+                    return Err("fill=SIZE excludes hot-plug and disks".into());
+                }
                 Operation::Create {
                     vm,
+                    filled_bytes,
                     has_failover: failover.unwrap_or(!is_local),
                     is_on_lan: args
                         .option("net", |name| choice("network", name, &networks))?
