@@ -376,6 +376,7 @@ pub(crate) fn disk(disk: &spec::DiskSpec) -> BlockConfig {
             CacheMode::Host
         },
         is_leased: false,
+        retries_errors: false,
         queues: disk.queue_count(),
     }
 }

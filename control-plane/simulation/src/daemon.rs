@@ -353,7 +353,8 @@ impl World {
         match action {
             Action::Record(ledger) => {
                 let boot = self.hosts[host].boot;
-                let delay = self.between(1, 20);
+                let hang = self.hosts[host].ledger_hangs_until.saturating_sub(self.now);
+                let delay = hang + self.between(1, 20);
                 let Some(daemon) = &mut self.hosts[host].daemon else {
                     return;
                 };

@@ -32,6 +32,8 @@ pub(super) struct Host {
     pub(super) disks_out_until: Duration,
     /// The local pool has no free space until then.
     pub(super) pool_full_until: Duration,
+    /// No write of its ledger completes before this time.
+    pub(super) ledger_hangs_until: Duration,
     /// The state as of the last entry that this node applied as a leader.
     pub(super) replica: State,
     pub(super) applied: usize,

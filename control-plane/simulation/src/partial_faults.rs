@@ -38,16 +38,23 @@ impl World {
         self.seen.get(what).copied().unwrap_or(0)
     }
 
-    /// A random request to pause or resume HA, or a node's report on its shared pools.
+    /// A random request to pause or resume HA, or a node's report on its shared pools or its hanging data directory.
     fn health_request(&mut self) -> HealthCommand {
         let host = self.random.below(self.hosts.len() as u64) as usize;
         let pools = (0..4).map(|pool| {
             cluster::Fault::Pool(PoolId::from_bytes([pool; 16]), PoolFault::Unreachable)
         });
-        match self.random.below(6) {
+        match self.random.below(8) {
             0 | 1 => HealthCommand::PauseHa(10 + self.random.below(30) as u32),
             2 | 3 => HealthCommand::ResumeHa { force: false },
             4 => HealthCommand::Report(self.hosts[host].id, Vec::new()),
+            5 | 6 => {
+                let until = self.now + self.between(1_000, 20_000);
+                self.hosts[host].ledger_hangs_until = until.min(FAULTS);
+                let faults = pools.chain([cluster::Fault::DataDirectory]);
+                let faults = faults.map(|fault| (fault, String::new()));
+                HealthCommand::Report(self.hosts[host].id, faults.collect())
+            }
             _ => HealthCommand::Report(
                 self.hosts[host].id,
                 pools.map(|fault| (fault, String::new())).collect(),

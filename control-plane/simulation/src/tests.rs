@@ -221,6 +221,7 @@ impl World {
             processes: BTreeMap::new(),
             disks_out_until: Duration::ZERO,
             pool_full_until: Duration::ZERO,
+            ledger_hangs_until: Duration::ZERO,
             replica: workload.state.clone(),
             applied: 0,
             view: (workload.state.clone(), 0),

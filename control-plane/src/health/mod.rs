@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use godwit_proto::cluster::{
     Fault, Guest, NetworkFault, Node, Owner, PlacementRule, PoolFault, PoolKind, Strength,
 };
-use godwit_proto::id::{NodeId, PoolId};
+use godwit_proto::id::{GuestId, NodeId, PoolId};
 
 use crate::scheduler::{Demand, Purpose};
 use crate::state::State;
@@ -81,6 +81,12 @@ pub fn faults_on(state: &State, node: NodeId) -> impl Iterator<Item = Fault> {
     conditions.map(|condition| condition.fault)
 }
 
+/// The VM that a node names in a report, if it runs there. A worker could name any VM.
+pub(crate) fn reported_guest(state: &State, node: NodeId, id: GuestId) -> Option<&Guest> {
+    let is_there = |vm: &&Guest| vm.ownership.runners().any(|(runner, _)| runner == node);
+    state.guest(id).filter(is_there)
+}
+
 /// The fault of a pool on a node.
 #[must_use]
 pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
@@ -109,6 +115,8 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
         | Fault::Clock
         | Fault::Silent
         | Fault::Unresponsive(_)
+        | Fault::DiskStalled(_)
+        | Fault::DiskErrors(_)
         | Fault::DataDirectory => false,
     }
 }

@@ -9,7 +9,7 @@ use godwit_proto::id::{NetworkId, RuleId};
 
 use super::Health;
 use crate::scheduler::{Demand, Purpose, Scheduler, check};
-use crate::state::tests::replicated::{Cluster, VM, node, pool};
+use crate::state::tests::replicated::{Cluster, VM, node, pool, volume};
 use crate::state::tests::restored;
 use crate::{feature_level, plan, problems};
 
@@ -208,10 +208,11 @@ fn a_vm_that_is_cut_off_is_a_problem_that_gives_the_reason_why_it_stays() {
     cluster.has(3, &[UNPLUGGED]);
     assert!(detail(&cluster).ends_with("no healthy node can take it"));
     (1..=3).for_each(|number| cluster.lapse(number).unwrap());
-    assert_eq!(
-        cluster.problems(Kind::NetworkDown),
-        [],
-        "nothing is known of lost nodes"
+    assert_eq!(detail(&cluster), "");
+    let unrepaired = cluster.problems(Kind::NetworkDown);
+    assert!(
+        unrepaired.len() == 3 && unrepaired[0].1.ends_with("as last reported"),
+        "{unrepaired:?}"
     );
 }
 
@@ -308,4 +309,74 @@ fn a_replica_that_was_left_stays_a_problem_while_its_pool_hangs() {
     assert_eq!(cluster.problems(Kind::ReplicaDamaged), []);
     cluster.has(2, &[HANGING]);
     assert_eq!(cluster.problems(Kind::ReplicaDamaged).len(), 1);
+}
+
+#[test]
+fn a_vm_that_waits_for_a_disk_is_a_problem_even_if_no_cause_is_known() {
+    let mut cluster = Cluster::running(2);
+    let counts = |cluster: &Cluster| {
+        [Kind::VmStalled, Kind::VmUnreachable].map(|kind| cluster.problems(kind).len())
+    };
+    cluster.has(2, &[Fault::DiskStalled(VM)]);
+    assert_eq!(counts(&cluster), [0, 0], "it does not run there");
+    cluster.has(1, &[Fault::DiskStalled(VM)]);
+    assert_eq!(counts(&cluster), [1, 0]);
+    assert_eq!(cluster.targets(Purpose::Move), [2]);
+    cluster.has(1, &[Fault::DiskStalled(VM), HANGING]);
+    assert_eq!(counts(&cluster), [0, 1]);
+}
+
+#[test]
+fn disk_errors_stay_a_problem_until_the_vm_boots() {
+    let mut cluster = Cluster::running(2);
+    cluster.has(2, &[Fault::DiskErrors(VM)]);
+    assert_eq!(cluster.problems(Kind::VmDiskErrors), []);
+    cluster.has(1, &[Fault::DiskErrors(VM)]);
+    assert!(cluster.problems(Kind::VmDiskErrors)[0].1.contains("still"));
+    cluster.has(1, &[]);
+    assert!(cluster.problems(Kind::VmDiskErrors)[0].1.contains("ended"));
+    cluster.lapse(1).unwrap();
+    cluster.fail_over(2).unwrap();
+    assert_eq!(cluster.problems(Kind::VmDiskErrors), []);
+}
+
+#[test]
+fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
+    let mut cluster = Cluster::new(0);
+    let create_pool = ResourceCommand::CreatePool {
+        id: pool(3),
+        name: "nfs".into(),
+        kind: godwit_proto::cluster::PoolKind::Shared,
+        path: "/nfs".into(),
+    };
+    cluster.apply(Command::Resource(create_pool)).unwrap();
+    for number in 1..=2 {
+        cluster.join(number, |report| report.pools.push(pool(3)));
+        cluster.grant(number).unwrap();
+    }
+    let create_volume = ResourceCommand::CreateVolume {
+        id: volume(1),
+        name: "v1".into(),
+        pool: pool(3),
+        node: None,
+        size_bytes: 1 << 30,
+        content: None,
+        replicas: 1,
+        image: None,
+    };
+    cluster.apply(Command::Resource(create_volume)).unwrap();
+    cluster.create_vm(&[1]);
+    cluster.start(1).unwrap();
+    cluster.has(1, &[Fault::Pool(pool(3), PoolFault::Errors)]);
+    assert!(plan::misplaced(cluster.state()).contains_key(&VM));
+    cluster.has(1, &[Fault::Pool(pool(3), PoolFault::Hanging)]);
+    assert!(plan::misplaced(cluster.state()).is_empty());
+    cluster.clone().migrate(2).unwrap_err();
+    assert!(
+        cluster.problems(Kind::VmUnreachable)[0]
+            .1
+            .ends_with("power the node off")
+    );
+    cluster.lapse(1).unwrap();
+    assert_eq!(plan::fail_over(cluster.state()).steps[0].node, node(2));
 }

@@ -9,6 +9,7 @@ use crate::state::State;
 #[must_use]
 pub fn summary(state: &State, fault: Fault) -> String {
     const DELETED: &str = "(deleted)";
+    let vm_name = |id| state.guest(id).map_or(DELETED, |vm| &vm.meta.name);
     match fault {
         Fault::Pool(id, how) => {
             let name = state.pool(id).map_or(DELETED, |pool| &pool.meta.name);
@@ -39,10 +40,9 @@ pub fn summary(state: &State, fault: Fault) -> String {
         Fault::Clock => "its clock differs from those of the other nodes".into(),
         Fault::DataDirectory => "it cannot write to its data directory".into(),
         Fault::Silent => "it does not respond".into(),
-        Fault::Unresponsive(id) => {
-            let name = state.guest(id).map_or(DELETED, |vm| &vm.meta.name);
-            format!("the process of VM {name} does not respond")
-        }
+        Fault::Unresponsive(id) => format!("the process of VM {} does not respond", vm_name(id)),
+        Fault::DiskStalled(id) => format!("VM {} is waiting for a disk", vm_name(id)),
+        Fault::DiskErrors(id) => format!("VM {} gets I/O errors", vm_name(id)),
     }
 }
 
@@ -59,7 +59,7 @@ pub fn describe(state: &State, condition: &Condition) -> String {
 /// What an HA pause means in its current phase.
 #[must_use]
 pub fn describe_pause(pause: &HaPause) -> String {
-    let until = Time(pause.until);
+    let until = Time(pause.until).readable();
     match pause.phase {
         HaPausePhase::Starting => {
             "not every node has confirmed the pause yet; do not interrupt the network".into()

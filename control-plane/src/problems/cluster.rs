@@ -40,6 +40,7 @@ pub fn of_cluster(
             found.push(Problem::of(Kind::VmOpen, vm));
         }
         found.extend(failover(state, vm, now, first_loss));
+        found.extend(health::disk_errors(state, vm, now));
     }
     found.extend(
         state

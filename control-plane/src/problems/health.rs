@@ -1,7 +1,8 @@
 //! The problems that follow from the conditions of nodes, and from the HA pause.
 
-use godwit_proto::api::ProblemKind as Kind;
+use godwit_proto::api::{ProblemKind as Kind, Time};
 use godwit_proto::cluster::{Condition, Fault, Guest, NetworkFault, Node, ObjectRef, RunIntent};
+use godwit_proto::id::Timestamp;
 
 use super::Problem;
 use crate::health::{self, Health};
@@ -10,6 +11,7 @@ use crate::state::State;
 
 /// Finding out why a VM does not migrate takes a check of every node.
 const MAX_EXPLAINED: usize = 32;
+const DISK_ERRORS_LISTED_MS: u64 = 24 * 3_600_000;
 
 pub(super) fn add(state: &State, found: &mut Vec<Problem>) {
     let mut explanations = MAX_EXPLAINED;
@@ -25,6 +27,7 @@ pub(super) fn add(state: &State, found: &mut Vec<Problem>) {
                 .filter_map(|vm| of_vm(state, vm, &mut explanations)),
         );
     }
+    add_last_known(state, found);
     add_links(state, found);
     for vm in state.standby_guests() {
         if let Some(rule) = health::broken_rule(state, vm) {
@@ -58,18 +61,38 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
         Fault::Clock => Problem::of(Kind::ClockSkew, node),
         Fault::Silent => return Some(Problem::of(Kind::NodeSilent, node)),
         Fault::Unresponsive(id) => {
-            // A worker could name any VM.
-            let is_here = |vm: &&Guest| vm.ownership.runners().any(|(runner, _)| runner == node.id);
+            let vm = health::reported_guest(state, node.id, id)?;
             let detail = format!(
                 "its process on node {name} does not respond; check that host and the VM's storage"
             );
-            return Some(
-                Problem::of(Kind::VmStalled, state.guest(id).filter(is_here)?).because(&detail),
-            );
+            return Some(Problem::of(Kind::VmStalled, vm).because(&detail));
         }
-        Fault::Link(_) => return None,
+        Fault::DiskStalled(id) => {
+            // `of_vm` names the cause, if it is known.
+            let vm = health::reported_guest(state, node.id, id);
+            let vm = vm.filter(|vm| cut_off_by(state, vm).is_none())?;
+            let detail = format!(
+                "its disk {} on node {name} does not answer requests; check its pool and its replicas",
+                condition.detail
+            );
+            return Some(Problem::of(Kind::VmStalled, vm).because(&detail));
+        }
+        Fault::Link(_) | Fault::DiskErrors(_) => return None,
     };
     Some(problem.because(&health::describe(state, condition)))
+}
+
+/// The loss of a node repairs none of its hardware, so those alerts must not be resolved.
+fn add_last_known(state: &State, found: &mut Vec<Problem>) {
+    for node in state.nodes().filter(|node| !state.holds_lease(node.id)) {
+        let conditions = node.conditions.iter();
+        let lasting =
+            conditions.filter(|one| one.fault != Fault::Silent && one.fault.guest().is_none());
+        for mut problem in lasting.filter_map(|one| of_condition(state, node, one)) {
+            problem.detail += ", as last reported";
+            found.push(problem);
+        }
+    }
 }
 
 /// Names the node that is the likely cause, or else both ends of a link.
@@ -96,11 +119,33 @@ fn add_links(state: &State, found: &mut Vec<Problem>) {
     }
 }
 
-fn of_vm(state: &State, vm: &Guest, explanations: &mut usize) -> Option<Problem> {
+/// The problem of a VM that has had I/O errors, and has not been restarted.
+pub(super) fn disk_errors(state: &State, vm: &Guest, now: Timestamp) -> Option<Problem> {
+    let at = vm.controls.disk_errors_at?;
+    let mut faults = vm
+        .ownership
+        .hosts()
+        .flat_map(|node| health::faults_on(state, node));
+    let detail = if faults.any(|fault| fault == Fault::DiskErrors(vm.id)) {
+        "it is still getting them".into()
+    } else if now.as_millis().abs_diff(at.as_millis()) < DISK_ERRORS_LISTED_MS {
+        format!("they ended by {}", Time(at).readable())
+    } else {
+        return None;
+    };
+    (vm.intent == RunIntent::Running).then(|| Problem::of(Kind::VmDiskErrors, vm).because(&detail))
+}
+
+/// The fault of its node for which a VM lacks its network or its storage.
+fn cut_off_by(state: &State, vm: &Guest) -> Option<Fault> {
     let uses_remote_replicas = |fault| {
         matches!(fault, Fault::Pool(id, _) if health::has_healthy_replicas(state, vm, id))
             && state.runs_without_local_replica(vm)
     };
+    health::impairments(state, vm).find(|fault| !uses_remote_replicas(*fault))
+}
+
+fn of_vm(state: &State, vm: &Guest, explanations: &mut usize) -> Option<Problem> {
     let cause = match vm.intent {
         RunIntent::Stopped => return None,
         _ if vm
@@ -111,9 +156,7 @@ fn of_vm(state: &State, vm: &Guest, explanations: &mut usize) -> Option<Problem>
             let problem = Problem::of(Kind::VmDown, vm);
             return Some(problem.because("its node does not respond, and HA is paused"));
         }
-        RunIntent::Running => {
-            health::impairments(state, vm).find(|fault| !uses_remote_replicas(*fault))?
-        }
+        RunIntent::Running => cut_off_by(state, vm)?,
     };
     let cause = health::summary(state, cause);
     if *explanations == 0 {

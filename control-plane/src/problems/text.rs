@@ -240,6 +240,12 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             "% VMs break a required placement rule",
             "Add or uncordon a node that satisfies the rule; see `godwit cluster rebalance`.",
         ),
+        Kind::VmDiskErrors => (
+            Critical,
+            "VM % has had disk errors",
+            "% VMs have had disk errors",
+            "Its file systems may have become read-only. Once its storage works, restart it with `godwit vm reboot`.",
+        ),
         Kind::IdentityExpiring => (
             Warning,
             "Identity % is expiring",

@@ -143,7 +143,7 @@ impl Inventory {
         if node.state == NodeState::Ready && !node.conditions.is_empty() {
             self.with_conditions.insert(node.id);
             for condition in &node.conditions {
-                if !matches!(condition.fault, Fault::Unresponsive(_)) {
+                if condition.fault.guest().is_none() {
                     self.faults.entry(condition.fault).or_default().insert(slot);
                 }
             }

@@ -64,7 +64,30 @@ impl State {
             }
             faults.insert(*fault, detail.clone());
         }
+        self.note_disk_errors(context, id, &faults);
         self.put_conditions(context, id, faults)
+    }
+
+    /// Records when a VM begins and ceases to get errors. Its guest may not recover from them, even on another node.
+    fn note_disk_errors(
+        &mut self,
+        context: &Context<'_>,
+        node: NodeId,
+        faults: &BTreeMap<Fault, String>,
+    ) {
+        let known = self.faults_of(node).unwrap_or_default();
+        let changed = (faults.keys().chain(known.keys()))
+            .filter(|fault| faults.contains_key(fault) != known.contains_key(fault));
+        for fault in changed {
+            if let Fault::DiskErrors(id) = *fault
+                && let Some(vm) = health::reported_guest(self, node, id)
+                && (faults.contains_key(fault) || vm.controls.disk_errors_at.is_some())
+            {
+                let mut vm = vm.clone();
+                vm.controls.disk_errors_at = Some(context.now);
+                self.put_guest(context, vm);
+            }
+        }
     }
 
     fn set_silent(

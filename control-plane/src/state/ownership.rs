@@ -125,7 +125,7 @@ impl State {
             lingers: guest.ownership.lingers,
         };
         (guest.intent, guest.controls.awaits_failover) = (RunIntent::Running, false);
-        guest.controls.parked = None;
+        (guest.controls.parked, guest.controls.disk_errors_at) = (None, None);
         guest.observed = Observed {
             state: ObservedState::Starting,
             generation: guest.meta.generation,

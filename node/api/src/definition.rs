@@ -74,6 +74,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
                 has_lost_groups: _,
                 last_rollback: _,
                 standby: _,
+                disk_errors_at: _,
                 is_protected,
                 change,
                 is_paused: _,

@@ -136,6 +136,7 @@ impl Vmm {
             }
             options.described = Some(assignment.described);
             options.has_lease = assignment.lease.is_some();
+            options.retries_disk_errors = true;
             options.marks_handover = assignment.marks_handover;
             options.mtus = assignment.mtus;
             if let (Some(jail), Some(dir)) = (assignment.jail, self.socket.parent()) {

@@ -51,6 +51,10 @@ pub enum ConditionKind {
     VmUnresponsive,
     /// The disk of the data directory hangs or fails.
     DataDirectory,
+    /// A disk of a VM does not answer its requests.
+    VmDiskStalled,
+    /// A VM gets I/O errors from its storage.
+    VmDiskErrors,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -72,6 +76,8 @@ impl From<Fault> for ConditionKind {
             Fault::Silent => Self::Silent,
             Fault::Unresponsive(_) => Self::VmUnresponsive,
             Fault::DataDirectory => Self::DataDirectory,
+            Fault::DiskStalled(_) => Self::VmDiskStalled,
+            Fault::DiskErrors(_) => Self::VmDiskErrors,
         }
     }
 }

@@ -86,7 +86,7 @@ pub enum ProblemKind {
     NodeLost,
     /// A VM has failed, or should be running and is not.
     VmDown,
-    /// A VM is waiting for space or for its memory.
+    /// A VM is waiting for space, for its memory or for a disk, or its process does not respond.
     VmStalled,
     /// A VM was restarted on another node.
     Failover,
@@ -150,6 +150,8 @@ pub enum ProblemKind {
     RuleBroken,
     /// An API token or an OpenID Connect identity expires within 7 days, or has expired in the last 7.
     IdentityExpiring,
+    /// A VM has got I/O errors from its storage in the last 24 hours, and has not been restarted since.
+    VmDiskErrors,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,

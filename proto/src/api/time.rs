@@ -21,6 +21,15 @@ pub struct Time(pub Timestamp);
 #[error("invalid timestamp: expected a value such as 2026-11-20T14:30:00.250Z")]
 pub struct ParseTimeError;
 
+impl Time {
+    /// The time for use in a sentence, such as `2026-11-20 14:30:00 UTC`.
+    #[must_use]
+    pub fn readable(self) -> String {
+        let time = EPOCH.saturating_add(Duration::from_millis(self.0.as_millis()));
+        time.strftime("%F %T UTC").to_string()
+    }
+}
+
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Times after the year 9999 are written as its last millisecond.

@@ -37,6 +37,9 @@ pub struct GuestControls {
     /// Its standby.
     #[rkyv(with = Required<{ field::name("vm.standby") }, 4>)]
     pub standby: super::StandbyState,
+    /// When it last got I/O errors from its storage, since it was started.
+    #[rkyv(with = Required<{ field::name("vm.disk_errors") }, 5>)]
+    pub disk_errors_at: Option<crate::id::Timestamp>,
 }
 
 impl GuestControls {

@@ -41,6 +41,21 @@ pub enum Fault {
     Unresponsive(GuestId),
     /// The disk of the data directory hangs or fails, so the node can start nothing.
     DataDirectory,
+    /// A disk of this running VM does not answer its requests.
+    DiskStalled(GuestId),
+    /// This VM gets I/O errors from its storage.
+    DiskErrors(GuestId),
+}
+
+impl Fault {
+    /// The VM, if the fault is only one VM's.
+    #[must_use]
+    pub const fn guest(self) -> Option<GuestId> {
+        match self {
+            Self::Unresponsive(id) | Self::DiskStalled(id) | Self::DiskErrors(id) => Some(id),
+            _ => None,
+        }
+    }
 }
 
 /// How a pool fails.

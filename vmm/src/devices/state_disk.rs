@@ -78,6 +78,7 @@ pub(crate) mod testing {
             discard: false,
             cache: CacheMode::Host,
             is_leased: false,
+            retries_errors: false,
             queues: 1,
         }
     }

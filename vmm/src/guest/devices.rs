@@ -83,6 +83,7 @@ pub(super) struct Builder<'a> {
     pub(super) limiters: &'a Limiters,
     pub(super) claiming: Claiming,
     pub(super) has_lease: bool,
+    pub(super) retries_disk_errors: bool,
     pub(super) mtus: BTreeMap<String, u16>,
     pub(super) mirrors: BTreeMap<String, Arc<dyn DiskMirror>>,
     pub(super) console: Option<Console>,
@@ -245,6 +246,7 @@ impl Builder<'_> {
     fn open_disk(&self, disk: &BlockConfig) -> Result<Block, DiskError> {
         let disk = BlockConfig {
             is_leased: self.has_lease,
+            retries_errors: self.retries_disk_errors,
             ..disk.clone()
         };
         let mut block = match self.claiming {

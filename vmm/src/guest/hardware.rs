@@ -83,6 +83,7 @@ pub(super) struct Hardware {
     /// Follows the changes of a running guest.
     pub(super) config: Mutex<GuestConfig>,
     pub(super) has_lease: bool,
+    pub(super) retries_disk_errors: bool,
     /// The open files in which a reset finds the kernel again.
     pub(super) files: OpenedFiles,
 }
@@ -185,6 +186,7 @@ impl Hardware {
             limiters: &limiters,
             claiming,
             has_lease: attachments.has_lease,
+            retries_disk_errors: attachments.retries_disk_errors,
             mtus: attachments.mtus,
             mirrors: attachments.mirrors,
             console: attachments.console,
@@ -280,6 +282,7 @@ impl Hardware {
             vga,
             interrupts,
             has_lease: attachments.has_lease,
+            retries_disk_errors: attachments.retries_disk_errors,
             shared,
             pci,
             serial,

@@ -104,6 +104,7 @@ impl Guest {
             limiters: &machine.limiters,
             claiming: Claiming::Now,
             has_lease: machine.has_lease,
+            retries_disk_errors: machine.retries_disk_errors,
             mtus: BTreeMap::new(),
             mirrors: BTreeMap::new(),
             console: None,

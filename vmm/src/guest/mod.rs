@@ -39,6 +39,7 @@ mod save;
 mod screen;
 mod snapshot;
 mod stats;
+mod storage_probe;
 mod time;
 mod waiting;
 
@@ -87,6 +88,7 @@ pub use restore::snapshot_spec;
 pub use save::SavedState;
 pub use screen::{Screen, Shown};
 pub use snapshot::PartialSnapshot;
+pub use storage_probe::StorageProbe;
 
 use event::{Inbox, Signal, Signals};
 use hardware::{Claiming, Hardware, locked};
@@ -112,6 +114,8 @@ pub struct Attachments {
     pub files: OpenedFiles,
     /// Whether a lease keeps other guests away from its disks, also when this host dies.
     pub has_lease: bool,
+    /// Whether failed requests to shared disks are retried for a while, because a cluster may migrate the VM meanwhile.
+    pub retries_disk_errors: bool,
     /// The largest packets that the networks of its cards carry, bytes, by the cards' ids. Other cards use the MTU of
     /// the tap that they open, or 1500 if the tap is in `taps` or `inherited`.
     pub mtus: BTreeMap<String, u16>,
@@ -148,6 +152,7 @@ impl Default for Attachments {
             taps: None,
             files: OpenedFiles::default(),
             has_lease: false,
+            retries_disk_errors: false,
             mtus: BTreeMap::new(),
             mirrors: BTreeMap::new(),
             test_devices: None,

@@ -77,15 +77,6 @@ impl Guest {
         self.pause_in_turn()
     }
 
-    /// A disk whose storage has completed no request for `time`. A pause would wait for it, with the vCPUs stopped.
-    #[must_use]
-    pub fn stalled_disk(&self, time: std::time::Duration) -> Option<String> {
-        let handles = self.machine.handles();
-        let mut disks = handles.disks.iter();
-        let stalled = disks.find(|disk| disk.counters.iter().any(|it| it.stall_time() >= time));
-        stalled.map(|disk| disk.id.clone())
-    }
-
     pub(super) fn pause_in_turn(&self) -> Result<(), GuestError> {
         let answers: Vec<_> = self
             .machine

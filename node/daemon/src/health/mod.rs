@@ -49,12 +49,7 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         networks.sample(&node, &mut sample);
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
-        sample.extend(
-            guests
-                .unresponsive()
-                .into_iter()
-                .map(|vm| (Fault::Unresponsive(vm), String::new())),
-        );
+        sample.extend(guests.faults());
         sample.extend(
             node.reporter
                 .missing_cpu_features()
@@ -108,7 +103,9 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         Fault::Pool(id, _) => state.pool(id).is_some(),
         Fault::Network(id, _) => state.network(id).is_some(),
         Fault::Link(id) => state.holds_lease(id),
-        Fault::Unresponsive(id) => state.guest(id).is_some(),
+        Fault::Unresponsive(id) | Fault::DiskStalled(id) | Fault::DiskErrors(id) => {
+            state.guest(id).is_some()
+        }
         Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => true,
     }
 }

@@ -80,6 +80,8 @@ pub struct GuestSlotOptions {
     pub in_jail: bool,
     /// Whether a lease keeps other guests away from the guest's disks.
     pub has_lease: bool,
+    /// See [`Attachments::retries_disk_errors`].
+    pub retries_disk_errors: bool,
     /// Whether disks that arrive with the guest get the handover mark.
     pub marks_handover: bool,
     /// The MTU of each network in bytes, by the id of the guest's network card.
@@ -523,6 +525,7 @@ impl GuestSlot {
         attachments.files = files.clone();
         attachments.mirrors = self.options.mirrors.for_vmm();
         attachments.has_lease = self.options.has_lease;
+        attachments.retries_disk_errors = self.options.retries_disk_errors;
         attachments.mtus.clone_from(&self.options.mtus);
         attachments.dirty_tracking = self.options.dirty_tracking;
         attachments.processor = self.options.processor;

@@ -8,7 +8,7 @@ use godwit_migration::ports::{self, PortError};
 use godwit_proto::PageSet;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::MandateState;
-use godwit_vmm::guest::Guest;
+use godwit_vmm::guest::{Guest, StorageProbe};
 use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
 use godwit_vmm::memory::untracked::Suspension;
 use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
@@ -140,13 +140,14 @@ pub struct GuestPort {
     mirrors: Mirrors,
     /// At the source: all local disks, however they migrate.
     local_disks: Mirrors,
+    storage: StorageProbe,
 }
 
 impl GuestPort {
     /// How long a paused VM waits for a sync of its disks, before the migration fails.
     const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-    /// A VM is not paused while a disk has made no progress for this long.
-    const STALL_LIMIT: Duration = Duration::from_secs(10);
+    /// How long one attempt waits for a disk to respond, before the pause.
+    const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
     /// The port for `guest`, which runs here and leaves.
     pub fn leaving(guest: Arc<Guest>, holder: Arc<Holder>, local_disks: Mirrors) -> Self {
@@ -157,6 +158,7 @@ impl GuestPort {
             marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks,
+            storage: StorageProbe::default(),
             disks: None,
         }
     }
@@ -170,6 +172,7 @@ impl GuestPort {
             marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks: Mirrors::default(),
+            storage: StorageProbe::default(),
             disks,
         }
     }
@@ -195,7 +198,7 @@ impl GuestPort {
 
 impl ports::Pausable for GuestPort {
     fn prepare_pause(&self, budget: Duration) -> Result<(), CodedError> {
-        if let Some(disk) = self.guest.stalled_disk(Self::STALL_LIMIT) {
+        if let Some(disk) = self.storage.silent_disk(&self.guest, Self::PROBE_TIMEOUT) {
             let text = format!(
                 "the VM cannot be paused, because the storage of disk {disk} does not respond on the source"
             );

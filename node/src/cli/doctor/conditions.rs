@@ -46,6 +46,10 @@ pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Other,
                 "check whether the process is stopped or waits for a disk",
             ),
+            ConditionKind::VmDiskStalled | ConditionKind::VmDiskErrors => (
+                ErrorCode::Disk,
+                "check the VM's pool and replicas, and the kernel log",
+            ),
             // The checks of the members report these, for all nodes.
             ConditionKind::ClockSkew | ConditionKind::Silent => return None,
             ConditionKind::Unknown => (ErrorCode::Other, "see `godwit cluster status`"),

@@ -92,6 +92,7 @@ fn changing(status: ChangeStatus) -> Guest {
             parked: None,
             has_lost_groups: false,
             last_rollback: None,
+            disk_errors_at: None,
             standby: godwit_proto::cluster::StandbyState::default(),
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,

@@ -67,9 +67,17 @@ pub(super) fn records() -> Vec<Sample> {
             step_ms: 3000,
         }),
     };
+    let vm = GuestId::from_bytes([0x51; 16]);
+    let of_disks = [
+        Fault::DataDirectory,
+        Fault::DiskStalled(vm),
+        Fault::DiskErrors(vm),
+    ];
+    let of_disks = of_disks.map(|fault| (fault, "disk0".into())).to_vec();
     let faults = faults.map(|fault| (fault, "detail".into())).to_vec();
     vec![
         record("health-report", HealthCommand::Report(NODE, faults)),
+        record("health-report-disks", HealthCommand::Report(NODE, of_disks)),
         record("health-pause", HealthCommand::PauseHa(60)),
         record("health-resume", HealthCommand::ResumeHa { force: true }),
         record("health-silent", leader(LeaderReport::Silent(NODE, true))),

@@ -54,6 +54,8 @@ pub(crate) struct BlockConfig {
     /// Whether a lease keeps other guests away, also when this host dies. Otherwise a lock on the
     /// file does.
     pub is_leased: bool,
+    /// Whether failed reads and writes are retried for a while, if they bypass the page cache (HLT-17).
+    pub retries_errors: bool,
     /// The number of request queues, at least 1.
     pub queues: u16,
 }
@@ -69,6 +71,7 @@ impl BlockConfig {
             discard: true,
             cache: CacheMode::Host,
             is_leased: false,
+            retries_errors: false,
             queues: 1,
         }
     }

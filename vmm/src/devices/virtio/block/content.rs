@@ -144,6 +144,11 @@ impl DiskContent {
         self.disk.replace_file(file)
     }
 
+    /// Whether other hosts may have the disk open too.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.mirror.is_none() && self.disk.direct().is_some()
+    }
+
     /// The size of the disk.
     #[must_use]
     pub fn bytes(&self) -> u64 {

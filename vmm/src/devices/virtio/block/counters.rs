@@ -20,8 +20,13 @@ pub(crate) struct BlockCounters {
     pub(super) space_waits: AtomicU64,
     pub(super) space_waits_ended: AtomicU64,
     pub(super) throttled: AtomicU64,
-    /// Since when the host's storage has had requests and completed none, in milliseconds from [`EPOCH`], or 0.
-    waiting_since: AtomicU64,
+    pub(super) storage_errors: AtomicU64,
+    /// The host's storage has requests, and completes none.
+    pub(crate) storage_wait: Wait,
+    /// The guest has requests, and none is answered, for whatever reason.
+    pub(super) answer_wait: Wait,
+    /// The same for its flushes, while its reads may come from a cache.
+    pub(super) flush_wait: Wait,
 }
 
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -30,21 +35,32 @@ fn now_ms() -> u64 {
     EPOCH.elapsed().as_millis() as u64 + 1
 }
 
-impl BlockCounters {
-    /// How long the host's storage has completed none of the disk's requests.
-    pub(crate) fn stall_time(&self) -> Duration {
-        match self.waiting_since.load(Ordering::Relaxed) {
+/// The start of a wait, in milliseconds from [`EPOCH`], or 0. Only the disk's worker changes it.
+#[derive(Debug, Default)]
+pub(crate) struct Wait(AtomicU64);
+
+impl Wait {
+    /// How long it has lasted.
+    pub(crate) fn time(&self) -> Duration {
+        match self.0.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
             since => Duration::from_millis(now_ms().saturating_sub(since)),
         }
     }
 
-    /// Only the disk's worker calls this.
-    pub(super) fn set_waiting(&self, is_waiting: bool) {
-        if is_waiting != (self.waiting_since.load(Ordering::Relaxed) != 0) {
+    /// Begins, continues or ends it.
+    pub(super) fn set(&self, is_waiting: bool) {
+        if is_waiting != (self.0.load(Ordering::Relaxed) != 0) {
             let since = if is_waiting { now_ms() } else { 0 };
-            self.waiting_since.store(since, Ordering::Relaxed);
+            self.0.store(since, Ordering::Relaxed);
         }
+    }
+}
+
+impl BlockCounters {
+    /// How long the guest has waited without an answer.
+    pub(crate) fn stall_time(&self) -> Duration {
+        self.answer_wait.time().max(self.flush_wait.time())
     }
 }
 
@@ -78,6 +94,8 @@ readers! {
     io_errors,
     /// The part of `io_errors` that failed because the host had no space left.
     no_space,
+    /// The part of `io_errors` that may have cost the guest data, and that it cannot cause itself.
+    storage_errors,
     /// How often the disk began to wait for free space on the host.
     space_waits,
     /// How many of those waits have ended.

@@ -129,6 +129,7 @@ pub(super) struct Disk {
     locks_at_server: bool,
     /// Whether a lease, rather than a lock, keeps other guests away.
     is_leased: bool,
+    pub(super) retries_errors: bool,
     path: PathBuf,
     is_device: bool,
     read_only: bool,
@@ -210,6 +211,7 @@ impl Disk {
             has_lost_writes: AtomicBool::new(false),
             locks_at_server,
             is_leased: config.is_leased,
+            retries_errors: config.retries_errors && direct.is_some(),
             path: path.into(),
             is_device,
             read_only: config.read_only,

@@ -33,6 +33,7 @@ mod reader;
 mod request;
 mod scsi;
 mod space_wait;
+mod storage_errors;
 mod unit;
 mod virtio_blk;
 mod watched_sync;

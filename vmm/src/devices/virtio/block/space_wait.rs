@@ -1,4 +1,5 @@
-//! Postpones requests for which the host has no space (`ENOSPC`, `EDQUOT`), and stops the vCPUs meanwhile.
+//! Postpones requests for which the host has no space (`ENOSPC`, `EDQUOT`), and stops the vCPUs meanwhile. Requests that are
+//! [retried after an error](super::storage_errors) wait in the same way, but the vCPUs keep running.
 //!
 //! Postponed requests go back to the front of the available ring, in their original order, as if the
 //! device had never taken them. A retry then takes them like any other request. A pause, a snapshot
@@ -20,22 +21,22 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 }
 
 /// A disk's wait for free space. Dropping it lets the vCPUs run again.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SpaceWait {
     /// Requests that failed and are not back in the ring yet.
     failed: Vec<Origin>,
-    counters: Arc<BlockCounters>,
-    _stall: Stall,
+    stall: Option<(Stall, Arc<BlockCounters>)>,
 }
 
 impl SpaceWait {
-    pub(super) fn begin(fence: &Arc<Fence>, counters: Arc<BlockCounters>) -> Self {
+    /// Stops the vCPUs until the wait ends.
+    pub(super) fn stall(&mut self, fence: &Arc<Fence>, counters: Arc<BlockCounters>) {
         add(&counters.space_waits, 1);
-        Self {
-            failed: Vec::new(),
-            counters,
-            _stall: fence.stall(),
-        }
+        self.stall = Some((fence.stall(), counters));
+    }
+
+    pub(super) const fn is_stalling(&self) -> bool {
+        self.stall.is_some()
     }
 
     /// Postpones a request.
@@ -59,6 +60,8 @@ impl SpaceWait {
 
 impl Drop for SpaceWait {
     fn drop(&mut self) {
-        add(&self.counters.space_waits_ended, 1);
+        if let Some((_, counters)) = &self.stall {
+            add(&counters.space_waits_ended, 1);
+        }
     }
 }

@@ -6,6 +6,7 @@
 //!                 \-> one interrupt per batch, if the driver wants one (EVENT_IDX)
 //! ```
 
+mod completion;
 mod deferred;
 mod mirrored;
 mod reread;
@@ -17,7 +18,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use super::DiskRoute;
@@ -28,7 +29,8 @@ use super::disk::Disk;
 use super::engine::{Engine, Progress};
 use super::frontend::{Frontend, Origin, Request};
 use super::request::{Action, Refusal, Status};
-use super::space_wait::{SpaceWait, is_full};
+use super::space_wait::SpaceWait;
+use super::storage_errors::Outage;
 use crate::devices::Pause;
 use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::rate_limiter::Account;
@@ -41,11 +43,6 @@ use crate::memory::iovec::Segment;
 const KICK: u64 = 0;
 const FINISHED: u64 = 1;
 const MIRRORED: u64 = 2;
-/// After this many bytes the driver gets an interrupt before the end of the batch, so that it works
-/// on the first requests of a large batch while the last are copied. A driver with no more than
-/// this in flight leaves the worker idle while it refills the queue. A much lower value would cost more
-/// in interrupts than it gains: copying 256 KiB takes no longer than some guests need for one.
-const SIGNAL_BYTES: u64 = 2 << 20;
 
 /// After this many requests in a row that come one at a time, the worker expects the next ones to do
 /// so too.
@@ -86,6 +83,23 @@ pub(super) struct Pending {
     buffers: Vec<Segment>,
     /// How many pieces of the change the mirror had taken when a pause interrupted it.
     mirrored_pieces: Option<usize>,
+}
+
+impl Pending {
+    const fn new(request: &Request) -> Self {
+        Self {
+            origin: request.origin,
+            is_durable: request.is_durable,
+            kind: Kind::Answered,
+            offset: 0,
+            bytes: 0,
+            ticket: None,
+            bypass: None,
+            is_sync: false,
+            buffers: Vec::new(),
+            mirrored_pieces: None,
+        }
+    }
 }
 
 /// The state that the worker shares with the device.
@@ -131,6 +145,11 @@ pub(super) struct BlockWorker {
     taken: u32,
     /// Present from a request that found no space until its retry is completed.
     space_wait: Option<SpaceWait>,
+    outage: Outage,
+    /// The flushes that were taken and not answered, at most.
+    open_flushes: u32,
+    /// Whether requests stay in their queues until the mirror's disk has caught up.
+    is_paced: bool,
     /// Requests that wait for the mirror. A full pause puts them back into the ring.
     held: Vec<Pending>,
     /// Requests that the mirror is not ready for. A full pause or a wait for space puts them back too.
@@ -159,6 +178,9 @@ impl BlockWorker {
             crowd: LONELY_REQUESTS,
             taken: 0,
             space_wait: None,
+            outage: Outage::default(),
+            open_flushes: 0,
+            is_paced: false,
             held: Vec::new(),
             deferred: VecDeque::new(),
             watched: Vec::new(),
@@ -208,7 +230,8 @@ impl BlockWorker {
     fn drain(&mut self) {
         let drained = self.settle().and_then(|()| self.requeue_held());
         self.log_requeue(drained);
-        self.space_wait = None;
+        (self.space_wait, self.is_paced) = (None, false);
+        self.note_unanswered();
     }
 
     fn log_requeue(&self, result: io::Result<()>) {
@@ -278,7 +301,7 @@ impl BlockWorker {
     fn serve(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
         self.answer_finished()?;
         self.resume_deferred(poller)?;
-        self.taken = 0;
+        (self.taken, self.is_paced) = (0, false);
         let mut budget = QUEUE_SIZE;
         let mut last_queue = None;
         loop {
@@ -294,6 +317,8 @@ impl BlockWorker {
                 {
                     is_throttled = self.frontend.has_requests();
                     if is_throttled {
+                        let mirror = self.shared.mirror.as_ref();
+                        self.is_paced = mirror.is_some_and(|one| one.delay().is_some());
                         poller.again_after(KICK, delay);
                     }
                     break;
@@ -345,18 +370,12 @@ impl BlockWorker {
     /// Starts the request in `self.chain`.
     fn begin(&mut self, request: Request, poller: &Poller) -> Result<(), ServeError> {
         self.charge(&request.action);
-        let pending = Pending {
-            origin: request.origin,
-            is_durable: request.is_durable,
-            kind: Kind::Answered,
-            offset: 0,
-            bytes: 0,
-            ticket: None,
-            bypass: None,
-            is_sync: false,
-            buffers: Vec::new(),
-            mirrored_pieces: None,
-        };
+        self.shared.counters.answer_wait.set(true);
+        if matches!(request.action, Action::Flush) {
+            self.open_flushes = self.open_flushes.saturating_add(1);
+            self.shared.counters.flush_wait.set(true);
+        }
+        let pending = Pending::new(&request);
         self.start_or_defer(request.action, pending, poller)
     }
 
@@ -489,122 +508,9 @@ impl BlockWorker {
             self.conclude_or_hold(pending, result)?;
         }
         self.advance_watched()?;
-        self.release_held()
-    }
-
-    /// A mirror has its own limits, and may wait for other reasons.
-    fn note_waiting(&self, is_waiting: bool) {
-        let counters = &self.shared.counters;
-        counters.set_waiting(is_waiting && self.shared.mirror.is_none());
-    }
-
-    /// Counts and completes a request that was tried.
-    fn conclude(&mut self, pending: &Pending, mut result: io::Result<()>) -> io::Result<()> {
-        // In write-through mode, the guest sends no flushes.
-        if (pending.kind == Kind::Flush || pending.kind == Kind::Write && pending.is_durable)
-            && self
-                .shared
-                .disk
-                .lost_writes(self.shared.mirror.as_deref())
-                .swap(false, Ordering::Relaxed)
-        {
-            result = Err(io::Error::from_raw_os_error(libc::EIO));
-        }
-        if pending.kind == Kind::Write {
-            // A write that failed may have written a part.
-            self.shared.written.mark(pending.offset, pending.bytes);
-        }
-        let counters = &self.shared.counters;
-        if let Err(error) = result {
-            let full = is_full(&error);
-            // A flush is never retried: after a failed `fdatasync` the kernel has dropped the data
-            // that it could not write, and the next one would succeed without it.
-            if full
-                && pending.ticket.is_none()
-                && matches!(
-                    pending.kind,
-                    Kind::Write | Kind::WriteZeroes | Kind::Discard
-                )
-            {
-                self.postpone(pending, &error);
-                return Ok(());
-            }
-            let status = match (pending.kind, error.raw_os_error()) {
-                (Kind::Discard | Kind::WriteZeroes, Some(libc::EOPNOTSUPP)) => Status::Unsupported,
-                _ => Status::IoError,
-            };
-            add(&counters.io_errors, 1);
-            if full {
-                add(&counters.no_space, 1);
-            }
-            self.log_failure(pending, &error, full);
-            return self.answer(pending, status, 0);
-        }
-        match pending.kind {
-            Kind::Read => {
-                add(&counters.reads, 1);
-                add(&counters.read_bytes, pending.bytes);
-            }
-            Kind::Write => {
-                add(&counters.writes, 1);
-                add(&counters.write_bytes, pending.bytes);
-            }
-            Kind::Flush => add(&counters.flushes, 1),
-            Kind::Discard => add(&counters.discards, 1),
-            Kind::WriteZeroes | Kind::Answered => {}
-        }
-        let written = match pending.kind {
-            // A chain is shorter than 4 GiB.
-            Kind::Read => pending.bytes as u32,
-            _ => 0,
-        };
-        self.answer(pending, Status::Ok, written)
-    }
-
-    fn postpone(&mut self, pending: &Pending, error: &io::Error) {
-        let shared = &self.shared;
-        let wait = self.space_wait.get_or_insert_with(|| {
-            tracing::warn!(
-                disk = shared.id, %error,
-                "the VM is paused because the host has no free space for this disk; it resumes when there is space"
-            );
-            SpaceWait::begin(&shared.fence, shared.counters.clone())
-        });
-        wait.postpone(pending.origin);
-        for other in self.deferred.drain(..) {
-            wait.postpone(other.pending.origin);
-        }
-    }
-
-    fn log_failure(&self, pending: &Pending, error: &io::Error, full: bool) {
-        let disk = &self.shared.id;
-        let (kind, offset, bytes) = (pending.kind, pending.offset, pending.bytes);
-        if full {
-            tracing::error!(
-                disk, ?kind, offset, bytes, %error,
-                "the host has no free space for this disk, so the guest sees I/O errors; free up space"
-            );
-        } else {
-            tracing::error!(disk, ?kind, offset, bytes, %error, "disk I/O failed");
-        }
-    }
-
-    /// Returns a request to the driver. `written` is the number of data bytes that were written to guest memory.
-    fn answer(&mut self, pending: &Pending, status: Status, written: u32) -> io::Result<()> {
-        // After requeueing, the first request to be completed is the one that had no space.
-        if self.space_wait.take_if(|wait| !wait.has_failed()).is_some() {
-            tracing::info!(
-                disk = self.shared.id,
-                "the disk is no longer waiting for free space"
-            );
-        }
-        self.frontend
-            .complete(pending.origin, status, written)
-            .map_err(io::Error::other)?;
-        self.unsignalled_bytes += pending.bytes;
-        if self.unsignalled_bytes >= SIGNAL_BYTES {
-            self.signal();
-        }
+        self.release_held()?;
+        // The worker may block before it stops serving.
+        self.note_unanswered();
         Ok(())
     }
 
@@ -648,12 +554,15 @@ impl Handler for BlockWorker {
     fn handle(&mut self, _token: u64, poller: &mut Poller) -> ControlFlow<()> {
         let served = self.serve(poller);
         self.signal();
+        self.note_unanswered();
         match served.and_then(|()| Ok(self.frontend.serve_control()?)) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 tracing::warn!(disk = self.shared.id, %error, "the disk needs a reset by the guest driver");
                 // The driver can only do that while the vCPUs run.
                 self.space_wait = None;
+                self.shared.counters.answer_wait.set(false);
+                self.shared.counters.flush_wait.set(false);
                 self.frontend.fail(&error.to_string());
                 ControlFlow::Break(())
             }

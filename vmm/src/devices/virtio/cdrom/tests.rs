@@ -42,6 +42,7 @@ pub(crate) fn block(path: &Path) -> Block {
         discard: false,
         cache: CacheMode::Host,
         is_leased: false,
+        retries_errors: false,
         queues: 1,
     };
     Block::open(&config, &OpenedFiles::default()).unwrap()

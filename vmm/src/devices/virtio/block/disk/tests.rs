@@ -16,6 +16,7 @@ fn config(path: &Path) -> BlockConfig {
         discard: true,
         cache: CacheMode::Host,
         is_leased: false,
+        retries_errors: false,
         queues: 1,
     }
 }

@@ -182,6 +182,7 @@ fn a_direct_disk_must_consist_of_whole_blocks() {
         discard: false,
         cache: CacheMode::Direct,
         is_leased: false,
+        retries_errors: false,
         queues: 1,
     };
     assert!(matches!(

@@ -106,6 +106,7 @@ impl Rig {
             discard: true,
             cache: mode.cache,
             is_leased: false,
+            retries_errors: false,
             queues: 1,
         };
         change(&mut config);

@@ -4,6 +4,8 @@ use virtio_bindings::bindings::virtio_blk::{VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
 
+use std::sync::atomic::Ordering;
+
 use super::*;
 use crate::devices::virtio::Activation;
 use crate::devices::virtio::block::config::BlockConfig;
@@ -12,9 +14,18 @@ use crate::devices::virtio::testing::{Recorder, TestRing, readable, writable};
 use crate::opened::OpenedFiles;
 
 fn worker(dir: &tempfile::TempDir, features: u64) -> (BlockWorker, GuestMemory) {
+    worker_with(dir, features, false)
+}
+
+fn worker_with(
+    dir: &tempfile::TempDir,
+    features: u64,
+    retries_errors: bool,
+) -> (BlockWorker, GuestMemory) {
     let path = dir.path().join("disk.raw");
     std::fs::write(&path, [0; 4096]).unwrap();
-    let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
+    let mut disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
+    disk.retries_errors = retries_errors;
     let disk = Arc::new(disk);
     let shared = Shared {
         mirror: None,
@@ -196,4 +207,44 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
         worker.conclude(&pending, Ok(())).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
     }
+}
+
+#[test]
+fn an_error_of_a_shared_disk_is_retried_unless_it_is_of_a_flush_or_the_guests_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut worker, memory) = worker_with(&dir, 0, true);
+    let (fence, counters) = (worker.shared.fence.clone(), worker.shared.counters.clone());
+    let mut ring = TestRing::new(&memory, 0x4000, 16);
+    let mut retried = Vec::new();
+    for (kind, errno, is_retried) in [
+        (Kind::Write, libc::ESTALE, true),
+        (Kind::Flush, libc::EIO, false),
+        (Kind::Read, libc::EFAULT, false),
+        (Kind::Read, libc::EIO, true),
+    ] {
+        let head = ring.post(&[readable(0x9000, 16), writable(0x8000, 1)]);
+        retried.extend(is_retried.then_some(head));
+        let request = worker.frontend.take(&mut worker.chain).unwrap().unwrap();
+        let pending = Pending {
+            kind,
+            ..Pending::new(&request)
+        };
+        let failed = Err(io::Error::from_raw_os_error(errno));
+        worker.conclude(&pending, failed).unwrap();
+    }
+    assert!(!fence.is_stalled(), "the guest can still use its network");
+    assert_eq!((counters.io_errors(), counters.storage_errors()), (2, 1));
+    worker.note_unanswered();
+    std::thread::sleep(Duration::from_millis(5));
+    assert!(counters.stall_time() >= Duration::from_millis(4));
+
+    // The target of a migration finds them in the ring.
+    let mut queues = worker.finish::<VirtioBlk>().queues.into_active();
+    assert_eq!(counters.stall_time(), Duration::ZERO);
+    let mut chain = Chain::default();
+    let left = std::iter::from_fn(|| {
+        let found = chain.pop(&mut queues[1].queue, &memory).unwrap();
+        found.then_some(chain.head)
+    });
+    assert_eq!(left.collect::<Vec<_>>(), retried);
 }
