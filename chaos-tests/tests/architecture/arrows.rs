@@ -14,6 +14,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("chaos-tests/testkit", Some(&[])),
     ("vmm/boot-files", Some(&[])),
     ("vmm/cpuid", Some(&["proto"])),
+    ("vmm/holes", Some(&[])),
     ("vmm/memory", Some(&["proto"])),
     ("vmm/vcpu-interface", Some(&["proto"])),
     (
@@ -45,7 +46,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/peers", Some(&["proto", "migration", "system"])),
     (
         "node/mirror",
-        Some(&["proto", "migration", "control-plane", "system"]),
+        Some(&["proto", "holes", "migration", "control-plane", "system"]),
     ),
     (
         "node/guest",

@@ -13,11 +13,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use godwit_holes::HoleProbe;
 use godwit_proto::replica_file::{
     DIGEST_STATE_OFFSET, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SECTOR_BYTES, file_id,
 };
 use godwit_system::{extents, write_out};
-use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
 use crate::control::ReplicaFiles;
@@ -35,6 +36,7 @@ const EXTENSION_GRACE: Duration = Duration::from_millis(100);
 pub(crate) struct Files {
     pub(crate) open: ReplicaFiles,
     pub(crate) direct: DirectWrites,
+    holes: HoleProbe,
     /// The length of the data file when it was opened, if that exceeded the size in the metadata.
     excess_length: Option<u64>,
     /// Whether a sync of the data covers metadata that was written out before.
@@ -84,6 +86,7 @@ impl Files {
     pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
         let mut files = Self {
             is_in_place: write_out::is_covered_by_sync(&open.metadata, &open.data),
+            holes: HoleProbe::of(&open.data),
             open,
             direct: DirectWrites::default(),
             excess_length: None,
@@ -300,15 +303,11 @@ impl Medium for LockedFiles {
     }
 
     fn next_data(&self, offset: u64) -> u64 {
-        match seek(self.data(), SeekFrom::Data(offset)) {
-            Ok(data) => data.max(offset),
-            // The missing end of a truncated file is not a hole.
-            Err(Errno::NXIO) => self
-                .data()
-                .metadata()
-                .map_or(offset, |file| file.len().max(offset)),
-            Err(_) => offset,
-        }
+        let found = self.guard.files.holes.next_data(self.data(), offset);
+        // The missing end of a truncated file is not a hole.
+        found.unwrap_or_else(|| {
+            (self.data().metadata()).map_or(offset, |file| file.len().max(offset))
+        })
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -123,8 +123,13 @@ pub(super) fn show_host(host: &HostCpu, options: Options) -> Result<Table, CpuEr
         }
         table.retain(|entry| entry.function != leaf::SVM);
     }
+    let is_amd = matches!(Vendor::of(&table), Ok(Vendor::Amd | Vendor::Hygon));
     if let Some(entry) = table.get_mut(leaf::MORE_FEATURES, 0) {
         entry.ecx &= !(OSPKE | SHSTK);
+        // KVM offers this MSR of Intel on every host, and Windows crashes if it finds it on AMD.
+        if is_amd {
+            entry.edx &= !ARCH_CAPABILITIES;
+        }
     }
     host_only::hide_amx(&mut table);
     host_only::hide_broken_tsx(&mut table);

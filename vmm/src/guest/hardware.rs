@@ -249,7 +249,7 @@ impl Hardware {
         }
         let dirty_log = Arc::new(DirtyLog::new(vm.clone(), ram.clone(), rings));
         let power_on = PowerOn {
-            host_bits: matches!(hypervisor, Hypervisor::Kvm(_)).then(|| host.physical_bits()),
+            host: matches!(hypervisor, Hypervisor::Kvm(_)).then(|| host.clone()),
             irqchip: vm.save_irqchip()?,
             vcpus: vcpus
                 .iter_mut()

@@ -4,6 +4,8 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
+use crate::memory::iovec::Segment;
+
 // include/uapi/linux/fs.h; these are `_IO(0x12, n)`, the same on every architecture.
 const BLKSSZGET: libc::Ioctl = 0x1268;
 const BLKDISCARD: libc::Ioctl = 0x1277;
@@ -93,18 +95,25 @@ pub(crate) fn zero_out(device: BorrowedFd<'_>, offset: u64, len: u64) -> io::Res
     checked(unsafe { libc::ioctl(device.as_raw_fd(), BLKZEROOUT, range.as_ptr()) })
 }
 
-/// Whether `file` is on a network file system. Its server keeps the locks for all hosts and may not notice when this
-/// host dies.
+/// The file systems that need special treatment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileSystem {
+    /// Its server keeps the locks for all hosts, and may not notice when this host dies.
+    Network,
+    /// Before Linux 6.15, it stores a wrong checksum if a buffer of direct I/O changes in flight.
+    Btrfs,
+    Other,
+}
+
 #[must_use]
-pub(crate) fn is_on_file_server(file: BorrowedFd<'_>) -> bool {
-    // linux/magic.h, fs/smb/client/cifsfs.h.
-    const NFS: u32 = 0x6969;
-    const SMB: [u32; 3] = [0xff53_4d42, 0xfe53_4d42, 0x517b];
-    const CEPH: u32 = 0x00c3_6400;
-    let found = rustix::fs::fstatfs(file);
-    // The magic numbers have 32 bits; `f_type` has some of them sign-extended.
-    let kind = found.map_or(0, |found| found.f_type as u32);
-    kind == NFS || kind == CEPH || SMB.contains(&kind)
+pub(crate) fn file_system(file: BorrowedFd<'_>) -> FileSystem {
+    // The numbers (linux/magic.h) have 32 bits; `f_type` has some of them sign-extended.
+    match rustix::fs::fstatfs(file).map_or(0, |found| found.f_type as u32) {
+        // NFS, Ceph, and three versions of SMB.
+        0x6969 | 0x00c3_6400 | 0xff53_4d42 | 0xfe53_4d42 | 0x517b => FileSystem::Network,
+        0x9123_683e => FileSystem::Btrfs,
+        _ => FileSystem::Other,
+    }
 }
 
 /// The alignment that direct I/O on a file needs, bytes.
@@ -114,6 +123,18 @@ pub(crate) struct DirectAlignment {
     pub memory: u32,
     /// Alignment of offsets and lengths in the file, a power of two.
     pub offset: u32,
+}
+
+impl DirectAlignment {
+    /// Whether direct I/O accepts a request. Before Linux 6.18, the length of each segment must be whole blocks.
+    pub(crate) fn allows(self, offset: u64, segments: &[Segment]) -> bool {
+        // A region of guest memory begins at a page of the host, so an address that is aligned in the guest is aligned there.
+        offset.is_multiple_of(self.offset.into())
+            && segments.iter().all(|one| {
+                one.address.0.is_multiple_of(self.memory.into())
+                    && one.len.is_multiple_of(self.offset.max(self.memory))
+            })
+    }
 }
 
 /// The alignment that direct I/O on `file` needs (`STATX_DIOALIGN`); `None` when the kernel does not tell.

@@ -12,6 +12,7 @@ mod error;
 mod hyperv;
 mod irq;
 mod kick;
+mod pit;
 mod power_on;
 pub(crate) mod slots;
 mod tsc;

@@ -62,7 +62,8 @@ impl Vm {
         };
         self.fd
             .create_pit2(config)
-            .map_err(KvmError::ioctl("create the timer"))
+            .map_err(KvmError::ioctl("create the timer"))?;
+        super::pit::drop_missed_ticks(&self.fd)
     }
 
     /// The machine's interrupt routes and doorbells. The interrupt controllers must exist.

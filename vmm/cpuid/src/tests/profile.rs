@@ -244,3 +244,12 @@ fn texts_that_are_no_profile_are_refused_with_the_part_that_is_wrong() {
         assert!(error.len() < 300 && !error.contains('\n'), "{error}");
     }
 }
+
+#[test]
+fn the_host_profile_shows_arch_capabilities_only_on_intel() {
+    for (mut sample, expected) in [(zen4(), 0), (skylake(), features::ARCH_CAPABILITIES)] {
+        *sample.register(7, 0, Register::Edx) |= features::ARCH_CAPABILITIES;
+        let shown = show(&CpuProfile::Host, &sample.host(), 1).value(7, 0, Register::Edx);
+        assert_eq!(shown & features::ARCH_CAPABILITIES, expected);
+    }
+}

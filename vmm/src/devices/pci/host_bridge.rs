@@ -10,6 +10,11 @@ use crate::memory::layout::Platform;
 const PAM: usize = 0x90;
 const ALL_SHADOWED: [u8; 7] = [0x30, 0x33, 0x33, 0x33, 0x33, 0x33, 0x33];
 
+/// The PCI Express capability, version 1, of an integrated endpoint of the root complex (PCI Express 5.0, 7.5.3). FreeBSD uses
+/// MSI-X only on a machine that has a function with this capability.
+const EXPRESS: u8 = 0x10;
+const EXPRESS_BODY: [u8; 10] = [0x91, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
 /// A PCIe host bridge.
 #[derive(Debug)]
 pub(crate) struct HostBridge {
@@ -33,6 +38,7 @@ impl HostBridge {
             subsystem_vendor: 0x1af4,
             subsystem: 0x1100,
         });
+        config.add_capability(EXPRESS, &EXPRESS_BODY);
         if platform == Platform::Bios {
             config.set(PAM, &ALL_SHADOWED);
         }
@@ -49,5 +55,28 @@ impl PciFunction for HostBridge {
 
     fn has_state(&self) -> bool {
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_finds_pci_express_below_the_registers_that_firmware_reads() {
+        /// The first of the Q35's registers that OVMF reads.
+        const EXTENDED_TSEG: usize = 0x50;
+        for platform in [
+            Platform::Direct,
+            Platform::Q35,
+            Platform::Bios,
+            Platform::CloudHv,
+        ] {
+            let offset = HostBridge::new(platform)
+                .config
+                .capability(EXPRESS)
+                .unwrap();
+            assert!(offset + 2 + EXPRESS_BODY.len() <= EXTENDED_TSEG);
+        }
     }
 }

@@ -7,11 +7,12 @@ use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use godwit_holes::HoleProbe;
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::retry_on_intr;
 
 use super::config::{BlockConfig, CacheMode, ID_BYTES, SECTOR_BYTES};
-use crate::kvm::disk_ioctl::{self, DirectAlignment};
+use crate::kvm::disk_ioctl::{self, DirectAlignment, FileSystem};
 use crate::opened::OpenedFiles;
 
 /// The alignment for direct I/O when the kernel does not report it.
@@ -127,6 +128,9 @@ pub(super) struct Disk {
     /// Whether a file server keeps the locks. It may keep them after this host has died. It may also drop them when
     /// this host is unreachable for a while; reads and writes then fail until the file is closed.
     locks_at_server: bool,
+    /// Whether the file system computes checksums from the buffers of direct I/O, which a guest may change at any time.
+    pub(super) has_checksums: bool,
+    holes: HoleProbe,
     /// Whether a lease, rather than a lock, keeps other guests away.
     is_leased: bool,
     pub(super) retries_errors: bool,
@@ -199,17 +203,18 @@ impl Disk {
             // Regardless of direct I/O's alignment: partition tables count in blocks of this size.
             SECTOR_BYTES as u32
         };
-        let locks_at_server = disk_ioctl::is_on_file_server(file.as_fd());
+        let file_system = disk_ioctl::file_system(file.as_fd());
         let flags = fcntl_getfl(&file)
             .map_err(io::Error::from)
             .map_err(failed("inspect"))?;
         let optional_direct = (direct.is_none() && flags.contains(OFlags::DIRECT))
             .then(|| disk_ioctl::direct_alignment(file.as_fd()).unwrap_or(SAFE_ALIGNMENT));
         let disk = Self {
-            file,
             is_locked: AtomicBool::new(false),
             has_lost_writes: AtomicBool::new(false),
-            locks_at_server,
+            locks_at_server: file_system == FileSystem::Network,
+            has_checksums: file_system == FileSystem::Btrfs,
+            holes: HoleProbe::of(&file),
             is_leased: config.is_leased,
             retries_errors: config.retries_errors && direct.is_some(),
             path: path.into(),
@@ -221,20 +226,21 @@ impl Disk {
             direct,
             optional_direct,
             has_left_direct: AtomicBool::new(false),
+            file,
         };
         disk.fit_cache_mode(bytes).map_err(failed("configure"))?;
         Ok(disk)
     }
 
-    /// Ends optional direct I/O if it could not reach the end of a disk of this size.
+    /// Ends optional direct I/O if it could not reach the end of a disk of this size, or would need a copy of all data.
     pub(super) fn fit_cache_mode(&self, bytes: u64) -> io::Result<()> {
         if self
             .optional_direct
-            .is_some_and(|needed| !bytes.is_multiple_of(needed.offset.into()))
+            .is_some_and(|needed| self.has_checksums || !bytes.is_multiple_of(needed.offset.into()))
         {
             tracing::warn!(
                 bytes,
-                "a disk's size does not suit direct I/O; using the page cache"
+                "a disk's size or file system does not suit direct I/O; using the page cache"
             );
             fcntl_setfl(&self.file, OFlags::empty())?;
             self.has_left_direct.store(true, Ordering::Release);
@@ -374,10 +380,7 @@ impl Disk {
 
     /// The first offset from `offset` on that may have data; `None` if only a hole follows.
     pub(super) fn next_data(&self, offset: u64) -> Option<u64> {
-        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
-            Err(rustix::io::Errno::NXIO) => None,
-            found => Some(found.unwrap_or(offset).max(offset)),
-        }
+        self.holes.next_data(&self.file, offset)
     }
 
     /// Discards the content of a range, in bytes; its content is undefined afterwards.

@@ -213,20 +213,10 @@ impl<T> Engine<T> {
         Ok(())
     }
 
-    /// Whether the alignment of the request suits the kernel.
+    /// Whether the kernel can use the guest's buffers directly.
     fn suits(&self, offset: u64, segments: &[Segment]) -> bool {
-        let Some(direct) = self.disk.direct() else {
-            return true;
-        };
-        let memory = u64::from(direct.memory);
-        let block = u64::from(direct.offset);
-        // A region of guest memory begins at a page of the host, so an address that is aligned in the
-        // guest is aligned on the host.
-        offset.is_multiple_of(block)
-            && chain::total_len(segments).is_multiple_of(block)
-            && segments.iter().all(|s| {
-                s.address.0.is_multiple_of(memory) && u64::from(s.len).is_multiple_of(memory)
-            })
+        let direct = self.disk.direct();
+        direct.is_none_or(|direct| !self.disk.has_checksums && direct.allows(offset, segments))
     }
 
     fn bounce_read(&self, offset: u64, segments: &[Segment]) -> io::Result<()> {

@@ -281,3 +281,20 @@ fn optional_direct_io_ends_when_the_size_or_the_file_requires_it() {
         disk.file().write_all_at(&[1], 1).unwrap();
     }
 }
+
+#[test]
+fn direct_io_needs_whole_blocks_in_each_segment() {
+    let nvme = DirectAlignment {
+        memory: 4,
+        offset: 4096,
+    };
+    let segments = |lengths: [u32; 2]| {
+        lengths.map(|len| crate::memory::iovec::Segment {
+            address: vm_memory::GuestAddress(0x1004),
+            len,
+        })
+    };
+    assert!(nvme.allows(8192, &segments([4096, 8192])));
+    assert!(!nvme.allows(8192, &segments([512, 3584])));
+    assert!(!nvme.allows(512, &segments([4096, 4096])));
+}
