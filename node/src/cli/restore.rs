@@ -37,6 +37,7 @@ impl Restore {
             lazy: self.options.lazy(),
             overrides: self.options.overrides(),
             keep_time: self.options.keep_time,
+            ignore_cpu_features: self.options.ignore_cpu_features,
         };
         self.foreground.execute(None, |machine, _signals| {
             self.options.check_disks()?;
@@ -58,6 +59,9 @@ pub(super) struct RestoreArgs {
     /// Resume guest clocks from the time of the snapshot instead of advancing them to the current time
     #[arg(long)]
     keep_time: bool,
+    /// Resume the VM even if this host's CPU lacks features that it has seen. The guest crashes if it uses one
+    #[arg(long)]
+    ignore_cpu_features: bool,
     /// Override the path of a disk; repeatable
     #[arg(long = "disk", value_name = "ID=PATH")]
     disks: Vec<Assignment>,

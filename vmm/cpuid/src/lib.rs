@@ -87,6 +87,15 @@ pub enum CpuError {
         /// The features that are missing.
         features: Vec<String>,
     },
+    /// The host lacks features that a saved guest may use.
+    #[error(
+        "this host's CPU lacks {}, which the saved VM may be using; restore it on a host like the one that saved it, or boot it from its disks",
+        features.join(", ")
+    )]
+    MissingForResume {
+        /// The features that are missing.
+        features: Vec<String>,
+    },
     /// The saved state is from a host with more address bits.
     #[error(
         "the VM was started with {needed} physical address bits, but this host's CPU has {here}; restore it on a host with at least {needed}"

@@ -188,7 +188,9 @@ impl GuestError {
             Self::Processor(error) => processor_code(error),
             Self::Vcpu(VcpuError::Refused { source, .. }) => processor_code(source),
             Self::Memory(_) | Self::Clear(_) => ErrorCode::Memory,
-            Self::Cpu(CpuError::AddressBits { .. }) => ErrorCode::CpuIncompatible,
+            Self::Cpu(CpuError::AddressBits { .. } | CpuError::MissingForResume { .. }) => {
+                ErrorCode::CpuIncompatible
+            }
             Self::Cpu(_) => ErrorCode::ConfigInvalid,
             Self::Boot(error) => match error.part() {
                 Some(Part::Initrd) => ErrorCode::Initrd,

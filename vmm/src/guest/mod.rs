@@ -168,6 +168,8 @@ pub struct RestoreOptions {
     /// Let its clocks continue from the saved time, as if no time had passed. Otherwise they are set to the current
     /// time.
     pub keep_time: bool,
+    /// Resume it even if this host's CPU lacks features that it has seen.
+    pub ignore_cpu_features: bool,
     /// What differs from the saved spec.
     pub overrides: Overrides,
 }

@@ -20,8 +20,8 @@ const MSRS_PERF_GLOBAL_CTRL: [u32; 2] = [0x38f, 0xc000_0301];
 /// The state of the vCPUs and the interrupt controllers at power-on.
 #[derive(Clone)]
 pub(super) struct PowerOn {
-    /// The host's physical address bits. `None` in the emulator, which handles any width.
-    pub(super) host_bits: Option<u8>,
+    /// `None` in the emulator, which handles any address width and vendor, and checks the features itself.
+    pub(super) host: Option<HostCpu>,
     pub(super) irqchip: IrqchipState,
     pub(super) vcpus: Vec<VcpuState>,
 }
@@ -43,13 +43,36 @@ impl PowerOn {
         self.vcpus.push(state);
     }
 
+    /// Checks that the guest that was saved in `restored` could migrate to this host.
+    pub(super) fn check_cpu_model(&self, restored: &[VcpuState]) -> Result<(), CpuError> {
+        let Some((host, vcpu)) = self.host.as_ref().zip(restored.first()) else {
+            return Ok(());
+        };
+        // Without `IA32_ARCH_CAPABILITIES`, so that snapshots outlive microcode updates.
+        let seen = HostCpu::new(vcpu.cpuid.iter().copied(), false);
+        // `adopt_cpu_model` has a better message for that.
+        if seen.physical_bits() > host.physical_bits() {
+            return Ok(());
+        }
+        match seen.missing_in(host) {
+            Ok(features) if !features.is_empty() => Err(CpuError::MissingForResume { features }),
+            // A CPU of another vendor than Intel and AMD cannot be compared.
+            _ => Ok(()),
+        }
+    }
+
     /// Takes over the CPU model of `restored`, which may have started on another host. Once a vCPU has run, KVM refuses
     /// any change of its CPUID table and of the MSRs that list its features.
     pub(super) fn adopt_cpu_model(&mut self, restored: &[VcpuState]) -> Result<(), CpuError> {
         for (power_on, restored) in self.vcpus.iter_mut().zip(restored) {
             // KVM accepts a wider table, and the guest would fail when it uses a high address.
             let needed = HostCpu::new(restored.cpuid.iter().copied(), false).physical_bits();
-            if let Some(here) = self.host_bits.filter(|here| *here < needed) {
+            if let Some(here) = self
+                .host
+                .as_ref()
+                .map(HostCpu::physical_bits)
+                .filter(|here| *here < needed)
+            {
                 return Err(CpuError::AddressBits { needed, here });
             }
             adopt(power_on, restored);

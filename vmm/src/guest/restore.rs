@@ -280,6 +280,9 @@ pub(super) fn restore(
         Claiming::Now,
         Phase::Waiting,
     )?;
+    if !options.ignore_cpu_features {
+        guest.machine.power_on().check_cpu_model(&saved.vcpus)?;
+    }
     let ram = &guest.machine.ram;
     if options.lazy {
         let source = Source {
@@ -322,6 +325,7 @@ pub(super) fn from_capture(
     time::pass(passed, &mut saved.clock, &mut saved.vcpus);
 
     let guest = Guest::assemble(spec, attachments, Claiming::Now, Phase::Waiting)?;
+    guest.machine.power_on().check_cpu_model(&saved.vcpus)?;
     guest.ram().resume_huge_pages();
     image::read(guest.ram(), file, &memory)?;
     apply(&guest, saved)?;

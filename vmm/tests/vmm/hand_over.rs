@@ -2,11 +2,12 @@
 //! and state.
 
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
-use godwit_proto::state::vcpu::VcpuState;
+use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
 use godwit_proto::state::{clock, irqchip, memory, pci, power, serial};
 use godwit_vmm::cpu::{Baseline, CpuProfile};
 use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
@@ -118,11 +119,62 @@ fn every_vcpu_keeps_the_capabilities_of_its_baseline_and_write_back_memory_over_
     }
 }
 
-#[test]
-fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
+/// Changes a CPUID leaf in the snapshot of a guest with one vCPU, as if another host had taken it.
+fn edit_cpuid(dir: &Path, function: u32, edit: impl FnOnce(&mut CpuidEntry)) {
     fn copy<R: Record>(from: &mut RecordReader<'_>, to: &mut RecordWriter) {
         to.push(&from.one::<R>().unwrap()).unwrap();
     }
+    let state = std::fs::read(dir.join("state")).unwrap();
+    let (mut from, mut to) = (RecordReader::new(&state).unwrap(), RecordWriter::new());
+    let mut vcpu: VcpuState = from.one().unwrap();
+    let mut leaves = vcpu.cpuid.iter_mut();
+    edit(
+        leaves
+            .find(|leaf| (leaf.function, leaf.index) == (function, 0))
+            .unwrap(),
+    );
+    to.push(&vcpu).unwrap();
+    for copy in [
+        copy::<godwit_proto::guest::GuestSpec>,
+        copy::<memory::MemoryLayout>,
+        copy::<memory::SnapshotMemory>,
+        copy::<irqchip::IrqchipState>,
+        copy::<clock::ClockState>,
+        copy::<serial::SerialState>,
+        copy::<power::GedState>,
+        copy::<pci::PciRootState>,
+    ] {
+        copy(&mut from, &mut to);
+    }
+    std::fs::write(dir.join("state"), to.finish().unwrap()).unwrap();
+}
+
+#[test]
+fn a_snapshot_is_restored_only_on_a_host_with_its_cpu_features() {
+    if !godwit_testkit::has_kvm_or_skip() {
+        return;
+    }
+    let place = tempfile::tempdir().unwrap();
+    let dir = place.path().join("snapshot");
+    Running::build(&spec("")).guest.snapshot(&dir).unwrap();
+    // No CPU has both MPX and WAITPKG.
+    edit_cpuid(&dir, 7, |leaf| {
+        leaf.ebx |= 1 << 14;
+        leaf.ecx |= 1 << 5;
+    });
+    let mut options = RestoreOptions::default();
+    let restored = Guest::restore(&dir, &options, Attachments::default());
+    let error = restored.map(drop).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::CpuIncompatible, "{error}");
+    let text = error.to_string();
+    assert!(text.contains("mpx") || text.contains("waitpkg"), "{text}");
+
+    options.ignore_cpu_features = true;
+    Guest::restore(&dir, &options, Attachments::default()).unwrap();
+}
+
+#[test]
+fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
     if !godwit_testkit::has_kvm_or_skip() {
         return;
     }
@@ -130,30 +182,10 @@ fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
     let place = tempfile::tempdir().unwrap();
     let dir = place.path().join("snapshot");
     Running::build(&spec("")).guest.snapshot(&dir).unwrap();
-    let state = std::fs::read(dir.join("state")).unwrap();
     let set_bits = |bits: u8| {
-        let (mut from, mut to) = (RecordReader::new(&state).unwrap(), RecordWriter::new());
-        let mut vcpu: VcpuState = from.one().unwrap();
-        let leaf = vcpu
-            .cpuid
-            .iter_mut()
-            .find(|leaf| leaf.function == 0x8000_0008)
-            .unwrap();
-        leaf.eax = leaf.eax & 0xff00 | u32::from(bits);
-        to.push(&vcpu).unwrap();
-        for copy in [
-            copy::<godwit_proto::guest::GuestSpec>,
-            copy::<memory::MemoryLayout>,
-            copy::<memory::SnapshotMemory>,
-            copy::<irqchip::IrqchipState>,
-            copy::<clock::ClockState>,
-            copy::<serial::SerialState>,
-            copy::<power::GedState>,
-            copy::<pci::PciRootState>,
-        ] {
-            copy(&mut from, &mut to);
-        }
-        std::fs::write(dir.join("state"), to.finish().unwrap()).unwrap();
+        edit_cpuid(&dir, 0x8000_0008, |leaf| {
+            leaf.eax = leaf.eax & 0xff00 | u32::from(bits);
+        });
     };
     let here = kvm.host_cpu().unwrap().physical_bits();
     set_bits(here + 1);

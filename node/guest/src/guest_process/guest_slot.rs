@@ -315,6 +315,7 @@ impl GuestSlot {
                     lazy,
                     overrides,
                     keep_time: false,
+                    ignore_cpu_features: false,
                 };
                 self.restore(Path::new(&dir), &options)
             }
