@@ -95,8 +95,7 @@ pub fn pool_fault(state: &State, node: NodeId, pool: PoolId) -> Option<Fault> {
 
 /// Whether a node with `fault` is unfit for a VM.
 pub(crate) fn excludes(state: &State, guest: &Guest, fault: Fault) -> bool {
-    matches!(fault, Fault::Cpu | Fault::Silent | Fault::DataDirectory)
-        || is_needed_by(state, guest, fault)
+    matches!(fault, Fault::Silent | Fault::DataDirectory) || is_needed_by(state, guest, fault)
 }
 
 /// Whether `fault` takes a network or a pool from a VM.

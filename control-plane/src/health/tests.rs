@@ -57,10 +57,10 @@ fn only_a_fault_that_concerns_a_vm_keeps_it_off_a_node() {
         other_pool,
         Fault::Network(LAN, NetworkFault::Mtu),
         Fault::Clock,
+        Fault::Cpu,
         Fault::Link(node(3)),
     ];
-    let cases =
-        [UNPLUGGED, HANGING, Fault::Cpu, Fault::DataDirectory].map(|fault| (fault, vec![3]));
+    let cases = [UNPLUGGED, HANGING, Fault::DataDirectory].map(|fault| (fault, vec![3]));
     for (fault, expected) in cases
         .into_iter()
         .chain(harmless.map(|fault| (fault, vec![2, 3])))
@@ -361,7 +361,7 @@ fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
         node: None,
         size_bytes: 1 << 30,
         content: None,
-        replicas: 1,
+        replicas: 0,
         image: None,
     };
     cluster.apply(Command::Resource(create_volume)).unwrap();

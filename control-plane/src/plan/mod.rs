@@ -217,12 +217,28 @@ impl<'a> Draft<'a> {
             return;
         }
         let explanation = explain(self.state, &self.inventory, as_asked, purpose);
-        match explanation.to_error() {
-            Some(error) => self.plan.blocked.push(Blocker {
-                guest: guest.id,
-                error: truncate_error(error),
-            }),
-            None => self.plan.waiting += 1,
+        let Some(mut error) = explanation.to_error() else {
+            self.plan.waiting += 1;
+            return;
+        };
+        if purpose == Purpose::Move && self.can_move_by_restart(as_asked) {
+            let name = &guest.meta.name;
+            error.message = format!(
+                "VM {name} can leave its node only by a restart, because no node with a compatible CPU can take it"
+            );
+            error = error.with_fix(format!(
+                "during the drain, run `godwit vm stop {name}`, and `godwit vm start {name}` once it has moved"
+            ));
         }
+        self.plan.blocked.push(Blocker {
+            guest: guest.id,
+            error: truncate_error(error),
+        });
+    }
+
+    fn can_move_by_restart(&mut self, guest: &Guest) -> bool {
+        let demand = Demand::new(self.state, &self.inventory, guest, Purpose::Move);
+        let demand = demand.with_new_cpu(guest.template.cpu);
+        self.state.has_level_5() && self.scheduler.choose(&self.inventory, &demand).is_some()
     }
 }

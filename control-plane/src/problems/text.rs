@@ -214,7 +214,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Warning,
             "The CPU of node % is below the cluster's baseline",
             "The CPUs of % nodes are below the cluster's baseline",
-            "Check its firmware settings, microcode and kernel. The node gets no VMs until the features are back.",
+            "VMs that have the missing features cannot migrate there. Check the firmware settings, microcode and kernel, or accept the loss with `godwit cluster settings --reset-cpu-baseline`.",
         ),
         Kind::ClockSkew => (
             Warning,

@@ -18,6 +18,8 @@ use super::set::{NodeSet, Slot};
 pub struct Scheduler {
     candidates: NodeSet,
     in_software: NodeSet,
+    /// The candidates that lack CPU features of the guest's last start.
+    with_older_cpu: NodeSet,
     scratch: NodeSet,
     heaviest: NodeSet,
     weights: Vec<u32>,
@@ -33,7 +35,7 @@ impl Scheduler {
     /// The best node for a guest by the cluster's strategy, or `None` if no node can take it.
     ///
     /// Nodes that can take the guest are ordered by these criteria: nodes where the guest did not
-    /// fail, nodes with KVM, the total weight of the preferred rules that are met, the VM's replicas,
+    /// fail, nodes with KVM, nodes with the CPU features of its last start, the total weight of the preferred rules that are met, the VM's replicas,
     /// the strategy, and the lower id. If only nodes are left where the guest failed, the one with the oldest
     /// failure is chosen.
     pub fn choose(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
@@ -77,6 +79,19 @@ impl Scheduler {
     }
 
     fn choose_candidate(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
+        let Some(able) = demand.last_baseline.and_then(|id| inventory.showing(id)) else {
+            return self.choose_by_weight(inventory, demand);
+        };
+        self.with_older_cpu.copy_from(&self.candidates);
+        self.with_older_cpu.subtract(able);
+        self.candidates.intersect(able);
+        self.choose_by_weight(inventory, demand).or_else(|| {
+            std::mem::swap(&mut self.candidates, &mut self.with_older_cpu);
+            self.choose_by_weight(inventory, demand)
+        })
+    }
+
+    fn choose_by_weight(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
         if !self.weigh(inventory, demand) {
             let best = best(inventory, demand, &self.candidates);
             return best.map(|slot| inventory.id(slot));

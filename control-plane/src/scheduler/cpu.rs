@@ -3,14 +3,15 @@
 use godwit_proto::cluster::{BootCpu, CpuChoice, CpuDetails, CpuLevel, Node};
 use godwit_proto::pc::PcSupport;
 
+use super::cpu_groups::cpu_peers;
 use super::filter::Rejection;
 use crate::state::State;
 
 /// The properties of a VM that starts on `node`. `None` below feature level 3, where nodes report no details, so that
 /// replicas of every version get the same result from the log.
 ///
-/// The capabilities are not stored in the baseline, which a VM keeps for life: a microcode update can withdraw one from
-/// all nodes, and the VM must still start.
+/// The capabilities are not stored in the baseline: a microcode update often withdraws one, which must not count as a loss
+/// of CPU features.
 pub(crate) fn boot_cpu(state: &State, choice: CpuChoice, node: &Node) -> Option<BootCpu> {
     let details = node.cpu.details?;
     let (physical_bits, arch_capabilities) = match choice {
@@ -20,8 +21,12 @@ pub(crate) fn boot_cpu(state: &State, choice: CpuChoice, node: &Node) -> Option<
         ),
         CpuChoice::Host => (None, details.arch_capabilities),
         CpuChoice::Cluster => {
+            let peers = match state.has_level_5() {
+                true => cpu_peers(state, node),
+                false => state.hosts().collect(),
+            };
             let common = details.arch_capabilities.and_then(|own| {
-                state.hosts().try_fold(own, |common, other| {
+                peers.iter().try_fold(own, |common, other| {
                     Some(common.common(other.cpu.details?.arch_capabilities?))
                 })
             });

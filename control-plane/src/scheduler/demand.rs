@@ -1,7 +1,7 @@
 //! The requirements of a guest.
 
 use godwit_proto::cluster::{
-    BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent,
+    BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent, VmSnapshot,
 };
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 use godwit_proto::pc::PcSupport;
@@ -47,8 +47,10 @@ pub struct Demand<'a> {
     pub(super) vcpus: u32,
     pub(super) cpu: CpuNeed,
     pub(super) pc: PcSupport,
-    /// Set only for a live migration.
+    /// Set only if the guest keeps its memory.
     pub(super) boot_cpu: Option<BootCpu>,
+    /// The baseline of its last start, if it boots. Nodes that have it are preferred, because the guest may rely on it.
+    pub(super) last_baseline: Option<BaselineId>,
     pub(super) selector: &'a Labels,
     pub(super) pools: Vec<PoolId>,
     /// The local volumes, which restrict the nodes on which the VM can start.
@@ -84,6 +86,16 @@ pub(super) enum CpuNeed {
     Level(CpuLevel),
     /// A CPU with all features that the guest was promised.
     Baseline(BaselineId),
+}
+
+impl CpuNeed {
+    const fn of(baseline: Option<BaselineId>, choice: CpuChoice) -> Self {
+        match (baseline, choice) {
+            (Some(baseline), _) => Self::Baseline(baseline),
+            (None, CpuChoice::Level(level)) => Self::Level(level),
+            (None, CpuChoice::Cluster | CpuChoice::Host) => Self::Anything,
+        }
+    }
 }
 
 impl<'a> Demand<'a> {
@@ -122,10 +134,10 @@ impl<'a> Demand<'a> {
         let mut networks: Vec<_> = template.networks.iter().map(|net| net.network).collect();
         networks.sort_unstable();
         networks.dedup();
-        let cpu = match (guest.baseline, template.cpu) {
-            (Some(baseline), _) => CpuNeed::Baseline(baseline),
-            (None, CpuChoice::Level(level)) => CpuNeed::Level(level),
-            (None, CpuChoice::Cluster | CpuChoice::Host) => CpuNeed::Anything,
+        let is_live = purpose.is_move() && guest.ownership.owner != Owner::Nobody;
+        let (needed, last_baseline) = match is_live || !state.has_level_5() {
+            true => (guest.baseline, None),
+            false => (None, guest.baseline),
         };
         let counted = state.guest(guest.id);
         let hosts = counted
@@ -161,7 +173,8 @@ impl<'a> Demand<'a> {
             },
             standby: inventory.standbys.get(&guest.id).copied(),
             vcpus: template.vcpus,
-            cpu,
+            cpu: CpuNeed::of(needed, template.cpu),
+            last_baseline,
             pc: template.hardware.pc.into(),
             boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
             selector: &template.node_selector,
@@ -261,6 +274,31 @@ impl<'a> Demand<'a> {
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             ..Self::new(state, inventory, guest, purpose)
         }
+    }
+
+    /// The same requirements for a guest that resumes the memory of a snapshot. The CPU must fit as for a migration.
+    pub(crate) fn resuming(self, state: &State, snapshot: &VmSnapshot) -> Self {
+        let baseline = snapshot.baseline.filter(|id| state.baseline(*id).is_some());
+        Self {
+            cpu: CpuNeed::of(baseline, snapshot.template.cpu),
+            boot_cpu: snapshot.boot_cpu,
+            ..self
+        }
+    }
+
+    /// The same requirements, as if the guest booted with the CPU model `choice` instead of keeping its CPU.
+    pub(crate) fn with_new_cpu(self, choice: CpuChoice) -> Self {
+        Self {
+            cpu: CpuNeed::of(None, choice),
+            boot_cpu: None,
+            ..self
+        }
+    }
+
+    /// Whether the guest would lose CPU features that it has had.
+    pub(super) fn loses_cpu_features(&self, inventory: &Inventory, slot: Slot) -> bool {
+        let able = self.last_baseline.and_then(|id| inventory.showing(id));
+        able.is_some_and(|able| !able.contains(slot))
     }
 
     /// The same requirements without the published ports; `None` if there are none.

@@ -81,6 +81,8 @@ pub enum Behind {
     Failure,
     /// The node has no KVM, and the chosen one has.
     Software,
+    /// The node lacks CPU features of the guest's last start, and the chosen one has them.
+    CpuFeatures,
     /// The preferred rules.
     Preference,
     /// The chosen node has the VM's primary replicas or, for a migration, in-sync ones.
@@ -147,6 +149,11 @@ impl Explanation {
             }
             _ if others.iter().all(|behind| *behind == Behind::Software) => {
                 format!("the only one of {able} eligible nodes that has KVM")
+            }
+            _ if others.iter().all(|behind| *behind == Behind::CpuFeatures) => {
+                format!(
+                    "the only one of {able} eligible nodes with the CPU features of the VM's last start"
+                )
             }
             _ if others.contains(&Behind::Preference) => {
                 format!("the best match for the preferred rules among {able} eligible nodes")
@@ -221,7 +228,8 @@ pub fn explain(
         let own = order(inventory, &demand, slot);
         let behind = match () {
             () if own.0 != best.0 => Behind::Failure,
-            () if own.1 != best.1 => Behind::Software,
+            () if own.1.0 != best.1.0 => Behind::Software,
+            () if own.1 != best.1 => Behind::CpuFeatures,
             () if own.2 / 2 != best.2 / 2 => Behind::Preference,
             () if own.2 != best.2 => Behind::Replica,
             () if own.3 != best.3 => Behind::Strategy,
@@ -255,7 +263,7 @@ pub(super) fn order(
     inventory: &Inventory,
     demand: &Demand<'_>,
     slot: Slot,
-) -> (usize, bool, i64, i64, u32) {
+) -> (usize, (bool, bool), i64, i64, u32) {
     let failed = demand.failed.iter().position(|failed| *failed == slot);
     let failed = failed.map_or(0, |position| position + 1);
     let load = i64::from(inventory.host(slot).load());
@@ -271,7 +279,10 @@ pub(super) fn order(
         + i64::from(demand.favored.contains(&slot));
     (
         failed,
-        inventory.has_software(slot),
+        (
+            inventory.has_software(slot),
+            demand.loses_cpu_features(inventory, slot),
+        ),
         -preference,
         by_strategy,
         inventory.bands.rank(slot),

@@ -18,6 +18,7 @@ mod bands;
 mod candidates;
 mod choose;
 mod cpu;
+mod cpu_groups;
 mod demand;
 mod explain;
 mod filter;
@@ -34,6 +35,8 @@ mod unfit;
 
 pub use choose::Scheduler;
 pub(crate) use cpu::boot_cpu;
+pub(crate) use cpu_groups::generation;
+pub use cpu_groups::{baseline_of, cpu_groups};
 pub use demand::{Demand, Purpose};
 pub use explain::{Behind, Explanation, NodeVerdict, Score, Verdict, explain};
 pub use filter::{Rejection, check};

@@ -100,34 +100,6 @@ impl State {
         Ok(object)
     }
 
-    fn raise_baseline(&mut self, context: &Context<'_>) -> Result<ObjectRef, Refusal> {
-        let features: Vec<_> = self.hosts().map(|node| &node.cpu.features).collect();
-        let Some((first, rest)) = features.split_first() else {
-            return Err(Refusal::invalid(
-                "CPU baseline",
-                "cannot be computed: the cluster has no nodes",
-            ));
-        };
-        // Nodes of different vendors cannot join the same cluster, so this should not occur.
-        let common = rest
-            .iter()
-            .try_fold((*first).clone(), |common, theirs| common.common(theirs));
-        let Some(common) = common else {
-            return Err(Refusal::invalid(
-                "CPU baseline",
-                "cannot be computed: the nodes have different CPU vendors",
-            ));
-        };
-        let id = self.intern(context, &common)?;
-        self.settings.baseline = Some(id);
-        self.settings.meta.revision = context.revision;
-        self.changed(context, ObjectRef::Settings);
-        let message =
-            "the CPU baseline for new VMs was set to the features that all nodes support".into();
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
-        Ok(ObjectRef::Settings)
-    }
-
     fn want_operation(&self, id: OperationId) -> Result<&Operation, Refusal> {
         let object = ObjectRef::Operation(id);
         match self.operations.find(id) {

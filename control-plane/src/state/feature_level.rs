@@ -40,13 +40,16 @@ impl State {
             let problem = format!("is not known to be supported by node {}", node.meta.name);
             return Err(Refusal::invalid("feature level", problem));
         }
-        let had_level_4 = self.has_level_4();
+        let (had_level_4, had_level_5) = (self.has_level_4(), self.has_level_5());
         self.feature_level = level;
         if self.has_level_4() && !had_level_4 {
             self.convert_released_text(context);
         }
         if self.has_level_4() {
             self.adopt_operations(context);
+        }
+        if self.has_level_5() && !had_level_5 {
+            self.adopt_single_baseline(context);
         }
         let message = format!("raised the cluster's feature level to {level}");
         self.happened(context, ObjectRef::Settings, EventKind::Updated, message);

@@ -104,7 +104,7 @@ impl State {
             restarted.meta.name,
             self.name_of(node)
         );
-        self.give(context, restarted, node)?;
+        self.give(context, restarted, node, None)?;
         self.leave_lost_nodes(context, id, before);
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::FailedOver, message);

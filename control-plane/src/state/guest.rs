@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    CpuChoice, EventKind, FailoverPolicy, Guest, GuestCommand, GuestFact, GuestNote, GuestOptions,
+    EventKind, FailoverPolicy, Guest, GuestCommand, GuestFact, GuestNote, GuestOptions,
     GuestPreferences, GuestReport, GuestStall, GuestTemplate, Labels, Meta, NewGuest, ObjectRef,
-    Observed, ObservedState, Owner, Ownership, RunIntent, Window, limits,
+    Observed, ObservedState, Owner, Ownership, RunIntent, VmSnapshot, Window, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::hardware::Headroom;
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
 use super::guest_control::check_unprotected;
@@ -61,11 +60,6 @@ impl State {
             controls: Default::default(),
             preferences,
         }
-    }
-
-    /// The CPU features that a new guest is promised before its first start.
-    pub(super) fn promised(&self, cpu: CpuChoice) -> Option<godwit_proto::id::BaselineId> {
-        self.settings.baseline.filter(|_| cpu == CpuChoice::Cluster)
     }
 
     pub(super) fn apply_guest(
@@ -284,8 +278,10 @@ impl State {
         if guest.template.volumes != template.volumes {
             backup::end_tracking(&mut guest);
         }
+        if !self.has_level_5() || guest.template.cpu != template.cpu {
+            guest.baseline = self.promised(template.cpu);
+        }
         (guest.template, guest.controls.change) = (without_headroom(template), None);
-        guest.baseline = self.promised(template.cpu);
         guest.meta.generation = guest.meta.generation.next();
         self.attach(context, &guest);
         let message = format!("updated the configuration of VM {}", guest.meta.name);
@@ -343,18 +339,22 @@ impl State {
         }
     }
 
-    /// `headroom` is that of the snapshot whose memory the VM resumes.
+    /// Starts a VM, with the memory of `resumed` if there is one.
     pub(super) fn start_with(
         &mut self,
         context: &Context<'_>,
         id: GuestId,
         node: NodeId,
         expected: Option<Revision>,
-        headroom: Option<Headroom>,
+        resumed: Option<&VmSnapshot>,
     ) -> Result<ObjectRef, Refusal> {
         let mut guest = self.want_stopped(id, expected, VmAction::Start)?;
-        guest.template.hardware.headroom = headroom;
+        guest.template.hardware.headroom =
+            resumed.and_then(|snapshot| snapshot.template.hardware.headroom);
         self.check_fits(&guest, node, Purpose::Start)?;
+        if let Some(snapshot) = resumed.filter(|_| self.has_level_5()) {
+            self.check_resumes(&guest, snapshot, self.inventory(), node)?;
+        }
         if guest.intent == RunIntent::Stopped {
             // An automatic restart is exempt: a VM without its port is better than one that stays down.
             self.enforce_ports(&guest, node, Purpose::Start)?;
@@ -366,7 +366,7 @@ impl State {
             true => (EventKind::FailedOver, start + " because its node was lost"),
             false => (EventKind::Started, start),
         };
-        self.give(context, guest, node)?;
+        self.give(context, guest, node, resumed)?;
         let object = ObjectRef::Guest(id);
         self.happened(context, object, kind, message);
         Ok(object)

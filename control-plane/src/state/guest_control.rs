@@ -137,7 +137,7 @@ impl State {
             if fits {
                 self.apply_pending_change(context, &mut restarted);
             }
-            if self.give(context, restarted.clone(), node).is_ok() {
+            if self.give(context, restarted.clone(), node, None).is_ok() {
                 let message = format!("starting VM {name} on {}", self.name_of(node));
                 return self.happened(context, object, EventKind::Started, message);
             }

@@ -1,13 +1,12 @@
 //! Commands that concern nodes.
 
 use godwit_proto::cluster::{
-    CordonCause, CpuBaseline, CpuFeatures, DrainWay, EventKind, FormerNode, Labels, Lease,
-    LeaseState, Meta, Migration, Node, NodeCommand, NodeProcessor, NodeReport, NodeState,
-    ObjectRef, ObservedState, Operation, OperationKind, OperationState, OwnCordon, Owner,
-    Scheduling, Window, limits,
+    CordonCause, DrainWay, EventKind, FormerNode, Labels, Lease, LeaseState, Meta, Migration, Node,
+    NodeCommand, NodeReport, NodeState, ObjectRef, ObservedState, Operation, OperationKind,
+    OperationState, OwnCordon, Owner, Scheduling, Window, limits,
 };
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{BaselineId, Incarnation, NodeId, OperationId, Revision};
+use godwit_proto::id::{Incarnation, NodeId, OperationId, Revision};
 
 use super::admission::is_stand_in;
 use super::workers::check_own_cordon;
@@ -140,26 +139,11 @@ impl State {
                     name: node.meta.name.clone(),
                 });
             }
-            Some(node) if node.meta.name != report.name => {
-                return Err(Refusal::invalid(
-                    "name",
-                    format!("of node {} cannot be changed", node.meta.name),
-                ));
-            }
-            Some(_) => {}
+            Some(node) => self.check_node_name(node, &report.name)?,
         }
         self.check_role(report)?;
-        let lacks_kvm = report.cpu.processor != NodeProcessor::Kvm;
-        let baseline = match self.baseline_with(report, lower_baseline) {
-            // A member that has lost KVM stays a member: guests keep the features that they were
-            // promised, and those that need more than this node has are not placed here.
-            Err(Refusal::BelowBaseline { .. }) if known.is_some() && lacks_kvm => None,
-            baseline => baseline?,
-        };
-        let baseline = match baseline {
-            None => None,
-            Some(features) => Some(self.intern(context, &features)?),
-        };
+        let baseline = self.single_baseline_with(context, report, lower_baseline)?;
+        let promises = self.promises_before(report);
 
         let is_new = known.is_none();
         let mut node = known.unwrap_or_else(|| Node {
@@ -184,7 +168,9 @@ impl State {
             pool_reports: Vec::new(),
             findings: Vec::new(),
             conditions: Vec::new(),
+            missed_baseline: None,
         });
+        self.rename_node(context, &mut node, &report.name);
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);
         node.capacity = report.capacity;
@@ -221,6 +207,7 @@ impl State {
         let message = format!("node {} {what}", node.meta.name);
         self.put_node(context, node);
         self.happened(context, object, kind, message);
+        self.check_promises(context, report.id, promises, lower_baseline);
         Ok(object)
     }
 
@@ -244,82 +231,6 @@ impl State {
             }
         }
         Ok(())
-    }
-
-    /// The CPU features that new guests are promised once the node is a member: those that all
-    /// members have. The set shrinks automatically as long as no guest was promised more.
-    fn baseline_with(
-        &self,
-        report: &NodeReport,
-        lower: bool,
-    ) -> Result<Option<CpuFeatures>, Refusal> {
-        if report.cpu.witness {
-            return Ok(None);
-        }
-        let theirs = &report.cpu.features;
-        let current = self.settings.baseline.and_then(|id| self.baseline(id));
-        let Some(CpuBaseline {
-            features: current,
-            id,
-        }) = current
-        else {
-            return Ok(Some(theirs.clone()));
-        };
-        let missing = current.missing_in(theirs);
-        if missing.is_empty() {
-            return Ok(None);
-        }
-        let common = current.common(theirs);
-        let is_promised = || self.guests.iter().any(|guest| guest.baseline == Some(*id));
-        match common.filter(|_| lower || !is_promised()) {
-            Some(common) => Ok(Some(common)),
-            None => Err(Refusal::BelowBaseline {
-                name: report.name.clone(),
-                missing,
-                can_lower: current.common(theirs).is_some(),
-            }),
-        }
-    }
-
-    /// The id of a set of CPU features. When there are too many sets, those that no guest was
-    /// promised are removed.
-    pub(super) fn intern(
-        &mut self,
-        context: &Context<'_>,
-        features: &CpuFeatures,
-    ) -> Result<BaselineId, Refusal> {
-        let same = |baseline: &&CpuBaseline| baseline.features == *features;
-        if let Some(known) = self.baselines.values().find(same) {
-            return Ok(known.id);
-        }
-        if self.baselines.len() >= limits::MAX_BASELINES {
-            let used = self.guests.iter().filter_map(|guest| guest.baseline);
-            let used: std::collections::BTreeSet<_> = used.chain(self.settings.baseline).collect();
-            let unused = self.baselines.keys().copied();
-            let unused: Vec<_> = unused.filter(|id| !used.contains(id)).collect();
-            if unused.is_empty() {
-                return Err(Refusal::Limit {
-                    what: "CPU baselines",
-                    max: limits::MAX_BASELINES,
-                });
-            }
-            for id in unused {
-                self.baselines.remove(&id);
-                self.index.inventory.remove_baseline(id);
-                self.deleted(context, ObjectRef::Baseline(id));
-            }
-        }
-        let id = self.last_baseline.next();
-        self.last_baseline = id;
-        let baseline = CpuBaseline {
-            id,
-            features: features.clone(),
-        };
-        let inventory = &mut self.index.inventory;
-        inventory.add_baseline(&baseline, self.nodes.iter());
-        self.baselines.insert(id, baseline);
-        self.changed(context, ObjectRef::Baseline(id));
-        Ok(id)
     }
 
     fn grant_lease(&mut self, context: &Context<'_>, id: NodeId) -> Result<ObjectRef, Refusal> {

@@ -5,14 +5,14 @@
 use godwit_proto::cluster::{
     CpuChoice, EventKind, FailoverPolicy, FeatureLevel, Guest, Handoff, MigrationCommand,
     MigrationPhase, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind, RunIntent,
-    Window,
+    VmSnapshot, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
 
 use super::hardware_change::begin_change;
 use super::{Context, Refusal, State};
-use crate::scheduler::{Demand, Purpose, Rejection, boot_cpu, check};
+use crate::scheduler::{Demand, Purpose, Rejection, check};
 
 /// The state of a guest when it is booted again: it has no owner, and a guest with the CPU of its
 /// node may get that of another one.
@@ -101,18 +101,9 @@ impl State {
         context: &Context<'_>,
         mut guest: Guest,
         node: NodeId,
+        resumed: Option<&VmSnapshot>,
     ) -> Result<(), Refusal> {
-        if guest.baseline.is_none() {
-            guest.baseline = match guest.template.cpu {
-                CpuChoice::Cluster => self.settings.baseline,
-                CpuChoice::Level(_) => None,
-                CpuChoice::Host => {
-                    let features = self.nodes.want(node)?.cpu.features.clone();
-                    Some(self.intern(context, &features)?)
-                }
-            };
-        }
-        guest.boot_cpu = boot_cpu(self, guest.template.cpu, self.nodes.want(node)?);
+        self.assign_cpu(context, &mut guest, node, resumed)?;
         guest.template.hardware.headroom = self.headroom_on(&guest.template, node);
         if guest.controls.change.is_some() {
             begin_change(&mut guest);

@@ -365,7 +365,7 @@ impl Refusal {
                 .into(),
             Self::BelowBaseline {
                 can_lower: false, ..
-            } => "create a separate cluster for each CPU vendor".into(),
+            } => "upgrade all nodes first; a cluster can have both CPU vendors from feature level 5".into(),
             Self::TooManyMigrations { .. } => {
                 "wait for a migration to finish, or raise the limit".into()
             }

@@ -138,6 +138,12 @@ pub trait Cluster: Images + super::Backups + super::Notifications {
     /// Makes a node restart its daemon with the installed binary. Returns once the node has checked the binary.
     fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>>;
 
+    /// Has a node check and describe its host. Ends within half a minute, and needs no majority.
+    fn host_report(
+        &self,
+        node: NodeId,
+    ) -> BoxFuture<'_, Result<godwit_proto::api::HostReport, CodedError>>;
+
     /// Refuses a path from which guests may not use files, according to this node's configuration. The path need not
     /// exist.
     fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>>;

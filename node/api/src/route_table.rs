@@ -411,16 +411,13 @@ fn of_the_cluster(routes: Routes) -> Routes {
             cluster::raise_baseline,
             changes::<Settings>(
                 "raiseBaseline",
-                "Raises the CPU baseline to the features that all members share.",
+                "Sets the CPU baselines from the current CPUs of all members.",
             )
             .note(
-                "VMs with the `cluster` CPU model see the features of the baseline \
-                 (`cpu_baseline` in the settings), so they can migrate to any member. The \
-                 baseline does not rise automatically when the last node that lacks a feature \
-                 leaves. This request raises it to the features common to all current members. \
-                 Existing VMs keep their CPU features. A host that lacks a feature of the new \
-                 baseline can no longer join, unless its daemon is started with \
-                 `--lower-cpu-baseline`.",
+                "VMs with the `cluster` CPU model start with the baseline of their host (`cpu_groups` in the \
+                 settings). A host that lacks features of its baseline is listed as `cpu-below-baseline`, and \
+                 lowers it for other hosts only after this request. Running VMs keep their CPU features. Below \
+                 feature level 5, this raises the cluster's only baseline to the features that all members share.",
             ),
         )
         .get(

@@ -391,7 +391,12 @@ impl Client {
             .json(request)
     }
 
-    /// Raises the CPU baseline to the features that all members share.
+    /// Has a node check and describe its host, which takes some seconds.
+    pub fn host_report(&self, node: &str) -> Call<godwit_proto::api::HostReport> {
+        self.action::<Node, _>(Method::GET, node, "report")
+    }
+
+    /// Sets the CPU baselines from the current CPUs of all members.
     pub fn raise_baseline(&self) -> Call<Written<Settings>> {
         self.call(Method::POST, &["cluster", "raise-baseline"])
     }

@@ -161,6 +161,11 @@ impl NodeConfig {
 pub struct DataDir(PathBuf);
 
 impl DataDir {
+    /// The file with the last addresses of the nodes' names.
+    pub(crate) fn known_addresses(&self) -> PathBuf {
+        self.0.join("known-addresses.json")
+    }
+
     /// Opens the directory at `path`. It is created if it is missing, and other users lose their access to it.
     ///
     /// # Errors

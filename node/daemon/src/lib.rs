@@ -57,8 +57,8 @@ use self::host::systemd;
 use self::listeners::Listeners;
 use self::membership::record::MembershipRecord;
 use self::membership::status::Membership;
+use self::network::addresses;
 use self::network::mesh;
-use self::network::migration_address;
 use self::network::nat;
 use self::network::nat_activation::NatActivation;
 use self::node::{Node, Opened};
@@ -95,7 +95,7 @@ pub struct Options {
     pub dashboard: Option<Arc<dyn dashboard::Server>>,
     /// The directories that guests may use files from, instead of the configured ones.
     pub guest_files: Option<Vec<PathBuf>>,
-    /// Whether the node joins even if that lowers the CPU features that new guests are promised.
+    /// Whether the node lowers the CPU baseline of the others to its own features.
     pub lower_cpu_baseline: bool,
     /// The program of guest processes.
     pub program: GuestProgram,
@@ -164,17 +164,20 @@ async fn serve(
         options.program.clone(),
         me,
         data,
-        migration_address::find(&config).await,
+        config.listen.ip(),
         storage.clone(),
         nat_activation.clone(),
     );
     let guests = guests.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let agent = AgentLoop::new(me, LedgerFile::new(data.ledger()), guests.clone())?;
     let peers = Peers::bind(config.listen, &credentials)?;
-    let peers = peers.with_renumbering(config.renumbered.clone());
+    let peers = peers.with_addresses(config.renumbered.clone(), data.known_addresses());
     let (address, listen) = (config.address(), config.clone());
     let is_witness = config.witness;
     let replica = replica(&config, data, &credentials, &peers).await?;
+    let resolver = peers.resolver().clone();
+    let nodes = replica.with_state(addresses::of_nodes);
+    guests.set_address(addresses::own(&config, &resolver, &nodes).await);
     let audit = AuditLog::open(&data.audit_log(), &config.name)?;
     let node = Node::new(Opened {
         config,
@@ -190,6 +193,11 @@ async fn serve(
         replica: replica.clone(),
         nat_activation: nat_activation.clone(),
         restarter: restarter.clone(),
+        host_reporter: host::report::HostReporter::new(
+            options.program.path.clone(),
+            data,
+            &options.socket,
+        ),
         audit: audit.clone(),
     });
     if !is_witness && let Err(error) = processes::net::may_make_taps() {
@@ -218,6 +226,7 @@ async fn serve(
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
     tasks.spawn(guests.clone().enforce_limits());
+    tasks.spawn(guests.clone().follow_overcommit(replica.clone()));
     tasks.spawn(guests.clone().steer_threads());
     if let Some(tls) = tls {
         let tls = tls.following(node.rotation.certificates.subscribe());
@@ -289,6 +298,12 @@ async fn serve(
     ));
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
+    tasks.spawn(addresses::follow(
+        listen.clone(),
+        resolver.clone(),
+        replica.clone(),
+        guests.clone(),
+    ));
     tasks.spawn(health::run(node.clone(), peers.clone(), guests.clone()));
     tasks.spawn(growth::run(me, node.log.clone(), storage.clone()));
     tasks.spawn(retention::run(me, node.log.clone(), storage.clone()));
@@ -304,6 +319,7 @@ async fn serve(
         replica.clone(),
         node.mesh.clone(),
         nat_activation.clone(),
+        resolver,
     ));
     tasks.spawn(node.mesh.clone().run());
     tasks.spawn(mesh::run(

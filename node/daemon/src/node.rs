@@ -64,6 +64,7 @@ pub(crate) struct Opened<'a> {
     /// Whether the NAT network is here.
     pub(crate) nat_activation: Arc<NatActivation>,
     pub(crate) restarter: Arc<Restarter>,
+    pub(crate) host_reporter: crate::host::report::HostReporter,
     pub(crate) audit: Arc<AuditLog>,
 }
 
@@ -219,6 +220,7 @@ impl Node {
             peers: peers.clone(),
             history: history.clone(),
             restarter: opened.restarter,
+            host_reporter: opened.host_reporter,
             tunnel: KernelTunnel::new(
                 id,
                 opened.identity,

@@ -221,7 +221,7 @@ impl ClusterBackup {
             .map(|node| node.id)
             .filter(|id| *id != credentials.node)
             .collect();
-        let responses = probe(&config, &credentials, &state).await;
+        let responses = probe(data, &config, &credentials, &state).await;
         let checked = responses.and_then(|responses| {
             check_off(
                 &state,
@@ -302,6 +302,7 @@ fn move_secret(from: &Path, to: &Path) -> io::Result<()> {
 
 /// The other nodes that respond, each with the revision of its state if it reports that.
 async fn probe(
+    data: &DataDir,
     config: &NodeConfig,
     credentials: &Credentials,
     state: &State,
@@ -314,7 +315,8 @@ async fn probe(
         },
         0,
     );
-    let peers = Peers::bind(any, credentials)?.with_renumbering(config.renumbered.clone());
+    let peers = Peers::bind(any, credentials)?
+        .with_addresses(config.renumbered.clone(), data.known_addresses());
     let others = state
         .nodes()
         .filter(|node| node.id != credentials.node)
@@ -495,7 +497,7 @@ impl Recovery {
                 "start those voters, and then remove the lost nodes with `godwit node remove --force`",
             );
         }
-        let responses = probe(&config, &credentials, &state).await?;
+        let responses = probe(data, &config, &credentials, &state).await?;
         check_off(
             &state,
             &lost,

@@ -90,7 +90,8 @@ fn apply(config: &mut NodeConfig, changes: &Renumbering) {
     let listeners = config
         .listen_api
         .iter_mut()
-        .chain(&mut config.listen_metrics);
+        .chain(&mut config.listen_metrics)
+        .chain(&mut config.dashboard.listen);
     for address in listeners.chain([&mut config.listen]) {
         address.set_ip(moved(address.ip()));
     }
@@ -99,11 +100,36 @@ fn apply(config: &mut NodeConfig, changes: &Renumbering) {
     {
         *advertised = SocketAddr::new(moved(address.ip()), address.port()).to_string();
     }
+    for proxy in &mut config.dashboard.trusted_proxies {
+        *proxy = moved(*proxy);
+    }
+    if let Some(url) = &mut config.dashboard.url
+        && let Some(new) = changes
+            .iter()
+            .find_map(|(old, new)| with_host(url, *old, *new))
+    {
+        *url = new;
+    }
     // The cluster may not have committed an earlier change yet.
     for earlier in config.renumbered.values_mut() {
         *earlier = moved(*earlier);
     }
     config.renumbered.extend(changes);
+}
+
+/// `url` with the host `new`, if it has the host `old`.
+fn with_host(url: &str, old: IpAddr, new: IpAddr) -> Option<String> {
+    let host = |ip: IpAddr| {
+        if ip.is_ipv6() {
+            format!("[{ip}]")
+        } else {
+            ip.to_string()
+        }
+    };
+    let (scheme, rest) = url.split_once("://")?;
+    let rest = rest.strip_prefix(&host(old))?;
+    (rest.is_empty() || rest.starts_with([':', '/']))
+        .then(|| format!("{scheme}://{}{rest}", host(new)))
 }
 
 #[cfg(test)]
@@ -119,7 +145,8 @@ mod tests {
 
     #[test]
     fn changes_can_be_chained_and_an_ambiguous_repetition_is_rejected() {
-        let config = json!({"name": "a", "listen": "0.0.0.0:7400", "advertise": "10.0.0.1:7400", "listen_api": "10.0.0.1:7443"});
+        let config = json!({"name": "a", "listen": "0.0.0.0:7400", "advertise": "10.0.0.1:7400", "listen_api": "10.0.0.1:7443",
+            "dashboard": {"listen": "10.0.0.1:8443", "url": "https://10.0.0.1:8443/"}});
         let mut config: NodeConfig = serde_json::from_value(config).unwrap();
         let exchange = changes(&["10.0.0.1=10.0.0.2", "10.0.0.2=10.0.0.1"]);
         apply_once(&mut config, &exchange).unwrap();
@@ -134,6 +161,11 @@ mod tests {
         }
         assert_eq!(config.listen.to_string(), "0.0.0.0:7400");
         assert_eq!(config.listen_api.unwrap().to_string(), "[2001:db8::2]:7443");
+        assert_eq!(
+            config.dashboard.listen.unwrap().to_string(),
+            "[2001:db8::2]:8443"
+        );
+        assert_eq!(config.dashboard.url.unwrap(), "https://[2001:db8::2]:8443/");
         let expected = changes(&["10.0.0.1=2001:db8::2", "10.0.0.2=2001:db8::2"]);
         assert_eq!(config.renumbered, expected);
         for text in [

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
-use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
-use godwit_proto::cluster::{HostFaultPolicy, LeaseProfile, NatTunnel, RebalanceMode};
+use godwit_proto::api::{Configure, CpuBaseline, Lease, Overcommit, Settings, Strategy};
+use godwit_proto::cluster::{CpuGrouping, HostFaultPolicy, LeaseProfile, NatTunnel, RebalanceMode};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::{Size, bytes};
 
@@ -83,10 +83,13 @@ pub(super) struct SettingsArgs {
     /// How long a restarted VM counts as booting, and delays VMs of a lower start priority; 0 for no waiting
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     boot_time: Option<u32>,
-    /// Raise the CPU baseline to all features that the current nodes have in common, for VMs started afterward. Use this
-    /// after removing the last node with fewer features
-    #[arg(long)]
-    raise_cpu_baseline: bool,
+    /// Which hosts of a CPU vendor share a CPU baseline, for VMs started afterward
+    #[arg(long, value_enum, value_name = "GROUPING")]
+    cpu_grouping: Option<CpuGroupingArg>,
+    /// Set the CPU baselines from the current CPUs of all nodes, for VMs started afterward. Use this to accept a node that
+    /// is listed as below its baseline
+    #[arg(long, visible_alias = "raise-cpu-baseline")]
+    reset_cpu_baseline: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -225,7 +228,7 @@ impl SettingsArgs {
             if changes != Configure::default() {
                 session.change(session.client.change_settings(&changes))?;
             }
-            if self.raise_cpu_baseline {
+            if self.reset_cpu_baseline {
                 session.client.raise_baseline().raw().wait()?;
             }
             session.show(session.client.settings(), facts)
@@ -286,6 +289,10 @@ impl SettingsArgs {
                 TunnelArg::Off => NatTunnel::Off,
             }),
             image_mirror: self.image_mirror.clone(),
+            cpu_grouping: self.cpu_grouping.map(|grouping| match grouping {
+                CpuGroupingArg::Generation => CpuGrouping::Generation,
+                CpuGroupingArg::Vendor => CpuGrouping::Vendor,
+            }),
             on_host_fault: self.on_host_fault.map(|policy| match policy {
                 HostFaultArg::Migrate => HostFaultPolicy::Migrate,
                 HostFaultArg::Alert => HostFaultPolicy::Alert,
@@ -303,6 +310,26 @@ enum HostFaultArg {
     Alert,
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum CpuGroupingArg {
+    /// Each x86-64 level has its own; running VMs cannot migrate to older hosts
+    Generation,
+    /// All share one; the oldest host limits the features of all VMs
+    Vendor,
+}
+
+fn cpu_baselines(settings: &Settings) -> String {
+    let text =
+        |baseline: &CpuBaseline| format!("{}: {}", baseline.vendor, baseline.features.join(" "));
+    if settings.cpu_groups.len() < 2 {
+        return settings.cpu_baseline.as_ref().map(text).unwrap_or_default();
+    }
+    let groups = settings.cpu_groups.iter();
+    let lines =
+        groups.map(|group| format!("on {}: {}", group.nodes.join(", "), text(&group.baseline)));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
 fn facts(settings: &Settings) -> String {
     let ratio = |permille: u32| f64::from(permille) / 1e3;
     let seconds = |ms: u32| f64::from(ms) / 1e3;
@@ -313,7 +340,6 @@ fn facts(settings: &Settings) -> String {
             "balanced: among the emptiest nodes, the one with the most even resource usage after placement"
         }
     };
-    let baseline = settings.cpu_baseline.as_ref();
     Facts::default()
         .add("cluster", &settings.name)
         .add("strategy", strategy)
@@ -382,10 +408,14 @@ fn facts(settings: &Settings) -> String {
             settings.image_mirror.clone().unwrap_or_default(),
         )
         .add(
-            "cpu baseline",
-            baseline.map_or_else(String::new, |baseline| {
-                format!("{}: {}", baseline.vendor, baseline.features.join(" "))
+            "cpu grouping",
+            settings.cpu_grouping.map_or("", |grouping| match grouping {
+                CpuGrouping::Generation => {
+                    "generation: each vendor and x86-64 level has its own baseline"
+                }
+                CpuGrouping::Vendor => "vendor: all hosts of a vendor share one baseline",
             }),
         )
+        .add("cpu baseline", cpu_baselines(settings))
         .to_string()
 }

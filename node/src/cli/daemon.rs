@@ -46,8 +46,8 @@ pub(super) struct Daemon {
     /// [default: all except system and hidden directories]
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
     guest_files: Option<Vec<PathBuf>>,
-    /// Let this host join even if its CPUs lack features of the cluster's CPU baseline. VMs started afterward get fewer
-    /// features, and VMs that are already running cannot migrate to this host
+    /// Lower the CPU baseline of all hosts of this vendor to this host's features, so that VMs started afterward can migrate
+    /// here. For an older x86-64 level, this sets `--cpu-grouping vendor`
     #[arg(long)]
     lower_cpu_baseline: bool,
     #[command(flatten)]

@@ -57,6 +57,7 @@ mod migrate;
 mod migration;
 mod network;
 mod node;
+mod node_rename;
 mod notify;
 mod operation;
 pub mod output;

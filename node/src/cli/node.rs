@@ -72,6 +72,7 @@ enum Command {
     /// Uncordon a node and migrate back the VMs that its last drain moved away
     Restore(BringBack),
     PrepareShutdown(PrepareShutdown),
+    Rename(super::node_rename::Rename),
     /// Have a node renew its key and certificate now; nodes do that by themselves every 30 days
     RotateCertificate(Name),
     /// Remove a node from the cluster
@@ -109,10 +110,11 @@ impl NodeArgs {
             return self.daemon.execute(&self.reach.path());
         };
         let reach = match command {
-            Command::PrepareShutdown(_) => self.reach.for_this_host(),
+            Command::PrepareShutdown(_) | Command::Rename(_) => self.reach.for_this_host(),
             _ => self.reach.without_project(),
         };
         reach.run(|session| match command {
+            Command::Rename(rename) => rename.run(&self.reach),
             Command::List => list(session, session.client.list::<Node>()),
             Command::Show(node) => {
                 let node = node.find(session, Purpose::Use)?;

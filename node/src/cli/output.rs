@@ -12,13 +12,14 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::DefaultFields;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::fmt::{FormatEvent, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::format::Format;
 use godwit_guest::guest_process::exit;
-use godwit_system::log::{Gated, GuestLog};
+use godwit_system::log::{Gated, GuestLog, RecentWarnings};
 
 /// Writes messages, in the format of the command's results.
 #[derive(Clone, Copy, Debug, Default)]
@@ -164,7 +165,8 @@ pub fn log_behind(level: LevelFilter) -> std::io::Result<()> {
     let log = Arc::new(GuestLog::to_stderr()?);
     log.write_behind()?;
     let format = tracing_subscriber::fmt::format().with_target(false);
-    log_by(level, format, log.is_terminal(), log);
+    let warnings = (|| RecentWarnings).with_max_level(tracing::Level::WARN);
+    log_by(level, format, log.is_terminal(), log.and(warnings));
     Ok(())
 }
 

@@ -236,12 +236,37 @@ pub struct Settings {
     /// capacity to restart the VMs of a failed node.
     #[serde(default)]
     pub keep_room_for_node_loss: bool,
-    /// The CPU baseline: the CPU features given to new VMs that use the `cluster` CPU model.
+    /// The CPU baseline that most hosts have: the CPU features of VMs that start there with the `cluster` CPU model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<CpuBaseline>,
+    /// Which hosts of a CPU vendor share a baseline. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_grouping: Option<cluster::CpuGrouping>,
+    /// The hosts that share each baseline, the largest group first. Empty below feature level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cpu_groups: Vec<CpuGroup>,
 }
 
-/// The CPU features common to all cluster members.
+/// Hosts on which VMs start with the same CPU features.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CpuGroup {
+    /// The names of the hosts.
+    pub nodes: Vec<String>,
+    /// The features.
+    pub baseline: CpuBaseline,
+}
+
+impl From<&cluster::CpuFeatures> for CpuBaseline {
+    fn from(features: &cluster::CpuFeatures) -> Self {
+        Self {
+            vendor: features.vendor.clone(),
+            features: features.features.clone(),
+        }
+    }
+}
+
+/// The CPU features that several hosts have in common.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CpuBaseline {
@@ -314,6 +339,9 @@ pub struct Configure {
     /// What happens to VMs whose network or storage has failed on their node. A change requires feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_host_fault: Option<cluster::HostFaultPolicy>,
+    /// Which hosts of a CPU vendor share a baseline. A change requires feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_grouping: Option<cluster::CpuGrouping>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -413,10 +441,9 @@ impl Settings {
             migration_transport: Some(settings.migration_transport),
             image_mirror: Some(settings.image_mirror.clone()),
             on_host_fault: Some(settings.on_host_fault),
-            cpu_baseline: baseline.map(|baseline| CpuBaseline {
-                vendor: baseline.features.vendor.clone(),
-                features: baseline.features.features.clone(),
-            }),
+            cpu_baseline: baseline.map(|baseline| (&baseline.features).into()),
+            cpu_grouping: Some(settings.cpu_grouping),
+            cpu_groups: Vec::new(),
         }
     }
 }
@@ -488,6 +515,9 @@ impl Configure {
             on_host_fault: self
                 .on_host_fault
                 .filter(|new| *new != settings.on_host_fault),
+            cpu_grouping: self
+                .cpu_grouping
+                .filter(|new| *new != settings.cpu_grouping),
         }
     }
 }

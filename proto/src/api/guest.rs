@@ -187,7 +187,7 @@ pub enum HugePages {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Cpu {
-    /// The CPU features common to all cluster members when the VM is created.
+    /// The CPU baseline of the node on which the VM starts: the features that it shares with compatible nodes.
     #[default]
     #[serde(rename = "cluster")]
     Cluster,

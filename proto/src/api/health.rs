@@ -124,3 +124,15 @@ pub struct ResumeHa {
     #[serde(default)]
     pub force: bool,
 }
+
+/// `GET /v1/nodes/{node}/report`: what a bug report needs from one host. All of it is text for people.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct HostReport {
+    /// Its hardware and software, by name.
+    pub facts: std::collections::BTreeMap<String, String>,
+    /// The output of `godwit doctor` there.
+    pub checks: Vec<String>,
+    /// The latest warnings and errors of its daemon.
+    pub warnings: Vec<String>,
+}

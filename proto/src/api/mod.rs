@@ -84,8 +84,8 @@ pub use backup::*;
 pub use backup_files::*;
 pub use certificate::*;
 pub use cluster::{
-    Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
-    SlowLink, Standing, Strategy, Voter,
+    Admitted, ClusterStatus, Configure, Counts, CpuBaseline, CpuGroup, Lease, OFFERS, Overcommit,
+    Settings, SlowLink, Standing, Strategy, Voter,
 };
 pub use collection::{CreateRequest, Resource};
 pub use drain::{
@@ -100,7 +100,7 @@ pub use guest::{
     MigrateAndResize, MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use hardware::*;
-pub use health::{ConditionKind, HaPause, HaStatus, NodeCondition, PauseHa, ResumeHa};
+pub use health::{ConditionKind, HaPause, HaStatus, HostReport, NodeCondition, PauseHa, ResumeHa};
 pub use image::{Image, Seed, Startup};
 pub use image_pull::{CatalogImage, ImageCatalog, ImagePull, ImagePulls, PullImage, PullPhase};
 pub use job::*;

@@ -32,6 +32,9 @@ pub struct VmSnapshot {
     /// The CPU vendor of the node that saved the memory.
     #[rkyv(with = Required<{ field::name("snapshot.vendor") }, 4>)]
     pub cpu_vendor: Option<String>,
+    /// The other CPU properties that its memory needs.
+    #[rkyv(with = Required<{ field::name("snapshot.cpu") }, 5>)]
+    pub boot_cpu: Option<super::BootCpu>,
 }
 
 record!(VmSnapshot, Kind::VmSnapshot, version = 1);

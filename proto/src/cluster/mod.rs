@@ -118,8 +118,8 @@ pub use command::{
     ResourceCommand,
 };
 pub use cpu::{
-    BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuLevel, HostTsc, NodeCpu, NodeProcessor,
-    XsaveComponent,
+    BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuGrouping, CpuLevel, HostTsc, NodeCpu,
+    NodeProcessor, XsaveComponent,
 };
 pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};

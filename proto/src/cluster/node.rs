@@ -50,6 +50,9 @@ pub struct Node<Cpu = NodeCpu> {
     /// Its partial failures, by fault. They are outdated while the node holds no lease.
     #[rkyv(with = Required<{ field::name("node.conditions") }, 5>)]
     pub conditions: Vec<super::Condition>,
+    /// The baseline that it should meet, while its CPU is below that. It then lowers no other host's baseline.
+    #[rkyv(with = Required<{ field::name("node.missed_cpu") }, 5>)]
+    pub missed_baseline: Option<Box<super::CpuFeatures>>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{HaPause, HostFaultPolicy, LeaseProfile, Meta};
+use super::{CpuGrouping, HaPause, HostFaultPolicy, LeaseProfile, Meta};
 use crate::field::{self, Required};
 use crate::id::BaselineId;
 use crate::migrate::Transport;
@@ -24,7 +24,7 @@ pub struct Settings {
     pub migrations_per_cluster: u32,
     /// How long newly granted leases last.
     pub lease: LeaseProfile,
-    /// The CPU features of guests that ask for the cluster's processor; `None` until the first
+    /// Below feature level 5, the CPU features of guests that ask for the cluster's processor; `None` until the first
     /// member joins.
     pub baseline: Option<BaselineId>,
     /// Whether the leader rejects changes that would leave too little failover capacity (N+1).
@@ -57,6 +57,9 @@ pub struct Settings {
     /// The HA pause. Only [`HealthCommand`](super::HealthCommand) changes it.
     #[rkyv(with = Required<{ field::name("settings.pause") }, 5>)]
     pub ha_pause: Option<HaPause>,
+    /// Which hosts share a CPU baseline.
+    #[rkyv(with = Required<{ field::name("settings.cpus") }, 5>)]
+    pub cpu_grouping: CpuGrouping,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -99,6 +102,9 @@ pub struct Desired {
     /// See [`Settings::on_host_fault`].
     #[rkyv(with = Required<{ field::name("desired.faults") }, 5>)]
     pub on_host_fault: Option<HostFaultPolicy>,
+    /// See [`Settings::cpu_grouping`].
+    #[rkyv(with = Required<{ field::name("desired.cpus") }, 5>)]
+    pub cpu_grouping: Option<CpuGrouping>,
 }
 
 /// The kernel tunnel between VMs of the NAT network on different nodes. Nodes that cannot use it fall back to their
@@ -234,6 +240,7 @@ impl Settings {
             migration_transport: None,
             image_mirror: None,
             on_host_fault: None,
+            cpu_grouping: None,
         }
     }
 
@@ -253,6 +260,7 @@ impl Settings {
             baseline: self.baseline,
             ca: self.ca.clone(),
             ha_pause: self.ha_pause,
+            cpu_grouping: desired.cpu_grouping.unwrap_or(self.cpu_grouping),
             on_host_fault: desired.on_host_fault.unwrap_or(self.on_host_fault),
             replication: desired.replication.unwrap_or(self.replication),
             rebalance: desired.rebalance.unwrap_or(self.rebalance),
@@ -317,6 +325,7 @@ impl Default for Settings {
             migration_transport: Transport::default(),
             image_mirror: String::new(),
             on_host_fault: HostFaultPolicy::default(),
+            cpu_grouping: CpuGrouping::default(),
             ha_pause: None,
         }
     }

@@ -86,6 +86,7 @@ impl<Cpu> Node<Cpu> {
             pool_reports: self.pool_reports,
             findings: self.findings,
             conditions: self.conditions,
+            missed_baseline: self.missed_baseline,
         }
     }
 }

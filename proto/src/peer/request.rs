@@ -173,6 +173,9 @@ pub enum PeerRequest {
     OpenTunnel(Box<([u8; 32], [u16; 4])>),
     /// A question about a broken checkpoint stream: [`PeerResponse::Standby`]. Requires feature level 5.
     Standby(Box<super::StandbyQuery>),
+    /// Describe the receiver's host: [`PeerResponse::Text`] with a [`HostReport`](crate::api::HostReport) in JSON. Requires
+    /// feature level 5.
+    HostReport,
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

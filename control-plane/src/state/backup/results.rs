@@ -51,6 +51,8 @@ impl State {
                     cpu_vendor: node
                         .and_then(|node| Some(self.node(node)?.cpu.features.vendor.clone())),
                     baseline: source.baseline,
+                    boot_cpu: (self.guest(*guest).and_then(|vm| vm.boot_cpu))
+                        .filter(|_| memory.is_some() && self.has_level_5()),
                     result: result.clone(),
                 };
                 self.table_mut::<VmSnapshot>().put(snapshot);

@@ -9,7 +9,7 @@ use godwit_proto::id::{GuestId, JobId, NodeId, SnapshotId, VolumeId};
 
 use super::results::with_volumes;
 use super::{JobPlace, end_tracking};
-use crate::scheduler::{Demand, Purpose, check};
+use crate::scheduler::{Demand, Inventory, Purpose, check};
 use crate::state::guest::check_gone;
 use crate::state::replica_commands::check_undisputed;
 use crate::state::{Context, Refusal, State, VmAction, as_restarted};
@@ -200,7 +200,33 @@ impl State {
         let mut inventory = self.inventory().clone();
         inventory.remove_guest(guest);
         let demand = Demand::new(self, &inventory, &restarted, Purpose::Start);
-        let rejections = check(self, &inventory, &demand, node);
+        match resumes {
+            true => self.check_resumes(&restarted, snapshot, &inventory, node.id),
+            false => self.check_demand(guest, &demand, &inventory, node.id),
+        }
+    }
+
+    /// Checks that a stopped VM can resume the memory of a snapshot on `node`.
+    pub(in super::super) fn check_resumes(
+        &self,
+        guest: &Guest,
+        snapshot: &VmSnapshot,
+        inventory: &Inventory,
+        node: NodeId,
+    ) -> Result<(), Refusal> {
+        let demand = Demand::new(self, inventory, guest, Purpose::Start).resuming(self, snapshot);
+        self.check_demand(guest, &demand, inventory, node)
+    }
+
+    fn check_demand(
+        &self,
+        guest: &Guest,
+        demand: &Demand<'_>,
+        inventory: &Inventory,
+        node: NodeId,
+    ) -> Result<(), Refusal> {
+        let node = self.nodes.want(node)?;
+        let rejections = check(self, inventory, demand, node);
         match rejections.is_empty() {
             true => Ok(()),
             false => Err(Refusal::DoesNotFit {
@@ -280,7 +306,6 @@ impl State {
             guest.controls.last_rollback = Some(job.id);
         }
         let resumes = self.restore_configuration(&mut guest, &snapshot, template, start);
-        let headroom = snapshot.template.hardware.headroom.filter(|_| resumes);
         if start && snapshot.memory.is_some() && !resumes {
             result
                 .notes
@@ -305,7 +330,7 @@ impl State {
         self.put_guest(context, guest);
         self.end_drains(context, volume_node.as_slice());
         if let Some(node) = node {
-            match self.start_with(context, id, node, None, headroom) {
+            match self.start_with(context, id, node, None, resumes.then_some(&snapshot)) {
                 Ok(_) => {
                     result.resumes = self
                         .guest(id)

@@ -10,6 +10,7 @@ mod certificates;
 mod changing;
 mod clones;
 mod cluster;
+mod cpu_groups;
 mod damage;
 mod forced_removal;
 mod growth;

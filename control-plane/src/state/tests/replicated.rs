@@ -115,7 +115,7 @@ impl Cluster {
         result
     }
 
-    pub(crate) fn join(&mut self, number: u8, change: impl FnOnce(&mut NodeReport)) {
+    pub(crate) fn report_of(number: u8, change: impl FnOnce(&mut NodeReport)) -> Box<NodeReport> {
         let mut report = Box::new(NodeReport {
             id: node(number),
             name: format!("n{number}"),
@@ -124,8 +124,12 @@ impl Cluster {
             ..Workload::new(EMPTY, 9).node(0)
         });
         change(&mut report);
+        report
+    }
+
+    pub(crate) fn join(&mut self, number: u8, change: impl FnOnce(&mut NodeReport)) {
         self.apply(Command::Node(NodeCommand::Join {
-            report,
+            report: Self::report_of(number, change),
             lower_baseline: false,
         }))
         .unwrap();

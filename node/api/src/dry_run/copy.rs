@@ -180,6 +180,7 @@ impl Cluster for ClusterCopy {
         serial_log(GuestId, Option<(Epoch, u64)>) -> api::SerialLog;
         forecast(GuestId, NodeId) -> String;
         restart(NodeId) -> ();
+        host_report(NodeId) -> api::HostReport;
         register_ceph(String, api::CephAccess) -> (RbdPool, Vec<String>);
         connect(GuestId, u16) -> Box<dyn Stream>;
         console(GuestId, ConsoleKind) -> Box<dyn Stream>;

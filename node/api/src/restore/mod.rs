@@ -135,7 +135,7 @@ pub(crate) fn plan(
         }
         planner.check_placement(&preview, placement_rules);
     }
-    if let (Some(old), Some(now)) = (cpu_baseline, definition::cpu_baseline(state, &preview)) {
+    if let (Some(old), Some(now)) = (cpu_baseline, crate::view::settings(state).cpu_baseline) {
         planner.check_cpu(old, &now);
     }
     let is_protected = *delete_protection && is_same && !request.isolated && state.has_level_4();

@@ -69,6 +69,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
             ),
         )
         .put(
+            "/v1/guests/{guest}/cpu",
+            set_cpu,
+            about("setGuestCpu", "Changes a VM's CPU model."),
+        )
+        .put(
             "/v1/guests/{guest}/nic",
             set_nic,
             about("setGuestNic", "Changes the filters of a VM's NIC."),
@@ -172,6 +177,22 @@ async fn set_options(
             return Err(CodedError::new(RequestInvalid, text)
                 .with_fix("turn the TPM off and remove the disk tpm-state first"));
         }
+        edit.decide(None)
+    })
+    .await
+}
+
+async fn set_cpu(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<api::SetCpu>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        edit.wanted.cpu = request.cpu.into();
         edit.decide(None)
     })
     .await

@@ -16,6 +16,7 @@ pub(super) mod ha_pause;
 mod hardware;
 pub(super) mod health;
 mod history;
+mod host_report;
 mod identities;
 mod image_pulls;
 pub(super) mod images;
@@ -63,6 +64,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         controls::routes,
         hardware::routes,
         upgrade::routes,
+        host_report::routes,
         history::routes,
         jobs::routes,
         operation_records::routes,

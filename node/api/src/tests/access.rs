@@ -84,6 +84,7 @@ red     operator POST   /v1/guests/red%2Fdb/eject
 red     operator PUT    /v1/guests/red%2Fdb/agent {"enabled":true}
 red     operator PUT    /v1/guests/red%2Fdb/nic {"id":"net0","anti_spoofing":true}
 red     operator PUT    /v1/guests/red%2Fdb/hardware {"watchdog":false}
+red     operator PUT    /v1/guests/red%2Fdb/cpu {"cpu":"host"}
 red     operator PUT    /v1/guests/red%2Fweb/size {"vcpus":2}
 red     operator PUT    /v1/guests/red%2Fweb/name {"name":"new"}
 red     operator PUT    /v1/guests/red%2Fweb/policy {"labels":{"a":"c"}}
@@ -184,6 +185,7 @@ cluster admin    PUT    /v1/pools/local/options {"direct_io":true}
 cluster admin    DELETE /v1/pools/local
 cluster admin    PUT    /v1/nodes/a/labels {"labels":{}}
 cluster admin    POST   /v1/nodes/a/restart
+cluster admin    GET    /v1/nodes/a/report
 cluster admin    POST   /v1/rolls {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/resume {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/report {"driver":1,"report":{"request-drain":{"node":"a"}}}

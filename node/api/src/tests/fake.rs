@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    AuditPage, AuditQuery, AuditRecord, BackupSource, CephAccess, GuestUsage, History, HostSpace,
-    HostUsage, NodeUsage, PoolRoom, SerialLog, Standing, VmDefinition,
+    AuditPage, AuditQuery, AuditRecord, BackupSource, CephAccess, GuestUsage, History, HostReport,
+    HostSpace, HostUsage, NodeUsage, PoolRoom, SerialLog, Standing, VmDefinition,
 };
 use godwit_proto::cluster::{
     AbortCause, Applied, Command, Entry, EntryHeader, FeatureLevel, Guest, GuestCommand,
@@ -515,6 +515,10 @@ impl Cluster for Fake {
     fn history(&self, node: NodeId, _: Option<GuestId>) -> BoxFuture<'_, Option<History>> {
         let history = self.state().holds_lease(node).then(History::default);
         Box::pin(async move { history })
+    }
+
+    fn host_report(&self, _: NodeId) -> BoxFuture<'_, Result<HostReport, CodedError>> {
+        Box::pin(async { Ok(HostReport::default()) })
     }
 
     fn restart(&self, _: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {

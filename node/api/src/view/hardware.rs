@@ -1,7 +1,7 @@
 //! A VM's optional hardware, and its pending change.
 
 use godwit_proto::api::{Hardware, Pc, PendingChange, PendingNic, PendingStatus};
-use godwit_proto::cluster::{ChangeStatus, Guest, GuestTemplate};
+use godwit_proto::cluster::{ChangeStatus, CpuChoice, Guest, GuestTemplate};
 use godwit_proto::device::Queues;
 use godwit_system::size::bytes;
 
@@ -163,6 +163,11 @@ fn settings(now: &GuestTemplate, wanted: &GuestTemplate) -> Vec<String> {
     value("the UUID", |vm| match vm.hardware.uuid {
         None => "the VM's ID".into(),
         Some(uuid) => uuid.to_string(),
+    });
+    value("the CPU model", |vm| match vm.cpu {
+        CpuChoice::Cluster => "cluster".into(),
+        CpuChoice::Host => "host".into(),
+        CpuChoice::Level(level) => level.name().into(),
     });
     value("the machine type", |vm| vm.hardware.pc.machine.to_string());
     value("the RTC", |vm| vm.hardware.pc.rtc.to_string());

@@ -58,6 +58,7 @@ fn verdict(explanation: &Explanation, node: &NodeVerdict) -> api::Verdict {
             let reason = match (behind, explanation.strategy) {
                 (Behind::Failure, _) => "the VM previously failed on this node",
                 (Behind::Software, _) => "it has no KVM, and a KVM node is available",
+                (Behind::CpuFeatures, _) => "it lacks CPU features that the VM has had",
                 (Behind::Preference, _) => "preferred rules favor another node",
                 (Behind::Strategy, Strategy::Pack) => "another node is more heavily allocated",
                 (Behind::Strategy, Strategy::Spread) => "another node is less allocated",

@@ -50,11 +50,11 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
         sample.extend(guests.faults());
-        sample.extend(
-            node.reporter
-                .missing_cpu_features()
-                .map(|missing| (Fault::Cpu, missing)),
-        );
+        sample.extend(node.log.with_state(|state| {
+            let own = state.node(node.id)?;
+            let missing = own.missed_baseline.as_ref()?.missing_in(&own.cpu.features);
+            Some((Fault::Cpu, format!("it lacks {}", missing.join(", "))))
+        }));
         sample
             .values_mut()
             .for_each(|detail| *detail = one_line(detail, MAX_DETAIL_BYTES));

@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod counters;
 pub mod not_running;
 pub(crate) mod poll;
+pub mod report;
 pub mod resources;
 pub mod restart;
 pub(crate) mod suspend;

@@ -38,8 +38,6 @@ pub(crate) struct Reporter {
     pools: Arc<Pools>,
     nat_activation: Arc<NatActivation>,
     errors: ErrorLog,
-    /// The features of the baseline that the CPU has lost. The cluster rejects such a report, and keeps the old one.
-    missing_cpu_features: Mutex<Vec<String>>,
 }
 
 impl Reporter {
@@ -62,7 +60,6 @@ impl Reporter {
             pools,
             nat_activation,
             errors: ErrorLog::default(),
-            missing_cpu_features: Mutex::default(),
         })
     }
 
@@ -75,13 +72,21 @@ impl Reporter {
         }
     }
 
-    /// The features of the cluster's baseline that this node's CPU had, and lacks now.
-    pub(crate) fn missing_cpu_features(&self) -> Option<String> {
-        let missing = self
-            .missing_cpu_features
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        (!missing.is_empty()).then(|| format!("it lacks {}", missing.join(", ")))
+    /// The name in the configuration, unless the cluster would reject the whole report for it.
+    fn name(&self) -> String {
+        let rejected = self.log.with_state(|state| {
+            let node = state.node(self.me)?;
+            let refusal = state.check_node_name(node, &self.config.name).err()?;
+            Some((node.meta.name.clone(), refusal))
+        });
+        let Some((current, refusal)) = rejected else {
+            return self.config.name.clone();
+        };
+        let text = format!("this node keeps the name {current}: {refusal}");
+        let fix = "upgrade all nodes, or choose another name with `godwit node rename`";
+        self.errors
+            .tell(&CodedError::new(ErrorCode::ConfigInvalid, text).with_fix(fix));
+        current
     }
 
     async fn update(self: &Arc<Self>) {
@@ -92,18 +97,10 @@ impl Reporter {
                 return;
             }
         };
-        let missing = self.log.with_state(|state| {
-            state.node(self.me).filter(|node| node.cpu != report.cpu)?;
-            let baseline = state.baseline(state.settings().baseline?)?;
-            Some(baseline.features.missing_in(&report.cpu.features))
-        });
-        *self
-            .missing_cpu_features
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = missing.unwrap_or_default();
         let is_known = |state: &State| {
             state.node(self.me).is_none_or(|node| {
-                node.address == report.address
+                node.meta.name == report.name
+                    && node.address == report.address
                     && node.capacity == report.capacity
                     && node.cpu == report.cpu
                     && node.failure_domain == report.failure_domain
@@ -172,7 +169,7 @@ impl Reporter {
     fn witness_report(&self) -> Result<NodeReport, CodedError> {
         Ok(NodeReport {
             id: self.me,
-            name: self.config.name.clone(),
+            name: self.name(),
             labels: self.config.labels.clone().into_iter().collect(),
             address: self.config.address(),
             certificate: self.fingerprint,
@@ -221,7 +218,7 @@ impl Reporter {
         });
         Ok(NodeReport {
             id: self.me,
-            name: self.config.name.clone(),
+            name: self.name(),
             labels: with_firmware(&self.config.labels.clone().into_iter().collect()),
             address: self.config.address(),
             certificate: self.fingerprint,

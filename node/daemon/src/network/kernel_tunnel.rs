@@ -18,7 +18,6 @@ use godwit_proto::cluster::NatTunnel;
 use godwit_proto::id::{ClusterId, NodeId, Revision};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_raft::Replica;
-use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -257,7 +256,13 @@ impl KernelTunnel {
         else {
             return None;
         };
-        let addresses = lookup_host(peer.address).await.ok()?;
+        let addresses = self
+            .peers
+            .resolver()
+            .resolve(&peer.address)
+            .await
+            .ok()?
+            .into_iter();
         // IPv4 sorts first, and has the shorter header.
         let host = addresses.map(|address| address.ip().to_canonical()).min()?;
         Some((

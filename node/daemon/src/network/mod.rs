@@ -1,10 +1,10 @@
 //! This node's part of the NAT network, and the address at which it receives migrations.
 
 mod address_owners;
+pub(crate) mod addresses;
 pub(crate) mod bridge_firewall;
 pub(crate) mod kernel_tunnel;
 pub(crate) mod mesh;
-pub(crate) mod migration_address;
 pub(crate) mod nat;
 pub(crate) mod nat_activation;
 pub(crate) mod policies;

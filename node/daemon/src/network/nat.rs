@@ -4,7 +4,7 @@
 //! A node has the bridge only while it has a use for it. [`NatActivation`] is how a guest that comes waits for it.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use godwit_network::{
     BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Protocol, Publish,
     Range, Servers, address,
 };
+use godwit_peers::peers::Resolver;
 use godwit_proto::cluster::{Guest, Network, Owner, project_name};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{ClusterId, NodeId};
@@ -44,6 +45,7 @@ pub(crate) async fn run(
     replica: Replica,
     mesh: Arc<Forwarding>,
     presence: Arc<NatActivation>,
+    resolver: Resolver,
 ) {
     mesh.adopt().await;
     let mut nat = Nat {
@@ -125,7 +127,7 @@ pub(crate) async fn run(
         }
         // Until it is known where guests are, the ports stay as an earlier daemon left them.
         if nat.network.is_some() && !places.here().is_empty() {
-            let ports = replica.with_state(|state| ports(state, places.here()));
+            let ports = replica.with_state(|state| ports(state, places.here(), &resolver));
             nat.publish(ports).await;
         }
     }
@@ -324,24 +326,21 @@ pub(crate) fn addresses(state: &State, guest: &Guest) -> Vec<([u8; 6], Ipv4Addr)
 struct Ports {
     published: Vec<Publish>,
     /// The addresses of the nodes, if a guest shares its port with their WireGuard tunnels.
-    peers: Option<Vec<String>>,
+    peers: Option<BTreeSet<IpAddr>>,
 }
 
 impl Ports {
     /// Returns the ports that are left out. It blocks.
     fn apply(&self, network: &NatNetwork) -> Result<Vec<Publish>, NetworkError> {
         if let Some(peers) = &self.peers {
-            // A node whose name does not resolve still has the forwarder.
-            let resolved = peers.iter().filter_map(|peer| peer.to_socket_addrs().ok());
-            let hosts = resolved.flatten().map(|peer| peer.ip().to_canonical());
-            network.set_tunnel_peers(&hosts.collect())?;
+            network.set_tunnel_peers(peers)?;
         }
         network.publish(&self.published)
     }
 }
 
 /// The published ports of the guests that these nodes run.
-fn ports(state: &State, here: &BTreeSet<NodeId>) -> Ports {
+fn ports(state: &State, here: &BTreeSet<NodeId>, resolver: &Resolver) -> Ports {
     let is_here = |guest: &&Guest| match guest.ownership.owner {
         Owner::Nobody => false,
         Owner::Node { node, .. } => here.contains(&node),
@@ -354,8 +353,13 @@ fn ports(state: &State, here: &BTreeSet<NodeId>) -> Ports {
     let published: Vec<_> = ports.collect();
     let is_shared =
         |port: &Publish| (port.protocol, port.host_port) == (Protocol::Udp, WIREGUARD_PORT);
-    let peers = (state.has_level_4() && published.iter().any(is_shared))
-        .then(|| state.nodes().map(|node| node.address.clone()).collect());
+    let peers = (state.has_level_4() && published.iter().any(is_shared)).then(|| {
+        // A node whose name has never been resolved still has the forwarder.
+        let resolved = state
+            .nodes()
+            .flat_map(|node| resolver.last_result(&node.address));
+        resolved.map(|peer| peer.ip().to_canonical()).collect()
+    });
     Ports { published, peers }
 }
 

@@ -226,6 +226,13 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.vm_requests.history(node, guest))
     }
 
+    fn host_report(
+        &self,
+        node: NodeId,
+    ) -> BoxFuture<'_, Result<godwit_proto::api::HostReport, CodedError>> {
+        Box::pin(self.0.vm_requests.host_report(node))
+    }
+
     fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(self.0.vm_requests.restart(node))
     }

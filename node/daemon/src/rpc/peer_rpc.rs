@@ -120,6 +120,7 @@ impl PeerRpc {
             | PeerRequest::NodeUsage
             | PeerRequest::History { .. }
             | PeerRequest::Restart
+            | PeerRequest::HostReport
             | PeerRequest::Console { .. }
             | PeerRequest::ConsoleSession(_)
             | PeerRequest::Connect { .. }) => match self.trust.check_member(from).await {

@@ -54,6 +54,7 @@ pub(crate) struct VmHandlers {
     pub(crate) peers: Peers,
     pub(crate) history: Arc<LoadHistory>,
     pub(crate) restarter: Arc<Restarter>,
+    pub(crate) host_reporter: crate::host::report::HostReporter,
     pub(crate) tunnel: Arc<KernelTunnel>,
 }
 
@@ -102,6 +103,11 @@ impl VmHandlers {
             PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest).await)),
             PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
             PeerRequest::History { guest } => Ok(text(Some(self.history.of(guest)))),
+            PeerRequest::HostReport => self
+                .host_reporter
+                .report()
+                .await
+                .map(|report| text(Some(report))),
             PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done),
             PeerRequest::Console { guest, which } => match self
                 .console(move |guests| guests.console(guest, which))

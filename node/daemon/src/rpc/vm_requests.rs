@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, History, HostUsage, SerialLog};
+use godwit_proto::api::{GuestUsage, History, HostReport, HostUsage, SerialLog};
 use godwit_proto::cluster::{LeaseState, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
@@ -185,6 +185,18 @@ impl VmRequests {
     pub(crate) async fn history(&self, node: NodeId, guest: Option<GuestId>) -> Option<History> {
         let node = self.replica.with_state(|state| peer_of(state, node)).ok()?;
         self.usage(&node, PeerRequest::History { guest }).await
+    }
+
+    pub(crate) async fn host_report(&self, node: NodeId) -> Result<HostReport, CodedError> {
+        let node = self.replica.with_state(|state| peer_of(state, node))?;
+        let time = crate::host::report::CHECK_TIMEOUT + PEER_TIME;
+        let report = match self.call(&node, PeerRequest::HostReport, time).await? {
+            PeerResponse::Text(Some(text)) => serde_json::from_str(&text).ok(),
+            _ => None,
+        };
+        report.ok_or_else(|| {
+            CodedError::new(ErrorCode::PeerProtocol, "the node sent an invalid report")
+        })
     }
 
     /// Makes a node restart its daemon with the installed binary.

@@ -148,6 +148,7 @@ impl Worker<'_> {
             | PeerRequest::SerialLog { .. }
             | PeerRequest::ResetGuest { .. }
             | PeerRequest::Restart
+            | PeerRequest::HostReport
             | PeerRequest::KeepAuthorityKey(_)
             | PeerRequest::MakeVolume(_)
             | PeerRequest::SettleVolume { .. }

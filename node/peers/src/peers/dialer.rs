@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::renumbering::{Renumbering, renumbered};
+use super::resolver::Resolver;
 use super::server::{self, Duplex, Handler, PeerServer};
 use super::tls;
 use super::trust::{Generations, Presented, Trust};
@@ -59,6 +60,7 @@ pub struct Peers {
     trust: Trust,
     connections: PeerConnections,
     renumbering: Arc<Renumbering>,
+    resolver: Resolver,
     /// The handler of requests, once it is set and as long as it exists.
     handler: watch::Sender<Option<Weak<dyn Handler>>>,
 }
@@ -157,6 +159,7 @@ impl Peers {
             trust,
             connections: PeerConnections::default(),
             renumbering: Arc::default(),
+            resolver: Resolver::new(None),
             handler: watch::Sender::new(None),
         })
     }
@@ -190,13 +193,20 @@ impl Peers {
         self.trust.set_recheck_interval(interval);
     }
 
-    /// Also looks for nodes at their new addresses.
+    /// Also looks for nodes at their new addresses, and keeps the addresses of their names in `file`.
     #[must_use]
-    pub fn with_renumbering(self, renumbering: Renumbering) -> Self {
+    pub fn with_addresses(self, renumbering: Renumbering, file: std::path::PathBuf) -> Self {
         Self {
             renumbering: Arc::new(renumbering),
+            resolver: Resolver::new(Some(file)),
             ..self
         }
+    }
+
+    /// Resolves the names of nodes.
+    #[must_use]
+    pub const fn resolver(&self) -> &Resolver {
+        &self.resolver
     }
 
     /// Measures a round trip to `peer`. Connects first if necessary, without holding up requests meanwhile.
@@ -426,7 +436,8 @@ impl Peers {
         let name = name_of(peer.id);
         let new = renumbered(&self.renumbering, &peer.address).map(|new| new.to_string());
         let addresses = new.iter().chain([&peer.address]);
-        let attempts = addresses.map(|to| Box::pin(connect(&self.endpoint, &config, to, &name)));
+        let attempts = addresses
+            .map(|to| Box::pin(connect(&self.endpoint, &config, &self.resolver, to, &name)));
         let attempts: Vec<_> = attempts.collect();
         let (made, _) = select_ok(attempts).await?;
         let presented = self.trust.presented(&made).filter(Presented::is_current);
@@ -508,7 +519,14 @@ async fn ask(
     request: &PeerRequest,
 ) -> Result<PeerResponse, String> {
     // The node's name is only known from its certificate.
-    let connection = connect(endpoint, config, address, "node.godwit").await?;
+    let connection = connect(
+        endpoint,
+        config,
+        &Resolver::new(None),
+        address,
+        "node.godwit",
+    )
+    .await?;
     if issuer.is_some() && tls::peer_of(&connection) != issuer {
         connection.close(0_u32.into(), b"");
         return Err("the node at this address did not issue the token".into());
@@ -529,12 +547,11 @@ async fn ask(
 async fn connect(
     endpoint: &Endpoint,
     config: &quinn::ClientConfig,
+    resolver: &Resolver,
     address: &str,
     name: &str,
 ) -> Result<Connection, String> {
-    let resolved = tokio::net::lookup_host(address)
-        .await
-        .map_err(|error| format!("cannot resolve {address}: {error}"))?;
+    let resolved = resolver.resolve(address).await?;
     let reaches_all = endpoint.local_addr().is_ok_and(|own| own.is_ipv6());
     let resolved = resolved
         .into_iter()

@@ -9,6 +9,7 @@
 mod connection_limit;
 mod dialer;
 mod renumbering;
+mod resolver;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -18,5 +19,6 @@ mod wire;
 
 pub use dialer::{PeerError, Peers, ask_as_stranger, join};
 pub use renumbering::Renumbering;
+pub use resolver::Resolver;
 pub use server::{BoxFuture, Duplex, Handler, PeerServer, Reply};
 pub use trust::Generations;

@@ -40,7 +40,7 @@ pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
             ),
             ConditionKind::CpuBelowBaseline => (
                 ErrorCode::Other,
-                "check the host's firmware settings, microcode and kernel",
+                "check the host's firmware settings, microcode and kernel, or run `godwit cluster settings --reset-cpu-baseline`",
             ),
             ConditionKind::VmUnresponsive => (
                 ErrorCode::Other,

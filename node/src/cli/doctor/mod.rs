@@ -11,6 +11,7 @@ mod firewall;
 mod firmware;
 mod host;
 mod identity;
+mod kernel;
 mod limits;
 mod members;
 mod memory;
@@ -19,6 +20,7 @@ mod node;
 mod pools;
 mod priority;
 mod processor;
+mod report;
 mod self_test;
 mod tpm;
 
@@ -57,11 +59,12 @@ See `godwit --help` for exit codes.
 Examples:
   sudo godwit doctor
   sudo godwit doctor -o json
-  sudo godwit doctor --self-test > report.txt";
+  sudo godwit doctor --self-test
+  sudo godwit doctor --report godwit-report.json";
 
 /// Check this host for problems and suggest fixes
 ///
-/// Run this on a new host, before and after it becomes a node. Without --self-test, it changes nothing. Some checks
+/// Run this on a new host, before and after it becomes a node. Without --self-test or --report, it changes nothing. Some checks
 /// need root.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
@@ -75,6 +78,10 @@ pub(super) struct Doctor {
     /// temporary cluster on this host
     #[arg(long, help_heading = None)]
     self_test: bool,
+    /// Also run the self-test, and write a new file for a bug report, with the hardware, checks and recent warnings of all
+    /// nodes. It has names and addresses, but no keys, labels or guest data
+    #[arg(long, value_name = "FILE", help_heading = None)]
+    report: Option<PathBuf>,
     /// Same as -o json
     #[arg(long, conflicts_with = "output")]
     json: bool,
@@ -86,9 +93,27 @@ impl Doctor {
         if self.json {
             output.format = Format::Json;
         }
+        let report = match self
+            .report
+            .as_deref()
+            .map(report::Report::create)
+            .transpose()
+        {
+            Ok(report) => report,
+            Err(error) => return output.fail(&error),
+        };
         let mut findings = self.look();
-        if self.self_test {
+        if self.self_test || report.is_some() {
             findings.extend(self_test::run(&self.reach.for_this_host(), output));
+        }
+        if let Some((report, path)) = report.zip(self.report.as_ref()) {
+            findings.push(match report.write(&self.reach.for_this_host(), &findings) {
+                Ok(()) => Finding::ok(
+                    "report",
+                    format!("wrote {}; read it before you share it", path.display()),
+                ),
+                Err(error) => Finding::error("report", error),
+            });
         }
         let problems: Vec<_> = findings.iter().filter_map(Finding::code).collect();
         let printed = match output.is_for_people() {
@@ -131,6 +156,7 @@ impl Doctor {
         let groups = [
             self.for_vms("processors", move |found| found.add(processor::look(&host))),
             self.for_vms("memory", move |found| found.add(memory::look(&for_memory))),
+            self.for_vms("kernel", |found| found.add(kernel::check(&Host::here()))),
             self.for_vms(firmware::SUBJECT, |found| found.add(firmware::check())),
             self.for_vms(tpm::SUBJECT, |found| found.add(tpm::look())),
             Group::new("disk", move |found| found.add(disk::look(&disk))),

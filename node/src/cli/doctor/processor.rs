@@ -4,7 +4,7 @@ use std::num::NonZero;
 use std::path::Path;
 use std::thread;
 
-use godwit_proto::cluster::NodeCpu;
+use godwit_proto::cluster::{HostTsc, NodeCpu};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_vmm::cpu::node_cpu;
 use godwit_vmm::guest::GuestError;
@@ -21,6 +21,11 @@ pub(super) fn look(host: &Host) -> Vec<Finding> {
     let flags = Flags::of(&host.read("proc/cpuinfo").unwrap_or_default());
     let has_device = Path::new(DEVICE).exists();
     let found = kvm(opened.as_ref().err(), has_device, flags);
+    let tsc = opened
+        .as_ref()
+        .ok()
+        .and_then(|kvm| kvm.tsc().ok())
+        .and_then(tsc_scaling);
     let seen = opened.or_else(|_| Hypervisor::open(ProcessorChoice::Software).map_err(coded));
     let seen = seen.and_then(|hypervisor| {
         let host = hypervisor.host_cpu().map_err(coded)?;
@@ -28,7 +33,20 @@ pub(super) fn look(host: &Host) -> Vec<Finding> {
         cpu.map_err(|error| CodedError::from_error(ErrorCode::CpuIncompatible, &error))
     });
     let count = thread::available_parallelism().map_or(1, NonZero::get);
-    vec![found, processors(count, seen)]
+    [found, processors(count, seen)]
+        .into_iter()
+        .chain(tsc)
+        .collect()
+}
+
+fn tsc_scaling(tsc: HostTsc) -> Option<Finding> {
+    (tsc.min_khz != 0).then(|| {
+        let text = format!(
+            "{} kHz, without scaling: VMs from slower hosts cannot migrate here, and those from faster ones get an uneven TSC",
+            tsc.khz
+        );
+        Finding::note("tsc", text).with_fix("use hosts with the same frequency, or restart such VMs on this host")
+    })
 }
 
 /// What the kernel says of the processors that matters to KVM.

@@ -68,7 +68,7 @@ pub(super) struct Create {
     /// Type of host pages backing guest memory [default: transparent]
     #[arg(long, value_enum, value_name = "KIND")]
     huge_pages: Option<HugePagesArg>,
-    /// CPU features presented to the guest: those common to all nodes, all features of the VM's first node, or an x86-64
+    /// CPU features presented to the guest: the baseline of the VM's node, all features of that node, or an x86-64
     /// microarchitecture level
     #[arg(long, value_enum, default_value_t = CpuArg::Cluster, value_name = "CPU")]
     cpu: CpuArg,
@@ -305,10 +305,10 @@ pub(in super::super) fn map(labels: &[Assignment]) -> LabelMap {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum CpuArg {
-    /// The features common to all nodes
+pub(super) enum CpuArg {
+    /// The features that the VM's node shares with compatible nodes
     Cluster,
-    /// All features of the node where the VM first starts
+    /// All features of the node where the VM starts
     Host,
     /// Level 2 of the x86-64 psABI
     #[value(name = "x86-64-v2")]

@@ -14,7 +14,7 @@ use super::super::security_group::AllowOpen;
 use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::Name;
-use super::create::FailoverArg;
+use super::create::{CpuArg, FailoverArg};
 use super::hardware::HardwareArgs;
 use super::outcome::Outcome;
 use super::resize::ResizeArgs;
@@ -39,6 +39,9 @@ pub(super) struct Set {
     /// Memory size, such as 2G. Without K, M, G or T, it is in bytes
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
+    /// CPU features presented to the guest, from its next start on
+    #[arg(long, value_enum, value_name = "CPU")]
+    cpu: Option<CpuArg>,
     #[command(flatten)]
     resize: ResizeArgs,
     #[command(flatten)]
@@ -85,6 +88,7 @@ impl Set {
         let changes_policy = self.failover.is_some() || changes_labels || self.open.allow_open;
         let changes_hardware = self.changes_size()
             || self.cancel_pending
+            || self.cpu.is_some()
             || !self.hardware.request().is_empty()
             || !self.nics.is_empty()
             || self.guest_agent.is_some();
@@ -159,6 +163,9 @@ impl Set {
         }
         if let Some(request) = &options {
             changed = session.change(client.set_guest_hardware(guest, request))?;
+        }
+        if let Some(cpu) = self.cpu {
+            changed = session.change(client.set_guest_cpu(guest, cpu.into()))?;
         }
         for nic in &self.nics {
             changed = session.change(client.set_guest_nic(guest, nic))?;

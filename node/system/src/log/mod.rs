@@ -3,7 +3,9 @@
 
 mod file;
 mod gate;
+mod recent;
 
 pub use file::GuestLog;
 pub use file::shorten;
 pub use gate::{Gate, Gated};
+pub use recent::RecentWarnings;

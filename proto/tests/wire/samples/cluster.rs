@@ -204,6 +204,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         pool_reports: Vec::new(),
         findings: Vec::new(),
         conditions: Vec::new(),
+        missed_baseline: None,
     }
 }
 

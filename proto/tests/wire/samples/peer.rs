@@ -119,6 +119,7 @@ fn requests() -> Vec<PeerRequest> {
         )))),
         PeerRequest::KernelTunnel,
         PeerRequest::WasRecovered,
+        PeerRequest::HostReport,
         PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
         PeerRequest::RenewCertificate(counting(65)),
         PeerRequest::ResetGuest {
@@ -207,6 +208,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
         PeerRequest::History { .. } => "history",
         PeerRequest::Restart => "restart",
+        PeerRequest::HostReport => "host-report",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Clone(_)) => "clone",
         PeerRequest::Data(data) if matches!(**data, DataRequest::Notify(_)) => "notify",

@@ -279,12 +279,8 @@ impl Forwarding {
             .replica
             .with_state(|state| (peer_of(state, node), self.generations(state, node)));
         let peer = peer?;
-        let resolved = timeout(
-            REQUEST_TIMEOUT,
-            tokio::net::lookup_host(peer.address.clone()),
-        )
-        .await;
-        let mut resolved = resolved.into_iter().flatten().flatten();
+        let resolved = self.peers.resolver().resolve(&peer.address).await;
+        let mut resolved = resolved.into_iter().flatten();
         match resolved.find(|address| self.address.is_ipv6() || address.is_ipv4()) {
             Some(address) => Ok((peer, address.ip(), generations.unwrap_or_default())),
             None => Err(CodedError::new(

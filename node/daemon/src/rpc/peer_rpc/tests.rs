@@ -141,6 +141,11 @@ impl TestNode {
             audit: crate::audit::AuditLog::open(&data.audit_log(), "node").unwrap(),
             // No such program exists, so every restart is refused.
             restarter: Arc::new(Restarter::new(dir.path().join("godwit"), &data)),
+            host_reporter: crate::host::report::HostReporter::new(
+                dir.path().join("godwit"),
+                &data,
+                dir.path(),
+            ),
         });
         let server = peers.serve(node.peer_rpc.clone());
         Self {
@@ -224,7 +229,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 55] = [
+const TABLE: [(&str, &str); 56] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -249,6 +254,7 @@ const TABLE: [(&str, &str); 55] = [
     ("node-usage", "+++mm-n+"),
     ("history", "+++mm-n+"),
     ("restart", "+++mm-nd"),
+    ("host-report", "+++mm-nd"),
     ("console", "+++mm-nd"),
     ("console-session", "+++mm-nd"),
     ("connect", "+++mm-nd"),
@@ -405,6 +411,7 @@ fn request(
         "node-usage" => PeerRequest::NodeUsage,
         "history" => PeerRequest::History { guest: None },
         "restart" => PeerRequest::Restart,
+        "host-report" => PeerRequest::HostReport,
         "connect" => PeerRequest::Connect { guest, port: 22 },
         "console-session" => PeerRequest::ConsoleSession(Box::new((
             guest,

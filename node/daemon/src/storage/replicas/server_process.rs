@@ -69,7 +69,7 @@ impl ServerProcess {
             "--id",
             &replica.to_string(),
             "--address",
-            &node.guests.address.to_string(),
+            &node.guests.address().to_string(),
         ]);
         let mut child = match node.program.jail {
             true => {

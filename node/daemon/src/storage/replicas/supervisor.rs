@@ -331,7 +331,7 @@ impl<'a> Pass<'a> {
             self.supervisor.servers.insert(id, server);
         }
         let dir = self.supervisor.servers.get(&id)?.dir.clone();
-        let own_address = self.supervisor.node.guests.address;
+        let own_address = self.supervisor.node.guests.address();
         let is_outdated = |server: &ReplicaServer| {
             server
                 .address

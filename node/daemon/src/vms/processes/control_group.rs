@@ -189,6 +189,7 @@ mod tests {
         let Some(groups) = open() else { return };
         let limits = Limits {
             memory_bytes: 64 << 20,
+            may_swap: false,
             tasks: 77,
         };
         let placed = Placed::new(&groups, "limits", limits, "exit 0");
@@ -227,6 +228,7 @@ mod tests {
         let Some(groups) = open() else { return };
         let limits = Limits {
             memory_bytes: 32 << 20,
+            may_swap: false,
             tasks: 16,
         };
         // Allocates only this much, in case the limit does not work.

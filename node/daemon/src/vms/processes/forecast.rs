@@ -91,7 +91,7 @@ impl Guests {
         let mut process = spawned.kill_on_drop(true);
         let mut client = process.client().map_err(|error| error.coded())?;
         net::plug(&mut client, &spec.nets, &launch, &self.firewall)?;
-        let waits = making::await_guest(&mut client, &spec, self.address, PATIENCE)?;
+        let waits = making::await_guest(&mut client, &spec, self.address(), PATIENCE)?;
         let end = move || {
             drop(client);
             // The process ends by itself when no guest arrives.

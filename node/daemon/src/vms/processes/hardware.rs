@@ -226,8 +226,12 @@ impl Guests {
             memory_bytes,
             ..guest.machine.clone()
         };
-        let limits =
-            Limits::of_machine(&machine, &files.collect::<Vec<_>>(), self.program.processor);
+        let limits = Limits::of_machine(
+            &machine,
+            &files.collect::<Vec<_>>(),
+            self.program.processor,
+            self.swap.is_allowed(),
+        );
         if let Err(error) = groups.resize(
             &dir.file_name().unwrap_or_default().to_string_lossy(),
             limits,

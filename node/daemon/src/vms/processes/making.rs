@@ -149,7 +149,12 @@ impl GuestSupervisor {
 
     /// Limits the memory, threads and disk share of the process.
     fn bound(&self, process: i32, launch: &Launch, spec: &GuestSpec) {
-        let limits = Limits::of_machine(&launch.machine, &spec.disks, self.program.processor);
+        let limits = Limits::of_machine(
+            &launch.machine,
+            &spec.disks,
+            self.program.processor,
+            self.swap.is_allowed(),
+        );
         let placed = self
             .groups
             .as_ref()

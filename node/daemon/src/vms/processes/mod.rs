@@ -31,6 +31,7 @@ mod stage;
 pub(crate) mod stall;
 mod standby;
 mod supervisor;
+mod swap;
 pub(crate) mod usage;
 mod workers;
 
@@ -77,7 +78,8 @@ pub(crate) struct Guests {
     data: DataDir,
     dir: PathBuf,
     /// The address at which arriving guests are received.
-    pub(crate) address: IpAddr,
+    address: Mutex<IpAddr>,
+    swap: swap::Swap,
     storage: Arc<Storage>,
     nat_activation: Arc<NatActivation>,
     firewall: Arc<firewall::Firewall>,
@@ -135,7 +137,8 @@ impl Guests {
             node,
             data: data.clone(),
             dir: dir.clone(),
-            address,
+            address: Mutex::new(address),
+            swap: swap::Swap::default(),
             storage,
             nat_activation,
             firewall: Arc::default(),
@@ -269,7 +272,7 @@ impl Guests {
             is_paused: self.controls.is_paused(launch.guest),
             standby: None,
         };
-        let mode = StartMode::Receive(launch, incoming, self.address, volumes);
+        let mode = StartMode::Receive(launch, incoming, self.address(), volumes);
         self.begin(key, found, mode)
     }
 
@@ -285,6 +288,7 @@ impl Guests {
             nat_activation: self.nat_activation.clone(),
             firewall: self.firewall.clone(),
             groups: self.groups.clone(),
+            swap: self.swap.clone(),
             readings: self.readings.clone(),
             changes: self.change_records(),
             dir: dir.clone(),
@@ -311,6 +315,14 @@ impl Guests {
         self.each(guest, |_, process| {
             let _ = process.orders.send(Order::Prove(epoch, until));
         });
+    }
+
+    pub(crate) fn address(&self) -> IpAddr {
+        *self.address.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_address(&self, address: IpAddr) {
+        *self.address.lock().unwrap_or_else(PoisonError::into_inner) = address;
     }
 
     /// Whether the process that waits for this guest, if there is one, has a proof that is valid at `now`, of

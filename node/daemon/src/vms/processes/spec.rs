@@ -204,7 +204,7 @@ fn profile(cpu: &MachineCpu) -> Result<String, CodedError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
     use std::path::PathBuf;
@@ -253,7 +253,7 @@ mod tests {
         }
     }
 
-    fn machine(pool: &Path) -> GuestMachine {
+    pub(in super::super) fn machine(pool: &Path) -> GuestMachine {
         GuestMachine {
             vcpus: 2,
             memory_bytes: 64 << 20,

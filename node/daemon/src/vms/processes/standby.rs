@@ -52,7 +52,7 @@ impl Guests {
         self.begin(
             key,
             found,
-            StartMode::Receive(launch, incoming, self.address, volumes),
+            StartMode::Receive(launch, incoming, self.address(), volumes),
         )
     }
 

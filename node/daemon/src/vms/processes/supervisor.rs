@@ -94,6 +94,7 @@ pub(super) struct GuestSupervisor {
     pub(super) nat_activation: Arc<NatActivation>,
     pub(super) firewall: Arc<super::firewall::Firewall>,
     pub(super) groups: Option<Arc<ControlGroups>>,
+    pub(super) swap: super::swap::Swap,
     pub(super) readings: Arc<Readings>,
     pub(super) changes: crate::jobs::changes::ChangeRecords,
     pub(super) dir: PathBuf,

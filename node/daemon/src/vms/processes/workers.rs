@@ -11,6 +11,7 @@ use crate::jobs::changes::ChangeRecords;
 /// Enough for the index of a repository with 100 TiB of data.
 const WORKER_LIMITS: Limits = Limits {
     memory_bytes: 16 << 30,
+    may_swap: true,
     tasks: 256,
 };
 

@@ -182,6 +182,7 @@ pub(super) fn records() -> Vec<Sample> {
                 template,
                 memory: Some(VOLUME),
                 cpu_vendor: None,
+                boot_cpu: None,
                 baseline: None,
                 result,
             },

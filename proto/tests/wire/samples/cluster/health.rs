@@ -1,9 +1,9 @@
 //! Samples of conditions and the HA pause.
 
 use godwit_proto::cluster::{
-    Condition, Fault, HaPause, HaPausePhase, HealthCommand, Heartbeat, HeartbeatAnswer,
-    HostFaultPolicy, LeaderReport, LeaseAnswer, LeaseExtension, NetworkFault, Node, NodeState,
-    PoolFault, Scheduling, Settings,
+    Condition, CpuGrouping, Fault, HaPause, HaPausePhase, HealthCommand, Heartbeat,
+    HeartbeatAnswer, HostFaultPolicy, LeaderReport, LeaseAnswer, LeaseExtension, NetworkFault,
+    Node, NodeState, PoolFault, Scheduling, Settings,
 };
 use godwit_proto::id::{GuestId, Incarnation, NetworkId, Revision, Timestamp};
 
@@ -34,6 +34,8 @@ pub(super) fn records() -> Vec<Sample> {
         }],
         ..node(NodeState::Ready, Scheduling::Enabled)
     };
+    let mut below = node(NodeState::Ready, Scheduling::Enabled);
+    below.missed_baseline = Some(Box::new(below.cpu.features.clone()));
     let paused = Settings {
         on_host_fault: HostFaultPolicy::Alert,
         ha_pause: Some(HaPause {
@@ -94,6 +96,14 @@ pub(super) fn records() -> Vec<Sample> {
             leader(LeaderReport::PauseEnded(request)),
         ),
         record("node-conditions", silent),
+        record("node-missed-baseline", below),
+        record(
+            "settings-cpu-grouping",
+            Settings {
+                cpu_grouping: CpuGrouping::Vendor,
+                ..Settings::default()
+            },
+        ),
         record("settings-ha-pause", paused),
         record("heartbeat-extended", heartbeat),
         record("heartbeat-answer-extension", answer),

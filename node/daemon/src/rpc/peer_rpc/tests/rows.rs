@@ -28,6 +28,7 @@ pub(super) fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::NodeUsage => &["node-usage"],
         PeerRequest::History { .. } => &["history"],
         PeerRequest::Restart => &["restart"],
+        PeerRequest::HostReport => &["host-report"],
         PeerRequest::Console { .. } => &["console"],
         PeerRequest::ConsoleSession(_) => &["console-session"],
         PeerRequest::Connect { .. } => &["connect"],

@@ -2,7 +2,7 @@
 //! compromised.
 
 use godwit_proto::cluster::GuestMachine;
-use godwit_proto::guest::{DiskSpec, HugePages};
+use godwit_proto::guest::DiskSpec;
 use godwit_storage::Storage;
 use godwit_vmm::processor::ProcessorChoice;
 
@@ -28,24 +28,27 @@ const VCPU_TASKS: u64 = 4;
 /// The limits of a guest process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
-    /// Memory in bytes, including page cache. Reserved huge pages (hugetlb) do not count.
+    /// Memory in bytes, including page cache.
     pub(crate) memory_bytes: u64,
+    /// If so, the process's own page cache pushes guest memory into swap at the limit, even while the host has free memory.
+    pub(crate) may_swap: bool,
     /// The number of threads in the group.
     pub(crate) tasks: u64,
 }
 
 impl Limits {
+    /// cgroup v2 counts swap separately.
+    pub(super) const fn swap_bytes(self) -> u64 {
+        if self.may_swap { self.memory_bytes } else { 0 }
+    }
+
     /// The limits for a VM whose disks have these files.
     pub(crate) fn of_machine(
         machine: &GuestMachine,
         files: &[DiskSpec],
         processor: ProcessorChoice,
+        may_swap: bool,
     ) -> Self {
-        let memory_bytes = match machine.huge_pages {
-            HugePages::None | HugePages::Transparent => machine.memory_bytes,
-            // Reserved huge pages are not charged to the cgroup.
-            HugePages::Huge2M => 0,
-        };
         // Data on a disk in memory counts as memory of the process.
         let is_in_memory = |id: &str| {
             files
@@ -58,11 +61,12 @@ impl Limits {
             .filter(|disk| is_in_memory(&disk.id))
             .map(|disk| disk.size_bytes)
             .sum();
-        Self::of(
-            memory_bytes.saturating_add(in_memory),
-            machine.vcpus,
-            processor,
-        )
+        // systemd 259 and later have reserved huge pages charged to the cgroup too.
+        let memory_bytes = machine.memory_bytes.saturating_add(in_memory);
+        Self {
+            may_swap,
+            ..Self::of(memory_bytes, machine.vcpus, processor)
+        }
     }
 
     /// The limits for a guest with this much memory, whose vCPUs run on `processor`.
@@ -78,6 +82,7 @@ impl Limits {
             .saturating_add(PROCESS_BYTES + vcpus * VCPU_BYTES + in_software * SOFTWARE_VCPU_BYTES);
         Self {
             memory_bytes,
+            may_swap: false,
             tasks: PROCESS_TASKS + vcpus * VCPU_TASKS,
         }
     }
@@ -97,5 +102,18 @@ mod tests {
         assert_eq!(any.memory_bytes - by_kvm.memory_bytes, 3 * gib);
         let most = Limits::of(u64::MAX, u32::MAX, ProcessorChoice::Auto);
         assert_eq!(most.memory_bytes, u64::MAX);
+    }
+
+    #[test]
+    fn reserved_huge_pages_count_and_swap_is_for_overcommitted_nodes() {
+        let machine = GuestMachine {
+            memory_bytes: 8 << 30,
+            huge_pages: godwit_proto::guest::HugePages::Huge2M,
+            ..super::super::super::spec::tests::machine("/pool".as_ref())
+        };
+        let limits = |may_swap| Limits::of_machine(&machine, &[], ProcessorChoice::Kvm, may_swap);
+        assert!(limits(false).memory_bytes > machine.memory_bytes);
+        assert_eq!(limits(false).swap_bytes(), 0);
+        assert!(limits(true).swap_bytes() > machine.memory_bytes);
     }
 }

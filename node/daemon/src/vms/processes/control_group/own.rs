@@ -233,8 +233,7 @@ impl Home {
             }
             (Controller::Memory, false) => {
                 write(&group.join("memory.max"), &memory)?;
-                // Swap is counted separately. All of the guest's memory may be swapped out while others need the space.
-                swap("memory.swap.max", &memory)
+                swap("memory.swap.max", &limits.swap_bytes().to_string())
             }
             (Controller::Pids, _) => write(&group.join("pids.max"), &limits.tasks.to_string()),
             // By default all groups have the same disk share.

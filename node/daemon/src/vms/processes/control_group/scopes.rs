@@ -76,15 +76,11 @@ impl Scopes {
         ask("call", &request.split(' ').collect::<Vec<_>>())
     }
 
-    pub(super) fn resize(
-        group: &str,
-        Limits {
-            memory_bytes,
-            tasks,
-        }: Limits,
-    ) -> io::Result<()> {
+    pub(super) fn resize(group: &str, limits: Limits) -> io::Result<()> {
+        let (memory_bytes, swap_bytes, tasks) =
+            (limits.memory_bytes, limits.swap_bytes(), limits.tasks);
         let request = format!(
-            "SetUnitProperties sba(sv) {group}.scope true 3 MemoryMax t {memory_bytes} MemorySwapMax t {memory_bytes} TasksMax t {tasks}"
+            "SetUnitProperties sba(sv) {group}.scope true 3 MemoryMax t {memory_bytes} MemorySwapMax t {swap_bytes} TasksMax t {tasks}"
         );
         ask("call", &request.split(' ').collect::<Vec<_>>())
     }
@@ -128,12 +124,12 @@ fn request(scope: &str, pid: i32, limits: Limits) -> Vec<String> {
         limits.memory_bytes.to_string(),
         limits.tasks.to_string(),
     );
+    let swap = limits.swap_bytes().to_string();
     let properties: [&[&str]; 8] = [
         &["Description", "s", "Godwit VM"],
         &["PIDs", "au", "1", &pid],
         &["MemoryMax", "t", &memory],
-        // Swap is counted separately. All of the guest's memory may be swapped out while others need the space.
-        &["MemorySwapMax", "t", &memory],
+        &["MemorySwapMax", "t", &swap],
         &["TasksMax", "t", &tasks],
         // The default weight. Setting it gives the group a disk share of its own.
         &["IOWeight", "t", "100"],
@@ -192,12 +188,18 @@ mod tests {
     fn a_scope_is_asked_for_with_its_process_and_limits() {
         let limits = Limits {
             memory_bytes: 1 << 30,
+            may_swap: false,
             tasks: 99,
         };
         let words = request("godwit-x.scope", 42, limits).join(" ");
         let begin = "StartTransientUnit ssa(sv)a(sa(sv)) godwit-x.scope fail 8 Description s";
         assert!(words.starts_with(begin), "{words}");
-        for property in ["PIDs au 1 42", "MemoryMax t 1073741824", "TasksMax t 99"] {
+        for property in [
+            "PIDs au 1 42",
+            "MemoryMax t 1073741824",
+            "MemorySwapMax t 0",
+            "TasksMax t 99",
+        ] {
             assert!(words.contains(property), "{words}");
         }
         assert!(words.ends_with(" false 0"), "no further units: {words}");
