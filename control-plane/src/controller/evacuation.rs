@@ -177,7 +177,22 @@ fn settle_time(state: &State, guest: &Guest) -> Duration {
             Some(pool) if pool.kind == PoolKind::Shared => SHARED_SETTLE_TIME,
             _ => SETTLE_TIME,
         },
+        Fault::DiskRetries(_) => SHARED_SETTLE_TIME,
         _ => SETTLE_TIME,
+    });
+    // All nodes may be about to report the pool, and those of RBD take longest.
+    let is_rbd = guest.template.volumes.iter().any(|disk| {
+        let pool = state
+            .volume(disk.volume)
+            .and_then(|volume| state.pool(volume.pool));
+        pool.is_some_and(|pool| pool.rbd.is_some())
+    });
+    let times = times.map(|time| {
+        if is_rbd && time == SHARED_SETTLE_TIME {
+            RBD_SETTLE_TIME
+        } else {
+            time
+        }
     });
     times.min().unwrap_or(SETTLE_TIME)
 }

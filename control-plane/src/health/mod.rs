@@ -109,6 +109,8 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
             .iter()
             .filter_map(|disk| state.volume(disk.volume))
             .any(|volume| volume.pool == id),
+        // The pool's probe misses a fault that only real writes meet.
+        Fault::DiskRetries(id) => id == guest.id,
         Fault::Link(_)
         | Fault::Cpu
         | Fault::Clock

@@ -334,7 +334,11 @@ fn disk_errors_stay_a_problem_until_the_vm_boots() {
     cluster.has(1, &[Fault::DiskErrors(VM)]);
     assert!(cluster.problems(Kind::VmDiskErrors)[0].1.contains("still"));
     cluster.has(1, &[]);
-    assert!(cluster.problems(Kind::VmDiskErrors)[0].1.contains("ended"));
+    assert!(
+        cluster.problems(Kind::VmDiskErrors)[0]
+            .1
+            .contains("last one")
+    );
     cluster.lapse(1).unwrap();
     cluster.fail_over(2).unwrap();
     assert_eq!(cluster.problems(Kind::VmDiskErrors), []);
@@ -367,8 +371,18 @@ fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
     cluster.apply(Command::Resource(create_volume)).unwrap();
     cluster.create_vm(&[1]);
     cluster.start(1).unwrap();
-    cluster.has(1, &[Fault::Pool(pool(3), PoolFault::Errors)]);
-    assert!(plan::misplaced(cluster.state()).contains_key(&VM));
+    for fault in [
+        Fault::Pool(pool(3), PoolFault::Errors),
+        Fault::DiskRetries(VM),
+    ] {
+        cluster.has(1, &[fault]);
+        assert!(plan::misplaced(cluster.state()).contains_key(&VM));
+        assert!(
+            cluster.problems(Kind::VmUnreachable)[0]
+                .1
+                .ends_with("trying to migrate it")
+        );
+    }
     cluster.has(1, &[Fault::Pool(pool(3), PoolFault::Hanging)]);
     assert!(plan::misplaced(cluster.state()).is_empty());
     cluster.clone().migrate(2).unwrap_err();

@@ -42,6 +42,7 @@ pub fn summary(state: &State, fault: Fault) -> String {
         Fault::Silent => "it does not respond".into(),
         Fault::Unresponsive(id) => format!("the process of VM {} does not respond", vm_name(id)),
         Fault::DiskStalled(id) => format!("VM {} is waiting for a disk", vm_name(id)),
+        Fault::DiskRetries(id) => format!("the disk I/O of VM {} fails", vm_name(id)),
         Fault::DiskErrors(id) => format!("VM {} gets I/O errors", vm_name(id)),
     }
 }

@@ -77,7 +77,7 @@ fn of_condition(state: &State, node: &Node, condition: &Condition) -> Option<Pro
             );
             return Some(Problem::of(Kind::VmStalled, vm).because(&detail));
         }
-        Fault::Link(_) | Fault::DiskErrors(_) => return None,
+        Fault::Link(_) | Fault::DiskErrors(_) | Fault::DiskRetries(_) => return None,
     };
     Some(problem.because(&health::describe(state, condition)))
 }
@@ -129,7 +129,7 @@ pub(super) fn disk_errors(state: &State, vm: &Guest, now: Timestamp) -> Option<P
     let detail = if faults.any(|fault| fault == Fault::DiskErrors(vm.id)) {
         "it is still getting them".into()
     } else if now.as_millis().abs_diff(at.as_millis()) < DISK_ERRORS_LISTED_MS {
-        format!("they ended by {}", Time(at).readable())
+        format!("the last one was before {}", Time(at).readable())
     } else {
         return None;
     };

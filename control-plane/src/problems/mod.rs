@@ -106,7 +106,7 @@ pub fn of_node(view: &NodeView<'_>) -> Option<Problem> {
         }
         _ if !view.has_quorum => {
             let detail = format!(
-                "it must reach {} of {} voters",
+                "it must reach {} of {} voters whose disks work",
                 view.voters / 2 + 1,
                 view.voters
             );

@@ -34,7 +34,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Critical,
             "Node % has no quorum",
             "% nodes have no quorum",
-            "Its HA VMs without a shared disk are paused, and changes are rejected. Start the voters or fix the network; if they are lost for good, see `godwit cluster recover --help`.",
+            "Nothing fails over, changes are rejected, and its HA VMs without a shared disk may be paused. Start the voters, or repair their network or disks; if they are lost for good, see `godwit cluster recover --help`.",
         ),
         Kind::Leaving => (
             Warning,
@@ -244,7 +244,7 @@ const fn wording(kind: Kind) -> (Severity, &'static str, &'static str, &'static 
             Critical,
             "VM % has had disk errors",
             "% VMs have had disk errors",
-            "Its file systems may have become read-only. Once its storage works, restart it with `godwit vm reboot`.",
+            "A guest's file systems may have become read-only. Once the storage works, run `godwit vm reboot`.",
         ),
         Kind::IdentityExpiring => (
             Warning,

@@ -55,6 +55,8 @@ pub enum ConditionKind {
     VmDiskStalled,
     /// A VM gets I/O errors from its storage.
     VmDiskErrors,
+    /// The reads or writes of a VM fail in a shared pool, and are being retried.
+    VmDiskRetries,
     /// A kind that this version does not know.
     #[serde(other)]
     Unknown,
@@ -78,6 +80,7 @@ impl From<Fault> for ConditionKind {
             Fault::DataDirectory => Self::DataDirectory,
             Fault::DiskStalled(_) => Self::VmDiskStalled,
             Fault::DiskErrors(_) => Self::VmDiskErrors,
+            Fault::DiskRetries(_) => Self::VmDiskRetries,
         }
     }
 }

@@ -45,6 +45,8 @@ pub enum Fault {
     DiskStalled(GuestId),
     /// This VM gets I/O errors from its storage.
     DiskErrors(GuestId),
+    /// The reads or writes of this VM fail in a shared pool, and are being retried.
+    DiskRetries(GuestId),
 }
 
 impl Fault {
@@ -52,7 +54,10 @@ impl Fault {
     #[must_use]
     pub const fn guest(self) -> Option<GuestId> {
         match self {
-            Self::Unresponsive(id) | Self::DiskStalled(id) | Self::DiskErrors(id) => Some(id),
+            Self::Unresponsive(id)
+            | Self::DiskStalled(id)
+            | Self::DiskErrors(id)
+            | Self::DiskRetries(id) => Some(id),
             _ => None,
         }
     }

@@ -136,8 +136,10 @@ impl DeviceStats {
     pub const SPACE_WAITS: &str = "space_waits";
     /// Counter of a disk: how many of those waits have ended.
     pub const SPACE_WAITS_ENDED: &str = "space_waits_ended";
-    /// Counter of a disk: the errors of the host's storage that the guest has got.
-    pub const STORAGE_ERRORS: &str = "storage_errors";
+    /// Value of a disk: the milliseconds since the guest last got an error of the host's storage; 0 if it never has.
+    pub const ERROR_AGE_MS: &str = "error_age_ms";
+    /// Value of a disk: the same for an error that was retried instead.
+    pub const RETRY_AGE_MS: &str = "retry_age_ms";
     /// Value of a disk: how long the guest has waited without an answer, in milliseconds.
     pub const STALL_MS: &str = "stall_ms";
     /// Value of the UEFI variables or TPM state disk: the number of the I/O error that stops the vCPUs, or 0.

@@ -126,6 +126,7 @@ impl Guest {
         &self,
         act: impl FnOnce() -> Result<T, GuestError>,
     ) -> Result<(T, Duration), GuestError> {
+        let hold = self.drain_disks()?;
         let _turn = self.turn();
         match self.current() {
             Phase::Running => {}
@@ -134,6 +135,7 @@ impl Guest {
         }
         let begin = Instant::now();
         self.pause_in_turn()?;
+        drop(hold);
         let result = act();
         self.resume_in_turn()?;
         Ok((result?, begin.elapsed()))

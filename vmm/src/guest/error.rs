@@ -94,6 +94,14 @@ pub enum GuestError {
         /// The guest's state.
         is: &'static str,
     },
+    /// A pause would not end.
+    #[error(
+        "the VM cannot be paused, because the storage of disk {disk} does not respond; repair it, and try again"
+    )]
+    StorageHangs {
+        /// The ID of the disk.
+        disk: String,
+    },
     /// Saved state cannot be read.
     #[error("cannot read the saved state")]
     Record(#[from] RecordError),
@@ -200,7 +208,9 @@ impl GuestError {
             Self::Tpm(TpmError::Missing | TpmError::Start(_) | TpmError::Failed) => {
                 ErrorCode::Other
             }
-            Self::Disk(_) | Self::Variables(_) | Self::Tpm(_) => ErrorCode::Disk,
+            Self::Disk(_) | Self::Variables(_) | Self::Tpm(_) | Self::StorageHangs { .. } => {
+                ErrorCode::Disk
+            }
             Self::Net(_) => ErrorCode::Tap,
             Self::WrongState { .. } => ErrorCode::WrongState,
             Self::Record(error) if error.is_from_newer_build() => ErrorCode::SnapshotNewer,

@@ -88,7 +88,6 @@ pub use restore::snapshot_spec;
 pub use save::SavedState;
 pub use screen::{Screen, Shown};
 pub use snapshot::PartialSnapshot;
-pub use storage_probe::StorageProbe;
 
 use event::{Inbox, Signal, Signals};
 use hardware::{Claiming, Hardware, locked};
@@ -221,6 +220,7 @@ pub struct Guest {
     throttle: Mutex<Option<Throttle>>,
     /// How fast the guest writes to its memory.
     dirty_rate: DirtyRate,
+    storage_probe: storage_probe::StorageProbe,
     state_restore: OnceLock<Duration>,
 }
 
@@ -295,6 +295,7 @@ impl Guest {
             resumed: Mutex::new(None),
             throttle: Mutex::new(None),
             dirty_rate: DirtyRate::default(),
+            storage_probe: storage_probe::StorageProbe::default(),
             state_restore: OnceLock::new(),
         })
     }

@@ -90,7 +90,9 @@ impl Guest {
         if self.current() != Phase::Running {
             return change();
         }
+        let hold = self.drain_disks()?;
         self.pause_in_turn()?;
+        drop(hold);
         let changed = change();
         self.resume_in_turn().and(changed)
     }

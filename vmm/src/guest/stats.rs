@@ -60,7 +60,8 @@ impl Hardware {
                 counter(DeviceStats::SPACE_WAITS, c.space_waits()),
                 counter(DeviceStats::SPACE_WAITS_ENDED, c.space_waits_ended()),
                 counter("throttled", c.throttled()),
-                counter(DeviceStats::STORAGE_ERRORS, c.storage_errors()),
+                counter(DeviceStats::ERROR_AGE_MS, c.since_error.millis()),
+                counter(DeviceStats::RETRY_AGE_MS, c.since_retry.millis()),
                 counter(DeviceStats::STALL_MS, c.stall_time().as_millis() as u64),
             ],
         });

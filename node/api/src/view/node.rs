@@ -75,9 +75,10 @@ fn conditions(state: &State, node: &Node) -> Vec<api::NodeCondition> {
             Fault::Pool(id, _) => Some(named_pool(state, id)),
             Fault::Network(id, _) => Some(named_network(state, id)),
             Fault::Link(id) => Some(named_node(state, id)),
-            Fault::Unresponsive(id) | Fault::DiskStalled(id) | Fault::DiskErrors(id) => {
-                Some(super::named_guest(state, id))
-            }
+            Fault::Unresponsive(id)
+            | Fault::DiskStalled(id)
+            | Fault::DiskErrors(id)
+            | Fault::DiskRetries(id) => Some(super::named_guest(state, id)),
             Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => None,
         },
         message: health::describe(state, condition),

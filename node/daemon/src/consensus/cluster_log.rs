@@ -82,6 +82,22 @@ impl ClusterLog {
         until.is_some_and(|until| Instant::now() < until)
     }
 
+    /// Checks whether the log makes progress. `has_unlogged_fault` says that this node keeps failing to commit that of its disk.
+    pub(crate) fn sample_commits(&self, has_unlogged_fault: bool) {
+        let role = self.replica.role().borrow().clone();
+        // Otherwise the entries may be committed, and only wait for this node's disk.
+        let has_entries = role.last_log > role.applied && !self.replica.is_store_stalled();
+        let position = (has_entries || has_unlogged_fault)
+            .then(|| (self.with_state(State::revision), role.applied));
+        self.contact()
+            .note_waiting(position, boot_time(), now_millis());
+    }
+
+    /// Whether the log has committed nothing for long, although it should have.
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.contact().stuck_since(boot_time()).is_some()
+    }
+
     /// How recently this node's replica was confirmed.
     pub(crate) fn freshness(&self, has_quorum: bool) -> godwit_api::Freshness {
         self.contact().freshness(boot_time(), has_quorum)

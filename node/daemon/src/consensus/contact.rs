@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_api::Freshness;
-use godwit_proto::id::{NodeId, Timestamp};
+use godwit_proto::id::{NodeId, Revision, Timestamp};
 
 /// A node is silent after this many renewal intervals without a heartbeat, and no sooner than [`MIN_SILENCE`].
 const MISSED_HEARTBEATS: u32 = 3;
@@ -16,13 +16,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A confirmation counts for this long even without a known leader, which covers a quick election.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(2);
 
+/// The voters still answer each other while their disks hang. A log that commits nothing for this long shows that.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
+
 /// A `Duration` is a reading of the boot clock, and a `Timestamp` one of the wall clock.
 #[derive(Default)]
 pub(super) struct Contact {
     confirmed: Option<(Duration, Timestamp)>,
     silent: BTreeMap<NodeId, Timestamp>,
     leader: Option<Term>,
+    /// How far the log had got when it was first seen to have uncommitted work, and that time.
+    waiting: Option<(Position, Duration, Timestamp)>,
 }
+
+/// The revision of the state, and the index of the last applied entry.
+pub(super) type Position = (Revision, Option<u64>);
 
 struct Term {
     number: u64,
@@ -35,6 +43,23 @@ impl Contact {
     /// A quorum has confirmed this node's state.
     pub(super) const fn confirm(&mut self, now: Duration, clock: Timestamp) {
         self.confirmed = Some((now, clock));
+    }
+
+    /// Takes the position of the log if something waits for a commit, about every second.
+    pub(super) fn note_waiting(
+        &mut self,
+        position: Option<Position>,
+        now: Duration,
+        clock: Timestamp,
+    ) {
+        let same = self.waiting.filter(|(known, ..)| Some(*known) == position);
+        self.waiting = same.or(position.map(|position| (position, now, clock)));
+    }
+
+    /// Since when the log has been unable to commit, if that is long.
+    pub(super) fn stuck_since(&self, now: Duration) -> Option<Timestamp> {
+        let (_, since, clock) = self.waiting?;
+        (now >= since + COMMIT_TIMEOUT).then_some(clock)
     }
 
     /// Takes the silent nodes from the leader's response to a heartbeat.
@@ -79,9 +104,11 @@ impl Contact {
 
     pub(super) fn freshness(&self, now: Duration, has_quorum: bool) -> Freshness {
         let is_recent = |(at, _): (Duration, _)| now < at + CONFIRMATION_LIFETIME;
+        let stuck_since = self.stuck_since(now);
         Freshness {
-            lacks_quorum: !has_quorum && !self.confirmed.is_some_and(is_recent),
-            confirmed_at: self.confirmed.map(|(_, clock)| clock),
+            lacks_quorum: stuck_since.is_some()
+                || !has_quorum && !self.confirmed.is_some_and(is_recent),
+            confirmed_at: stuck_since.or(self.confirmed.map(|(_, clock)| clock)),
             silent: self.silent.clone(),
         }
     }
@@ -107,6 +134,27 @@ mod tests {
         let leases = [A, B].map(|node| (node, Duration::from_secs(2)));
         let now = (Duration::from_secs(second), clock(second));
         leader.heard(term, from, now, leases.into_iter())
+    }
+
+    #[test]
+    fn a_log_that_commits_nothing_has_no_quorum_although_the_voters_answer() {
+        let mut contact = Contact::default();
+        let mut lacks_quorum = |second, applied: Option<u64>| {
+            let now = Duration::from_secs(second);
+            contact.confirm(now, clock(second));
+            contact.note_waiting(
+                applied.map(|index| (Revision::new(1), Some(index))),
+                now,
+                clock(second),
+            );
+            contact.freshness(now, true).lacks_quorum
+        };
+        assert!(
+            (0..30).all(|second| !lacks_quorum(second, Some(second / 10))),
+            "it is only slow"
+        );
+        assert!(!lacks_quorum(31, Some(2)) && lacks_quorum(32, Some(2)));
+        assert!(!lacks_quorum(33, None));
     }
 
     #[test]

@@ -49,7 +49,13 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         networks.sample(&node, &mut sample);
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
-        sample.extend(guests.faults());
+        let with_errors = node.log.with_state(|state| {
+            let vms = state
+                .guests_on(node.id)
+                .filter(|vm| vm.controls.disk_errors_at.is_some());
+            vms.map(|vm| vm.id).collect()
+        });
+        sample.extend(guests.faults(&with_errors));
         sample.extend(node.log.with_state(|state| {
             let own = state.node(node.id)?;
             let missing = own.missed_baseline.as_ref()?.missing_in(&own.cpu.features);
@@ -68,6 +74,7 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         let unlogged = faults.get(&Fault::DataDirectory).filter(|_| !is_logged);
         unlogged_samples = unlogged.map_or(0, |_| unlogged_samples + 1);
         let unlogged = unlogged.filter(|_| unlogged_samples > COMMIT_SAMPLES);
+        node.log.sample_commits(unlogged.is_some());
         node.unlogged_fault.send_replace(unlogged.cloned());
         let known = committed
             .iter()
@@ -103,9 +110,10 @@ fn has_subject(state: &State, fault: Fault) -> bool {
         Fault::Pool(id, _) => state.pool(id).is_some(),
         Fault::Network(id, _) => state.network(id).is_some(),
         Fault::Link(id) => state.holds_lease(id),
-        Fault::Unresponsive(id) | Fault::DiskStalled(id) | Fault::DiskErrors(id) => {
-            state.guest(id).is_some()
-        }
+        Fault::Unresponsive(id)
+        | Fault::DiskStalled(id)
+        | Fault::DiskErrors(id)
+        | Fault::DiskRetries(id) => state.guest(id).is_some(),
         Fault::Cpu | Fault::Clock | Fault::Silent | Fault::DataDirectory => true,
     }
 }

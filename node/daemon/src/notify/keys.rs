@@ -1,7 +1,7 @@
 //! Seals the settings of receivers. Their keys are stored, backed up and cleaned up with those of backup targets.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -56,7 +56,7 @@ fn cipher(key: &str) -> Option<(LessSafeKey, Nonce)> {
 impl Notifier {
     pub(super) async fn key(&self, receiver: &Receiver) -> Result<String, &'static str> {
         let digest = receiver.endpoint.key_digest;
-        if let Some(key) = block_in_place(|| self.storage.backup_secret(digest)) {
+        if let Some(key) = self.local_key(digest) {
             return Ok(key);
         }
         let is_right = |key: &String| Storage::secret_digest(key) == digest;
@@ -64,10 +64,27 @@ impl Notifier {
             .ask_others(DataRequest::ReceiverKey(receiver.id), is_right)
             .await;
         let key = key.ok_or("no node that is up has its key; delete it and add it again")?;
+        self.keys().insert(digest, key.clone());
         if let Err(error) = block_in_place(|| self.storage.store_backup_secret(&key)) {
             tracing::warn!(%error, "cannot store the key of a receiver");
         }
         Ok(key)
+    }
+
+    /// A key stays in memory, because it is needed to report that the disk with its file has failed.
+    fn local_key(&self, digest: [u8; 32]) -> Option<String> {
+        let known = self.keys().get(&digest).cloned();
+        known.or_else(|| {
+            // The store also has the secrets of backup targets, which a witness must not get.
+            let key = block_in_place(|| self.storage.backup_secret(digest))
+                .filter(|key| cipher(key).is_some())?;
+            self.keys().insert(digest, key.clone());
+            Some(key)
+        })
+    }
+
+    fn keys(&self) -> MutexGuard<'_, BTreeMap<[u8; 32], String>> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The keys that are in use.
@@ -91,8 +108,7 @@ impl Notifier {
             state.node(to).filter(|_| !to.is_worker())?;
             Some(state.object::<Receiver>(id)?.endpoint.key_digest)
         })?;
-        // The store also has the secrets of backup targets, which a witness must not get.
-        block_in_place(|| self.storage.backup_secret(digest)).filter(|key| cipher(key).is_some())
+        self.local_key(digest)
     }
 
     /// Fetches each key as soon as its receiver exists: it is needed most when the other nodes are gone.
@@ -107,6 +123,8 @@ impl Notifier {
                     .cloned()
                     .collect()
             });
+            let used = self.key_digests();
+            self.keys().retain(|digest, _| used.contains(digest));
             for receiver in &missing {
                 if self.key(receiver).await.is_ok() {
                     fetched.insert(receiver.id);

@@ -53,6 +53,8 @@ pub(crate) struct Notifier {
     peers: Peers,
     storage: Arc<Storage>,
     pub(crate) own_alerts: OwnAlerts,
+    /// The keys of the receivers, by their digests.
+    keys: Mutex<BTreeMap<[u8; 32], String>>,
     /// When the certificates of clients expire.
     clients: Mutex<BTreeMap<String, Timestamp>>,
     /// The node that tries first to deliver to each receiver, if not this one.
@@ -75,6 +77,7 @@ impl Notifier {
             peers,
             own_alerts: OwnAlerts::load(DataDir::untouched(storage.data_dir()).alerts(), me, name),
             storage,
+            keys: Mutex::default(),
             clients: Mutex::default(),
             first_senders: Mutex::default(),
             threads: Mutex::default(),

@@ -120,7 +120,7 @@ impl Cluster for ApiBackend {
         };
         let silent = role.voters.iter().filter(is_silent).count();
         let is_cut_off = silent > 0 && 2 * silent >= role.voters.len();
-        role.leader.is_some() && !is_cut_off && self.0.log.sees_majority()
+        role.leader.is_some() && !is_cut_off && self.0.log.sees_majority() && !self.0.log.is_stuck()
     }
 
     fn issue_join_token(

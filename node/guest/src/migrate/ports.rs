@@ -8,7 +8,7 @@ use godwit_migration::ports::{self, PortError};
 use godwit_proto::PageSet;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::MandateState;
-use godwit_vmm::guest::{Guest, StorageProbe};
+use godwit_vmm::guest::{Guest, GuestError};
 use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
 use godwit_vmm::memory::untracked::Suspension;
 use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
@@ -140,14 +140,11 @@ pub struct GuestPort {
     mirrors: Mirrors,
     /// At the source: all local disks, however they migrate.
     local_disks: Mirrors,
-    storage: StorageProbe,
 }
 
 impl GuestPort {
     /// How long a paused VM waits for a sync of its disks, before the migration fails.
     const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-    /// How long one attempt waits for a disk to respond, before the pause.
-    const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
     /// The port for `guest`, which runs here and leaves.
     pub fn leaving(guest: Arc<Guest>, holder: Arc<Holder>, local_disks: Mirrors) -> Self {
@@ -158,7 +155,6 @@ impl GuestPort {
             marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks,
-            storage: StorageProbe::default(),
             disks: None,
         }
     }
@@ -172,7 +168,6 @@ impl GuestPort {
             marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks: Mirrors::default(),
-            storage: StorageProbe::default(),
             disks,
         }
     }
@@ -198,20 +193,16 @@ impl GuestPort {
 
 impl ports::Pausable for GuestPort {
     fn prepare_pause(&self, budget: Duration) -> Result<(), CodedError> {
-        if let Some(disk) = self.storage.silent_disk(&self.guest, Self::PROBE_TIMEOUT) {
-            let text = format!(
-                "the VM cannot be paused, because the storage of disk {disk} does not respond on the source"
-            );
-            return Err(CodedError::new(ErrorCode::Disk, text)
-                .with_fix("repair that storage, and migrate again"));
-        }
+        self.guest.check_storage().map_err(|error| error.coded())?;
         self.mirrors.prepare_handover(budget)?;
         self.local_disks.suspend_syncs()
     }
 
     fn pause(&self) -> Result<(), PortError> {
-        let Err(error) = self.guest.pause() else {
-            return Ok(());
+        let error = match self.guest.pause_unless_storage_hangs() {
+            Ok(()) => return Ok(()),
+            Err(error @ GuestError::StorageHangs { .. }) => return Err(error.coded().into()),
+            Err(error) => error,
         };
         match self.holder.standing() {
             Some((_, MandateState::Suspended, _)) => {

@@ -46,7 +46,7 @@ pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
                 ErrorCode::Other,
                 "check whether the process is stopped or waits for a disk",
             ),
-            ConditionKind::VmDiskStalled | ConditionKind::VmDiskErrors => (
+            ConditionKind::VmDiskStalled | ConditionKind::VmDiskErrors | ConditionKind::VmDiskRetries => (
                 ErrorCode::Disk,
                 "check the VM's pool and replicas, and the kernel log",
             ),

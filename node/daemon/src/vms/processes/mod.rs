@@ -4,6 +4,7 @@
 mod adopt;
 mod control_group;
 pub(crate) mod controls;
+mod disk_faults;
 mod end;
 mod execute;
 pub(crate) mod firewall;

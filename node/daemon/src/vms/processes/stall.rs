@@ -1,6 +1,6 @@
 //! Recognizes from its counters that a VM makes no progress.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::Doing;
@@ -12,17 +12,13 @@ use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::process::{DeviceStats, GuestState, GuestStats, Mandate, Origin};
 
 use super::Guests;
+use super::disk_faults::DiskFaults;
 
 /// A post-copy source sends pages continuously. This much silence is also what makes a migration's link count as lost.
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// Several times the longest pause between two readings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
-
-/// With the delay of its alert, a receiver learns of a stall within 45 s.
-const DISK_STALL_MS: u64 = 12_000;
-/// How long one error counts as a fault. That is enough samples for it to be reported.
-const DISK_ERROR_TIME: Duration = Duration::from_secs(5);
 
 /// What a VM waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,10 +60,7 @@ pub(super) struct StallWatch {
     read_at: Option<Instant>,
     stalled: Option<Stalled>,
     has_failed_tpm: bool,
-    /// A disk that has not answered the guest for long.
-    stalled_disk: Option<String>,
-    /// By disk, the number of storage errors, and when it was last seen to rise.
-    disk_errors: BTreeMap<String, (u64, Instant)>,
+    disks: DiskFaults,
     /// When the log was found to expect no more pages from the source, and the error for a VM that still lacks some.
     source_ended: Option<(Instant, CodedError)>,
     /// Why the daemon killed the process.
@@ -91,7 +84,7 @@ impl StallWatch {
         self.read_at = Some(now);
         let running = stats.filter(|stats| stats.state == GuestState::Running);
         let devices = running.map_or(&[][..], |stats| &stats.devices);
-        self.update_disks(now, devices, running.is_some());
+        self.disks = DiskFaults::of(devices);
         let missing = devices.iter().map(|device| {
             let all = device.counter(DeviceStats::PAGES);
             all.saturating_sub(device.counter(DeviceStats::PRESENT_PAGES))
@@ -130,36 +123,6 @@ impl StallWatch {
         }
         self.stalled.is_some()
     }
-
-    fn update_disks(&mut self, now: Instant, devices: &[DeviceStats], is_running: bool) {
-        let mut stalled = devices.iter();
-        let stalled = stalled.find(|disk| disk.counter(DeviceStats::STALL_MS) >= DISK_STALL_MS);
-        self.stalled_disk = stalled.map(|disk| disk.id.clone());
-        if !is_running {
-            return;
-        }
-        let known = std::mem::take(&mut self.disk_errors);
-        for disk in devices {
-            let count = disk.counter(DeviceStats::STORAGE_ERRORS);
-            if count > 0 {
-                let same = known.get(&disk.id).filter(|(before, _)| *before == count);
-                let rose_at = same.map_or(now, |(_, at)| *at);
-                self.disk_errors.insert(disk.id.clone(), (count, rose_at));
-            }
-        }
-    }
-
-    fn faults(&self, vm: GuestId, is_running: bool, now: Instant) -> Vec<(Fault, String)> {
-        let mut errors = self.disk_errors.iter();
-        let failing = errors.find(|(_, (_, at))| now < *at + DISK_ERROR_TIME);
-        let failing = failing.map(|(id, _)| (Fault::DiskErrors(vm), id.clone()));
-        let stalled = match self.read_at.is_some_and(|at| now >= at + RESPONSE_TIMEOUT) {
-            true => Some((Fault::Unresponsive(vm), String::new())),
-            false => (self.stalled_disk.as_ref()).map(|id| (Fault::DiskStalled(vm), id.clone())),
-        };
-        let stalled = stalled.filter(|_| is_running);
-        stalled.into_iter().chain(failing).collect()
-    }
 }
 
 impl Guests {
@@ -183,13 +146,22 @@ impl Guests {
         statuses.collect()
     }
 
-    /// The faults of the running VMs, with their details (HLT-05).
-    pub(crate) fn faults(&self) -> Vec<(Fault, String)> {
-        let (processes, now) = (self.processes(), Instant::now());
+    /// The faults of the running VMs, with their details (HLT-05). `has_known_errors` has those whose disk errors are recorded.
+    pub(crate) fn faults(&self, has_known_errors: &BTreeSet<GuestId>) -> Vec<(Fault, String)> {
+        let processes = self.processes();
         let faults = processes.values().flat_map(|process| {
             let known = process.shared.known();
-            let is_running = known.found.doing == Doing::Running;
-            known.stall.faults(known.found.guest, is_running, now)
+            let (vm, age) = (
+                known.found.guest,
+                known.stall.read_at.map(|at| at.elapsed()),
+            );
+            match age.filter(|_| known.found.doing == Doing::Running) {
+                None => Vec::new(),
+                Some(age) if age >= RESPONSE_TIMEOUT => {
+                    vec![(Fault::Unresponsive(vm), String::new())]
+                }
+                Some(_) => known.stall.disks.faults(vm, has_known_errors.contains(&vm)),
+            }
         });
         faults.collect()
     }
@@ -204,41 +176,5 @@ impl Guests {
                 ended.get_or_insert_with(|| (Instant::now(), error.clone()));
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use godwit_proto::process::NamedCounter;
-
-    use super::*;
-
-    #[test]
-    fn a_long_wait_is_a_fault_while_it_lasts_and_an_error_for_a_few_samples() {
-        let (mut watch, start) = (StallWatch::default(), Instant::now());
-        let vm = GuestId::from_bytes([1; 16]);
-        let mut read = |second, stall_ms, errors| {
-            let values = [
-                (DeviceStats::STALL_MS, stall_ms),
-                (DeviceStats::STORAGE_ERRORS, errors),
-            ];
-            let counters = values.map(|(name, value)| NamedCounter {
-                name: name.into(),
-                value,
-            });
-            let disk = DeviceStats {
-                id: "disk0".into(),
-                counters: counters.into(),
-            };
-            let now = start + Duration::from_secs(second);
-            watch.update_disks(now, &[disk], true);
-            Vec::from_iter(watch.faults(vm, true, now).into_iter().map(|one| one.0))
-        };
-        assert_eq!(read(0, 11_000, 0), []);
-        assert_eq!(read(1, 12_000, 0), [Fault::DiskStalled(vm)]);
-        assert_eq!(read(2, 0, 1), [Fault::DiskErrors(vm)]);
-        assert_eq!(read(6, 0, 1), [Fault::DiskErrors(vm)]);
-        assert_eq!(read(7, 0, 1), []);
-        assert_eq!(read(8, 0, 2), [Fault::DiskErrors(vm)]);
     }
 }

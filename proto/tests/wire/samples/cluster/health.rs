@@ -74,6 +74,7 @@ pub(super) fn records() -> Vec<Sample> {
         Fault::DataDirectory,
         Fault::DiskStalled(vm),
         Fault::DiskErrors(vm),
+        Fault::DiskRetries(vm),
     ];
     let of_disks = of_disks.map(|fault| (fault, "disk0".into())).to_vec();
     let faults = faults.map(|fault| (fault, "detail".into())).to_vec();

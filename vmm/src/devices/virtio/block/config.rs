@@ -54,7 +54,7 @@ pub(crate) struct BlockConfig {
     /// Whether a lease keeps other guests away, also when this host dies. Otherwise a lock on the
     /// file does.
     pub is_leased: bool,
-    /// Whether failed reads and writes are retried for a while, if they bypass the page cache (HLT-17).
+    /// Whether failed reads and writes are retried for a while, if they bypass the page cache (HLT-18).
     pub retries_errors: bool,
     /// The number of request queues, at least 1.
     pub queues: u16,

@@ -1,7 +1,7 @@
 //! Statistics of a disk, readable from any thread.
 
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Counters of one disk since it was opened. Each is exact, but they are not read at the same
@@ -20,7 +20,12 @@ pub(crate) struct BlockCounters {
     pub(super) space_waits: AtomicU64,
     pub(super) space_waits_ended: AtomicU64,
     pub(super) throttled: AtomicU64,
-    pub(super) storage_errors: AtomicU64,
+    /// The time since the guest last got an error of the host's storage.
+    pub(crate) since_error: Wait,
+    /// The time since such an error was last retried instead.
+    pub(crate) since_retry: Wait,
+    /// While this is set, the worker starts no request.
+    pub(crate) is_held: AtomicBool,
     /// The host's storage has requests, and completes none.
     pub(crate) storage_wait: Wait,
     /// The guest has requests, and none is answered, for whatever reason.
@@ -48,9 +53,22 @@ impl Wait {
         }
     }
 
+    pub(crate) fn is_active(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != 0
+    }
+
+    /// How many milliseconds it has lasted, at least 1; 0 if it is not active.
+    pub(crate) fn millis(&self) -> u64 {
+        (self.time().as_millis() as u64).max(self.is_active().into())
+    }
+
+    pub(super) fn restart(&self) {
+        self.0.store(now_ms(), Ordering::Relaxed);
+    }
+
     /// Begins, continues or ends it.
-    pub(super) fn set(&self, is_waiting: bool) {
-        if is_waiting != (self.0.load(Ordering::Relaxed) != 0) {
+    pub(crate) fn set(&self, is_waiting: bool) {
+        if is_waiting != self.is_active() {
             let since = if is_waiting { now_ms() } else { 0 };
             self.0.store(since, Ordering::Relaxed);
         }
@@ -94,8 +112,6 @@ readers! {
     io_errors,
     /// The part of `io_errors` that failed because the host had no space left.
     no_space,
-    /// The part of `io_errors` that may have cost the guest data, and that it cannot cause itself.
-    storage_errors,
     /// How often the disk began to wait for free space on the host.
     space_waits,
     /// How many of those waits have ended.

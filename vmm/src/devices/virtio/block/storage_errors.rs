@@ -1,4 +1,4 @@
-//! Decides which errors of the host's storage are kept from the guest while the VM may still migrate away from them (HLT-17).
+//! Decides which errors of the host's storage are kept from the guest while the VM may still migrate away from them (HLT-18).
 
 use std::io;
 use std::time::{Duration, Instant};

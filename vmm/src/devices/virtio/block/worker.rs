@@ -335,10 +335,7 @@ impl BlockWorker {
                 }
                 budget -= 1;
                 self.taken += 1;
-                self.note_waiting(true);
-                let begun = self.begin(request, poller);
-                self.note_waiting(self.engine.in_flight() > 0);
-                begun?;
+                self.begin(request, poller)?;
             }
             if let Err(error) = self.engine.submit() {
                 tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
@@ -381,6 +378,17 @@ impl BlockWorker {
 
     fn start(
         &mut self,
+        action: Action,
+        pending: Pending,
+        poller: &Poller,
+    ) -> Result<(), ServeError> {
+        let started = self.start_on_disk(action, pending, poller);
+        self.note_waiting(self.engine.in_flight() > 0);
+        started
+    }
+
+    fn start_on_disk(
+        &mut self,
         mut action: Action,
         mut pending: Pending,
         poller: &Poller,
@@ -389,6 +397,7 @@ impl BlockWorker {
         if let Some(mirror) = self.mirror_for(&action, &mut pending) {
             return Ok(self.begin_mirrored(&*mirror, action, pending, &|| poller.stop_requested())?);
         }
+        self.note_waiting(true);
         let progress = match action {
             Action::Read { offset } => {
                 pending.kind = Kind::Read;

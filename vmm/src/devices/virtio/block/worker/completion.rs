@@ -17,11 +17,9 @@ use super::{BlockWorker, Kind, Pending};
 const SIGNAL_BYTES: u64 = 2 << 20;
 
 impl BlockWorker {
-    /// A mirror has its own limits, and may wait for other reasons.
+    /// Records whether the disk's file has a request. What goes through a mirror does not count, because that has its own limits.
     pub(super) fn note_waiting(&self, is_waiting: bool) {
-        let counters = &self.shared.counters;
-        let is_waiting = is_waiting && self.shared.mirror.is_none();
-        counters.storage_wait.set(is_waiting);
+        self.shared.counters.storage_wait.set(is_waiting);
     }
 
     /// Brings the waits of the guest up to date.
@@ -78,11 +76,12 @@ impl BlockWorker {
                 && is_storage_error(&error)
                 && (self.outage).should_retry(Instant::now(), &self.shared.id, &error)
             {
+                counters.since_retry.restart();
                 self.postpone(pending);
                 return Ok(());
             }
             if pending.kind == Kind::Flush || is_transfer && is_storage_error(&error) {
-                add(&counters.storage_errors, 1);
+                counters.since_error.restart();
             }
             let status = match (pending.kind, error.raw_os_error()) {
                 (Kind::Discard | Kind::WriteZeroes, Some(libc::EOPNOTSUPP)) => Status::Unsupported,

@@ -30,8 +30,11 @@ impl BlockWorker {
             && self.held.len() < self.capacity
     }
 
-    /// How long the next request must wait for a rate limit, or for the host's disk.
+    /// How long the next request must wait for a pause, for a rate limit, or for the host's disk.
     pub(super) fn delay(&mut self) -> Option<Duration> {
+        if self.shared.counters.is_held.load(Ordering::SeqCst) {
+            return Some(Duration::from_millis(1));
+        }
         let limited = self.shared.account.delay();
         limited.or_else(|| self.shared.mirror.as_ref()?.delay())
     }

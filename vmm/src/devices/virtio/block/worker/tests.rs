@@ -231,9 +231,10 @@ fn an_error_of_a_shared_disk_is_retried_unless_it_is_of_a_flush_or_the_guests_ow
         };
         let failed = Err(io::Error::from_raw_os_error(errno));
         worker.conclude(&pending, failed).unwrap();
+        assert_eq!(counters.since_error.is_active(), errno != libc::ESTALE);
     }
     assert!(!fence.is_stalled(), "the guest can still use its network");
-    assert_eq!((counters.io_errors(), counters.storage_errors()), (2, 1));
+    assert!(counters.io_errors() == 2 && counters.since_retry.is_active());
     worker.note_unanswered();
     std::thread::sleep(Duration::from_millis(5));
     assert!(counters.stall_time() >= Duration::from_millis(4));
