@@ -303,10 +303,10 @@ impl Rejection {
                     vcpus => format!("{free}, or reduce the VM's vCPUs to {vcpus}"),
                 }
             }
-            Self::CpuLevel { .. } => "select another CPU model with `godwit vm set --cpu`".into(),
-            Self::CpuFeatures { .. } | Self::BootCpu { .. } => {
-                format!("stop the VM and start it on node {node}")
+            Self::CpuFeatures { .. } | Self::CpuLevel { .. } => {
+                "stop the VM and select a lower CPU profile".into()
             }
+            Self::BootCpu { .. } => format!("stop the VM and start it on node {node}"),
             Self::NoTpm => format!("install the package swtpm on node {node}"),
             Self::NoSecureBoot => {
                 format!("install OVMF with Secure Boot on node {node}, or use --secure-boot off")

@@ -65,6 +65,7 @@ impl State {
         let known = self.node(report.id);
         let is_same = |node: &Node| {
             (&node.cpu.features, node.cpu.level) == (&report.cpu.features, report.cpu.level)
+                && node.cpu.processor == report.cpu.processor
         };
         if !self.has_level_5()
             || report.cpu.witness

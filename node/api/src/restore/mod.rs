@@ -135,8 +135,8 @@ pub(crate) fn plan(
         }
         planner.check_placement(&preview, placement_rules);
     }
-    if let (Some(old), Some(now)) = (cpu_baseline, crate::view::settings(state).cpu_baseline) {
-        planner.check_cpu(old, &now);
+    if let Some(old) = cpu_baseline {
+        planner.check_cpu(old);
     }
     let is_protected = *delete_protection && is_same && !request.isolated && state.has_level_4();
     if *delete_protection && !is_protected {
@@ -240,7 +240,26 @@ impl Planner<'_> {
         }
     }
 
-    fn check_cpu(&mut self, old: &CpuBaseline, now: &CpuBaseline) {
+    /// The VM may start with any baseline of the cluster.
+    fn check_cpu(&mut self, old: &CpuBaseline) {
+        let settings = crate::view::settings(self.state);
+        match (settings.cpu_groups.as_slice(), &settings.cpu_baseline) {
+            ([_, _, ..], _) => {
+                for group in &settings.cpu_groups {
+                    let first = self.warnings.len();
+                    self.compare_cpu(old, &group.baseline);
+                    let nodes = godwit_backup::summarize(&group.nodes);
+                    for warning in &mut self.warnings[first..] {
+                        *warning = format!("if it starts on {nodes}: {warning}");
+                    }
+                }
+            }
+            (_, Some(now)) => self.compare_cpu(old, now),
+            (_, None) => {}
+        }
+    }
+
+    fn compare_cpu(&mut self, old: &CpuBaseline, now: &CpuBaseline) {
         if old.vendor != now.vendor {
             self.warnings.push(format!(
                 "the CPU vendor is {} instead of {}",

@@ -103,6 +103,7 @@ impl Reporter {
                     && node.address == report.address
                     && node.capacity == report.capacity
                     && node.cpu == report.cpu
+                    && !(node.missed_baseline.is_some() && self.membership.lowers_baseline())
                     && node.failure_domain == report.failure_domain
                     && node.pools == report.pools
                     && node.networks == report.networks
