@@ -49,7 +49,7 @@ struct Hold(Vec<(String, Arc<BlockCounters>)>);
 impl Hold {
     fn begin(disks: Vec<(String, Arc<BlockCounters>)>) -> Self {
         for (_, counters) in &disks {
-            counters.is_held.store(true, Ordering::SeqCst);
+            counters.holds.fetch_add(1, Ordering::SeqCst);
         }
         Self(disks)
     }
@@ -71,7 +71,7 @@ impl Hold {
 impl Drop for Hold {
     fn drop(&mut self) {
         for (_, counters) in &self.0 {
-            counters.is_held.store(false, Ordering::SeqCst);
+            counters.holds.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
@@ -136,8 +136,9 @@ mod tests {
         counters.storage_wait.set(true);
         let error = hold.drain(Duration::from_millis(20)).unwrap_err();
         assert!(matches!(error, GuestError::StorageHangs { disk } if disk == "vda"));
-        assert!(counters.is_held.load(Ordering::SeqCst));
+        drop(Hold::begin(vec![("vda".into(), counters.clone())]));
+        assert_eq!(counters.holds.load(Ordering::SeqCst), 1);
         drop(hold);
-        assert!(!counters.is_held.load(Ordering::SeqCst));
+        assert_eq!(counters.holds.load(Ordering::SeqCst), 0);
     }
 }

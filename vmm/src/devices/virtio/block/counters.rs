@@ -1,7 +1,7 @@
 //! Statistics of a disk, readable from any thread.
 
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Counters of one disk since it was opened. Each is exact, but they are not read at the same
@@ -24,8 +24,8 @@ pub(crate) struct BlockCounters {
     pub(crate) since_error: Wait,
     /// The time since such an error was last retried instead.
     pub(crate) since_retry: Wait,
-    /// While this is set, the worker starts no request.
-    pub(crate) is_held: AtomicBool,
+    /// Unless this is 0, the worker starts no request.
+    pub(crate) holds: AtomicU32,
     /// The host's storage has requests, and completes none.
     pub(crate) storage_wait: Wait,
     /// The guest has requests, and none is answered, for whatever reason.

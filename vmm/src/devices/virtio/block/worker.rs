@@ -308,7 +308,7 @@ impl BlockWorker {
             let mut is_throttled = false;
             while budget > 0
                 && !self.lacks_space()
-                && self.shared.fence.wait_open(|| poller.stop_requested())
+                && self.wait_for_fence(poller)
                 && self.has_room()
             {
                 // A retry for lack of space is paid for already, and the vCPUs are stalled until it completes.
@@ -364,6 +364,13 @@ impl BlockWorker {
         }
     }
 
+    fn wait_for_fence(&self, poller: &Poller) -> bool {
+        if self.shared.fence.is_closed() {
+            self.note_waiting(false);
+        }
+        self.shared.fence.wait_open(|| poller.stop_requested())
+    }
+
     /// Starts the request in `self.chain`.
     fn begin(&mut self, request: Request, poller: &Poller) -> Result<(), ServeError> {
         self.charge(&request.action);
@@ -395,6 +402,7 @@ impl BlockWorker {
     ) -> Result<(), ServeError> {
         self.record(&mut action);
         if let Some(mirror) = self.mirror_for(&action, &mut pending) {
+            self.note_waiting(false);
             return Ok(self.begin_mirrored(&*mirror, action, pending, &|| poller.stop_requested())?);
         }
         self.note_waiting(true);
@@ -564,6 +572,7 @@ impl Handler for BlockWorker {
         let served = self.serve(poller);
         self.signal();
         self.note_unanswered();
+        self.note_waiting(self.engine.in_flight() > 0);
         match served.and_then(|()| Ok(self.frontend.serve_control()?)) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
@@ -572,6 +581,7 @@ impl Handler for BlockWorker {
                 self.space_wait = None;
                 self.shared.counters.answer_wait.set(false);
                 self.shared.counters.flush_wait.set(false);
+                self.note_waiting(false);
                 self.frontend.fail(&error.to_string());
                 ControlFlow::Break(())
             }

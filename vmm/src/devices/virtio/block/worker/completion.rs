@@ -17,7 +17,8 @@ use super::{BlockWorker, Kind, Pending};
 const SIGNAL_BYTES: u64 = 2 << 20;
 
 impl BlockWorker {
-    /// Records whether the disk's file has a request. What goes through a mirror does not count, because that has its own limits.
+    /// Records whether the disk's file has a request. Clear it before a wait for something else: nobody collects finished
+    /// requests meanwhile, and a drain would blame the storage.
     pub(super) fn note_waiting(&self, is_waiting: bool) {
         self.shared.counters.storage_wait.set(is_waiting);
     }

@@ -32,7 +32,7 @@ impl BlockWorker {
 
     /// How long the next request must wait for a pause, for a rate limit, or for the host's disk.
     pub(super) fn delay(&mut self) -> Option<Duration> {
-        if self.shared.counters.is_held.load(Ordering::SeqCst) {
+        if self.shared.counters.holds.load(Ordering::SeqCst) > 0 {
             return Some(Duration::from_millis(1));
         }
         let limited = self.shared.account.delay();
