@@ -17,6 +17,7 @@ use crate::vms::processes::Guests;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often names are resolved while the nodes stay the same, so that their addresses are current when the DNS server fails.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs as long as the daemon.
 pub(crate) async fn follow(
@@ -44,9 +45,20 @@ pub(crate) async fn follow(
         if !addresses.is_empty() {
             resolver.retain(|name| addresses.contains(name) || name == config.address());
         }
-        guests.set_address(own(&config, &resolver, &addresses).await);
-        refresh_at = Instant::now() + REFRESH_INTERVAL;
+        let address = own(&config, &resolver, &addresses).await;
+        let nodes = addresses.iter().flat_map(|node| resolver.last_result(node));
+        if is_usable(address, nodes) {
+            guests.set_address(address);
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
+        } else {
+            refresh_at = Instant::now() + RETRY_INTERVAL;
+        }
     }
+}
+
+/// While the link is down, only an address is found that other hosts cannot reach. The previous one is better.
+fn is_usable(own: IpAddr, mut nodes: impl Iterator<Item = SocketAddr>) -> bool {
+    !(own.is_loopback() || own.is_unspecified()) || nodes.all(|node| node.ip().is_loopback())
 }
 
 /// The hosts and ports of all nodes.
@@ -105,6 +117,20 @@ fn source_toward(peer: SocketAddr) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_loopback_address_is_usable_only_if_all_nodes_are_on_this_host() {
+        let at = |host: &str| SocketAddr::new(host.parse().unwrap(), 7400);
+        for (own, other, expected) in [
+            ("192.0.2.1", "192.0.2.2", true),
+            ("127.0.1.1", "127.0.0.2", true),
+            ("127.0.1.1", "192.0.2.2", false),
+            ("0.0.0.0", "192.0.2.2", false),
+        ] {
+            let nodes = [at("127.0.1.1"), at(other)].into_iter();
+            assert_eq!(is_usable(at(own).ip(), nodes), expected, "{own} {other}");
+        }
+    }
 
     #[test]
     fn a_name_that_is_on_loopback_here_stands_for_the_address_toward_the_other_nodes() {
