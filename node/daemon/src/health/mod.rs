@@ -46,7 +46,7 @@ pub(crate) async fn run(node: Arc<Node>, peers: Peers, guests: Arc<Guests>) {
         };
         let mut sample = Faults::new();
         pools.sample(&node, &mut sample);
-        networks.sample(&node, &mut sample);
+        networks.sample(&node, &mut sample).await;
         links.sample(&node, &peers, &mut sample);
         clock.sample(&node, &mut sample);
         let with_errors = node.log.with_state(|state| {
