@@ -12,7 +12,7 @@ use rustix::net::{
 
 use super::bpf::{self, Condition, Instruction};
 
-// `linux/netlink.h`, `linux/rtnetlink.h`, `linux/if_link.h`, `linux/pkt_sched.h` and `linux/pkt_cls.h`.
+// `linux/netlink.h`, `linux/rtnetlink.h`, `linux/if_link.h`, `linux/if_bridge.h`, `linux/pkt_sched.h` and `linux/pkt_cls.h`.
 const HEADER_BYTES: usize = 16;
 const REQUEST_WITH_ACK: u16 = 0x1 | 0x4;
 const REPLACE: u16 = 0x100;
@@ -24,7 +24,10 @@ const RTM_NEWQDISC: u16 = 36;
 const RTM_DELQDISC: u16 = 37;
 const RTM_NEWTFILTER: u16 = 44;
 const RTM_DELTFILTER: u16 = 45;
+const IFLA_AF_SPEC: u16 = 26;
 const IFLA_GROUP: u16 = 27;
+const IFLA_BRIDGE_VLAN_INFO: u16 = 2;
+const AF_BRIDGE: u8 = 7;
 const TCA_KIND: u16 = 1;
 const TCA_OPTIONS: u16 = 2;
 const TCA_BPF_OPS_LEN: u16 = 4;
@@ -83,6 +86,20 @@ impl Link {
     pub(super) fn set_group(&self, group: u32) -> io::Result<()> {
         let group = attribute(IFLA_GROUP, &group.to_ne_bytes());
         self.request(RTM_SETLINK, 0, &[0, self.index, 0, 0], &[group])
+    }
+
+    /// Lets this port of a bridge carry a VLAN with its tag. Only a bridge with `vlan_filtering` cares, but that can be turned
+    /// on at any time.
+    pub(super) fn allow_vlan(&self, vlan: u16) -> io::Result<()> {
+        let family = u32::from_ne_bytes([AF_BRIDGE, 0, 0, 0]);
+        let info = [0, vlan].map(u16::to_ne_bytes);
+        let info = attribute(IFLA_BRIDGE_VLAN_INFO, info.as_flattened());
+        let spec = attribute(IFLA_AF_SPEC, &info);
+        match self.request(RTM_SETLINK, 0, &[family, self.index, 0, 0], &[spec]) {
+            // The kernel's bridges cannot filter, or the tap is in none.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => Ok(()),
+            result => result,
+        }
     }
 
     /// Adds the qdisc that holds filters, unless the link has one.

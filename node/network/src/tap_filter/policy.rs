@@ -58,6 +58,7 @@ impl Policy {
                     None => link.set(stage, &[])?,
                 }
             }
+            self.vlan.map_or(Ok(()), |id| link.allow_vlan(id))?;
         }
         if old.is_none_or(|old| old.isolation != self.isolation) {
             let [sources, destinations] = self.isolation.programs(mac);
