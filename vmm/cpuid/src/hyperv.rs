@@ -32,6 +32,7 @@ const AVAILABLE: u32 = 1 << 3 // dynamic partitioning, without which Windows ign
 const RECOMMENDED: u32 = 1 << 2 // hypercalls for remote TLB flushes
     | 1 << 3 // APIC MSRs
     | 1 << 5 // relaxed timing
+    | 1 << 9 // no AutoEOI, whose use makes KVM turn off APICv and AVIC
     | 1 << 10 // hypercalls for IPIs
     | 1 << 11; // sets of more than 64 vCPUs
 /// For spinlock retries and for the number of vCPUs.
@@ -72,6 +73,18 @@ fn remove_hypervisor(table: &mut Table) {
 mod tests {
     use super::*;
     use crate::{CpuProfile, HostCpu, Level, Options, with_apic_id};
+
+    #[test]
+    fn a_guest_is_told_not_to_use_auto_eoi() {
+        let options = Options {
+            hyperv: true,
+            ..Options::default()
+        };
+        let cpu = CpuProfile::Host.apply(&HostCpu::in_software(), 1, options);
+        let table = cpu.unwrap().for_vcpu(0);
+        let hints = table.iter().find(|entry| entry.function == RECOMMENDATIONS);
+        assert_ne!(hints.unwrap().eax & 1 << 9, 0);
+    }
 
     #[test]
     fn hyperv_changes_only_the_hypervisor_leaves_and_requires_no_kvm_features() {

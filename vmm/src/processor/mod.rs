@@ -185,7 +185,7 @@ impl Hypervisor {
         match self {
             Self::Kvm(kvm) => {
                 let mut vm = kvm.create_vm()?;
-                vm::track_dirty_pages(kvm, &mut vm, tracking, ram.bytes())?;
+                vm::track_dirty_pages(kvm, &mut vm, tracking)?;
                 let vm = Vm::Kvm(vm, kvm.msr_indices()?);
                 // Add memory before the interrupt controllers. They replace in-kernel devices, and adding a memory
                 // slot waits some milliseconds for the kernel to free the old list of these.
@@ -208,6 +208,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::memory::HugePages;
+    use crate::memory::layout::Platform;
 
     fn opened(kind: io::ErrorKind) -> Result<Hypervisor, ProcessorError> {
         let path = Path::new("/dev/kvm").into();
@@ -216,6 +218,22 @@ mod tests {
             io::ErrorKind::PermissionDenied => KvmError::Permission { path, source },
             _ => KvmError::Missing { path, source },
         }))
+    }
+
+    #[test]
+    fn a_large_vm_uses_the_dirty_bitmap_too() {
+        if !godwit_testkit::has_kvm_or_skip() {
+            return;
+        }
+        let hypervisor = Hypervisor::open(ProcessorChoice::Kvm).unwrap();
+        let [small, large] = [1 << 30, 65 << 30].map(|bytes| {
+            let ram = GuestRam::for_platform(Platform::Direct, bytes, HugePages::None).unwrap();
+            match hypervisor.create_vm(1, &ram, DirtyTracking::Auto).unwrap() {
+                Vm::Kvm(vm, _) => vm.ring_entries(),
+                Vm::Software(_) => unreachable!("KVM was chosen"),
+            }
+        });
+        assert_eq!(large, small);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::software;
 /// How written pages are reported to a migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DirtyTracking {
-    /// The bitmap if it can be cleared in chunks and the guest has at most 64 GiB, else rings, else the plain bitmap.
+    /// The bitmap if it can be cleared in chunks, else rings, else the plain bitmap.
     #[default]
     Auto,
     /// The bitmap.
@@ -26,25 +26,18 @@ pub enum DirtyTracking {
     Ring,
 }
 
-/// The largest guest for which the bitmap is preferred. KVM copies the whole bitmap for each collection, also during the
-/// downtime: 2 MiB at this size. The cost of rings depends only on the pages that were written.
-const MAX_BITMAP_RAM_BYTES: u64 = 64 << 30;
-
 /// Chooses how KVM reports written pages.
 pub(super) fn track_dirty_pages(
     hypervisor: &kvm::Hypervisor,
     vm: &mut kvm::Vm,
     tracking: DirtyTracking,
-    ram_bytes: u64,
 ) -> Result<(), ProcessorError> {
     let support = hypervisor.dirty_log();
     let ring = match tracking {
         DirtyTracking::Ring => true,
         DirtyTracking::Bitmap => false,
-        DirtyTracking::Auto => {
-            support.ring_max_entries > 0
-                && (!support.manual_protect || ram_bytes > MAX_BITMAP_RAM_BYTES)
-        }
+        // A full ring protects its pages again, so a guest with a larger working set would fault on every write.
+        DirtyTracking::Auto => support.ring_max_entries > 0 && !support.manual_protect,
     };
     match ring {
         true => vm.enable_dirty_ring(RING_MAX_ENTRIES)?,
