@@ -411,6 +411,9 @@ fn facts(guest: &Guest, agent: &str) -> String {
     let kernel = match (&boot.kernel, firmware) {
         (Some(kernel), _) => kernel,
         (None, Some(_)) => "",
+        (None, None) if boot.cmdline.is_none() && !guest.disks.is_empty() => {
+            "the OS on its disks, or else the built-in test guest"
+        }
         (None, None) => "built-in test guest",
     };
     let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());

@@ -147,6 +147,12 @@ fn running(status: &ClusterStatus, own_version: &str) -> Vec<Finding> {
     }
     if let Some(fault) = &status.fault {
         findings.push(Finding::problem("store", ErrorCode::Store, fault));
+    } else if !status.quorum && status.standing == Standing::Invited {
+        // It knows no voters yet, so their state is unknown.
+        let why = status.held_up.as_deref().unwrap_or("it is still starting");
+        let text = format!("this node has not joined its cluster yet: {why}");
+        let fix = "run this again in a few seconds; if the problem remains, check the network and the firewalls between the nodes";
+        findings.push(Finding::problem("member", ErrorCode::NoQuorum, text).with_fix(fix));
     } else if !status.quorum {
         let text = "cannot reach a majority of voters: the cluster cannot accept changes";
         let fix =
@@ -226,6 +232,16 @@ mod tests {
             ..status()
         };
         assert_eq!(codes(&alone), [71]);
+        let joining = ClusterStatus {
+            standing: Standing::Invited,
+            ..alone.clone()
+        };
+        let found = format!("{:?}", running(&joining, "1.0.0"));
+        assert!(
+            found.contains("not joined") && !found.contains("voters"),
+            "{found}"
+        );
+        assert_eq!(codes(&joining), [71]);
         let broken = ClusterStatus {
             fault: Some("no room".into()),
             standing: Standing::Removed,
