@@ -1,11 +1,11 @@
-//! Runs canaries and failing migrations on an existing cluster.
+//! Runs canaries with failing migrations or with [outages](crate::outages) on an existing cluster.
 //!
 //! Only nodes with the label `chaos=allow` take part, and only canaries and named VMs are touched. Nothing needs to be
 //! undone if the run is killed: every migration has a timeout, a frozen daemon continues by itself, and canaries power
-//! themselves off.
+//! themselves off. The exception is a host whose power is cut at that moment.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use godwit_client::Client;
@@ -17,13 +17,14 @@ use godwit_system::signals::Signals;
 use crate::checks::is_canary;
 use crate::generate::{Seed, cluster_plan};
 use crate::journal::{Check, Journal, Kind};
+use crate::outages::{Evidence, Outage, OutageRun, Outages, guards};
 use crate::probe::Probe;
 use crate::report::Report;
 use crate::scenario::{Action, NodeRef, Operation, Step};
 use crate::workload::{
     CANARY_LABEL, Confinement, Failure, MEMORY_LOAD, Target, Workload, describe,
 };
-use crate::{console, host};
+use crate::{console, host, lock};
 
 const ALLOW: (&str, &str) = ("chaos", "allow");
 const CANARY_PREFIX: &str = "chaos-";
@@ -32,6 +33,9 @@ const ROUND_SECONDS: u64 = 3;
 /// How long canaries outlive the duration: enough for the last migration and the final checks.
 const GRACE: Duration = Duration::from_secs(20 * 60);
 
+/// An upper bound for an outage on ordinary servers, so that canaries outlive the run.
+const OUTAGE_TIME: Duration = Duration::from_mins(20);
+
 /// What to run on an existing cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -39,6 +43,10 @@ pub struct Options {
     pub program: PathBuf,
     /// The socket of a node's API.
     pub socket: PathBuf,
+    /// Clients of several nodes, which replace `socket`.
+    pub remote_apis: Vec<Client>,
+    /// Replaces the failing migrations and `duration`.
+    pub outages: Option<Outages>,
     /// The seed.
     pub seed: Seed,
     /// How long steps are run.
@@ -61,24 +69,77 @@ pub struct Planned {
     /// The nodes that allow chaos testing.
     pub nodes: Vec<String>,
     /// The steps. The run stops early when the duration is over.
-    pub steps: Vec<Step>,
+    steps: Vec<Step>,
+    /// They follow the steps.
+    outages: Vec<Outage>,
     /// Expired canaries of earlier runs, which this one deletes.
-    pub expired: Vec<String>,
+    expired: Vec<String>,
+    apis: Arc<Apis>,
     options: Options,
     canaries: Vec<String>,
     /// The named VMs and their nodes.
     homes: Vec<(String, String)>,
 }
 
-struct Cluster {
-    socket: PathBuf,
+/// The nodes that the run can send requests to.
+#[derive(Debug)]
+pub(crate) struct Apis {
+    /// Each with the name of its node.
+    clients: Vec<(String, Client)>,
+    /// The node that is down.
+    avoided: Mutex<Option<String>>,
+}
+
+impl Apis {
+    fn connect(options: &Options) -> Result<Self, CodedError> {
+        // Unlike the local client, these keep their connections, because a TLS handshake for each poll would load the nodes.
+        let remote = options.remote_apis.iter();
+        let mut clients =
+            Vec::from_iter(remote.map(|api| api.with_timeout(godwit_lab::API_TIMEOUT)));
+        if clients.is_empty() {
+            clients.push(godwit_lab::api(&options.socket));
+        }
+        let named = |client: Client| {
+            Ok::<_, CodedError>((client.cluster_status().wait()?.node.name, client))
+        };
+        Ok(Self {
+            clients: clients.into_iter().map(named).collect::<Result<_, _>>()?,
+            avoided: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn choose(&self) -> Client {
+        let avoided = lock(&self.avoided);
+        let is_up = |(name, _): &&(String, Client)| Some(name) != avoided.as_ref();
+        let (_, client) = self.clients.iter().find(is_up).unwrap_or(&self.clients[0]);
+        client.clone()
+    }
+}
+
+pub(crate) struct Cluster {
+    apis: Arc<Apis>,
     /// `None` while cleaning up, which Ctrl-C must not cut short.
     signals: Option<Signals>,
 }
 
+impl Cluster {
+    /// The same cluster, whose waits Ctrl-C does not end.
+    pub(crate) fn without_signals(&self) -> Self {
+        Self {
+            apis: self.apis.clone(),
+            signals: None,
+        }
+    }
+
+    /// Sends no requests to `node`.
+    pub(crate) fn avoid(&self, node: Option<&str>) {
+        *lock(&self.apis.avoided) = node.map(Into::into);
+    }
+}
+
 impl Target for Cluster {
     fn api(&self) -> Client {
-        godwit_lab::api(&self.socket)
+        self.apis.choose()
     }
 
     fn sleep(&mut self, time: Duration) -> Result<(), CodedError> {
@@ -92,7 +153,8 @@ impl Planned {
     /// # Errors
     /// The cluster cannot be reached or does not allow chaos testing, or a named VM cannot take part.
     pub fn new(options: Options) -> Result<Self, CodedError> {
-        let api = godwit_lab::api(&options.socket);
+        let apis = Arc::new(Apis::connect(&options)?);
+        let api = apis.choose();
         let (key, value) = ALLOW;
         let allow = format!("`godwit node set NODE --label {key}={value}`");
         let nodes = api.list::<Node>().wait()?.items.into_iter();
@@ -130,14 +192,40 @@ impl Planned {
         let rounds = options.duration.as_secs().div_ceil(ROUND_SECONDS);
         let rounds = rounds.max(options.vms.len().max(1) as u64);
         let expired = all.iter().filter(|vm| is_expired_canary(vm, unix_time()));
+        let expired: Vec<_> = expired.map(|vm| vm.name.clone()).collect();
+        let (steps, outages) = match &options.outages {
+            Some(outages) => {
+                let api_nodes = Vec::from_iter(apis.clients.iter().map(|(name, _)| name.as_str()));
+                guards::check_cluster(&api, &api_nodes, &nodes)?;
+                guards::check_vms(&all, &nodes, &expired)?;
+                let create = |vm| Step::generated(&format!("create {vm} disk=replicated"));
+                let steps = canaries.iter().map(create).collect();
+                (steps, outages.plan(options.seed, &canaries))
+            }
+            None => {
+                let steps = cluster_plan(options.seed, &canaries, &options.vms, freeze, rounds);
+                (steps, Vec::new())
+            }
+        };
         Ok(Self {
             nodes,
-            steps: cluster_plan(options.seed, &canaries, &options.vms, freeze, rounds),
-            expired: expired.map(|vm| vm.name.clone()).collect(),
+            steps,
+            outages,
+            apis,
+            expired,
             options,
             canaries,
             homes,
         })
+    }
+
+    /// What the run would do, in order.
+    #[must_use]
+    pub fn describe(&self) -> Vec<String> {
+        let deletions = self.expired.iter().map(|vm| format!("try delete {vm}"));
+        let steps = self.steps.iter().map(ToString::to_string);
+        let outages = self.outages.iter().map(ToString::to_string);
+        deletions.chain(steps).chain(outages).collect()
     }
 
     /// Runs the plan, then deletes the canaries and returns the named VMs to their nodes.
@@ -153,11 +241,11 @@ impl Planned {
             .map(|command| Probe::start(command, journal.clone()))
             .transpose()?;
         let mut target = Cluster {
-            socket: options.socket.clone(),
+            apis: self.apis.clone(),
             signals: Some(signals),
         };
         let mut workload = Workload::new(&journal);
-        let lifetime = options.duration + GRACE;
+        let lifetime = options.duration + OUTAGE_TIME * self.outages.len() as u32 + GRACE;
         workload.confinement = Some(Confinement {
             nodes: self.nodes.clone(),
             selector: [(ALLOW.0.into(), ALLOW.1.into())].into(),
@@ -167,14 +255,15 @@ impl Planned {
         let named = options.vms.iter().map(|vm| (vm.clone(), true));
         workload.should_run.extend(named);
         for vm in &self.canaries {
-            console::follow(target.api(), vm.clone(), &workload.canaries);
+            console::follow(self.apis.clone(), vm.clone(), &workload.canaries);
         }
         journal.note(&format!(
             "seed {}, nodes {}",
             options.seed,
             self.nodes.join(", ")
         ));
-        let result = self.execute(&mut workload, &mut target);
+        let mut evidence = Evidence::default();
+        let result = self.execute(&mut workload, &mut target, &mut evidence);
         target.signals = None;
         let cleaned = self.clean_up(&mut workload, &mut target);
         let total = workload.canaries.total();
@@ -187,13 +276,26 @@ impl Planned {
                 "recoveries",
             ),
         ];
+        if options.outages.is_some() {
+            checks.extend([
+                (Check::Protection, evidence.failovers, "failovers"),
+                (Check::Boots, evidence.bystanders, "VMs on other hosts"),
+                (Check::Replicas, evidence.scrubs, "scrubs"),
+            ]);
+        }
         checks.extend(probe.map(|probe| (Check::Probe, probe.finish(), "runs")));
         let mut report = Report::new(&workload, &checks, result.and(cleaned).err());
         report.seed = Some(options.seed.to_string());
+        report.power_cuts = evidence.power_cuts;
         Ok(report)
     }
 
-    fn execute(&self, workload: &mut Workload, target: &mut Cluster) -> Result<(), CodedError> {
+    fn execute(
+        &self,
+        workload: &mut Workload,
+        target: &mut Cluster,
+        evidence: &mut Evidence,
+    ) -> Result<(), CodedError> {
         let timeout = self.options.recovery_timeout;
         let earlier = target.api().list::<Migration>().wait()?.items;
         workload.earlier_migrations = earlier.into_iter().map(|one| one.id).collect();
@@ -232,6 +334,18 @@ impl Planned {
             }
             deadline.get_or_insert_with(|| Instant::now() + self.options.duration);
         }
+        if let Some(Outages { control, .. }) = &self.options.outages {
+            let (control, nodes) = (control.as_ref(), &self.nodes);
+            OutageRun {
+                workload,
+                target,
+                control,
+                nodes,
+                timeout,
+                evidence,
+            }
+            .run(&self.outages)?;
+        }
         if journal.has_violations() {
             return Ok(());
         }
@@ -239,7 +353,7 @@ impl Planned {
         let mut named = self.options.vms.iter();
         let untested = match named.find(|vm| !workload.migrated.contains(*vm)) {
             Some(vm) => format!("VM {vm} did not complete any migration, so it was not tested"),
-            None if workload.migrated.is_empty() => {
+            None if workload.migrated.is_empty() && self.outages.is_empty() => {
                 "no migration completed, so nothing was tested".into()
             }
             None => return Ok(()),
@@ -316,7 +430,11 @@ fn is_expired_canary(vm: &Guest, now: u64) -> bool {
         && volume.starts_with(&format!("{name}-disk"))
 }
 
-fn perform(workload: &mut Workload, target: &mut Cluster, step: &Step) -> Result<(), CodedError> {
+pub(crate) fn perform(
+    workload: &mut Workload,
+    target: &mut Cluster,
+    step: &Step,
+) -> Result<(), CodedError> {
     let Action::Operation(operation) = &step.action else {
         return Ok(());
     };

@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::time::timeout;
 
 use crate::canary::Canaries;
+use crate::cluster::Apis;
 use crate::host;
 
 const RECONNECT: Duration = Duration::from_millis(200);
@@ -18,11 +19,11 @@ const SILENCE: Duration = Duration::from_secs(2);
 const MAX_LINE_BYTES: u64 = 1024;
 
 /// Follows `vm` from process to process, until `canaries` is dropped by everybody else.
-pub(crate) fn follow(api: Client, vm: String, canaries: &Arc<Canaries>) {
+pub(crate) fn follow(apis: Arc<Apis>, vm: String, canaries: &Arc<Canaries>) {
     let canaries = Arc::downgrade(canaries);
     thread::spawn(move || {
         while canaries.strong_count() > 0 {
-            read(&api, &vm, |id, epoch, node, line| {
+            read(&apis.choose(), &vm, |id, epoch, node, line| {
                 let canaries = canaries.upgrade()?;
                 canaries.read(id, (epoch, None), node, line);
                 Some(())

@@ -18,6 +18,8 @@ const CANARY_DISK_BYTES: u64 = 4 << 20;
 /// Four regions of the write-intent bitmap. The canary rewrites a block only after 13 s, so it does not hide a missed write.
 const REPLICATED_DISK_BYTES: u64 = 64 << 20;
 const REPLICATED_LOAD: &str = "every=100 blk=rate:40,stride:128K,flush:2";
+/// For an existing cluster, whose hosts may be slow. It too rewrites a block after 13 s.
+const LIGHT_REPLICATED_LOAD: &str = "blk=rate:10,stride:512K,flush:2";
 /// Leaves a gap, so that migrations and failovers must preserve explicit slots.
 const CANARY_DISK_SLOT: u8 = 7;
 const PAGE_BYTES: u64 = 4096;
@@ -110,6 +112,9 @@ impl Workload {
             if let DiskKind::Replicated(count) = disk {
                 request = CreateVolume::new(&name, "default", REPLICATED_DISK_BYTES);
                 (request.replicas, load) = (Some(count), REPLICATED_LOAD);
+                if self.confinement.is_some() {
+                    load = LIGHT_REPLICATED_LOAD;
+                }
             }
             if data_disks > 0 {
                 (request.size_bytes, load) = (SMALL_DISK_BYTES, SMALL_DISK_LOAD);

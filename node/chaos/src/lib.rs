@@ -32,6 +32,7 @@ mod maintenance;
 pub mod observer;
 mod operations;
 mod orphans;
+pub mod outages;
 mod plan;
 mod pool_files;
 mod preflight;

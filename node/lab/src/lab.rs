@@ -26,7 +26,7 @@ use crate::{Ceph, Disk, Host, Options, Place, failed, kernel};
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 /// Longer than the 3 s that a node waits for a quorum.
-const API_TIMEOUT: Duration = Duration::from_secs(6);
+pub const API_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug)]
 pub(crate) struct Node {

@@ -31,7 +31,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 pub use ceph::Ceph;
 pub use disk::Disk;
 pub use kernel::{cpu_time, open_tun};
-pub use lab::{Lab, api, sleep};
+pub use lab::{API_TIMEOUT, Lab, api, sleep};
 pub use options::{Host, Options, Place};
 pub use outside::{LAN, LAN_PREFIX};
 pub use port::ReservedPort;

@@ -15,6 +15,7 @@ use godwit_chaos::{cluster, shrink};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
+use super::chaos_outages::OutageArgs;
 use super::format::{Format, FormatArgs};
 use super::output::Output;
 use super::processor::ProcessorArg;
@@ -93,8 +94,8 @@ pub(super) struct Run {
     file_system: FileSystem,
     #[command(flatten)]
     common: Common,
-    /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node, the only faults are canceled and
-    /// timed-out migrations
+    /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node or --outages, the only faults are
+    /// canceled and timed-out migrations
     #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink", "node_binary", "hook"])]
     cluster: bool,
     /// Print the plan without changing anything
@@ -133,6 +134,8 @@ pub(super) struct Run {
         requires = "cluster"
     )]
     socket: Option<PathBuf>,
+    #[command(flatten)]
+    outages: OutageArgs,
 }
 
 /// Run a scenario file on a temporary local cluster
@@ -218,14 +221,14 @@ impl Run {
     }
 
     fn on_cluster(&self, seed: Seed) -> Result<ExitCode, CodedError> {
+        let remote_apis = self.outages.clients()?;
+        let is_implicit = self.socket.is_none() && remote_apis.is_empty();
         // Other commands would use that node, so the local one may belong to a cluster that is not meant.
-        if self.socket.is_none()
-            && std::env::var_os("GODWIT_API").is_some_and(|api| !api.is_empty())
-        {
+        if is_implicit && std::env::var_os("GODWIT_API").is_some_and(|api| !api.is_empty()) {
             let error = CodedError::new(ErrorCode::Usage, "--cluster does not support GODWIT_API");
             return Err(error.with_fix("run it on a node, and unset GODWIT_API or use --socket"));
         }
-        if self.socket.is_none()
+        if is_implicit
             && std::env::var_os("GODWIT_SOCKET").is_none()
             && godwit_connect::context_file::ContextFile::load()?
                 .selected()
@@ -236,6 +239,8 @@ impl Run {
         }
         let planned = cluster::Planned::new(cluster::Options {
             socket: self.socket.clone().unwrap_or_else(default_socket),
+            remote_apis,
+            outages: self.outages.outages(),
             seed,
             duration: self.duration,
             canaries: self.canaries.into(),
@@ -248,9 +253,7 @@ impl Run {
         if !self.dry_run {
             return self.common.publish(&planned.run()?);
         }
-        let deletions = planned.expired.iter().map(|vm| format!("try delete {vm}"));
-        let steps = planned.steps.iter().map(ToString::to_string);
-        let steps: Vec<_> = deletions.chain(steps).collect();
+        let steps = planned.describe();
         let (format, nodes) = (self.common.format.format(), &planned.nodes);
         print(&match format.is_for_people() {
             true => format!(

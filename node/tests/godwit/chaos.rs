@@ -373,6 +373,11 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     assert!(list::<Migration>(&lab).is_empty() && list::<Volume>(&lab).is_empty());
 
     assert_eq!(ask(&format!("{chaos} --node b")).0, Some(2));
+    let (code, unsafe_outage) = ask("chaos run --cluster --outages 1 --reboot false-{node}");
+    assert!(
+        code == Some(24) && unsafe_outage.stderr.contains("quorum"),
+        "{unsafe_outage:?}"
+    );
 
     let freeze = if may_trace() { " --node a" } else { "" };
     let (code, ended) = ask(&format!("{chaos} --probe true{freeze}"));

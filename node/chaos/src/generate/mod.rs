@@ -61,6 +61,10 @@ impl Seed {
         }
     }
 
+    pub(crate) const fn number(self) -> u64 {
+        self.number
+    }
+
     /// Whether some migrations and drains use TCP or are urgent.
     pub(crate) const fn varies_transfer(self) -> bool {
         self.version > UNREPLICATED

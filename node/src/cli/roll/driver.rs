@@ -10,7 +10,7 @@ use godwit_proto::cluster::RollStep;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::session::{LOOK_EVERY, Session};
-use super::command::{Commands, wait_for_done};
+use super::command::{self, Commands, wait_for_done};
 use super::follow::{Follower, retry};
 
 /// A grant that may be older than this is requested again: this machine may have been suspended since the safety check.
@@ -117,7 +117,7 @@ impl Driver<'_> {
             .output
             .say(&format!("{name}: running `{}`", command.text));
         // The command line may contain secrets, and stays out of the cluster's log.
-        command.run(name, self.timeout).inspect_err(|error| {
+        command::run(command, name, self.timeout).inspect_err(|error| {
             self.stop(
                 error.code(),
                 &format!("command {} failed for node {name}", index + 1),

@@ -10,11 +10,12 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
 
 use super::super::checks::{Snapshot, ids, is_up, parse_id};
-use super::super::command::{Commands, Outcome, wait_for_done};
+use super::super::command::{self, Commands, wait_for_done};
 use super::super::follow::is_temporary;
 use super::super::plan;
 use super::progress::{CommandStep, Progress, Step};
 use crate::cli::drain;
+use crate::cli::host_command::Outcome;
 use crate::cli::session::Session;
 use crate::cli::text::names;
 
@@ -143,7 +144,7 @@ impl Maintenance<'_> {
             let before = incarnation(&self.node(node)?);
             self.record(node, index, None)?;
             self.say(node, &format!("running `{}`", command.text));
-            let outcome = command.run(&node.name, self.timeout)?;
+            let outcome = command::run(command, &node.name, self.timeout)?;
             let ended = Instant::now();
             if !command.reboots {
                 self.record(node, index + 1, None)?;
