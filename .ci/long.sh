@@ -2,21 +2,25 @@
 # The steps of `.ci/run long`, which sources this file. Most need root. Each step builds what it needs and caches it under
 # target/, so it also runs alone.
 #   GODWIT_RELEASED=FILE          upgrade from this binary instead of a build of $released_commit
+#   GODWIT_BIN=FILE               give emulated hosts this optimized binary instead of a release build
+#   GODWIT_LATEST_RELEASE=FILE    start the lab from this optimized binary instead of a build of $latest_release
+#   GODWIT_NESTED_ONLY='STEP...'  run only these steps of `lab` or `intel_hosts`
 #   GODWIT_CLOUD_PROCESSOR=NAME   run Debian guests on this accelerator
 #   GODWIT_CLOUDHV=FILE           add a step for Cloud Hypervisor's firmware, which Debian does not package
 #   GODWIT_KVM_UNIT_TESTS=DIR     add a step for this x86-64 build of kvm-unit-tests
 
 released_commit=2aef8829adc00d947b1531118e80a8733d882633
+latest_release=858ab5ed
 
 # On a slow host, these do not fit in the 45 minutes of the default run.
 extended_steps=(slow_tests debian_package archive simulations virtual_clock documentation fuzz_targets)
 # These have deadlines that a busy machine misses.
-exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_faults numa_host)
+exclusive_steps=("${extended_steps[@]}" checkpoint_pause large_drain migration_faults numa_host lab lab_outages)
 # `long` works from both ends, so builds, models and guests run beside the chaos scenarios.
 concurrent_steps=(
     rolling_upgrade in_place_upgrade ownership_model handover_model cluster_model standby_model
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_import debian_database debian_installer
-    debian_first_hour debian_standby sealed_secret emulated_host hyperv_host migration_modes
+    debian_first_hour debian_standby sealed_secret emulated_host hyperv_host intel_hosts migration_modes
     chaos_standby_faults unheld_output rbd_outages chaos_backups chaos_all_operations backup_schedule
     dashboard_faults dashboard_chaos
 )
@@ -85,18 +89,22 @@ build_once() (
     fi
 )
 
-build_released() {
-    local tree=target/released/$released_commit
-    if ! git cat-file -e "$released_commit"; then
-        echo "commit $released_commit is missing: run 'git fetch --unshallow', or set GODWIT_RELEASED" >&2
+# build_commit COMMIT PROFILE FILE
+build_commit() {
+    local tree=target/released/$1
+    if ! git cat-file -e "$1"; then
+        echo "commit $1 is missing: run 'git fetch --unshallow', or give the binary (see .ci/long.sh)" >&2
         return 1
     fi
     mkdir -p "$tree"
-    git archive "$released_commit" | tar -x -C "$tree"
-    (cd "$tree" && timeout --verbose 40m cargo build --locked --target-dir target --bin godwit)
-    mv "$tree/target/debug/godwit" "$1"
+    git archive "$1" | tar -x -C "$tree"
+    (cd "$tree" && timeout --verbose 40m cargo build --locked --profile "$2" --target-dir target --bin godwit)
+    mv "$tree/target/${2/dev/debug}/godwit" "$3"
     rm -rf "$tree"
 }
+
+build_released() { build_commit "$released_commit" dev "$1"; }
+build_latest_release() { build_commit "$latest_release" release "$1"; }
 
 # run_upgrade_tests FILTER [OPTION...]
 run_upgrade_tests() {
@@ -263,6 +271,40 @@ checkpoint_pause() { run_ignored 5m --test=vmm pauses_at_200_hz --nocapture; }
 emulated_host() { run_ignored 30m --test=nested own_tests; }
 numa_host() { run_ignored 30m --test=nested numa; }
 hyperv_host() { run_ignored 40m --test=nested linux_keeps_its_enlightenments; }
+
+# Emulated hosts are too slow for a debug build.
+use_release_build() {
+    [[ -n ${GODWIT_BIN:-} ]] || cargo build --locked --release --bin godwit
+    GODWIT_BIN=$(realpath -e "${GODWIT_BIN:-target/release/godwit}")
+    export GODWIT_BIN
+}
+
+build_lab_images() { timeout --verbose 30m sh chaos-tests/nested/lab-images.sh "$1"; }
+
+# package BINARY: uncompressed, to spare the emulated hosts.
+package() { realpath "$(DPKG_DEB_COMPRESSOR_TYPE=none deploy/debian/build.sh "$1")"; }
+
+lab() {
+    local released=${GODWIT_LATEST_RELEASE:-target/released/godwit-$latest_release-optimized}
+    apt_install mmdebstrap e2fsprogs openssh-client iproute2 qemu-utils dpkg-dev
+    use_release_build
+    export IMAGES=$PWD/target/images/lab PACKAGE RELEASED_PACKAGE
+    build_once "$IMAGES" build_lab_images
+    PACKAGE=$(package "$GODWIT_BIN")
+    if [[ ${GODWIT_NESTED_ONLY:-upgrade} == upgrade* ]]; then
+        [[ -n ${GODWIT_LATEST_RELEASE:-} ]] || build_once "$released" build_latest_release
+        RELEASED_PACKAGE=$(package "$released")
+    fi
+    run_ignored 120m --test=nested a_cluster_of_separate_kernels --nocapture
+}
+
+lab_outages() { GODWIT_NESTED_ONLY=outages lab; }
+
+intel_hosts() {
+    apt_install e2fsprogs iproute2 mtools syslinux syslinux-common ovmf seabios
+    use_release_build
+    run_ignored 90m --test=nested on_intel_vt_x --nocapture
+}
 
 kvm_unit_tests_host() {
     [[ -d target/kvm-unit-tests ]] || kvm_unit_tests

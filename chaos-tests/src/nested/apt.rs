@@ -64,6 +64,10 @@ impl Apt {
     /// # Errors
     /// When the machine is no Debian relative with a reachable archive.
     pub fn update(folder: &Path) -> Result<Self, AptError> {
+        Self::update_suites(folder, &[RELEASE, BACKPORTS])
+    }
+
+    pub(super) fn update_suites(folder: &Path, suites: &[&str]) -> Result<Self, AptError> {
         if !Path::new(KEYRING).exists() {
             return Err(AptError::NoKeys);
         }
@@ -71,7 +75,7 @@ impl Apt {
         let apt = Self {
             folder: folder.to_owned(),
         };
-        apt.write_configuration(&archive)
+        apt.write_configuration(&sources(&archive, suites))
             .map_err(|source| AptError::Folder {
                 path: folder.to_owned(),
                 source,
@@ -80,12 +84,12 @@ impl Apt {
         Ok(apt)
     }
 
-    fn write_configuration(&self, archive: &str) -> io::Result<()> {
+    fn write_configuration(&self, sources: &str) -> io::Result<()> {
         for folder in ["lists/partial", "cache/archives/partial", "parts"] {
             fs::create_dir_all(self.folder.join(folder))?;
         }
         fs::write(self.folder.join("status"), "")?;
-        fs::write(self.folder.join("sources.list"), sources(archive))
+        fs::write(self.folder.join("sources.list"), sources)
     }
 
     /// One of apt's programs, pointed at the private folders.
@@ -135,10 +139,12 @@ impl Apt {
         self.closure(package, RELEASE)
     }
 
-    fn closure(&self, package: &str, suite: &str) -> Result<Vec<String>, AptError> {
+    /// `package` can be several, separated by spaces.
+    pub(super) fn closure(&self, package: &str, suite: &str) -> Result<Vec<String>, AptError> {
         let plan = external::run(
             self.command("apt-get")
-                .args(["--simulate", "-t", suite, "install", package]),
+                .args(["--simulate", "-t", suite, "install"])
+                .args(package.split(' ')),
             QUERY_LIMIT,
         )?;
         let packages = planned_installs(&plan);
@@ -207,10 +213,9 @@ fn machine_archive() -> Result<String, AptError> {
     archive.map(str::to_owned).ok_or(AptError::NoArchive)
 }
 
-fn sources(archive: &str) -> String {
-    [RELEASE, BACKPORTS]
-        .map(|suite| format!("deb [arch=amd64 signed-by={KEYRING}] {archive} {suite} main\n"))
-        .concat()
+fn sources(archive: &str, suites: &[&str]) -> String {
+    let line = |suite| format!("deb [arch=amd64 signed-by={KEYRING}] {archive} {suite} main\n");
+    suites.iter().map(line).collect()
 }
 
 /// The `Inst NAME (VERSION …)` lines of a simulated installation.
@@ -239,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_sources_name_the_release_and_its_backports_on_the_machines_archive() {
-        let list = sources("ARCHIVE/");
+        let list = sources("ARCHIVE/", &[RELEASE, BACKPORTS]);
         let suites: Vec<_> = list
             .lines()
             .map(|line| line.split(' ').rev().take(3).collect::<Vec<_>>())

@@ -46,6 +46,7 @@
 
 pub mod apt;
 pub mod assets;
+pub mod bochs;
 pub mod cpio;
 pub mod etcd;
 pub mod external;

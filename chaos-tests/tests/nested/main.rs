@@ -26,6 +26,7 @@
 //! - `GODWIT_BIN`: the program to carry in, instead of building it.
 
 mod examples;
+mod hosts;
 mod hyperv;
 mod load;
 mod numa;
