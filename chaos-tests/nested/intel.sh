@@ -19,7 +19,7 @@ guest_options='console=ttyS0 quiet panic=-1 cryptomgr.notests'
 # write_initrd FILE MODULE_DIRECTORY MODULES INIT: the modules are loaded in this order.
 write_initrd() {
     local number=10 name
-    rm -rf tree && mkdir -p tree/{bin,modules,dev,proc,sys,tmp,root}
+    rm -rf tree && mkdir -p tree/{bin,modules,dev,proc,sys,tmp,mnt}
     cp "$BUSYBOX" tree/bin
     for name in $3; do
         find "$2" -name "$name.ko" -exec cp {} "tree/modules/$((number++))-$name.ko" ';'
@@ -65,10 +65,10 @@ prepare_host() {
     write_initrd initrd "$BOCHS/kernel" 'scsi_common scsi_mod crc64 crc64-rocksoft crct10dif_common crc-t10dif t10-pi sd_mod
         libata ata_piix crc32c-intel crc16 mbcache jbd2 ext4 irqbypass kvm kvm-intel tun e1000' "
         for module in /modules/*; do insmod \$module \$(case \$module in *kvm-intel*) echo enable_apicv=0 ;; esac); done
-        until mount -t ext4 /dev/sdb /root 2>/dev/null; do sleep 0.1; done
+        until mount -t ext4 /dev/sdb /mnt 2>/dev/null; do sleep 0.1; done
         ifconfig eth0 192.0.2.$3 up
-        for each in dev proc sys; do mount --move /\$each /root/\$each; done
-        exec switch_root /root /bin/busybox sh /bin/intel-steps.sh $5"
+        for each in dev proc sys; do mount --move /\$each /mnt/\$each; done
+        exec switch_root /mnt /bin/busybox sh /bin/intel-steps.sh $5"
     write_boot_disk "$1-boot.img" "$BOCHS"/kernel/boot/vmlinuz-* initrd "console=ttyS0,115200 quiet panic=-1 reboot=t \
         mitigations=off cryptomgr.notests scsi_mod.scan=sync tsc_early_khz=$((ips / 1000)) tsc=reliable nmi_watchdog=0"
     ip tuntap add "$1" mode tap

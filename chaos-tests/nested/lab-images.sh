@@ -42,10 +42,10 @@ bootstrap() {
     # dpkg must sync as on a real host.
     rm "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
     : >"$root/etc/machine-id"
-    install -D -m 600 "$out/key.pub" "$root/root/.ssh/authorized_keys"
+    write ssh/lab_keys "$(cat "$out/key.pub")"
     write fstab '/dev/vda / ext4 errors=remount-ro 0 1'
     # A login session would cost seconds.
-    write ssh/sshd_config.d/lab.conf 'UsePAM no'
+    write ssh/sshd_config.d/lab.conf 'UsePAM no' 'AuthorizedKeysFile /etc/ssh/lab_keys'
     systemctl --quiet --root "$root" enable systemd-networkd.service
     # They would start at random times, and take the only CPU.
     systemctl --quiet --root "$root" mask apt-daily.timer apt-daily-upgrade.timer e2scrub_all.timer e2scrub_reap.service \

@@ -286,7 +286,7 @@ nfs() {
     godwit pool create shared --kind shared --path /srv/guests
     await shows '^shared .*alpha,bravo,charlie' godwit pool list
     godwit volume create data --size 64M --pool shared
-    # A VM's first shared disk cannot be hot plugged.
+    # A VM's first shared disk cannot be hot plugged, nor its last one removed.
     godwit vm stop web --timeout 600
     godwit vm disk add web --volume data --id data
     godwit vm start web
@@ -296,9 +296,12 @@ nfs() {
     move web "$(other_than "$(host_of web)")"
     ssh web 'dd if=/dev/disk/by-id/virtio-data bs=1M count=8 iflag=direct | cmp - /run/data && rm /run/data'
     has_continued
+    godwit vm stop web --timeout 600
     remove_disk shared
+    godwit vm start web
     await on_all ssh '! mountpoint -q /srv/guests || umount /srv/guests'
     ssh charlie systemctl stop nfs-server
+    await ssh web true
     await is_healthy
 }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use godwit_chaos_tests::nested::{Assets, AssetsError, assets, bochs};
 
-use super::{chain, may_have_namespaces, say, skipped};
+use super::{StepResult, chain, ensure, may_have_namespaces, say, skipped};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nested");
 /// `upgrade` must be the first, because it makes the lab start with the released version.
@@ -26,7 +26,8 @@ fn a_cluster_of_separate_kernels_keeps_a_debian_vm_running() {
     run("lab", LAB_STEPS, |script| {
         script.arg("--").arg(qemu.get_program());
         script.args(qemu.get_args());
-    });
+    })
+    .unwrap();
 }
 
 #[test]
@@ -40,7 +41,8 @@ fn vms_run_and_migrate_on_intel_vt_x() {
         script.env("BOCHS", &bochs).env("BUSYBOX", assets.busybox());
         script.env("GUEST_KERNEL", assets.kernel());
         script.env("GUEST_MODULES", assets.modules());
-    });
+    })
+    .unwrap();
 }
 
 fn available<T>(fetched: Result<T, AssetsError>) -> Option<T> {
@@ -54,40 +56,39 @@ fn available<T>(fetched: Result<T, AssetsError>) -> Option<T> {
 }
 
 /// Runs `nested/NAME.sh` in namespaces that end with it, and so end its emulators. A failure keeps the logs.
-fn run(name: &str, all_steps: &str, configure: impl FnOnce(&mut Command)) {
+fn run(name: &str, all_steps: &str, configure: impl FnOnce(&mut Command)) -> StepResult {
     let steps = std::env::var("GODWIT_NESTED_ONLY").unwrap_or_else(|_| all_steps.into());
-    let nested = assets::nested_folder().unwrap();
+    let nested = assets::nested_folder()?;
     let dir = tempfile::Builder::new()
         .prefix(&format!("{name}-"))
-        .tempdir_in(&nested)
-        .unwrap();
+        .tempdir_in(&nested)?;
     let mut script = Command::new("setpriv");
     script.args(["--pdeathsig", "KILL", "--", "unshare", "--net", "--pid"]);
     script.args(["--mount-proc", "--fork", "--kill-child", "bash"]);
     script.arg(format!("{SCRIPTS}/{name}.sh")).arg(dir.path());
     script.args(steps.split_whitespace());
     configure(&mut script);
-    let status = script.status().unwrap();
+    let status = script.status()?;
     if !status.success() {
         let kept = nested.join(format!("logs/{name}-{}", std::process::id()));
         say(&format!(
             "the logs are in {}",
-            keep_logs(dir.path(), kept).display()
+            keep_logs(dir.path(), kept)?.display()
         ));
     }
-    assert!(status.success(), "{name}.sh: {status}");
+    ensure(status.success(), || format!("{name}.sh: {status}"))
 }
 
-fn keep_logs(dir: &Path, kept: PathBuf) -> PathBuf {
-    std::fs::create_dir_all(&kept).unwrap();
-    for entry in std::fs::read_dir(dir).unwrap().flatten() {
+fn keep_logs(dir: &Path, kept: PathBuf) -> StepResult<PathBuf> {
+    std::fs::create_dir_all(&kept)?;
+    for entry in std::fs::read_dir(dir)?.flatten() {
         if entry
             .path()
             .extension()
             .is_some_and(|ending| ending == "log")
         {
-            std::fs::rename(entry.path(), kept.join(entry.file_name())).unwrap();
+            std::fs::rename(entry.path(), kept.join(entry.file_name()))?;
         }
     }
-    kept
+    Ok(kept)
 }

@@ -26,7 +26,7 @@ const MAX_SCENARIO_BYTES: u64 = 16 << 20;
 /// Test a cluster with random operations and faults, and verify that nothing is lost
 #[derive(Debug, Subcommand)]
 pub(super) enum Chaos {
-    Run(Run),
+    Run(Box<Run>),
     Replay(Replay),
 }
 
@@ -177,7 +177,10 @@ struct Common {
 
 impl Chaos {
     pub(super) fn execute(&self) -> ExitCode {
-        let (Self::Run(Run { common, .. }) | Self::Replay(Replay { common, .. })) = self;
+        let common = match self {
+            Self::Run(run) => &run.common,
+            Self::Replay(replay) => &replay.common,
+        };
         let result = common.check_reports().and_then(|()| match self {
             Self::Run(run) => run.execute(),
             Self::Replay(replay) => common.run_locally(&Plan::Scenario(read(&replay.file)?)),

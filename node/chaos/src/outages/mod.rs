@@ -188,7 +188,7 @@ impl OutageRun<'_> {
 
     fn cause(&mut self, outage: &Outage) -> Result<(), CodedError> {
         let timeout = self.timeout;
-        let before = self.read(|workload, target| workload.vms(target))?;
+        let before = self.read(Workload::vms)?;
         let boots = |workload: &Workload, vm: &Guest| workload.canaries.progress(&vm.id).boots;
         let boots_before: BTreeMap<_, _> = (before.iter())
             .map(|vm| (&vm.id, boots(self.workload, vm)))
@@ -372,7 +372,7 @@ impl OutageRun<'_> {
 
     /// The replicas' files are out of reach, so the cluster compares them.
     fn scrub(&mut self) -> Result<(), CodedError> {
-        for vm in self.read(|workload, target| workload.vms(target))? {
+        for vm in self.read(Workload::vms)? {
             let start = self.workload.journal.seconds();
             let volume = self.read(|_, target| replicas::volume_of(target, &vm.name))?;
             let earlier = volume.replication.map_or(0, |found| found.scrubs);
