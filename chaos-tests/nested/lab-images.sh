@@ -30,7 +30,7 @@ bootstrap() {
     # The emulator spends a second on each megabyte of an initramfs, so this one has only the root disk's driver.
     # shellcheck disable=SC2016
     mmdebstrap --quiet --mode=root --variant=minbase \
-        --include="linux-image-cloud-amd64,initramfs-tools,zstd,systemd-sysv,udev,openssh-server,iproute2,iputils-ping,$2" \
+        --include="linux-image-cloud-amd64,initramfs-tools,zstd,systemd-sysv,udev,dbus,openssh-server,iproute2,iputils-ping,$2" \
         --aptopt='Acquire::Languages "none"' --aptopt='APT::Install-Recommends "false"' --dpkgopt='force-unsafe-io' \
         --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --essential-hook='mkdir -p "$1/etc/initramfs-tools/conf.d" "$1/usr/share/initramfs-tools/modules.d"' \
@@ -62,7 +62,7 @@ finish() {
 }
 
 host() {
-    recommended=ca-certificates,dbus,nftables,openssh-client,ovmf,qemu-utils,seabios,tzdata,xfsprogs
+    recommended=ca-certificates,nftables,openssh-client,ovmf,qemu-utils,seabios,tzdata,xfsprogs
     bootstrap "$1" "$recommended,e2fsprogs,procps,ufw,firewalld,nfs-kernel-server,btrfs-progs"
     systemctl --quiet --root "$root" disable firewalld.service nfs-server.service nfs-blkmap.service
     echo '/dev/vdb none swap x-systemd.makefs 0 0' >>"$root/etc/fstab"

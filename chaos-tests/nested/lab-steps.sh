@@ -63,6 +63,9 @@ has_continued() {
     ssh web '! dmesg | grep -E "BUG:|WARNING: CPU|I/O error|as unstable"'
 }
 
+handles_power_button() { ssh web journalctl --boot --unit systemd-logind | grep 'Watching system buttons'; }
+stop_web() { await handles_power_button && godwit vm stop web; }
+
 has_booted() {
     ssh -O exit web 2>/dev/null || true
     await has_rebooted web "$boot"
@@ -101,7 +104,7 @@ set_up() {
     godwit network create office --bridge br0 --vlan 20
     godwit image import "$IMAGES/guest/root.raw" --name debian
     godwit volume create web --image debian --pool default --node bravo --replicas 3
-    godwit vm create web --disk web --memory 256M --node bravo --failover restart --timeout 600 \
+    godwit vm create web --disk web --memory 256M --node bravo --failover restart --stop-grace 300 --timeout 600 \
         --net lan,mac=52:54:00:00:10:01 --net office,mac=52:54:00:00:10:02 --net default,mac=52:54:00:00:10:03
     await ssh web true
     await is_healthy
@@ -174,11 +177,11 @@ reboot() {
     local old
     remember
     down=$(host_of web) old=$(boot_id "$down")
-    ssh web 'sysctl=/proc/sys/vm; echo 100000 >$sysctl/dirty_expire_centisecs; date >unflushed; sha256sum unflushed' >"$dir/sum"
+    await handles_power_button
     ssh "$down" systemctl reboot || (($? == 255))
     await has_rebooted "$down" "$old"
     has_booted
-    ssh web sha256sum -c <"$dir/sum"
+    shows 'Reached target .*Power Off' ssh web journalctl --boot -1
     await is_healthy
 
     remember
@@ -287,7 +290,7 @@ nfs() {
     await shows '^shared .*alpha,bravo,charlie' godwit pool list
     godwit volume create data --size 64M --pool shared
     # A VM's first shared disk cannot be hot plugged, nor its last one removed.
-    godwit vm stop web --timeout 600
+    stop_web
     godwit vm disk add web --volume data --id data
     godwit vm start web
     await ssh web test -b /dev/disk/by-id/virtio-data
@@ -296,7 +299,7 @@ nfs() {
     move web "$(other_than "$(host_of web)")"
     ssh web 'dd if=/dev/disk/by-id/virtio-data bs=1M count=8 iflag=direct | cmp - /run/data && rm /run/data'
     has_continued
-    godwit vm stop web --timeout 600
+    stop_web
     remove_disk shared
     godwit vm start web
     await on_all ssh '! mountpoint -q /srv/guests || umount /srv/guests'
@@ -421,7 +424,7 @@ without_io_uring() {
 
 outages() {
     local host apis=()
-    [[ ${steps[*]} == outages ]] || godwit vm stop web
+    [[ ${steps[*]} == outages ]] || stop_web
     for host in "${hosts[@]}"; do
         godwit node set "$host" --label chaos=allow
         apis+=(--api "https://192.0.2.${number[$host]}:7443")
