@@ -137,14 +137,15 @@ fn what_devices_write_is_in_the_log() {
 }
 
 #[test]
-fn the_log_of_a_large_guest_has_only_what_was_written() {
+fn the_ring_of_a_large_guest_has_only_what_was_written() {
     if !has_rings() {
         skipped!("this KVM has no dirty ring");
         return;
     }
     let mut spec = spec("heartbeat=20");
     spec.memory.size_bytes = 65 << 30;
-    let guest = Running::start(&spec);
+    let guest = Running::build_with(&spec, DirtyTracking::Ring);
+    guest.guest.resume().unwrap();
     let (ram, log) = (guest.guest.ram(), guest.guest.dirty_log());
     log.start().unwrap();
     ram.write(ram.bytes() - 1, &[1]).unwrap();
