@@ -106,7 +106,7 @@ save_logs() {
     done
 }
 
-# run_step COMMAND: in a shell of its own, which reads the steps anew.
+# run_step COMMAND: in a shell of its own, which reads the steps again.
 run_step() {
     local start=$SECONDS
     (
