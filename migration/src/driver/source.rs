@@ -362,6 +362,7 @@ impl Driver {
             Happening::FromLink(..) => None,
             Happening::Link(link) => {
                 self.connect(*link);
+                self.end_pre_copy();
                 Some(Event::LinkRestored)
             }
         }
@@ -381,6 +382,10 @@ impl Driver {
             peer: link.peer,
             listener: tokio::spawn(listen(control, self.number, self.said.clone())),
         });
+    }
+
+    fn end_pre_copy(&self) {
+        self.live.iter().for_each(|live| live.peer.end_pre_copy());
     }
 
     /// Drops the link with all that is queued on it.
@@ -488,6 +493,7 @@ impl Driver {
                 }
                 Command::OpenWindow => self.open_window(),
                 Command::PauseGuest => self.at_once(Step::PauseGuest, || {
+                    self.end_pre_copy();
                     self.guest.threads.let_guests_go_first(false);
                     prefault_heap();
                     self.guest.guest.pause()?;

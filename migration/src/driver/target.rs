@@ -278,6 +278,11 @@ impl Driver {
                 Event::LinkRestored
             }
         };
+        if let (Event::Control(FromSource::Switch { .. }) | Event::LinkRestored, Some(live)) =
+            (&event, &self.live)
+        {
+            live.peer.end_pre_copy();
+        }
         self.share_processors(&event);
         let commands = machine.handle(event, now);
         self.carry_out(commands).await;

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::addresses::Addresses;
 use super::bulk_loop::BulkLoop;
@@ -81,7 +81,10 @@ impl Caller {
             endpoint.connect_with(config, address, Identity::NAME)
         };
         let connecting = connecting.map_err(|source| TransportError::Dial { address, source })?;
-        let connection = connecting.await.map_err(|error| match pin.refused() {
+        // A wrong address is reported without the wait that pre-copy allows.
+        let connected = timeout(self.tuning.silence_limit(), connecting).await;
+        let connected = connected.unwrap_or(Err(ConnectionError::TimedOut));
+        let connection = connected.map_err(|error| match pin.refused() {
             Some(found) => TransportError::PinMismatch {
                 expected: self.target,
                 found,

@@ -102,6 +102,8 @@ pub struct Tuning {
     pub dead_after: Duration,
     /// How long a live peer may make no progress.
     pub stall_limit: Duration,
+    /// Replaces `dead_after` and `stall_limit` until [`Peer::end_pre_copy`](super::Peer::end_pre_copy).
+    pub pre_copy_timeout: Option<Duration>,
     /// The longest time for making a link, once a peer has connected.
     pub handshake_limit: Duration,
     /// The longest payload of a frame on the control and fault streams, in bytes.
@@ -129,6 +131,7 @@ impl Default for Tuning {
             keep_alive: Duration::from_millis(500),
             dead_after: Duration::from_millis(2400),
             stall_limit: Duration::from_secs(3),
+            pre_copy_timeout: None,
             handshake_limit: Duration::from_secs(5),
             max_frame_bytes: MAX_MESSAGE_BYTES,
             bandwidth_cap: None,
@@ -139,6 +142,18 @@ impl Default for Tuning {
 }
 
 impl Tuning {
+    /// Outlasts a bond's failover, or a host that is swapping. It costs no downtime, because the VM still runs.
+    pub const PRE_COPY_TIMEOUT: Duration = Duration::from_secs(15);
+
+    fn idle_timeout(&self) -> Duration {
+        self.pre_copy_timeout.unwrap_or(self.dead_after)
+    }
+
+    /// The longest time between two packets of a live peer.
+    pub(super) fn silence_limit(&self) -> Duration {
+        self.dead_after + self.keep_alive
+    }
+
     /// The number of connections for bulk that a host with this many processors can serve: each has one thread. How many of
     /// them carry pages is found out on the way.
     #[must_use]
@@ -150,7 +165,7 @@ impl Tuning {
     /// [`TransportError::Tuning`] names the setting that is out of range.
     pub(super) fn check(&self) -> Result<(), TransportError> {
         let window = self.stream_window_bytes;
-        let dead_after = u64::try_from(self.dead_after.as_millis()).unwrap_or(u64::MAX);
+        let dead_after = u64::try_from(self.idle_timeout().as_millis()).unwrap_or(u64::MAX);
         let rules: [(&'static str, u64, bool); 6] = [
             (
                 "mtu_limit",
@@ -302,7 +317,7 @@ impl Tuning {
         discovery
             .upper_bound(self.mtu_limit)
             .black_hole_cooldown(BLACK_HOLE_COOLDOWN);
-        let idle = IdleTimeout::try_from(self.dead_after);
+        let idle = IdleTimeout::try_from(self.idle_timeout());
         let idle = idle.expect("Tuning::check keeps it below an hour");
         let window = Self::connection_window(self.bulk_streams, self.stream_window_bytes);
         let mut config = TransportConfig::default();

@@ -9,8 +9,10 @@ use super::bulk::ByteCount;
 use super::bulk_loop::BulkLoop;
 use super::call::Unreached;
 use super::cap::Cap;
+use super::config::Tuning;
 use super::error::{CloseCode, TransportError};
 use super::shallow::QueueBound;
+use super::timeouts::Timeouts;
 
 /// State that all parts of a link share. When the last part is dropped, the connections are closed.
 #[derive(Debug)]
@@ -33,6 +35,7 @@ pub(super) struct Shared {
     pub(super) tcp_fallback: OnceLock<String>,
     /// Whether pages may be sent without digests (MIG-101).
     pub(super) allows_direct: bool,
+    pub(super) timeouts: Arc<Timeouts>,
     /// The reason why the first connection ended; this side then closed the others.
     first_end: Arc<OnceLock<ConnectionError>>,
 }
@@ -44,17 +47,18 @@ impl Shared {
         endpoints: Vec<Endpoint>,
         cap: Cap,
         bound: Arc<QueueBound>,
+        tuning: &Tuning,
     ) -> Self {
         let (connections, loops): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
         let first_end = Arc::new(OnceLock::new());
-        if connections.len() > 1 {
-            for watched in &connections {
-                tokio::spawn(end_together(
-                    watched.clone(),
-                    connections.clone(),
-                    Arc::clone(&first_end),
-                ));
-            }
+        let timeouts = Arc::new(Timeouts::new(tuning));
+        for watched in &connections {
+            tokio::spawn(end_together(
+                watched.clone(),
+                connections.clone(),
+                Arc::clone(&timeouts),
+                Arc::clone(&first_end),
+            ));
         }
         Self {
             tcp_sent: connections.iter().map(|_| ByteCount::default()).collect(),
@@ -67,6 +71,7 @@ impl Shared {
             bound,
             unreached: Vec::new(),
             allows_direct: false,
+            timeouts,
             first_end,
         }
     }
@@ -124,9 +129,13 @@ impl Drop for Shared {
 async fn end_together(
     watched: Connection,
     all: Vec<Connection>,
+    timeouts: Arc<Timeouts>,
     first_end: Arc<OnceLock<ConnectionError>>,
 ) {
-    let reason = watched.closed().await;
+    let reason = tokio::select! {
+        reason = watched.closed() => reason,
+        () = timeouts.expired(&watched) => ConnectionError::TimedOut,
+    };
     let code = match first_end.get_or_init(|| reason) {
         ConnectionError::LocallyClosed => return,
         ConnectionError::ApplicationClosed(close) => close.error_code,

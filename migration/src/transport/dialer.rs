@@ -207,7 +207,7 @@ impl Dialer {
             connections.push((called.connection, called.bulk_loop));
         }
         let cap = Cap::new(tuning.bandwidth_cap);
-        let mut shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
+        let mut shared = Shared::new(connections, endpoints, cap, bound, tuning).without(unreached);
         shared.allows_direct = answer.supports_direct && !tuning.needs_digests;
         if purpose == Purpose::Resume && tuning.request_tcp {
             // TCP may be what failed, as on a path that passes its handshake but no data. Retrying it could lose the VM.
@@ -271,7 +271,6 @@ impl Dialer {
         answer: Answer,
     ) -> Result<SourceLink, TransportError> {
         let tuning = &self.caller.tuning;
-        let stall_limit = tuning.stall_limit;
         let limits = Limits {
             versions: self.versions,
             max_payload_bytes: tuning.max_frame_bytes,
@@ -308,17 +307,11 @@ impl Dialer {
             let opened = shared.connections[over].open_uni().await;
             let opened = opened.map_err(TransportError::lost)?;
             let stream = label(opened, StreamKind::Bulk(index)).await?;
-            bulk.push(BulkSender::new(
-                stream,
-                writers.next(),
-                over,
-                stall_limit,
-                &shared,
-            ));
+            bulk.push(BulkSender::new(stream, writers.next(), over, &shared));
         }
         Ok(Link {
-            control: Framed::new(Phase::Control, control, limits, stall_limit, &shared),
-            fault: Framed::new(Phase::Fault, fault, limits, stall_limit, &shared),
+            control: Framed::new(Phase::Control, control, limits, &shared),
+            fault: Framed::new(Phase::Fault, fault, limits, &shared),
             bulk,
             peer: Peer {
                 shared,

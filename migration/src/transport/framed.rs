@@ -28,7 +28,6 @@ impl Framed {
         phase: Phase,
         (send, receive): (SendStream, RecvStream),
         limits: Limits,
-        stall_limit: Duration,
         shared: &Arc<Shared>,
     ) -> Self {
         Self {
@@ -36,7 +35,6 @@ impl Framed {
                 phase,
                 stream: send,
                 max_payload_bytes: limits.max_payload_bytes,
-                stall_limit,
                 broken: false,
                 shared: Arc::clone(shared),
             },
@@ -57,7 +55,6 @@ pub struct FrameSender {
     phase: Phase,
     stream: SendStream,
     max_payload_bytes: u32,
-    stall_limit: Duration,
     /// Whether a frame was interrupted half way, so that no other can follow.
     broken: bool,
     shared: Arc<Shared>,
@@ -111,7 +108,7 @@ impl FrameSender {
             return Err(TransportError::Broken { phase });
         }
         self.broken = true;
-        let waited = self.stall_limit;
+        let waited = self.shared.timeouts.stall();
         timeout(waited, self.stream.write_all(bytes))
             .await
             .map_err(|_| TransportError::Stalled { phase, waited })?

@@ -130,6 +130,11 @@ impl Peer {
         self.shared.cap.set(bytes_per_second);
     }
 
+    /// From now on a VM waits for this link, so [`Tuning::pre_copy_timeout`](super::Tuning::pre_copy_timeout) no longer applies.
+    pub fn end_pre_copy(&self) {
+        self.shared.timeouts.end_pre_copy();
+    }
+
     /// Waits until the link has ended and returns the reason.
     pub async fn ended(&self) -> TransportError {
         self.shared.connections[0].closed().await;

@@ -97,6 +97,7 @@ mod stall;
 mod stream;
 mod tag;
 mod tcp;
+mod timeouts;
 mod token;
 mod verify;
 pub use addresses::{Addresses, AddressesError};

@@ -257,7 +257,13 @@ impl Receiver {
         let tuning = self.door.tuning();
         let cap = Cap::new(None);
         let endpoints = self.endpoints.clone();
-        let shared = Arc::new(Shared::new(connections, endpoints, cap, Arc::default()));
+        let shared = Arc::new(Shared::new(
+            connections,
+            endpoints,
+            cap,
+            Arc::default(),
+            tuning,
+        ));
         let limits = Limits {
             versions: self.versions,
             max_payload_bytes: tuning.max_frame_bytes,
@@ -288,10 +294,9 @@ impl Receiver {
         for (stream, reader) in bulk.iter_mut().zip(readers) {
             stream.tcp = Some(Box::new(reader));
         }
-        let limit = tuning.stall_limit;
         Ok(Link {
-            control: Framed::new(Phase::Control, control, limits, limit, &shared),
-            fault: Framed::new(Phase::Fault, (send, receive), limits, limit, &shared),
+            control: Framed::new(Phase::Control, control, limits, &shared),
+            fault: Framed::new(Phase::Fault, (send, receive), limits, &shared),
             bulk,
             peer: Peer {
                 shared,

@@ -92,7 +92,7 @@ async fn connect_all(
             socket: Socket::new(stream, index, shared, &caller.tuning)?,
             tls,
             sent: shared.tcp_sent[shared.carrying(index)].clone(),
-            stall_limit: caller.tuning.stall_limit,
+            timeouts: Arc::clone(&shared.timeouts),
         });
     }
     Ok(writers)

@@ -5,7 +5,7 @@
 
 use std::io::{IoSlice, Write};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use rustls::ClientConnection;
@@ -14,6 +14,7 @@ use tokio::io::Interest;
 use tokio::time::timeout;
 
 use super::socket::Socket;
+use crate::transport::timeouts::Timeouts;
 use crate::transport::{ByteCount, Phase, StallDetector, TransportError};
 
 /// The most bytes of one system call: three records, which fit one segment with offload. Larger writes leave the cache, and make a
@@ -26,7 +27,7 @@ pub(in crate::transport) struct Writer {
     pub(super) tls: ClientConnection,
     /// Shared by the streams of one loop.
     pub(super) sent: ByteCount,
-    pub(super) stall_limit: Duration,
+    pub(super) timeouts: Arc<Timeouts>,
 }
 
 impl Writer {
@@ -61,7 +62,8 @@ impl Writer {
     }
 
     async fn flush(&mut self) -> Result<(), TransportError> {
-        let mut detector = StallDetector::new(Instant::now(), self.stall_limit, self.sent.bytes());
+        let limit = self.timeouts.stall();
+        let mut detector = StallDetector::new(Instant::now(), limit, self.sent.bytes());
         while self.tls.wants_write() {
             let send = self.socket.io(Interest::WRITABLE, |stream| {
                 self.tls.write_tls(&mut &*SockRef::from(stream))

@@ -250,6 +250,7 @@ impl Plan {
             request_tcp: request.terms.transport == Some(Transport::Tcp),
             needs_digests: request.terms.retain_ms.is_some_and(|time| time > 0),
             threads: Some(threads.clone()),
+            pre_copy_timeout: Some(Tuning::PRE_COPY_TIMEOUT),
             ..Tuning::default()
         };
         let dialer = ForecastIdentities::dialer(known, token, tuning);

@@ -295,6 +295,7 @@ impl Listening {
             bulk_connections: Tuning::connections_for(processors()),
             cable: faults.cable(),
             threads: Some(threads.clone()),
+            pre_copy_timeout: Some(Tuning::PRE_COPY_TIMEOUT),
             ..Tuning::default()
         };
         let invitation = Invitation {
