@@ -232,7 +232,7 @@ vhost_net() {
     head -c 8M /dev/urandom >"$dir/data"
     transfers() { [[ $(ssh web sha256sum <"$dir/data") == $(sha256sum <"$dir/data") ]]; }
     move web "$host"
-    shows '^vhost-' ssh "$host" ps -eLo comm
+    await shows '^vhost-' ssh "$host" ps -eLo comm
     transfers
     # The kernel writes received frames past the dirty log.
     transfers &
