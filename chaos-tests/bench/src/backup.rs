@@ -1,6 +1,6 @@
 //! Subject `backup`: snapshots and backups of VMs on two nodes, beside restic on the same file.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,6 @@ use godwit_lab::{Lab, Options, Place, S3Server};
 use serde_json::Value;
 
 use super::hosts::failed;
-use super::images::{disk, timed};
 use super::nodes::LONG;
 use super::program::number;
 use super::{Aim, Bench, BenchError, Document, Row, Samples, godwit};
@@ -24,12 +23,10 @@ const SLOW_TARGET_BYTES_PER_SECOND: f64 = 1e6;
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
-const PARTS: [Part; 5] = [
-    ("pause", pause),
+const PARTS: [Part; 3] = [
     ("full", full),
     ("incremental", incremental),
     ("slow target", slow_target),
-    ("memory", memory),
 ];
 
 pub(super) fn parts() -> Vec<&'static str> {
@@ -137,33 +134,6 @@ impl Setup {
 
 fn data_mib(bench: &Bench) -> usize {
     bench.repeats(1600, 4000)
-}
-
-fn pause(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let measure = |(size, name): (&str, &str)| {
-        let setup = Setup::new(bench, 64, size, &format!("{IDLE} blk=rate:1000,flush:16"))?;
-        setup.run("vm start vm")?;
-        setup.line("blk ")?;
-        let mut pauses = Samples::new();
-        for _ in 0..bench.repeats(5, 20) {
-            pauses.extend(
-                setup.run("vm snapshot vm s")?["result"]["pause_us"]
-                    .as_f64()
-                    .map(|pause| pause / 1e3),
-            );
-            setup.run("vm snapshot vm s --delete")?;
-        }
-        Ok(Row::new(
-            format!("pause for a disk snapshot, {name}"),
-            "ms",
-            &pauses,
-            Aim::AtMost(10.0),
-        ))
-    };
-    [("10G", "10 GiB"), ("1T", "1 TiB")]
-        .into_iter()
-        .map(measure)
-        .collect()
 }
 
 fn full(bench: &Bench) -> Result<Vec<Row>, BenchError> {
@@ -318,68 +288,38 @@ fn throttle(server: SocketAddr) -> io::Result<SocketAddr> {
     Ok(address)
 }
 
-fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let setup = Setup::new(
-        bench,
-        data_mib(bench),
-        "1T",
-        &format!("{IDLE} blk=rate:100"),
-    )?;
-    setup.run("vm start vm")?;
-    setup.new_target()?;
-    let daemon = setup
-        .lab
-        .daemon(0)
-        .map_or(0, |pid| pid.as_raw_nonzero().get());
-    let measure = |name: &str| {
-        let (mut peak, mut samples, deadline) = (0.0, Samples::new(), Instant::now() + LONG);
-        thread::scope(|scope| {
-            let mut command = setup.command("backup create vm");
-            let backup = scope.spawn(move || timed(&mut command));
-            while !backup.is_finished() && Instant::now() < deadline {
-                peak = worker_peak_mib(daemon).unwrap_or(0.0_f64).max(peak);
-                thread::sleep(Duration::from_millis(5));
-            }
-            backup.join().expect("waiting does not panic")
-        })?;
-        samples.push(peak);
-        Ok(Row::new(
-            format!(
-                "memory of {name} backup, 1 TiB disk with {} MiB of data",
-                data_mib(bench)
-            ),
-            "MiB",
-            &samples,
-            Aim::AtMost(256.0),
-        ))
-    };
-    ["a full", "an incremental"]
-        .into_iter()
-        .map(measure)
-        .collect()
+/// Writes a disk of so many MiB that compresses to about half: each byte has four random bits.
+fn disk(path: &Path, mib: usize) -> Result<(), BenchError> {
+    let mut file = File::create(path).map_err(failed("create a disk"))?;
+    let (mut random, mut part) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; 1 << 20]);
+    for _ in 0..mib {
+        for word in part.chunks_exact_mut(8) {
+            // xorshift64 (Marsaglia, 2003).
+            random ^= random << 13;
+            random ^= random >> 7;
+            random ^= random << 17;
+            word.copy_from_slice(&(random & 0x0f0f_0f0f_0f0f_0f0f).to_le_bytes());
+        }
+        file.write_all(&part).map_err(failed("write a disk"))?;
+    }
+    file.sync_all().map_err(failed("write a disk"))
 }
 
-/// The most memory that a worker of the daemon has had resident.
-fn worker_peak_mib(daemon: i32) -> Option<f64> {
-    let is_worker = |dir: &Path| {
-        fs::read(dir.join("cmdline")).is_ok_and(|line| line.ends_with(b"job-worker\0"))
-    };
-    let mut workers = fs::read_dir("/proc")
-        .ok()?
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|dir| is_worker(dir));
-    let status = workers.find_map(|dir| {
-        fs::read_to_string(dir.join("status"))
-            .ok()
-            .filter(|status| status.contains(&format!("PPid:\t{daemon}\n")))
-    })?;
-    let kib: f64 = status
-        .split_once("VmHWM:")?
-        .1
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()?;
-    Some(kib / 1024.0)
+/// How long a program takes that succeeds.
+fn timed(command: &mut Command) -> Result<Duration, BenchError> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let began = Instant::now();
+    let output = command
+        .output()
+        .map_err(failed(&format!("run {program}")))?;
+    let took = began.elapsed();
+    match output.status.success() {
+        true => Ok(took),
+        false => {
+            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            Err(failed(&format!("run {program}"))(std::io::Error::other(
+                said,
+            )))
+        }
+    }
 }

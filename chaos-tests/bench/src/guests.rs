@@ -3,8 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use godwit_proto::device::DiskBus;
-
 use super::Bench;
 use super::peer::Peer;
 
@@ -59,8 +57,6 @@ pub struct BenchGuest {
     pub huge_pages: Option<&'static str>,
     /// A raw disk.
     pub disk: Option<PathBuf>,
-    /// Its controller.
-    pub bus: DiskBus,
     /// A tap.
     pub tap: Option<String>,
     /// What lies in its memory before it starts.
@@ -87,7 +83,6 @@ impl BenchGuest {
             memory_mib: 512,
             huge_pages: None,
             disk: None,
-            bus: DiskBus::Virtio,
             tap: None,
             content: None,
         }
@@ -117,11 +112,6 @@ impl BenchGuest {
             command.arg("--initrd").arg(&content.file);
         }
         if let Some(disk) = &self.disk {
-            let mut disk = disk.clone().into_os_string();
-            // Earlier releases are measured too.
-            if self.bus != DiskBus::Virtio {
-                disk.push(format!(",bus={}", self.bus));
-            }
             command.arg("--disk").arg(disk);
         }
         if let Some(tap) = &self.tap {
@@ -173,13 +163,7 @@ impl BenchGuest {
             let drive =
                 format!("if=none,id=disk,format=raw,cache=writeback,aio={disk_aio},file={disk}");
             command.args(["-drive", &drive, "-object", "iothread,id=io"]);
-            let devices: &[&str] = match self.bus {
-                DiskBus::Scsi => &["virtio-scsi-pci,iothread=io", "scsi-hd,drive=disk"],
-                // It cannot use an I/O thread.
-                DiskBus::Nvme => &["nvme,drive=disk,serial=disk"],
-                _ => &["virtio-blk-pci,drive=disk,iothread=io"],
-            };
-            command.args(devices.iter().flat_map(|device| ["-device", device]));
+            command.args(["-device", "virtio-blk-pci,drive=disk,iothread=io"]);
         }
         if let Some(tap) = &self.tap {
             let netdev = format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost=off");

@@ -8,19 +8,16 @@
 //! See `docs/benchmarks.md` for what each row means.
 
 mod backup;
-mod cloud;
 mod cloud_hypervisor;
 pub mod control;
 mod disks;
 pub mod document;
-mod emulate;
 pub mod godwit;
 pub mod guests;
 mod hosts;
 mod hot_plug;
 mod image;
 mod images;
-mod jail;
 mod mesh;
 mod migrate;
 mod nat;
@@ -40,7 +37,6 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use godwit_chaos_tests::nested::HostError;
 use godwit_chaos_tests::nested::external::ExternalError;
 
 use cloud_hypervisor::CloudHypervisor;
@@ -93,12 +89,6 @@ pub enum BenchError {
     /// QEMU did not do what it was asked.
     #[error("QEMU: {0}")]
     Peer(String),
-    /// The guest in this process did not do what it was asked.
-    #[error("in-process VM")]
-    Guest(#[from] godwit_vmm::guest::GuestError),
-    /// The emulated host did not do what it was asked.
-    #[error("nested host")]
-    Nested(#[from] HostError),
     /// The program to measure could not be built.
     #[error("cargo did not produce a godwit binary")]
     NoProgram,
@@ -107,25 +97,21 @@ pub enum BenchError {
 /// What can be measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject {
-    /// One guest: start, memory, pause, snapshot, devices.
+    /// One guest: start, memory, devices.
     Run,
     /// A guest that moves: blackout, bytes, time, what it costs.
     Migrate,
-    /// Commits, a leader that is killed, placement.
+    /// Commits, many agents, failover.
     Control,
-    /// Guests on the software processor.
-    Emulate,
-    /// Guest processes that are locked in.
-    Jail,
-    /// Disks of guests from images, and the network that guests have without being asked.
+    /// The default network.
     Images,
-    /// Drains and their plans, the dashboard, watchers.
+    /// Drains, the dashboard, rebalancing.
     Operate,
-    /// Replicated volumes: latency, throughput, resync, migration, snapshots, idle cost.
+    /// Replicated volumes: throughput, migration, snapshots, idle cost.
     Disks,
     /// Snapshots and backups, beside restic.
     Backup,
-    /// Added devices beside QEMU, the balloon, and what both cost a VM that uses neither.
+    /// Added devices beside QEMU.
     HotPlug,
     /// A standby beside a restart and COLO: the gap of a takeover, and what checkpoints cost.
     Standby,
@@ -133,12 +119,10 @@ pub enum Subject {
 
 impl Subject {
     /// All, by name.
-    pub const ALL: [(&'static str, Self); 11] = [
+    pub const ALL: [(&'static str, Self); 9] = [
         ("run", Self::Run),
         ("migrate", Self::Migrate),
         ("control", Self::Control),
-        ("emulate", Self::Emulate),
-        ("jail", Self::Jail),
         ("images", Self::Images),
         ("operate", Self::Operate),
         ("disks", Self::Disks),
@@ -161,8 +145,6 @@ impl Subject {
             Self::Run => run::parts(),
             Self::Migrate => migrate::parts(),
             Self::Control => control::parts(),
-            Self::Emulate => emulate::parts(),
-            Self::Jail => jail::parts(),
             Self::Images => images::parts(),
             Self::Operate => operate::parts(),
             Self::Disks => disks::parts(),
@@ -184,7 +166,7 @@ pub struct Bench {
     pub only: String,
     /// The program under measurement; this one where there are no guests.
     pub godwit: PathBuf,
-    /// An earlier version's `godwit`, for the parts `overhead` of `hot-plug`, `authorization` of `control` and `idle` of `disks`.
+    /// An earlier version's `godwit`, for the parts `idle` of `disks` and `mesh` of `images`.
     pub baseline: Option<PathBuf>,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,
@@ -243,8 +225,6 @@ impl Bench {
             Subject::Run => run::measure(self, &mut document),
             Subject::Migrate => migrate::measure(self, &mut document),
             Subject::Control => control::measure(self, &mut document),
-            Subject::Emulate => emulate::measure(self, &mut document),
-            Subject::Jail => jail::measure(self, &mut document),
             Subject::Images => images::measure(self, &mut document),
             Subject::Operate => operate::measure(self, &mut document),
             Subject::Disks => disks::measure(self, &mut document),

@@ -25,20 +25,10 @@ pub(super) struct Cluster {
     /// `a`, `b` and so on.
     pub(super) nodes: Vec<Host>,
     /// Where the nodes' way out leads.
-    pub(super) outside: Host,
+    _outside: Host,
 }
 
 impl Cluster {
-    /// For guests with Linux.
-    pub(super) fn new(bench: &Bench) -> Result<Self, BenchError> {
-        let processor = if has_kvm_for_linux() {
-            "auto"
-        } else {
-            "software"
-        };
-        Self::on(bench, processor)
-    }
-
     /// Two nodes with this `--processor`.
     pub(super) fn on(bench: &Bench, processor: &str) -> Result<Self, BenchError> {
         Self::with(Options {
@@ -89,7 +79,7 @@ impl Cluster {
             directory: lab.dir().into(),
             lab,
             nodes,
-            outside,
+            _outside: outside,
         })
     }
 

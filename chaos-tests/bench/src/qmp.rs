@@ -69,30 +69,6 @@ impl Qmp {
         Err(BenchError::Peer(format!("{command}: no response")))
     }
 
-    /// Writes the guest to `path`. One that runs is stopped for it and will run when restored; it
-    /// does not go on by itself.
-    ///
-    /// # Errors
-    /// When it fails or does not end within `limit`.
-    pub fn migrate_to_file(&mut self, path: &Path, limit: Duration) -> Result<(), BenchError> {
-        let begin = Instant::now();
-        let uri = format!("file:{}", path.display());
-        self.run("migrate", &json!({ "uri": uri }))?;
-        loop {
-            let info = self.run("query-migrate", &json!({}))?;
-            match info["status"].as_str() {
-                Some("completed") => return Ok(()),
-                Some("failed" | "cancelled") => {
-                    return Err(BenchError::Peer(format!("migrate: {info}")));
-                }
-                _ if begin.elapsed() > limit => {
-                    return Err(BenchError::Peer(format!("migrate timed out: {info}")));
-                }
-                _ => std::thread::sleep(POLL),
-            }
-        }
-    }
-
     /// Waits for an event, and returns its time on QEMU's clock.
     pub(super) fn event(&mut self, name: &str) -> Result<Duration, BenchError> {
         for _ in 0..MAX_EVENTS {

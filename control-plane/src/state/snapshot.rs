@@ -72,8 +72,7 @@ pub struct Frozen {
 }
 
 impl State {
-    /// Freezes the current state. The objects of the tables are not copied (`bench control --only state` measures the
-    /// cost).
+    /// Freezes the current state. The objects of the tables are not copied.
     #[must_use]
     pub fn freeze(&self) -> Frozen {
         let mut frozen = Frozen {

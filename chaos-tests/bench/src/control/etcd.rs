@@ -81,23 +81,6 @@ impl Members {
         }
         Err(not_seen("a leader"))
     }
-
-    /// The process ID of the leader.
-    pub(super) fn leader_pid(&self) -> Result<u32, BenchError> {
-        let leader = self.leader()?;
-        let mut members = self.children.iter().zip(self.client_ports);
-        let found = members.find(|(_, port)| leader.ends_with(&format!(":{port}")));
-        found
-            .map(|(child, _)| child.id())
-            .ok_or_else(|| not_seen("a leader"))
-    }
-
-    /// The term of who leads.
-    pub(super) fn term(&self) -> Result<u64, BenchError> {
-        let status = status(&self.leader()?);
-        let term = status.and_then(|status| status["raftTerm"].as_str()?.parse().ok());
-        term.ok_or_else(|| not_seen("a term"))
-    }
 }
 
 impl Drop for Members {

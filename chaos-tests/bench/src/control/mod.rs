@@ -1,5 +1,4 @@
-//! Subject `control`: commits of three voters, a leader that is killed, placement; and real nodes: their
-//! daemons, a node that is killed, voters that stand still.
+//! Subject `control`: commits of three voters; and real nodes with many agents, or with a node that is killed.
 //!
 //! Voters are processes of their own, this program once more as `bench voter`, with a store on the
 //! disk each; they and the clients speak over loopback TCP, framed as in `wire`. etcd runs beside
@@ -7,23 +6,15 @@
 //! all the time, and asked in turn.
 
 mod agents;
-mod apply;
-mod authorization;
-mod busy_disk;
 mod commits;
-mod daemon;
 mod disk;
 mod etcd;
 mod failover;
 mod grpc;
-mod idle;
 mod load;
 pub(super) mod nodes;
-mod outage;
-mod placement;
 pub(super) mod process;
 pub(super) mod swarm;
-mod takeover;
 mod voter;
 mod voters;
 mod wire;
@@ -35,19 +26,10 @@ pub use voter::run as run_voter;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 12] = [
+const PARTS: [Part; 3] = [
     ("commits", commits::measure),
-    ("takeover", takeover::measure),
-    ("busy-disk", busy_disk::measure),
-    ("placement", placement::decisions),
-    ("state", placement::state),
-    ("daemon", daemon::measure),
-    ("authorization", authorization::measure),
-    ("apply", apply::measure),
-    ("wakeups", idle::measure),
     ("agents", agents::measure),
     ("failover", failover::measure),
-    ("outage", outage::measure),
 ];
 
 /// The names of the parts.

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use godwit_client::{Client, Endpoint};
 use godwit_lab::{Lab, Options};
-use godwit_proto::cluster::FeatureLevel;
 use rustix::process::Pid;
 use serde_json::Value;
 
@@ -47,11 +46,6 @@ impl Nodes {
         lab.form()?;
         let (program, dirs) = (program.to_owned(), lab.data_dirs());
         Ok(Self { program, lab, dirs })
-    }
-
-    /// Where the nodes have their directories.
-    pub(crate) fn folder(&self) -> &Path {
-        self.lab.dir()
     }
 
     /// The directory of a node.
@@ -120,13 +114,6 @@ impl Nodes {
         self.lab.names().iter().position(|node| node == name)
     }
 
-    /// The directories of a node's guest processes.
-    pub(crate) fn guests(&self, index: usize) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.dirs[index].join("guests"));
-        let entries = entries.into_iter().flatten().flatten();
-        entries.map(|entry| entry.path()).collect()
-    }
-
     /// Kills everything of a node, as when its power fails.
     pub(crate) fn kill(&mut self, index: usize) {
         self.lab.kill_node(index);
@@ -171,12 +158,4 @@ impl Nodes {
             thread::sleep(POLL);
         }
     }
-}
-
-/// Waits until a new cluster has the feature level of identities and hot plug.
-pub(super) fn until_current_level(lab: &Lab) -> Result<(), BenchError> {
-    Ok(lab.until("the feature level is raised", |lab| {
-        let level = lab.api(0).cluster_status().wait()?.feature_level;
-        Ok((level >= Some(FeatureLevel::COMMITTED.0)).then_some(()))
-    })?)
 }

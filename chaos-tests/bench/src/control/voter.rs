@@ -132,10 +132,7 @@ async fn answer(replica: &Replica, request: &Frame) -> Result<Vec<u8>, String> {
             let role = replica.role().borrow().clone();
             let leader = role.leader.map_or(0, |leader| leader.id.as_bytes()[0]);
             let voters = u8::try_from(role.voters.len()).unwrap_or(u8::MAX);
-            let mut status = vec![u8::from(role.am_leader), leader, voters];
-            status.extend_from_slice(&role.applied.unwrap_or(0).to_le_bytes());
-            status.extend_from_slice(&role.term.to_le_bytes());
-            Ok(status)
+            Ok(vec![u8::from(role.am_leader), leader, voters])
         }
         kind => Err(format!("unknown kind {kind}")),
     }

@@ -27,8 +27,6 @@ pub(super) struct Status {
     pub(super) am_leader: bool,
     pub(super) leader: u8,
     pub(super) voters: u8,
-    pub(super) applied: u64,
-    pub(super) term: u64,
 }
 
 /// Ports that nobody has just now.
@@ -113,14 +111,11 @@ impl Voters {
     pub(super) fn status(&self, number: u8) -> Option<Status> {
         let mut stream = self.connect(number).ok()?;
         let status = wire::ask(&mut stream, wire::STATUS, &[]).ok()?.ok()?;
-        let ([am_leader, leader, voters], numbers) = status.split_first_chunk::<3>()?;
-        let (applied, term) = numbers.split_first_chunk::<8>()?;
+        let [am_leader, leader, voters] = status.first_chunk()?;
         Some(Status {
             am_leader: *am_leader == 1,
             leader: *leader,
             voters: *voters,
-            applied: u64::from_le_bytes(*applied),
-            term: u64::from_le_bytes(*term.first_chunk()?),
         })
     }
 
@@ -135,14 +130,6 @@ impl Voters {
             std::thread::sleep(POLL);
         }
         Err(not_seen("a leader"))
-    }
-
-    /// The term of who leads.
-    pub(super) fn term(&self) -> Result<u64, BenchError> {
-        let status = self.status(self.leader()?);
-        status
-            .map(|status| status.term)
-            .ok_or_else(|| not_seen("a term"))
     }
 
     /// Waits until every voter says so.

@@ -11,9 +11,13 @@ use super::super::nodes::SHORT;
 use super::super::{Aim, Bench, BenchError, Row, Samples, chain};
 use super::cluster::{Nodes, Storage, TMPFS};
 use super::qemu::{MIRROR, Mirror};
-use super::sustained::{RANDOM, SEQUENTIAL};
 use super::{IDLE, Shape, require_space, single};
 
+/// The names and options of `blk-bench` workloads.
+const SEQUENTIAL: (&str, &str) = ("sequential", "op:write,block:128K,depth:4,unique:on");
+const RANDOM: (&str, &str) = ("random", "op:randwrite,depth:4,unique:on");
+/// Lets the guest build up unsynced data.
+const WARM_UP: Duration = Duration::from_secs(1);
 /// The default of `vm migrate`.
 const DOWNTIME_LIMIT_MS: f64 = 300.0;
 
@@ -21,30 +25,12 @@ const DOWNTIME_LIMIT_MS: f64 = 300.0;
 pub(super) fn on_fast_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mib = bench.repeats(128, 1024) as u64;
     require_space(Path::new(TMPFS), 2 * mib)?;
-    Setup {
-        bench,
-        mib,
-        storage: Storage::Memory,
-    }
-    .measure("in memory, 1 Gb/s")
-}
-
-/// The host's disk, which both nodes share, is the bottleneck.
-pub(super) fn on_saturated_disks(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let mib = bench.repeats(256, 4096) as u64;
-    require_space(bench.folder.path(), 2 * mib)?;
-    Setup {
-        bench,
-        mib,
-        storage: Storage::Host,
-    }
-    .measure("on a saturated disk")
+    Setup { bench, mib }.measure("in memory, 1 Gb/s")
 }
 
 struct Setup<'a> {
     bench: &'a Bench,
     mib: u64,
-    storage: Storage,
 }
 
 /// The migrations of one contender under one load.
@@ -124,12 +110,13 @@ impl Setup<'_> {
         cmdline: &str,
         results: &mut Results,
     ) -> Result<(), BenchError> {
-        let nodes = Nodes::on(self.bench, self.storage)?;
+        let nodes = Nodes::on(self.bench, Storage::Memory)?;
         nodes.create_volume("data", Shape::full(self.mib), replicas)?;
-        self.prepare(&nodes)?;
+        nodes.settle();
+        nodes.limit_link()?;
         let mut vm = nodes.start("writer", Some("data"), cmdline)?;
         vm.last_line("heartbeat")?;
-        self.warm_up();
+        sleep(WARM_UP);
         // The guest would be idle.
         if let Some(line) = vm.printed("error") {
             let key = "running workload".into();
@@ -147,36 +134,23 @@ impl Setup<'_> {
     }
 
     fn qemu(&self, cmdline: &str, results: &mut Results) -> Result<(), BenchError> {
-        let nodes = Nodes::on(self.bench, self.storage)?;
+        let nodes = Nodes::on(self.bench, Storage::Memory)?;
         let Some(mirror) = Mirror::new(self.bench, &nodes, Shape::full(self.mib), &[End::Source])?
         else {
             return Ok(());
         };
         mirror.clear(End::Target)?;
-        self.prepare(&nodes)?;
+        nodes.settle();
+        nodes.limit_link()?;
         let mut source = mirror.start(End::Source, cmdline)?;
         source.boot()?;
         source.program.line("heartbeat", SHORT)?;
-        self.warm_up();
+        sleep(WARM_UP);
         let started = Instant::now();
         match mirror.migrate(&mut source, cmdline, "write-blocking") {
             Ok(_target) => results.seconds.push(started.elapsed().as_secs_f64()),
             Err(error) => results.fail(&error),
         }
         Ok(())
-    }
-
-    fn prepare(&self, nodes: &Nodes) -> Result<(), BenchError> {
-        nodes.settle();
-        if self.storage == Storage::Memory {
-            nodes.limit_link()?;
-        }
-        Ok(())
-    }
-
-    /// Lets the guest build up unsynced data.
-    fn warm_up(&self) {
-        let is_short = self.storage == Storage::Memory || self.bench.quick;
-        sleep(Duration::from_secs(if is_short { 1 } else { 8 }));
     }
 }

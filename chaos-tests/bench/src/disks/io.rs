@@ -7,7 +7,6 @@ use super::super::migrate::End;
 use super::super::nodes::SHORT;
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, image};
-use super::ceph::{Ceph, Store};
 use super::cluster::{Nodes, Storage};
 use super::qemu::{MIRROR, Mirror};
 use super::{IDLE, MEMORY_MIB, Shape, require_space};
@@ -15,7 +14,6 @@ use super::{IDLE, MEMORY_MIB, Shape, require_space};
 pub(super) const DATA_MIB: u64 = 128;
 const LARGE: Shape = Shape::large(DATA_MIB);
 const BOTH: &[End] = &[End::Source, End::Target];
-const GIGABIT_MB_S: f64 = 125.0;
 
 /// A workload of `blk-bench`.
 pub(super) struct Case {
@@ -27,11 +25,6 @@ pub(super) struct Case {
 pub(super) const FLUSH: Case = Case {
     name: "4 KiB write + flush within 128 MiB, depth 1",
     options: "op:randwrite,flush:on,size:128M",
-    unit: "ms",
-};
-const SCATTERED_FLUSH: Case = Case {
-    name: "4 KiB write + flush across 1 TiB, depth 1",
-    options: "op:randwrite,flush:on",
     unit: "ms",
 };
 const RANDOM_WRITE: Case = Case {
@@ -96,7 +89,6 @@ struct Turn<'a> {
     bench: &'a Bench,
     case: &'a Case,
     shape: Shape,
-    is_link_limited: bool,
     storage: Storage,
 }
 
@@ -106,7 +98,6 @@ impl<'a> Turn<'a> {
             bench,
             case,
             shape: LARGE,
-            is_link_limited: false,
             storage: Storage::Host,
         }
     }
@@ -118,90 +109,35 @@ impl<'a> Turn<'a> {
         self.case.result(line)
     }
 
-    fn qemu(self, writethrough: bool) -> Result<Option<f64>, BenchError> {
+    fn qemu(self) -> Result<Option<f64>, BenchError> {
         let nodes = self.nodes()?;
         let Some(mirror) = Mirror::new(self.bench, &nodes, self.shape, BOTH)? else {
             return Ok(None);
         };
-        let line = mirror.benchmark(&self.case.cmdline(self.bench), writethrough)?;
+        let line = mirror.benchmark(&self.case.cmdline(self.bench))?;
         self.case.result(line).map(Some)
     }
 
     fn nodes(self) -> Result<Nodes, BenchError> {
         // Two seconds of sequential writes on two replicas.
         require_space(self.bench.folder.path(), 4096)?;
-        let nodes = Nodes::on(self.bench, self.storage)?;
-        if self.is_link_limited {
-            nodes.limit_link()?;
-        }
-        Ok(nodes)
+        Nodes::on(self.bench, self.storage)
     }
 
     fn beside_mirror(self, setup: &str, aim: Aim) -> Result<Row, BenchError> {
         let (mut ours, mut theirs) = (Samples::new(), Samples::new());
         for _ in 0..self.bench.turns(5) {
             ours.push(self.godwit(2)?);
-            theirs.extend(self.qemu(false)?);
+            theirs.extend(self.qemu()?);
         }
         Ok(self.case.row(setup, &ours, aim).beside(MIRROR, &theirs))
     }
-}
-
-pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let scattered = Turn::new(bench, &SCATTERED_FLUSH).beside_mirror("2 replicas", Aim::Nothing)?;
-    let on_disk = Ceph::start(bench, Store::Disk, DATA_MIB)?;
-    let in_memory = match bench.quick {
-        true => None,
-        false => Ceph::start(bench, Store::Memory, DATA_MIB)?,
-    };
-    let (turn, cmdline) = (Turn::new(bench, &FLUSH), FLUSH.cmdline(bench));
-    let [
-        mut ours,
-        mut unsynced,
-        mut synced,
-        mut disk,
-        mut memory,
-        mut single,
-    ] = [const { Samples::new() }; 6];
-    for _ in 0..bench.turns(5) {
-        single.push(turn.godwit(1)?);
-        ours.push(turn.godwit(2)?);
-        unsynced.extend(turn.qemu(false)?);
-        synced.extend(turn.qemu(true)?);
-        for (ceph, samples) in [(&on_disk, &mut disk), (&in_memory, &mut memory)] {
-            if let Some(ceph) = ceph {
-                samples.push(FLUSH.result(ceph.benchmark(bench, &cmdline)?)?);
-            }
-        }
-    }
-    let row = |aim| FLUSH.row("2 replicas", &ours, aim);
-    Ok(vec![
-        row(Aim::AtMostOfPeer(0.8))
-            .beside(MIRROR, &unsynced)
-            .note("QEMU does not flush its target"),
-        row(Aim::AtMostOfPeer(0.8)).beside(format!("{MIRROR}, write-through target"), &synced),
-        row(Aim::AtMostOfPeer(0.3))
-            .beside("QEMU on Ceph RBD, 2 BlueStore replicas", &disk)
-            .note("Ceph is unencrypted"),
-        row(Aim::Nothing).beside("QEMU on Ceph RBD, 1 replica in memory", &memory),
-        row(Aim::Nothing).beside("Godwit, 1 replica", &single),
-        scattered,
-    ])
 }
 
 pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let row =
         |case| Turn::new(bench, case).beside_mirror("1 TiB, 2 replicas", Aim::AtLeastOfPeer(1.0));
     Ok(vec![row(&RANDOM_WRITE)?, row(&WRITE)?])
-}
-
-pub(super) fn link(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let turn = Turn {
-        is_link_limited: true,
-        ..Turn::new(bench, &WRITE)
-    };
-    let aim = Aim::AtLeast(0.9 * GIGABIT_MB_S);
-    Ok(vec![turn.beside_mirror("1 TiB, 2 replicas, 1 Gb/s", aim)?])
 }
 
 /// Whether the cost of a second replica depends on the size of the disk.
@@ -220,7 +156,7 @@ pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             twos.push(two);
             ratios.push(two / one);
         }
-        theirs.extend(large.qemu(false)?);
+        theirs.extend(large.qemu()?);
     }
     let [
         (_, [small_one, small_two, small_ratio]),

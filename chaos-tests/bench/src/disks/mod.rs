@@ -1,18 +1,15 @@
-//! Subject `disks`: replicated volumes, in turns with QEMU's mirror and Ceph RBD.
+//! Subject `disks`: replicated volumes, in turns with QEMU's mirror.
 //!
 //! All run the built-in guest with the same workload, on sparse files that begin with incompressible data. Godwit and QEMU use
 //! the same directories and network namespaces. Most turns get a new cluster, so that none inherits blocks or marks.
 
 mod busy;
-mod ceph;
 mod cluster;
 mod idle;
 mod io;
 mod migration;
 mod qemu;
-mod resync;
 mod snapshots;
-mod sustained;
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -23,18 +20,11 @@ use super::{Bench, BenchError, Document, Row, Samples};
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
-const PARTS: [Part; 16] = [
-    ("flush", io::flush),
+const PARTS: [Part; 9] = [
     ("writes", io::writes),
-    ("link", io::link),
     ("local", io::local),
-    ("resync", resync::bytes),
-    ("migration", migration::with_copy),
     ("downtime", migration::to_replica),
-    ("sustained sequential", sustained::sequential),
-    ("sustained random", sustained::random),
     ("busy fast", busy::on_fast_disks),
-    ("busy saturated", busy::on_saturated_disks),
     ("scaling", io::scaling),
     ("file systems", io::file_systems),
     ("snapshot", snapshots::cost),

@@ -107,19 +107,14 @@ impl Qemu {
     }
 
     /// Starts a mirror job with these `options`, and waits until the target is in sync.
-    fn mirror_to(
-        &mut self,
-        target: &mut Self,
-        writethrough: bool,
-        mut options: Value,
-    ) -> Result<(), BenchError> {
+    fn mirror_to(&mut self, target: &mut Self, mut options: Value) -> Result<(), BenchError> {
         let address = json!({ "type": "inet", "data": { "host": TARGET, "port": "10809" } });
         target.qmp.run(
             "nbd-server-start",
             &json!({ "addr": address, "tls-creds": "tls" }),
         )?;
         let export = json!({
-            "type": "nbd", "id": "export", "node-name": "root", "writable": true, "writethrough": writethrough,
+            "type": "nbd", "id": "export", "node-name": "root", "writable": true,
         });
         target.qmp.run("block-export-add", &export)?;
         let client = json!({
@@ -182,20 +177,15 @@ impl<'a> Mirror<'a> {
         )
     }
 
-    /// Runs a `blk-bench` workload on a write-blocking mirror, and returns its report. The mirror does not forward flushes, so
-    /// the target's copy is durable only with `writethrough`.
-    pub(super) fn benchmark(
-        &self,
-        cmdline: &str,
-        writethrough: bool,
-    ) -> Result<String, BenchError> {
+    /// Runs a `blk-bench` workload on a write-blocking mirror, and returns its report. The mirror does not forward flushes.
+    pub(super) fn benchmark(&self, cmdline: &str) -> Result<String, BenchError> {
         self.nodes.settle();
         let (mut target, mut source) = (
             self.start(End::Target, cmdline)?,
             self.start(End::Source, cmdline)?,
         );
         let options = json!({ "sync": "none", "copy-mode": "write-blocking", "granularity": 4096 });
-        source.mirror_to(&mut target, writethrough, options)?;
+        source.mirror_to(&mut target, options)?;
         let line = source.benchmark()?;
         // After a failed job, the guest would have written only to the source.
         source.until_mirrored()?;
@@ -218,7 +208,7 @@ impl<'a> Mirror<'a> {
     ) -> Result<Qemu, BenchError> {
         let mut target = self.start(End::Target, cmdline)?;
         let options = json!({ "sync": "full", "copy-mode": copy_mode });
-        source.mirror_to(&mut target, false, options)?;
+        source.mirror_to(&mut target, options)?;
         let parameters = json!({ "tls-creds": "tls", "max-bandwidth": 1_u64 << 40 });
         let uri = json!({ "uri": format!("tcp:{TARGET}:4444") });
         target.qmp.run("migrate-set-parameters", &parameters)?;

@@ -82,37 +82,6 @@ impl DebianVm {
             _ => Ok(()),
         }
     }
-
-    /// Returns it to the hardware that it started with.
-    pub(super) fn remove_additions(&self) -> Result<(), BenchError> {
-        let change = |line: &str| {
-            self.cluster.run(line)?;
-            let applied = "vm wait debian --for applied --timeout 120";
-            self.cluster.run(applied).map(drop)
-        };
-        change(&format!("vm set debian --vcpus 1 --memory {MEMORY_MIB}M"))?;
-        let shown = self.cluster.run("vm show debian")?;
-        for (kind, list, kept) in [("disk", "disks", 1), ("nic", "networks", 0)] {
-            for device in shown[list].as_array().into_iter().flatten().skip(kept) {
-                let id = device["id"].as_str().ok_or_else(|| missing(device, "id"))?;
-                change(&format!("vm {kind} remove debian {id}"))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Migrates it to the other node, and returns the MiB that the source sent.
-    pub(super) fn migrate(&mut self) -> Result<f64, BenchError> {
-        let report = self.cluster.migrate("debian")?;
-        // A console with piped input ends at a migration.
-        self.watcher = attach(&self.cluster)?;
-        let endpoints = report["endpoints"].as_array().into_iter().flatten();
-        let sent = endpoints.filter_map(|endpoint| endpoint["sent_bytes"].as_u64());
-        match sent.sum::<u64>() {
-            0 => Err(missing(&report, "sent_bytes")),
-            bytes => Ok(bytes as f64 / f64::from(1_u32 << 20)),
-        }
-    }
 }
 
 fn attach(cluster: &Cluster) -> Result<Watcher, BenchError> {

@@ -1,22 +1,18 @@
-//! Subject `hot-plug`: how soon a guest sees an added device, what the balloon saves, and what both cost a VM that uses neither.
+//! Subject `hot-plug`: how soon a guest sees an added device.
 //!
-//! `GODWIT_BENCH_IMAGE` names the Debian image for the first two parts, which share one boot.
+//! `GODWIT_BENCH_IMAGE` names the Debian image.
 
-mod balloon;
 mod cluster;
 mod debian_disk;
 mod debian_vm;
 mod latency;
-mod overhead;
 mod qemu;
 mod watcher;
 
 use self::debian_vm::DebianVm;
-use super::{Bench, Document, cloud};
+use super::{Bench, Document};
 
 const LATENCY: &str = "latency";
-const BALLOON: &str = "balloon";
-const OVERHEAD: &str = "overhead";
 
 /// The Debian guest's memory at its start, under both VMMs. It starts with one vCPU.
 const MEMORY_MIB: u64 = 2048;
@@ -28,31 +24,14 @@ const ADDED_MEMORY_MIB: u64 = 128;
 const ADDED_DISK_MIB: u64 = 16;
 
 pub(super) fn parts() -> Vec<&'static str> {
-    vec![LATENCY, BALLOON, OVERHEAD]
+    vec![LATENCY]
 }
 
 pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    if let Some(image) = cloud::image() {
-        let mut booted = None;
-        document.add(bench, LATENCY, |bench| {
-            let mut vm = DebianVm::start(bench, &image)?;
-            let rows = latency::measure(bench, &mut vm)?;
-            booted = Some(vm);
-            Ok(rows)
-        });
-        document.add(bench, BALLOON, move |bench| {
-            let vm = if let Some(vm) = booted {
-                vm.remove_additions()?;
-                vm
-            } else {
-                let mut vm = DebianVm::start(bench, &image)?;
-                vm.watcher.await_boot()?;
-                vm
-            };
-            balloon::measure(vm)
-        });
-    } else {
-        eprintln!("bench: skipping {LATENCY} and {BALLOON}: GODWIT_BENCH_IMAGE is not set");
-    }
-    document.add(bench, OVERHEAD, overhead::measure);
+    let Some(image) = std::env::var_os("GODWIT_BENCH_IMAGE") else {
+        return eprintln!("bench: skipping {LATENCY}: GODWIT_BENCH_IMAGE is not set");
+    };
+    document.add(bench, LATENCY, |bench| {
+        latency::measure(bench, &mut DebianVm::start(bench, image.as_ref())?)
+    });
 }

@@ -1,16 +1,13 @@
 //! How long the guest does not run.
 
-use std::time::Duration;
-
 use super::super::guests::BenchGuest;
-use super::super::{Aim, Bench, BenchError, Row, Samples, image, rounds};
+use super::super::{Aim, Bench, BenchError, Row, Samples, image};
 use super::heartbeat;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
 use super::results::{Results, movers};
 use super::trip::{Asked, Mover, once};
 
-const LIMIT: Duration = Duration::from_secs(130);
 const IDLE_MIB: u64 = 1024;
 /// QEMU's settings that are tried on an idle guest.
 const IDLE_TUNINGS: [Tuning; 2] = [
@@ -25,8 +22,6 @@ const BUSY_TUNINGS: [Tuning; 3] = [
 ];
 /// What may pass before a blackout counts as too long: the limit that both are given.
 const DOWNTIME_LIMIT_MS: u64 = 300;
-const TAP: &str = "tap0";
-const DISK_BYTES: usize = 16 << 20;
 const PAGE: f64 = 4096.0;
 
 /// Downtimes as the guest saw them, and as Godwit reported its own.
@@ -91,29 +86,6 @@ pub(super) fn idle(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         longest,
     ]);
     Ok(rows)
-}
-
-/// A guest whose disk and network card are at work. Godwit alone: QEMU's fastest machine has no PCI.
-pub(super) fn with_devices(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let link = Link::new(Speed::Unshaped)?;
-    link.add_taps(TAP)?;
-    let words = format!("{} blk=rate:20 net", heartbeat::words());
-    let mut guest = BenchGuest::new(&image::payload(bench)?, &words);
-    guest.cpus = 2;
-    guest.memory_mib = IDLE_MIB;
-    guest.tap = Some(TAP.to_owned());
-    let asked = Asked {
-        ready: "blk writes=",
-        ..Asked::default()
-    };
-    let mut seen = Samples::new();
-    rounds(bench.repeats(8, 25), LIMIT, || {
-        guest.disk = Some(image::write(bench, "blackout.raw", &vec![0; DISK_BYTES])?);
-        seen.push_ms(once(bench, &link, &guest, Mover::Godwit, &asked)?.blackout);
-        Ok(())
-    })?;
-    let what = "downtime, 1 GiB VM with 2 vCPUs, a disk and a NIC";
-    Ok(vec![Row::new(what, "ms", &seen, Aim::Nothing)])
 }
 
 /// The guest writes half as many bytes as the link carries, none of which compress.

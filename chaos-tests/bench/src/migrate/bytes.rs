@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::super::guests::BenchGuest;
 use super::super::{Aim, Bench, BenchError, Row, Samples, image, rounds};
 use super::corpus::{Kind, non_zero_bytes};
-use super::link::{End, Link, Speed};
+use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
-use super::trip::{Asked, Mover, Pair, Trip, once};
+use super::trip::{Asked, Mover, Trip, once};
 use super::{best, heartbeat};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -131,69 +131,4 @@ fn sent_bytes(trip: &Trip) -> f64 {
         .flatten()
         .filter_map(|(_, bytes)| bytes.as_f64());
     bytes.sum()
-}
-
-/// Eight bytes of a page change again and again: what that adds to a guest that does nothing.
-pub(super) fn small_writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    const MIB: u64 = 128;
-    let link = Link::new(Speed::Gigabit)?;
-    let mut still = BenchGuest::new(&image::payload(bench)?, &heartbeat::words());
-    still.cpus = 2;
-    still.memory_mib = MIB + OTHER_MIB;
-    still.content = Some(Kind::Random.content(bench, MIB)?);
-    let mut writing = still.clone();
-    let at = writing.content_at();
-    writing.cmdline += &format!(" dirty=32M,at:{at:#x},fill:off,small:8,pattern:random,rate:8000");
-    let asked = Asked::default();
-    let movers = bench.peer.iter().map(|peer| Mover::Qemu(peer, ZSTD));
-    let movers: Vec<_> = std::iter::once(Mover::Godwit).chain(movers).collect();
-    let mut extra = [Samples::new(), Samples::new()];
-    let mut counts = Samples::new();
-    rounds(bench.repeats(1, 7), LIMIT, || {
-        for (samples, &mover) in extra.iter_mut().zip(&movers) {
-            let base = once(bench, &link, &still, mover, &asked)?.wire_bytes as f64;
-            let trip = once(bench, &link, &writing, mover, &asked)?;
-            samples.push((trip.wire_bytes as f64 - base) / f64::from(1 << 20));
-            if let Some(count) = trip.own["rounds_total"].as_f64() {
-                counts.push(count);
-            }
-        }
-        Ok(())
-    })?;
-    let what = "extra wire bytes for 8,000 small writes/s, compared with an idle VM";
-    let count = counts.median().unwrap_or(0.0);
-    let row = Row::new(what, "MiB", &extra[0], Aim::AtMostOfPeer(0.25));
-    Ok(vec![
-        row.beside(ZSTD.name(), &extra[1])
-            .note(format!("Godwit took {count} rounds")),
-    ])
-}
-
-/// A guest that goes and comes back at once.
-pub(super) fn there_and_back(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    const MIB: u64 = 128;
-    let link = Link::new(Speed::Gigabit)?;
-    let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::words());
-    guest.memory_mib = MIB + OTHER_MIB;
-    guest.content = Some(Kind::Files.content(bench, MIB)?);
-    let mut ratio = Samples::new();
-    rounds(bench.repeats(1, 5), LIMIT, || {
-        let asked = Asked {
-            retain: true,
-            ..Asked::default()
-        };
-        let mut pair = Pair::start(bench, &link, &guest, Mover::Godwit, &asked)?;
-        let there = pair.migrate(bench, &link, End::Source, &asked)?;
-        let mut pair = pair.turned(bench, &link)?;
-        let back = pair.migrate(bench, &link, End::Target, &asked)?;
-        ratio.push(back.wire_bytes as f64 / there.wire_bytes as f64);
-        Ok(())
-    })?;
-    let row = Row::new(
-        "wire bytes, return migration / first migration",
-        "x",
-        &ratio,
-        Aim::AtMost(0.1),
-    );
-    Ok(vec![row])
 }

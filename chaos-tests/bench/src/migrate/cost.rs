@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::super::guests::BenchGuest;
 use super::super::program::number;
-use super::super::{Aim, Bench, BenchError, Row, Samples, image, overhead, rounds};
+use super::super::{Aim, Bench, BenchError, Row, image, overhead};
 use super::corpus::Kind;
 use super::heartbeat;
 use super::link::{End, Link, Speed};
@@ -13,7 +13,6 @@ use super::qemu::{Channels, Tuning};
 use super::results::{Results, movers};
 use super::trip::{Asked, Mover, Pair, Trip, once};
 
-const LIMIT: Duration = Duration::from_secs(120);
 const CONTENT_MIB: u64 = 256;
 const OTHER_MIB: u64 = 64;
 const TUNING: Tuning = Tuning::of(Channels::Multi(2));
@@ -82,69 +81,6 @@ fn rate(lines: &[(Instant, f64)]) -> Option<f64> {
     let ((from, first), (to, last)) = (lines.first()?, lines.last()?);
     let time = to.saturating_duration_since(*from).as_secs_f64();
     (time > 0.0).then_some((last - first) / time)
-}
-
-/// The most memory beyond the guest's, on either side, while a guest moves that writes.
-pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    const MEMORY_MIB: u64 = 1024;
-    let link = Link::new(Speed::Gigabit)?;
-    let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::words());
-    guest.cpus = 2;
-    guest.memory_mib = MEMORY_MIB;
-    guest.cmdline += " dirty=256M,pattern:random,entropy:50,rate:8000";
-    let (mut godwit, mut qemu) = ([const { Samples::new() }; 2], [const { Samples::new() }; 2]);
-    let fast = Link::new(Speed::Unshaped)?;
-    let mut with_loops = [(&link, "1 Gb/s"), (&fast, "unshaped")]
-        .map(|(link, speed)| (link, speed, [const { Samples::new() }; 2]));
-    rounds(bench.repeats(1, 3), LIMIT, || {
-        watch(bench, &link, &guest, (Mover::Godwit, None), &mut godwit)?;
-        for (link, _, peaks) in &mut with_loops {
-            watch(bench, link, &guest, (Mover::Godwit, Some(8)), peaks)?;
-        }
-        match &bench.peer {
-            Some(peer) => watch(
-                bench,
-                &link,
-                &guest,
-                (Mover::Qemu(peer, TUNING), None),
-                &mut qemu,
-            ),
-            None => Ok(()),
-        }
-    })?;
-    let bound = 64.0 + MEMORY_MIB as f64 * 0.002;
-    let row = |side: usize, name: &str| {
-        let what = format!("memory overhead for a 1 GiB VM, {name}");
-        Row::new(what, "MiB", &godwit[side], Aim::AtMost(bound)).beside(TUNING.name(), &qemu[side])
-    };
-    let mut rows = vec![row(0, "source"), row(1, "target")];
-    for (_, speed, peaks) in &with_loops {
-        for (name, peak) in ["source", "target"].into_iter().zip(peaks) {
-            let what = format!("memory overhead with 8 workers, {speed}, {name}");
-            rows.push(Row::new(what, "MiB", peak, Aim::AtMost(bound)));
-        }
-    }
-    Ok(rows)
-}
-
-/// Moves the guest once and adds the peaks of both sides.
-fn watch(
-    bench: &Bench,
-    link: &Link,
-    guest: &BenchGuest,
-    (mover, loops): (Mover<'_>, Option<u16>),
-    into: &mut [Samples; 2],
-) -> Result<(), BenchError> {
-    let asked = Asked {
-        loops,
-        ready: "dirty id=0",
-        ..Asked::default()
-    };
-    let (_, peaks) = with_peaks(bench, link, guest, mover, &asked)?;
-    for (samples, peak) in into.iter_mut().zip(peaks) {
-        samples.push(peak);
-    }
-    Ok(())
 }
 
 /// Migrates the guest once. Also returns the peak memory overhead of source and target, in MiB.

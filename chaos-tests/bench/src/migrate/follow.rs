@@ -1,15 +1,14 @@
-//! Memory that follows the guest: when it must, and what the guest notices.
+//! Memory that follows the guest, when it writes faster than the link carries.
 
 use std::time::Duration;
 
 use super::super::guests::BenchGuest;
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Row, Samples, image, rounds};
-use super::corpus::Kind;
 use super::heartbeat;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
-use super::trip::{Asked, Mode, Mover, Trip, once};
+use super::trip::{Asked, Mode, Mover, once};
 
 const LIMIT: Duration = Duration::from_secs(90);
 /// QEMU 10.0 has no post-copy with several channels; requests go over one of their own.
@@ -89,67 +88,4 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
             wrote.median().unwrap_or(0.0)
         )),
     ])
-}
-
-/// A guest that touches a random page in each 5 ms while its memory comes as fast as the link can:
-/// the largest step of its clock in each.
-pub(super) fn faults(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    const MIB: u64 = 256;
-    let link = Link::new(Speed::Gigabit)?;
-    let mut guest = BenchGuest::new(&image::payload(bench)?, "");
-    guest.memory_mib = MIB + 64;
-    guest.content = Some(Kind::Random.content(bench, MIB)?);
-    let at = guest.content_at();
-    let tick = heartbeat::TICK_US;
-    guest.cmdline = format!(
-        "heartbeat=5 tick={tick} dirty={MIB}M,at:{at:#x},fill:off,small:8,pattern:random,rate:200"
-    );
-    let asked = Asked {
-        mode: Mode::PostCopy,
-        ..Asked::default()
-    };
-    let (mut godwit, mut qemu) = (Samples::new(), Samples::new());
-    rounds(bench.repeats(1, 5), LIMIT, || {
-        steps(
-            &once(bench, &link, &guest, Mover::Godwit, &asked)?,
-            &mut godwit,
-        )?;
-        if let Some(peer) = &bench.peer {
-            let trip = once(bench, &link, &guest, Mover::Qemu(peer, TUNING), &asked)?;
-            steps(&trip, &mut qemu)?;
-        }
-        Ok(())
-    })?;
-    let what =
-        "post-copy during background push, longest stall per 5 ms with one random page access";
-    let row = |share: f64, name: &str, aim: f64| {
-        let at = |samples: &Samples| {
-            let mut one = Samples::new();
-            one.extend(samples.quantile(share));
-            one
-        };
-        let mut row = Row::new(
-            format!("{what}, {name}"),
-            "ms",
-            &at(&godwit),
-            Aim::AtMostOfPeer(aim),
-        )
-        .beside(peer_name(), &at(&qemu));
-        row.repeats = [godwit.count(), qemu.count()];
-        row
-    };
-    Ok(vec![row(0.5, "p50", 0.5), row(0.999, "p99.9", 0.25)])
-}
-
-/// The largest steps of the guest's clock while its memory followed, ms; the first is the move.
-fn steps(trip: &Trip, into: &mut Samples) -> Result<(), BenchError> {
-    let over = trip.began + trip.total;
-    let beats = trip
-        .arrived
-        .iter()
-        .filter(|(at, line)| *at < over && heartbeat::is_beat(line));
-    for (_, line) in beats.skip(1) {
-        into.push(number(line, "gap_max_ns")? / 1e6);
-    }
-    Ok(())
 }

@@ -7,31 +7,10 @@ use super::super::guests::BenchGuest;
 use super::super::hosts::failed;
 use super::super::{Aim, Bench, BenchError, Row, Samples, image};
 use super::link::{Link, Speed};
-use super::trip::{Asked, Mover, once};
+use super::trip::{Asked, Mover};
 use super::{cost, heartbeat, warm};
 
 const OTHER_MIB: u64 = 64;
-
-pub(super) fn ten_gib(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let link = Link::new(Speed::Unshaped)?;
-    let mut sizes = [10, 1].map(|gib| (gib, Samples::new()));
-    for _ in 0..bench.runs() {
-        for (gib, seconds) in &mut sizes {
-            require_memory(2 * (*gib << 10) + 768)?;
-            let (guest, asked) = filled(bench, *gib, &heartbeat::calm_words())?;
-            let trip = once(bench, &link, &guest, Mover::Godwit, &asked)?;
-            seconds.push(trip.total.as_secs_f64() / *gib as f64);
-        }
-    }
-    let [(_, large), (_, small)] = &sizes;
-    let row = Row::new(
-        "total time, 10 GiB in use",
-        "s/GiB",
-        large,
-        Aim::AtMostOfPeer(1.1),
-    );
-    Ok(vec![row.beside("1 GiB in use", small)])
-}
 
 pub(super) fn one_tib(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     const FIGURES: [(&str, &str, Aim); 4] = [

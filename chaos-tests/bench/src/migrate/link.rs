@@ -148,19 +148,6 @@ impl Link {
         Ok(())
     }
 
-    /// Gives both hosts a tap of this name.
-    pub(super) fn add_taps(&self, name: &str) -> Result<(), BenchError> {
-        for end in [End::Source, End::Target] {
-            for arguments in [
-                format!("tuntap add {name} mode tap vnet_hdr"),
-                format!("link set {name} up"),
-            ] {
-                self.run(end, Command::new("ip").args(arguments.split(' ')))?;
-            }
-        }
-        Ok(())
-    }
-
     /// `command`, to be run on the host at `end`.
     pub(super) fn at(&self, end: End, command: &Command) -> Command {
         let mut inside = Command::new("nsenter");

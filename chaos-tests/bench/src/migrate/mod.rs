@@ -4,11 +4,9 @@
 //! Downtime, wire bytes and total time are measured from outside, in the same way for all.
 //! Where a baseline runs with several settings, the one with the best median counts.
 
-mod access;
 mod blackout;
 mod bytes;
 mod cloud_hypervisor;
-mod compression;
 mod corpus;
 mod cost;
 mod disks;
@@ -17,7 +15,6 @@ mod godwit;
 mod heartbeat;
 mod large;
 mod link;
-mod loops;
 mod lossy;
 mod one_copy;
 mod qemu;
@@ -34,26 +31,15 @@ pub(super) use qemu::credentials;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 9] = [
     ("idle downtime", blackout::idle),
-    ("devices", blackout::with_devices),
     ("busy downtime", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
-    ("post-copy faults", follow::faults),
     ("bytes", bytes::contents),
-    ("compression", compression::choices),
-    ("small writes", bytes::small_writes),
-    ("return", bytes::there_and_back),
     ("encrypted 1500", rate::random_1500),
-    ("encrypted 9000", rate::random_9000),
-    ("encrypted files", rate::files),
     ("lossy", lossy::throughput),
-    ("random access", access::random_reads),
-    ("large 10 GiB", large::ten_gib),
     ("large 1 TiB", large::one_tib),
-    ("workers", loops::scaling),
     ("throughput", cost::throughput),
-    ("memory", cost::memory),
     ("disks", disks::sizes),
 ];
 

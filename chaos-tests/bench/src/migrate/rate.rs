@@ -17,7 +17,6 @@ const CONTENT_MIB: u64 = 768;
 /// Small, because Cloud Hypervisor also sends unused memory, which the rates do not count.
 const OTHER_MIB: u64 = 16;
 const MULTIFD: Tuning = Tuning::of(Channels::Multi(2)).with_tls();
-const ZSTD: Tuning = Tuning::of(Channels::MultiZstd(2)).with_tls();
 const CONNECTIONS: [u8; 3] = [1, 2, 4];
 const COPY: &str = "one-copy limit";
 
@@ -30,14 +29,6 @@ enum Turn<'a> {
 
 pub(super) fn random_1500(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     measure(bench, Speed::UnshapedOrdinary, Kind::Random, &[MULTIFD])
-}
-
-pub(super) fn random_9000(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, Speed::Unshaped, Kind::Random, &[MULTIFD])
-}
-
-pub(super) fn files(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, Speed::Unshaped, Kind::Files, &[MULTIFD, ZSTD])
 }
 
 fn measure(

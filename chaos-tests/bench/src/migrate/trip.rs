@@ -137,8 +137,6 @@ pub(super) struct Trip {
     pub(super) own: Value,
     /// What the guest said at the source, from the ready line to the move.
     pub(super) said: Vec<(Instant, String)>,
-    /// What it said at the target until the move was over, and some time longer.
-    pub(super) arrived: Vec<(Instant, String)>,
     /// When the guest was left alone, as asked.
     pub(super) calm: Range<Instant>,
     /// When the move began.
@@ -255,9 +253,7 @@ impl Pair {
         // A guest that left says nothing more.
         said.extend(source.lines_until_quiet(quiet));
         target.precede(source.unfinished());
-        let mut arrived = Vec::new();
-        let after = Beats::listen(target, epoch, beats, &mut arrived)?;
-        arrived.extend(target.lines_until_quiet(Duration::ZERO));
+        let after = Beats::listen(target, epoch, beats, &mut Vec::new())?;
         Ok(Trip {
             blackout: before.blackout(&after),
             total,
@@ -266,26 +262,9 @@ impl Pair {
             wire_bytes,
             own,
             said,
-            arrived,
             calm,
             began,
         })
-    }
-
-    /// The same two processes, but the guest has moved: a new one waits where it was.
-    pub(super) fn turned(self, bench: &Bench, link: &Link) -> Result<Self, BenchError> {
-        match self {
-            Self::Godwit { source, target } => {
-                drop(source);
-                Ok(Self::Godwit {
-                    source: target,
-                    target: GodwitProcess::receive(bench, link, End::Source, None)?,
-                })
-            }
-            Self::Qemu { .. } | Self::CloudHypervisor(_) => Err(BenchError::Peer(
-                "return migration is not supported".to_owned(),
-            )),
-        }
     }
 }
 

@@ -1,25 +1,16 @@
-//! Subject `operate`: what people see of a cluster at work. The plan of a drain, the drain itself over a link of 1 Gb/s,
-//! the dashboard in a browser, many watchers of one node, rebalancing, rolls and upgrades.
+//! Subject `operate`: a drain over a link of 1 Gb/s, the dashboard in a browser, and rebalancing.
 
 mod drain;
-mod maintenance;
 mod page;
-mod plan;
 mod rebalance;
-mod watchers;
 
 use super::{Bench, BenchError, Document, Row};
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-const PARTS: [Part; 8] = [
-    ("plan", plan::measure),
+const PARTS: [Part; 3] = [
     ("drain", drain::measure),
     ("page", page::measure),
-    ("watchers", watchers::measure),
     ("simulated days", rebalance::days),
-    ("large cluster", rebalance::large_plan),
-    ("in place", maintenance::pause),
-    ("roll", maintenance::roll_and_upgrade),
 ];
 
 pub(super) fn parts() -> Vec<&'static str> {

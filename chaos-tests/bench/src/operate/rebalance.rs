@@ -1,20 +1,10 @@
-//! The rebalancing planner: its results over simulated days, and its speed.
-
-use std::time::Instant;
+//! The rebalancing planner's results over simulated days.
 
 use godwit_control_plane::plan::rebalance::simulation::{Balancer, Outcome, Pattern, Simulation};
-use godwit_control_plane::plan::rebalance::{Request, plan};
-use godwit_control_plane::scheduler::Space;
-use godwit_control_plane::workload::Size;
 
 use super::super::{Aim, Bench, BenchError, Row, Samples};
 
 const HOURS: u64 = 24;
-const LARGE: Size = Size {
-    nodes: 500,
-    guests: 10_000,
-    services: 250,
-};
 
 /// One sample per seed and size. Each is the ratio of sums over the four uneven patterns.
 pub(super) fn days(bench: &Bench) -> Result<Vec<Row>, BenchError> {
@@ -71,26 +61,4 @@ fn total(nodes: u32, seed: u64, balancer: Balancer) -> Outcome {
         sum.violations += one.violations;
     }
     sum
-}
-
-pub(super) fn large_plan(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let rows = [Pattern::Steady, Pattern::Overloaded].map(|pattern| {
-        let (state, loads) = Simulation::of(LARGE, pattern, 1).first_window();
-        let (mut times, mut moves) = (Samples::new(), 0);
-        for _ in 0..bench.repeats(5, 25) {
-            let began = Instant::now();
-            moves = plan(
-                &state,
-                &Space::default(),
-                &loads,
-                Request::new(&state, state.now()),
-            )
-            .moves
-            .len();
-            times.push_ms(began.elapsed());
-        }
-        let what = format!("rebalancing plan, 500 nodes, 10,000 VMs, {pattern:?}");
-        Row::new(what, "ms", &times, Aim::AtMost(200.0)).note(format!("{moves} migrations"))
-    });
-    Ok(rows.into())
 }

@@ -4,12 +4,14 @@
 //! the device model is measured and no disk. QEMU gets an I/O thread, and the better of
 //! its two ways to do I/O counts. It needs its default firmware, which sets up PCI.
 
-use godwit_proto::device::DiskBus;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use godwit_chaos_tests::nested::external;
 
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, cloud_hypervisor};
-use super::snapshot::Scratch;
 use super::{PATIENCE, image};
 
 const DISK_MIB: u64 = 256;
@@ -45,37 +47,14 @@ const READS: [Case; 3] = [
 ];
 
 pub(super) fn reads(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, "virtio-blk", DiskBus::Virtio, READS)
+    measure(bench, READS)
 }
 
 pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, "virtio-blk", DiskBus::Virtio, [WRITE])
+    measure(bench, [WRITE])
 }
 
-pub(super) fn scsi(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(
-        bench,
-        "virtio-scsi",
-        DiskBus::Scsi,
-        READS.into_iter().chain([WRITE]),
-    )
-}
-
-pub(super) fn nvme(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(
-        bench,
-        "NVMe",
-        DiskBus::Nvme,
-        READS.into_iter().chain([WRITE]),
-    )
-}
-
-fn measure(
-    bench: &Bench,
-    device: &str,
-    bus: DiskBus,
-    cases: impl IntoIterator<Item = Case>,
-) -> Result<Vec<Row>, BenchError> {
+fn measure(bench: &Bench, cases: impl IntoIterator<Item = Case>) -> Result<Vec<Row>, BenchError> {
     let disk = Scratch::random_in(bench.folder.path(), DISK_MIB)?;
     let kernel = image::payload(bench)?;
     let duration_ms = bench.repeats(500, 1000);
@@ -86,8 +65,7 @@ fn measure(
             case.options
         );
         let mut guest = BenchGuest::new(&kernel, &cmdline);
-        let name = format!("{device} {}", case.name);
-        guest.bus = bus;
+        let name = format!("virtio-blk {}", case.name);
         guest.disk = Some(disk.0.clone());
         let (mut godwit, mut qemu) = (Samples::new(), [const { Samples::new() }; 2]);
         let mut cloud = Samples::new();
@@ -101,9 +79,7 @@ fn measure(
                     samples.push(result(program, case.unit)?);
                 }
             }
-            if let Some(binary) = &bench.cloud_hypervisor
-                && bus == DiskBus::Virtio
-            {
+            if let Some(binary) = &bench.cloud_hypervisor {
                 let program = Program::start(cloud_hypervisor::NAME, &mut binary.run(&guest))?;
                 cloud.push(result(program, case.unit)?);
             }
@@ -138,4 +114,25 @@ fn result(mut program: Program, unit: &str) -> Result<f64, BenchError> {
         "IOPS" => rate,
         _ => rate * number(&line, "block")? / 1e6,
     })
+}
+
+/// A file of random bytes, removed when dropped.
+struct Scratch(PathBuf);
+
+impl Scratch {
+    fn random_in(folder: &Path, mib: u64) -> Result<Self, BenchError> {
+        let scratch = Self(folder.join(format!("godwit-bench-{}-{mib}", std::process::id())));
+        let mut dd = Command::new("dd");
+        dd.args(["if=/dev/urandom", "bs=1M", "conv=fsync"])
+            .arg(format!("count={mib}"))
+            .arg(format!("of={}", scratch.0.display()));
+        external::run(&mut dd, PATIENCE)?;
+        Ok(scratch)
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
 }
