@@ -203,7 +203,8 @@ pub fn nested_folder() -> Result<PathBuf, AssetsError> {
     })?;
     let target = program
         .ancestors()
-        .find(|folder| folder.join("CACHEDIR.TAG").exists())
+        // Cargo writes `CACHEDIR.TAG` only if it creates the directory itself.
+        .find(|folder| folder.join(".rustc_info.json").exists())
         .ok_or_else(|| AssetsError::NoTarget(program.clone()))?;
     let nested = target.join("nested");
     fs::create_dir_all(&nested).map_err(|source| AssetsError::Folder {
