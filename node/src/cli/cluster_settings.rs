@@ -361,7 +361,7 @@ fn facts(settings: &Settings) -> String {
         .add(
             "leases",
             format!(
-                "{} s, renewed every {} s",
+                "{} s, renewed every {} s; a node keeps its current lease until that expires",
                 seconds(settings.lease.duration_ms),
                 seconds(settings.lease.renew_ms)
             ),
