@@ -232,9 +232,9 @@ pub(super) fn summary(receipt: &Value) -> String {
     let outcome = receipt
         .get("outcome")
         .map_or("-", |outcome| text(outcome, "result"));
-    let blackout = receipt
-        .get("blackout")
-        .map_or(0.0, |blackout| number(blackout, "total_ms"));
+    // A migration that failed has none, although it may have paused the VM.
+    let downtime = receipt["blackout"]["total_ms"].as_f64();
+    let downtime = downtime.map_or_else(String::new, |ms| format!(", downtime {ms:.2} ms"));
     let bytes = receipt
         .get("bytes")
         .and_then(Value::as_object)
@@ -244,7 +244,7 @@ pub(super) fn summary(receipt: &Value) -> String {
         bytes => format!(" and {:.0} MiB of disks", bytes / 1048576.0),
     };
     format!(
-        "{outcome} in {:.1} ms, downtime {blackout:.2} ms, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}",
+        "{outcome} in {:.1} ms{downtime}, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}",
         number(receipt, "total_ms"),
         number(receipt, "rounds_total"),
         bytes / 1048576.0,
