@@ -278,8 +278,9 @@ impl Driver {
                 Event::LinkRestored
             }
         };
-        if let (Event::Control(FromSource::Switch { .. }) | Event::LinkRestored, Some(live)) =
-            (&event, &self.live)
+        if let Event::Control(FromSource::Switch { .. }) | Event::LinkRestored | Event::Cancel =
+            event
+            && let Some(live) = &self.live
         {
             live.peer.end_pre_copy();
         }

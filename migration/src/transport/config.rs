@@ -20,6 +20,7 @@ use super::floor::LONG_PATH;
 use super::identity::Identity;
 use super::large::{self, LargePackets};
 use super::shallow::{QueueBound, ShallowConfig};
+use super::timeouts::with_backoff;
 use super::verify::{AnySource, PinnedTarget};
 use crate::ports::Threads;
 
@@ -102,7 +103,7 @@ pub struct Tuning {
     pub dead_after: Duration,
     /// How long a live peer may make no progress.
     pub stall_limit: Duration,
-    /// Replaces `dead_after` and `stall_limit` until [`Peer::end_pre_copy`](super::Peer::end_pre_copy).
+    /// The silence that is tolerated instead of `dead_after` and `stall_limit`, until [`Peer::end_pre_copy`](super::Peer::end_pre_copy).
     pub pre_copy_timeout: Option<Duration>,
     /// The longest time for making a link, once a peer has connected.
     pub handshake_limit: Duration,
@@ -142,11 +143,11 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Outlasts a bond's failover, or a host that is swapping. It costs no downtime, because the VM still runs.
-    pub const PRE_COPY_TIMEOUT: Duration = Duration::from_secs(15);
+    /// A little more than a default lease, after which the cluster gives the host up anyway.
+    pub const PRE_COPY_TIMEOUT: Duration = Duration::from_secs(11);
 
     fn idle_timeout(&self) -> Duration {
-        self.pre_copy_timeout.unwrap_or(self.dead_after)
+        self.pre_copy_timeout.map_or(self.dead_after, with_backoff)
     }
 
     /// The longest time between two packets of a live peer.

@@ -134,14 +134,15 @@ async fn end_together(
 ) {
     let reason = tokio::select! {
         reason = watched.closed() => reason,
-        () = timeouts.expired(&watched) => ConnectionError::TimedOut,
+        () = timeouts.expired(&watched, watched.stable_id() == all[0].stable_id()) => ConnectionError::TimedOut,
     };
     let code = match first_end.get_or_init(|| reason) {
         ConnectionError::LocallyClosed => return,
         ConnectionError::ApplicationClosed(close) => close.error_code,
+        ConnectionError::TimedOut => CloseCode::Stalled.varint(),
         _ => CloseCode::Internal.varint(),
     };
     for other in all {
-        other.close(code, b"another connection of this migration closed");
+        other.close(code, b"a connection of this migration has ended");
     }
 }

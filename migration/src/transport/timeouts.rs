@@ -1,6 +1,6 @@
 //! How long a link waits for a peer that is silent or stalled (MIG-62).
 //!
-//! QUIC's idle timeout is fixed in the handshake, so it has the longest value, and a task enforces the shorter one.
+//! QUIC's idle timeout is fixed in the handshake, so it has the longest value, and a task enforces the shorter ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,6 +12,12 @@ use super::config::Tuning;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// About three of QUIC's probe timeouts, which is also the lower limit of its idle timeout.
 const MIN_SILENCE_IN_ROUND_TRIPS: u32 = 9;
+
+/// How long data may wait because of an outage. QUIC doubles the time between retransmissions, and a connection with a full
+/// congestion window sends nothing else.
+pub(super) fn with_backoff(outage: Duration) -> Duration {
+    outage * 2
+}
 
 #[derive(Debug)]
 pub(super) struct Timeouts {
@@ -43,20 +49,21 @@ impl Timeouts {
     pub(super) fn stall(&self) -> Duration {
         self.pre_copy
             .filter(|_| !self.is_pre_copy_over())
-            .unwrap_or(self.stall)
+            .map_or(self.stall, with_backoff)
     }
 
-    /// Returns when pre-copy is over and the peer has been silent for too long.
-    pub(super) async fn expired(&self, connection: &Connection) {
-        if self.pre_copy.is_none() {
+    /// Returns when the peer has been silent for too long. In pre-copy, only the control connection shows that, because
+    /// only its keep-alives never wait behind data.
+    pub(super) async fn expired(&self, connection: &Connection, is_control: bool) {
+        let Some(pre_copy) = self.pre_copy else {
             return std::future::pending().await;
-        }
+        };
         let (mut received, mut silence) = (0, Duration::ZERO);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let stats = connection.stats();
             if stats.udp_rx.datagrams != received {
-                if silence >= self.silence {
+                if is_control && silence >= self.silence {
                     tracing::warn!(?silence, "the migration's peer responds again");
                 }
                 (received, silence) = (stats.udp_rx.datagrams, Duration::ZERO);
@@ -64,10 +71,12 @@ impl Timeouts {
             }
             // Not the clock's time: while this process stands still, it cannot hear the peer.
             silence += CHECK_INTERVAL;
-            let limit = self
-                .silence
-                .max(stats.path.rtt * MIN_SILENCE_IN_ROUND_TRIPS);
-            if silence >= limit && self.is_pre_copy_over() {
+            let limit = match self.is_pre_copy_over() {
+                true => self.silence,
+                false if is_control => pre_copy,
+                false => continue,
+            };
+            if silence >= limit.max(stats.path.rtt * MIN_SILENCE_IN_ROUND_TRIPS) {
                 return;
             }
         }

@@ -542,6 +542,15 @@ fn slow_whatever_fails_at_whatever_step_one_guest_runs_and_nobody_is_told_otherw
     run(cases(true, &["error", DELAY, "cut", "kill", "cancel"]));
 }
 
+#[test]
+fn a_network_outage_of_four_seconds_in_pre_copy_does_not_abort_the_migration() {
+    let mut cases = cases(true, &["cut:4s"]).into_iter();
+    let case = cases.find(|case| case.step == Step::SendRound).unwrap();
+    let mut lane = Lane::default();
+    lane.run(&case);
+    assert_eq!(lane.guest.unwrap().socket, "1t.sock", "the first target");
+}
+
 /// Whether memory can follow a guest here. Says so loudly when not.
 fn memory_can_follow() -> bool {
     let can = godwit_vmm::memory::post_copy::check();
