@@ -69,7 +69,7 @@ impl Timeouts {
                 (received, silence) = (stats.udp_rx.datagrams, Duration::ZERO);
                 continue;
             }
-            // Not the clock's time: while this process stands still, it cannot hear the peer.
+            // Not the clock's time: while this process is stalled, it cannot hear the peer.
             silence += CHECK_INTERVAL;
             let limit = match self.is_pre_copy_over() {
                 true => self.silence,
