@@ -308,7 +308,11 @@ fn memtest_passes_its_first_tests_with_64_and_32_bits() {
             return;
         };
         let mut pc = Pc::start(&spec);
-        pc.wait_until("test 2", |pc| pc.text_memory().contains("#2 "));
+        // One test can pass between two looks at the screen, so any later one counts too.
+        pc.wait_until("test 2", |pc| {
+            let text = pc.text_memory();
+            (2..10).any(|number| text.contains(&format!("#{number} ")))
+        });
         let text = pc.text_memory();
         assert!(text.contains("Errors: 0"), "{text}");
     }
