@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used)] // all of it is tests
 
 mod arrows;
+mod cli;
 mod code;
 mod documents;
 mod features;

@@ -1,108 +1,24 @@
 //! The command line. Results go to stdout, everything else to stderr. An error is one line with its
 //! cause and a fix.
 
-mod ansible_user;
-mod apply;
-mod audit;
+mod access;
+mod automation;
 mod backup;
-mod bench;
-mod browser;
-mod by_name;
 mod chaos;
-mod chaos_outages;
-mod chaos_run;
-mod check_jail;
 mod cluster;
-mod cluster_ca;
-mod cluster_client;
-mod cluster_ha;
-mod cluster_leave;
-mod cluster_recovery;
-mod cluster_renumber;
-mod cluster_settings;
-mod cluster_status;
-mod cluster_upgrade;
-mod completions;
-mod confirm;
-mod console;
-mod context;
-mod current_project;
-mod daemon;
-mod dashboard_args;
+pub(crate) mod common;
 mod demo;
 mod doctor;
-#[cfg(test)]
-mod documented;
-mod drain;
-mod drain_volumes;
-mod event;
-mod export;
-mod find;
-pub mod format;
-mod forwarder;
-mod group;
-mod guest_args;
 mod help;
-mod host_command;
-mod identity;
-mod image;
-mod images;
-mod inspect;
-mod inventory;
-mod job;
-mod keep_memory;
-mod lab_helpers;
-mod login;
-mod look_at_disk;
-mod man_pages;
-mod migrate;
-mod migration;
+mod monitoring;
 mod network;
 mod node;
-mod node_rename;
-mod notify;
 mod operation;
-pub mod output;
-mod pc_args;
-mod pool;
-mod pool_space;
-mod pool_status;
-mod prepare_shutdown;
-mod private;
-mod processor;
-mod project;
-mod rbd;
-mod rebalance;
-mod receipt;
-mod receive;
-mod replica_server;
-mod replica_text;
-mod replicas;
-mod resource;
-mod restore;
-mod retained;
-mod roll;
-mod rule;
-mod run;
-mod run_firmware;
-mod run_image;
-mod run_uuid;
-mod saved_blocks;
-mod security_group;
-mod seed_args;
-mod session;
-pub(crate) mod table;
-mod terms;
-mod text;
-mod token;
-mod top;
-mod ui;
-mod unused_options;
+mod placement;
+mod processes;
+mod standalone;
+mod storage;
 mod vm;
-mod vmm;
-mod vmm_ctl;
-mod volume;
-mod waiting;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -111,8 +27,9 @@ use clap::{Parser, Subcommand};
 use godwit_proto::api;
 use godwit_proto::codes::ErrorCode;
 
-use self::resource::ResourceArgs;
 use godwit_guest::guest_process::guest_slot::GuestSlot;
+
+use self::common::resource::ResourceArgs;
 
 /// The list of exit codes, for the end of `godwit --help`.
 fn exit_codes() -> String {
@@ -137,77 +54,77 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Run(Box<run::Run>),
-    Restore(restore::Restore),
-    Migrate(migrate::Migrate),
-    Receive(receive::Receive),
+    Run(Box<standalone::run::Run>),
+    Restore(standalone::restore::Restore),
+    Migrate(standalone::migrate::Migrate),
+    Receive(standalone::receive::Receive),
     #[command(subcommand)]
     Snapshot(Snapshot),
     #[command(subcommand)]
-    Bench(bench::Bench),
+    Bench(standalone::bench::Bench),
     Vm(vm::Vm),
     Node(Box<node::NodeArgs>),
     #[command(subcommand)]
     Cluster(cluster::Cluster),
-    Migration(migration::MigrationArgs),
-    Event(event::EventArgs),
+    Migration(vm::migration::MigrationArgs),
+    Event(monitoring::event::EventArgs),
     Pool(ResourceArgs<api::Pool>),
-    Volume(volume::VolumeArgs),
+    Volume(storage::volume::VolumeArgs),
     Image(ResourceArgs<api::Image>),
     Network(ResourceArgs<api::Network>),
     SecurityGroup(ResourceArgs<api::SecurityGroup>),
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
     Notify(ResourceArgs<api::Receiver>),
-    Job(job::JobArgs),
+    Job(operation::job::JobArgs),
     Operation(operation::OperationArgs),
-    Apply(apply::Apply),
-    Inventory(inventory::Inventory),
-    Project(project::ProjectArgs),
-    Identity(identity::IdentityArgs),
-    Whoami(identity::WhoAmI),
-    Context(context::ContextArgs),
-    Audit(audit::Audit),
-    Top(top::Top),
+    Apply(automation::apply::Apply),
+    Inventory(automation::inventory::Inventory),
+    Project(access::project::ProjectArgs),
+    Identity(access::identity::IdentityArgs),
+    Whoami(access::identity::WhoAmI),
+    Context(access::context::ContextArgs),
+    Audit(access::audit::Audit),
+    Top(monitoring::top::Top),
     Doctor(doctor::Doctor),
-    Ui(ui::Ui),
+    Ui(monitoring::ui::Ui),
     Demo(demo::Demo),
     #[command(subcommand)]
-    Chaos(chaos_run::Chaos),
-    Completions(completions::Completions),
+    Chaos(chaos::Chaos),
+    Completions(help::completions::Completions),
     #[command(hide = true)]
-    ManPages(man_pages::ManPages),
+    ManPages(help::man_pages::ManPages),
     #[command(hide = true)]
-    KeepMemory(keep_memory::KeepMemory),
+    KeepMemory(standalone::keep_memory::KeepMemory),
     #[command(hide = true)]
-    LabWatchdog(lab_helpers::LabWatchdog),
+    LabWatchdog(chaos::lab_helpers::LabWatchdog),
     #[command(hide = true)]
-    LabFreeze(lab_helpers::LabFreeze),
+    LabFreeze(chaos::lab_helpers::LabFreeze),
     #[command(hide = true)]
-    CheckJail(check_jail::CheckJail),
+    CheckJail(processes::check_jail::CheckJail),
     #[command(hide = true)]
-    Replica(replica_server::ReplicaServer),
+    Replica(processes::replica_server::ReplicaServer),
     #[command(hide = true)]
-    Forwarder(forwarder::Forwarder),
+    Forwarder(processes::forwarder::Forwarder),
     #[command(hide = true)]
-    LookAtDisk(look_at_disk::LookAtDisk),
+    LookAtDisk(processes::look_at_disk::LookAtDisk),
     #[command(hide = true)]
-    RbdHelper(rbd::RbdHelper),
+    RbdHelper(storage::rbd::RbdHelper),
     #[command(hide = true)]
-    JobWorker(job::JobWorker),
+    JobWorker(operation::job::JobWorker),
     /// Test files for the daemon, on disks that may hang
     #[command(hide = true)]
     DiskProbe,
     #[command(hide = true)]
-    Vmm(vmm::Vmm),
+    Vmm(standalone::vmm::Vmm),
     #[command(hide = true)]
-    VmmCtl(vmm_ctl::VmmCtl),
+    VmmCtl(standalone::vmm_ctl::VmmCtl),
 }
 
 /// Inspect snapshots
 #[derive(Debug, Subcommand)]
 enum Snapshot {
-    Inspect(inspect::Inspect),
+    Inspect(standalone::inspect::Inspect),
 }
 
 /// Parses the command line and runs the command.
@@ -220,9 +137,9 @@ pub fn main() -> ExitCode {
 /// guest.
 #[must_use]
 pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
-    let command = replica_server::ReplicaServer::of_process()
-        .map_or_else(|| unused_options::parse().command, Command::Replica);
-    private::keep();
+    let command = processes::replica_server::ReplicaServer::of_process()
+        .map_or_else(|| help::unused_options::parse().command, Command::Replica);
+    common::private::keep();
     if matches!(
         command,
         Command::Run(_) | Command::Restore(_) | Command::Receive(_) | Command::Vmm(_)
@@ -282,7 +199,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::cli::*;
     use clap::CommandFactory;
 
     #[test]

@@ -20,7 +20,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::ExitReason;
 use godwit_vmm::devices::terminal::InputPump;
 
-use crate::cli::output::Output;
+use crate::cli::common::output::Output;
 use godwit_guest::guest_process::guest_slot::GuestSlot;
 use godwit_guest::guest_process::server::Server;
 use godwit_system::signals::Signals;
@@ -65,7 +65,11 @@ struct Source {
 impl Foreground {
     /// Prepares to run the guest of `machine` in the foreground.
     #[must_use]
-    pub fn new(machine: Arc<GuestSlot>, output: Output, snapshot_dir: Option<PathBuf>) -> Self {
+    pub(crate) fn new(
+        machine: Arc<GuestSlot>,
+        output: Output,
+        snapshot_dir: Option<PathBuf>,
+    ) -> Self {
         Self {
             machine,
             output,

@@ -12,7 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::ConsoleKind;
 use godwit_system::own_user::OwnPort;
 
-use crate::cli::output::Output;
+use crate::cli::common::output::Output;
 
 /// The ports that VNC viewers try.
 pub(crate) const VNC_PORTS: std::ops::Range<u16> = 5900..6000;

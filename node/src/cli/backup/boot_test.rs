@@ -4,9 +4,9 @@ use clap::Args;
 use godwit_proto::api::{Backup, BootBackup};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::job;
-use super::super::session::Session;
 use super::select::describe;
+use crate::cli::common::session::Session;
+use crate::cli::operation::job;
 
 #[derive(Args, Debug)]
 pub(super) struct BootTest {

@@ -17,13 +17,13 @@ use godwit_system::size::bytes;
 use serde_json::json;
 
 use self::select::{Which, short};
-use super::confirm::Confirm;
-use super::current_project::beside;
-use super::find::Purpose;
-use super::job::{self, quality};
-use super::session::{Reach, Session};
-use super::table::Table;
-use super::waiting::Wait;
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::current_project::beside;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{Reach, Session};
+use crate::cli::common::table::Table;
+use crate::cli::common::waiting::Wait;
+use crate::cli::operation::job::{self, quality};
 
 pub(super) use self::files::read_files;
 pub(super) use self::select::{local_time, parse_time};

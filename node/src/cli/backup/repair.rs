@@ -7,10 +7,10 @@ use godwit_proto::api::RepairBackups;
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 
-use super::super::job;
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::target::{Choice, read_password};
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
+use crate::cli::operation::job;
 
 /// Verify all backups, and rebuild missing or damaged files; this deletes no backup
 #[derive(Args, Debug)]

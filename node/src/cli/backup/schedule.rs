@@ -5,15 +5,14 @@ use godwit_backup::calendar::local_zone_name;
 use godwit_proto::api::{BackupSchedule, CreateBackupSchedule, Retention};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::confirm::Confirm;
-use super::super::find::Purpose;
-use super::super::guest_args::Assignment;
-use super::super::resource::{Listed, list};
-use super::super::session::Session;
-use super::super::text::labels;
-use super::super::vm::map;
 use super::select::local_time;
 use super::target::Choice;
+use crate::cli::common::args::{Assignment, map};
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::resource::{Listed, list};
+use crate::cli::common::session::Session;
+use crate::cli::common::text::labels;
 
 /// Back up VMs at fixed times; a schedule with the same name is replaced
 #[derive(Args, Debug)]

@@ -10,12 +10,12 @@ use godwit_proto::api::{BackupTarget, CreateBackupTarget, SetTargetCredentials};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::encoding;
 
-use super::super::confirm::Confirm;
-use super::super::find::Purpose;
-use super::super::resource::{Listed, list};
-use super::super::session::Session;
-use super::super::text::age;
-use super::super::vm::absolute;
+use crate::cli::common::args::absolute;
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::resource::{Listed, list};
+use crate::cli::common::session::Session;
+use crate::cli::common::text::age;
 
 const MAX_PASSWORD_BYTES: u64 = 4096;
 

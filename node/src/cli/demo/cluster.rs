@@ -12,7 +12,7 @@ use godwit_proto::api::{Guest, GuestState};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_vmm::processor::ProcessorChoice;
 
-use super::super::session::local_endpoint;
+use crate::cli::common::session::local_endpoint;
 
 /// The names of the nodes.
 pub(super) const NODES: [&str; 3] = ["alpha", "bravo", "charlie"];

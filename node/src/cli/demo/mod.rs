@@ -24,12 +24,13 @@ use godwit_chaos::journal::Journal;
 use godwit_chaos::observer::Observer;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::format::FormatArgs;
-use super::output::Output;
-use super::processor::ProcessorArg;
-use super::ui::Background;
 use cluster::Cluster;
 use report::Report;
+
+use crate::cli::common::format::FormatArgs;
+use crate::cli::common::output::Output;
+use crate::cli::common::processor::ProcessorArg;
+use crate::cli::monitoring::ui::Background;
 
 /// Run a demo on this host: create a cluster, migrate VMs, kill nodes, and verify the results
 ///
@@ -121,7 +122,7 @@ fn show(cluster: &Cluster, report: &Report) -> Result<Background, CodedError> {
         "Open the dashboard to continue the demo:\n{}",
         dashboard.address
     ));
-    super::browser::open(&dashboard.address);
+    crate::cli::common::browser::open(&dashboard.address);
     cluster.until("a browser opens the dashboard", |_| {
         Ok(dashboard.is_open().then_some(()))
     })?;

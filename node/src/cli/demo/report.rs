@@ -8,7 +8,7 @@ use godwit_chaos::ledger::Replies;
 use godwit_proto::codes::CodedError;
 use serde_json::{Value, json};
 
-use super::super::format::Format;
+use crate::cli::common::format::Format;
 
 /// The report so far.
 pub(super) struct Report {

@@ -13,10 +13,10 @@ use godwit_proto::api::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::super::receipt;
 use super::cluster::{Cluster, NODES};
 use super::report::Report;
 use super::standby;
+use crate::cli::vm::receipt;
 
 /// The work of the VMs: write memory and numbered disk blocks, and verify both. Only the VM whose downtime is shown is
 /// busy, writing 16 MiB/s. With four busy VMs on two cores, the demo would measure the wait for a core.

@@ -28,8 +28,8 @@ fn clock(is_synchronised: io::Result<bool>) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     #[test]
     fn a_clock_that_nothing_sets_is_a_note() {

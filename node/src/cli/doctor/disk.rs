@@ -124,8 +124,8 @@ fn writes(times: io::Result<Vec<Duration>>) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     #[test]
     fn a_directory_in_memory_or_without_room_is_a_problem() {

@@ -3,7 +3,7 @@
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 
-use super::super::text::sign;
+use crate::cli::common::text::sign;
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -43,8 +43,8 @@ pub(super) fn look(path: &Path) -> Finding {
 mod tests {
     use godwit_peers::identity::Authority;
 
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     #[test]
     fn a_certificate_that_ends_soon_is_a_note_and_one_that_has_ended_a_problem() {

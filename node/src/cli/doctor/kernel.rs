@@ -29,8 +29,8 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::lines;
     use super::*;
+    use crate::cli::doctor::finding::lines;
 
     #[test]
     fn disabled_io_uring_and_the_hole_search_of_zfs_are_noted() {

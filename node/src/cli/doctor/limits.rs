@@ -103,8 +103,8 @@ fn locked_memory(limits: &str, release: &str) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     const LIMITS: &str = "\
 Limit                     Soft Limit           Hard Limit           Units

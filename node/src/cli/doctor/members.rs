@@ -9,8 +9,8 @@ use godwit_proto::codes::ErrorCode;
 use godwit_raft::MAX_ROUND_TRIP;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 
-use super::super::cluster_status::slow_links;
 use super::finding::Finding;
+use crate::cli::cluster::status::slow_links;
 
 /// Members that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 8;
@@ -221,8 +221,8 @@ pub(super) fn mtu(ways: &[(String, u32)]) -> Option<Finding> {
 mod tests {
     use serde_json::json;
 
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     fn nodes(names: &[&str]) -> Vec<Node> {
         let node = |name: &&str| {

@@ -81,8 +81,8 @@ fn huge_pages(meminfo: &str, transparent: &str, support: HugePageSupport) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     fn meminfo(total_mib: u64, available_mib: u64, huge: u64) -> String {
         let kib = |mib: u64| mib * 1024;

@@ -40,9 +40,9 @@ use serde_json::json;
 use self::finding::{Finding, lines};
 use self::host::Host;
 use self::node::Setup;
-use super::daemon::DATA_DIR;
-use super::format::Format;
-use super::session::{Reach, print};
+use crate::cli::common::args::DATA_DIR;
+use crate::cli::common::format::Format;
+use crate::cli::common::session::{Reach, print};
 
 /// How long all checks may take together.
 const PATIENCE: Duration = Duration::from_secs(8);

@@ -60,8 +60,8 @@ fn told(mut error: CodedError) -> CodedError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     #[test]
     fn a_host_without_nat_runs_guests_all_the_same() {

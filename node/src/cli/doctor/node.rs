@@ -175,8 +175,8 @@ mod tests {
     use godwit_proto::api::Counts;
     use godwit_proto::api::Named;
 
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     pub(crate) fn status() -> ClusterStatus {
         ClusterStatus {

@@ -52,8 +52,8 @@ fn is_shared_by_session(host: &Host, groups: &str) -> bool {
 mod tests {
     use std::fs;
 
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     const SHELLS: &str = "/autogroup-57 nice 0\n";
     const SERVICE: &str = "0::/system.slice/godwit.service\n";

@@ -117,8 +117,8 @@ fn processors(count: usize, cpu: Result<NodeCpu, CodedError>) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::State;
     use super::*;
+    use crate::cli::doctor::finding::State;
 
     const CPUINFO: &str = "processor\t: 0\nflags\t\t: fpu vmx sse\n\nprocessor\t: 1\n";
 

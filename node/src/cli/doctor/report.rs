@@ -14,8 +14,8 @@ use godwit_proto::api::{Guest, Migration, Network, Node, Pool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Map, Value, json};
 
-use super::super::session::Reach;
 use super::finding::{Finding, lines};
+use crate::cli::common::session::Reach;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many nodes are asked at a time.

@@ -2,8 +2,13 @@
 //!
 //! clap can neither group subcommands nor limit the height, so this rewrites the help that it returns.
 
+pub(super) mod completions;
+#[cfg(test)]
+mod documented;
 mod layout;
+pub(super) mod man_pages;
 mod short;
+pub(super) mod unused_options;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -12,7 +17,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, CommandFactory};
 
 use self::layout::{COMMON_OPTIONS, GROUPS};
-use super::Cli;
+use crate::cli::Cli;
 
 /// The command line, with the common options first.
 pub(super) fn program() -> Command {

@@ -2,10 +2,10 @@
 
 use godwit_proto::api::{Guest, Time};
 
-use super::super::by_name;
-use super::super::session::Session;
-use super::super::table::Table;
-use super::super::text::age;
+use crate::cli::common::by_name;
+use crate::cli::common::session::Session;
+use crate::cli::common::table::Table;
+use crate::cli::common::text::age;
 
 pub(super) fn table(guests: &[Guest]) -> String {
     let mut guests = Vec::from_iter(guests);

@@ -7,11 +7,11 @@ use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::selection::Selection;
 use super::{LONGEST, Name, grace_of, state, tell_started, watch};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ControlCommand {

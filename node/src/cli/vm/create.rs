@@ -8,28 +8,28 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use godwit_client::parse;
 use godwit_proto::api::{
-    Boot, Cpu, CreateGuest, Failover, Guest, Hardware, HugePages, LabelMap, NewDisk,
-    NewNetworkCard, Node, Written,
+    Boot, Cpu, CreateGuest, Failover, Guest, Hardware, HugePages, NewDisk, NewNetworkCard, Node,
+    Written,
 };
 use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::Kernel;
 use serde_json::Value;
 
-use super::super::guest_args::{
-    Assignment, HugePagesArg, one_line, parse_queues, parse_slot, split_commas,
-};
-use super::super::replica_text::report_pending_protection;
-use super::super::session::Session;
-use super::super::waiting::Wait;
+use godwit_system::size::Size;
+
 use super::from_image::{self, FromImage};
 use super::hardware::HardwareArgs;
-use super::set::parse_switch;
 use super::stop::{grace_label, parse_grace};
 use super::tuning::TuningArgs;
-use super::{explained, start, tell_started};
-use super::{new_volumes, os};
-use godwit_system::size::Size;
+use super::{explained, new_volumes, os, start, tell_started};
+use crate::cli::common::args::{
+    Assignment, absolute, map, one_line, parse_queues, parse_slot, parse_switch, split_commas,
+};
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
+use crate::cli::standalone::guest_args::HugePagesArg;
+use crate::cli::storage::replica_text::report_pending_protection;
 
 /// The memory of a guest for which no size is given, in bytes.
 const MEMORY: u64 = 512 << 20;
@@ -287,21 +287,6 @@ impl Create {
             node: self.node.clone(),
         })
     }
-}
-
-/// An absolute path, which is the same on every node.
-pub(in super::super) fn absolute(path: &str) -> Result<String, CodedError> {
-    let absolute = std::path::absolute(Path::new(path));
-    let absolute = absolute.map_err(|error| CodedError::from_error(ErrorCode::Usage, &error))?;
-    Ok(absolute.to_string_lossy().into_owned())
-}
-
-/// Labels as a map. If a key has two values, the last one counts.
-pub(in super::super) fn map(labels: &[Assignment]) -> LabelMap {
-    let labels = labels.iter();
-    labels
-        .map(|label| (label.id.clone(), label.value.clone()))
-        .collect()
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]

@@ -6,12 +6,12 @@ use godwit_proto::api::{Guest, Intent, Job, JobState, Snapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::super::confirm::Confirm;
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::volume::erase;
 use super::selection::Selection;
 use super::{LONGEST, watch};
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::storage::volume::erase;
 
 /// Delete stopped VMs; their volumes are kept unless --volumes is given
 #[derive(Args, Debug)]

@@ -11,14 +11,14 @@ use godwit_proto::device::DiskBus;
 use godwit_system::size::{Size, bytes};
 use serde_json::{Value, json};
 
-use super::super::confirm::Confirm;
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::table::Table;
-use super::super::volume::erase;
-use super::super::waiting::Wait;
 use super::outcome::Outcome;
 use super::{Name, hardware, new_volumes};
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::table::Table;
+use crate::cli::common::waiting::Wait;
+use crate::cli::storage::volume::erase;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DiskCommand {

@@ -4,13 +4,13 @@ use clap::Args;
 use godwit_proto::api::{Disk, Guest};
 use godwit_proto::codes::CodedError;
 
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::volume::erase;
-use super::super::waiting::Wait;
 use super::Name;
 use super::new_volumes::is_made_for;
 use super::outcome::Outcome;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
+use crate::cli::storage::volume::erase;
 
 /// Remove a VM's CD-ROM drives, and delete the volumes that `vm create --cdrom` or `vm iso insert` created for them
 #[derive(Args, Debug)]

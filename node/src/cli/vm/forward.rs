@@ -13,11 +13,11 @@ use godwit_client::Channel;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::console;
-use super::super::find::Purpose;
-use super::super::output::Output;
-use super::super::session::{Reach, Session};
 use super::{Name, wait_for_port};
+use crate::cli::common::console;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::output::Output;
+use crate::cli::common::session::{Reach, Session};
 
 /// The most connections at a time. Others wait.
 const MOST: usize = 128;

@@ -13,18 +13,18 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_system::size::Size;
 
-use super::super::find::Purpose;
-use super::super::pool::pool_for;
-use super::super::replicas::check_count;
-use super::super::resource::{DEFAULT, DISCOVERY_TIMEOUT};
-use super::super::run_image::SMALLEST;
-use super::super::seed_args::SeedArgs;
-use super::super::session::{LOOK_EVERY, Session};
-use super::super::text::seconds_since;
-use super::absolute;
 use super::new_volumes::{Place, delete, make_for, make_system};
 use super::os::{OsArgs, WINDOWS_DISK};
 use super::ssh_user::{IMAGE_LABEL, USER_LABEL};
+use crate::cli::common::args::absolute;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::resource::{DEFAULT, DISCOVERY_TIMEOUT};
+use crate::cli::common::seed_args::SeedArgs;
+use crate::cli::common::session::{LOOK_EVERY, Session};
+use crate::cli::common::text::seconds_since;
+use crate::cli::standalone::run_image::SMALLEST;
+use crate::cli::storage::pool::pool_for;
+use crate::cli::storage::replicas::check_count;
 
 /// The memory of a guest that runs a whole distribution, if no size is given, in bytes.
 pub(super) const MEMORY: u64 = 1 << 30;

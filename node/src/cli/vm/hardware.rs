@@ -4,8 +4,8 @@ use clap::Args;
 use godwit_proto::api::{Guest, Hardware, PendingChange, PendingStatus};
 use godwit_system::size::{Size, bytes};
 
-use super::super::pc_args::PcArgs;
-use super::set::parse_switch;
+use crate::cli::common::args::parse_switch;
+use crate::cli::common::pc_args::PcArgs;
 
 /// The options that `vm create` and `vm set` share.
 #[derive(Args, Clone, Copy, Debug)]

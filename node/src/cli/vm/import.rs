@@ -25,11 +25,11 @@ use self::copy::Copier;
 use self::networks::Mapping;
 use self::plan::Plan;
 use self::source::coded;
-use super::super::guest_args::Assignment;
-use super::super::output::Output;
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::{start, tell_started};
+use crate::cli::common::args::Assignment;
+use crate::cli::common::output::Output;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
 
 const EXAMPLES: &str = "\
 Examples:

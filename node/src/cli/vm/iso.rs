@@ -8,13 +8,13 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::DiskBus;
 use godwit_system::random;
 
-use super::super::current_project::beside;
-use super::super::find::Purpose;
-use super::super::images;
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::eject::Eject;
 use super::{Name, disk, new_volumes};
+use crate::cli::common::current_project::beside;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
+use crate::cli::storage::images;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum IsoCommand {

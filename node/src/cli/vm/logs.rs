@@ -7,9 +7,9 @@ use clap::Args;
 use godwit_proto::api::{Guest, Intent, SerialLog};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::find::Purpose;
-use super::super::session::{LOOK_EVERY, Session, print};
 use super::Name;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{LOOK_EVERY, Session, print};
 
 /// After a part of this size, more output is probably waiting.
 const BACKLOG_BYTES: usize = 64 << 10;

@@ -8,16 +8,17 @@ use godwit_proto::api::{MigrateGuest, Migration, MigrationPhase, Node, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 
-use super::super::find::Purpose;
-use super::super::migrate::{number, text};
-use super::super::receipt::{progress, receipt};
-use super::super::session::{LOOK_EVERY, Session, print};
-use super::super::table::Facts;
-use super::super::terms::{Terms, mode_between_hosts};
-use super::super::waiting::{Detach, tell_on_interrupt};
+use godwit_system::size::bytes;
+
+use super::receipt::{progress, receipt};
 use super::selection::Selection;
 use super::{Name, explained as explain};
-use godwit_system::size::bytes;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{LOOK_EVERY, Session, print};
+use crate::cli::common::table::Facts;
+use crate::cli::common::terms::{Terms, mode_between_hosts};
+use crate::cli::common::waiting::{Detach, tell_on_interrupt};
+use crate::cli::standalone::migrate::{number, text};
 
 /// Migrate VMs to another node and show the progress
 ///

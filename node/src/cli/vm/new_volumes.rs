@@ -8,10 +8,10 @@ use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::current_project::beside;
-use super::super::pool::pool_for;
-use super::super::session::Session;
-use super::super::volume::LONGEST_COPY;
+use crate::cli::common::current_project::beside;
+use crate::cli::common::session::Session;
+use crate::cli::storage::pool::pool_for;
+use crate::cli::storage::volume::LONGEST_COPY;
 
 /// The most volumes of one guest that have the same purpose, and so names that are numbered.
 const MOST_NUMBERED: usize = 32;

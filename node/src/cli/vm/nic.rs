@@ -5,13 +5,13 @@ use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::table::Table;
-use super::super::waiting::Wait;
 use super::create::NetArg;
 use super::outcome::Outcome;
 use super::{Name, hardware};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::table::Table;
+use crate::cli::common::waiting::Wait;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NicCommand {

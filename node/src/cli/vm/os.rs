@@ -7,7 +7,7 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::pc::PcOptions;
 
-use super::super::session::Session;
+use crate::cli::common::session::Session;
 
 /// The least memory and disk size that the installer of Windows 11 accepts, in bytes.
 pub(super) const WINDOWS_MEMORY: u64 = 4 << 30;

@@ -5,9 +5,9 @@ use godwit_proto::api::{Guest, PendingStatus, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::{LONGEST, hardware, watch};
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
 
 /// A VM after a change. Its node is done with the change, unless the user did not want to wait.
 pub(super) struct Outcome {

@@ -10,11 +10,11 @@ use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 
-use super::super::confirm::agrees;
-use super::super::operation;
-use super::super::session::Session;
-use super::super::waiting::{Wait, tell_on_interrupt};
 use super::watch;
+use crate::cli::common::confirm::agrees;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::operation;
 
 /// What to do if there is no capacity for a new size.
 #[derive(Args, Clone, Copy, Debug)]

@@ -9,10 +9,10 @@ use godwit_client::Channel;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::find::Purpose;
-use super::super::session::{Reach, Session};
 use super::Name;
 use super::forward::carry_all;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{Reach, Session};
 use crate::foreground::screen;
 
 /// Programs that show a screen, with the beginning and the end of their argument around the port.

@@ -5,10 +5,10 @@ use godwit_proto::api::Guest;
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::find::Purpose;
-use super::super::format::Format;
-use super::super::guest_args::Assignment;
-use super::super::session::{Session, print};
+use crate::cli::common::args::Assignment;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::format::Format;
+use crate::cli::common::session::{Session, print};
 
 /// The VMs of a command.
 #[derive(Args, Clone, Debug)]

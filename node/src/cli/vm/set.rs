@@ -7,12 +7,8 @@ use godwit_proto::api::{Guest, SetNic, SetPolicy, SetSize};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
-use super::super::find::Purpose;
-use super::super::guest_args::{Assignment, merged, parse_queues, split_commas};
-use super::super::replica_text::report_pending_protection;
-use super::super::security_group::AllowOpen;
-use super::super::session::Session;
-use super::super::waiting::Wait;
+use godwit_system::size::Size;
+
 use super::Name;
 use super::create::{CpuArg, FailoverArg};
 use super::hardware::HardwareArgs;
@@ -20,7 +16,12 @@ use super::outcome::Outcome;
 use super::resize::ResizeArgs;
 use super::stop::{grace_label, parse_grace};
 use super::tuning::TuningArgs;
-use godwit_system::size::Size;
+use crate::cli::common::allow_open::AllowOpen;
+use crate::cli::common::args::{Assignment, merged, parse_queues, parse_switch, split_commas};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
+use crate::cli::storage::replica_text::report_pending_protection;
 
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
@@ -243,12 +244,4 @@ fn parse_nic(text: &str) -> Result<SetNic, String> {
         }
     }
     Ok(nic)
-}
-
-pub(in super::super) fn parse_switch(text: &str) -> Result<bool, String> {
-    match text {
-        "on" => Ok(true),
-        "off" => Ok(false),
-        _ => Err(format!("invalid value {text:?}; use on or off")),
-    }
 }

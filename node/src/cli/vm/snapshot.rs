@@ -11,15 +11,15 @@ use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::Value;
 
-use super::super::confirm::{Confirm, MustConfirm};
-use super::super::current_project::beside;
-use super::super::find::Purpose;
-use super::super::job::{self, quality};
-use super::super::session::{LOOK_EVERY, Session};
-use super::super::table::Table;
-use super::super::text::{age, names};
-use super::super::waiting::Wait;
 use super::{LONGEST, Name, failed_to_start, wait_for};
+use crate::cli::common::confirm::{Confirm, MustConfirm};
+use crate::cli::common::current_project::beside;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{LOOK_EVERY, Session};
+use crate::cli::common::table::Table;
+use crate::cli::common::text::{age, names};
+use crate::cli::common::waiting::Wait;
+use crate::cli::operation::job::{self, quality};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {

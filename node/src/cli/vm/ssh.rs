@@ -9,9 +9,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use godwit_system::shell;
 
-use super::super::find::Purpose;
-use super::super::session::{Reach, Session};
 use super::{Name, ssh_user};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{Reach, Session};
 
 /// Log in to a VM over SSH
 ///

@@ -7,8 +7,8 @@ use std::process::Command;
 use godwit_proto::api::{Guest, Image, Provisioning};
 use godwit_proto::cluster::{GuestPreferences, project_name, released_text};
 
-use super::super::current_project::beside;
-use super::super::session::Session;
+use crate::cli::common::current_project::beside;
+use crate::cli::common::session::Session;
 
 /// The label of a VM that names the user to log in as.
 pub(in super::super) const USER_LABEL: &str = GuestPreferences::SSH_USER_LABEL;

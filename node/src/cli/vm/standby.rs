@@ -40,7 +40,8 @@ pub(super) fn describe(guest: &Guest) -> String {
     };
     let mut lines = vec![match (&standby.node, standby.since) {
         (Some(node), Some(since)) => {
-            let state = crate::cli::text::confirmed(standby.state.name(), unconfirmed_since(guest));
+            let state =
+                crate::cli::common::text::confirmed(standby.state.name(), unconfirmed_since(guest));
             format!("{state} on {} since {since}", node.name)
         }
         _ => format!("none: {}", standby.reason.as_deref().unwrap_or("unknown")),

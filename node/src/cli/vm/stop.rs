@@ -10,11 +10,11 @@ use godwit_proto::cluster::released_text;
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
-use super::super::find::Purpose;
-use super::super::session::Session;
-use super::super::waiting::Wait;
 use super::selection::Selection;
 use super::{LONGEST, wait_for};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
+use crate::cli::common::waiting::Wait;
 
 /// How long the command waits beyond the grace period, unless `--timeout` is given.
 const AFTER_GRACE: Duration = Duration::from_secs(90);

@@ -4,8 +4,8 @@ use godwit_proto::api::{Guest, Hardware, NewDisk};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
 
-use super::super::session::Session;
 use super::new_volumes;
+use crate::cli::common::session::Session;
 
 /// Gives the VM a disk for the TPM state, if `request` needs one. A disk from an earlier TPM is used again.
 pub(super) fn prepare(

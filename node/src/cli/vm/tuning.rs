@@ -4,7 +4,7 @@ use clap::Args;
 use godwit_proto::api::Tuning;
 use godwit_system::size::{Size, bytes};
 
-use super::set::parse_switch;
+use crate::cli::common::args::parse_switch;
 
 /// How a VM shares the cluster with other VMs.
 #[derive(Args, Clone, Copy, Debug)]

@@ -7,10 +7,10 @@ use godwit_proto::api::{Guest, GuestState, Intent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
-use super::super::find::Purpose;
-use super::super::session::Session;
 use super::selection::Selection;
 use super::{LONGEST, outcome, state, watch};
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
 
 /// Wait until VMs reach a state
 #[derive(Args, Debug)]

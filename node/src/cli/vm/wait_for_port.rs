@@ -8,8 +8,8 @@ use godwit_client::Channel;
 use godwit_proto::api::{Guest, GuestState};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::console;
-use super::super::session::{LOOK_EVERY, Session};
+use crate::cli::common::console;
+use crate::cli::common::session::{LOOK_EVERY, Session};
 
 /// Progress is printed as whole lines, because ssh shares the terminal.
 const REPORT_EVERY: Duration = Duration::from_secs(15);

@@ -6,8 +6,8 @@ use godwit_client::{Document, Watch, parse};
 use godwit_proto::api::{Guest, Resource, WatchLine};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::session::{LOOK_EVERY, Session};
-use super::super::waiting::tell_on_interrupt;
+use crate::cli::common::session::{LOOK_EVERY, Session};
+use crate::cli::common::waiting::tell_on_interrupt;
 
 /// Waits until `is_done` accepts a VM on which the command has begun an operation.
 pub(super) fn guest(

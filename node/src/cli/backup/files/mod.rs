@@ -17,11 +17,12 @@ use godwit_system::size::bytes;
 use serde_json::json;
 
 use self::destination::Destination;
-pub(in crate::cli) use self::reader::read_files;
 use super::select::{self, Which};
 use super::{backups, print_list, target};
-use crate::cli::session::Session;
-use crate::cli::table::Table;
+use crate::cli::common::session::Session;
+use crate::cli::common::table::Table;
+
+pub(in crate::cli) use self::reader::read_files;
 
 /// List files in a backup
 ///

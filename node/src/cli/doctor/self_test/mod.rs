@@ -16,8 +16,8 @@ use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 use self::test_vm::TestVm;
 use super::finding::Finding;
 use super::host::Host;
-use crate::cli::output::Output;
-use crate::cli::session::{Reach, local_endpoint};
+use crate::cli::common::output::Output;
+use crate::cli::common::session::{Reach, local_endpoint};
 
 const SUBJECT: &str = "self-test";
 /// How long a request may take, and how long it is retried during an election.

@@ -18,17 +18,18 @@ use godwit_system::signals::Signals;
 use godwit_system::wait::{Watched, ready};
 use serde_json::Value;
 
-use super::super::new_volumes::make_for;
+use crate::cli::storage::image_copy::Image as PoolFile;
+
 use super::hardware::{Facts, Hardware};
 use super::plan::{Plan, State};
 use super::source::{coded, examine, scratch_file, source, unwritable};
 use super::target::Target;
 use super::{Import, report};
-use crate::cli::current_project::beside;
-use crate::cli::image::Image as PoolFile;
-use crate::cli::images::{LARGEST, Line, clear};
-use crate::cli::session::Session;
-use crate::cli::volume::erase;
+use crate::cli::common::current_project::beside;
+use crate::cli::common::session::Session;
+use crate::cli::storage::images::{LARGEST, Line, clear};
+use crate::cli::storage::volume::erase;
+use crate::cli::vm::new_volumes::make_for;
 
 /// The longest time that a node may take to fetch and copy an image.
 const COPY_TIMEOUT: Duration = Duration::from_hours(6);

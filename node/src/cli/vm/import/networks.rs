@@ -7,8 +7,8 @@ use godwit_proto::api::{Guest, Network, NewNetworkCard};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
 
-use crate::cli::find::Purpose;
-use crate::cli::session::Session;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::Session;
 
 /// A value of `--net`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,13 +12,13 @@ use godwit_proto::cluster::limits::MAX_GUEST_VOLUMES;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
 
-use super::super::create::map;
-use super::super::new_volumes::make_for;
 use super::hardware::{Facts, Hardware};
 use super::source::{self, coded};
 use super::target::Target;
 use super::{Import, networks};
-use crate::cli::session::Session;
+use crate::cli::common::args::map;
+use crate::cli::common::session::Session;
+use crate::cli::vm::new_volumes::make_for;
 
 /// The least memory of a VM with firmware.
 const MIN_MEMORY_BYTES: u64 = 128 << 20;

@@ -7,9 +7,9 @@ use godwit_system::size::bytes;
 use serde_json::{Value, json};
 
 use super::plan::{Plan, PlannedDisk};
-use crate::cli::pc_args::describe;
-use crate::cli::session::Session;
-use crate::cli::table::{Facts, Table};
+use crate::cli::common::pc_args::describe;
+use crate::cli::common::session::Session;
+use crate::cli::common::table::{Facts, Table};
 
 pub(super) fn warn(session: &Session, losses: &[Loss]) {
     for loss in losses {

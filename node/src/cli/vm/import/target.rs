@@ -6,10 +6,10 @@ use godwit_proto::api::{CreateGuest, Node, PoolKind};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::fs::{Access, access};
 
-use super::super::new_volumes::Place;
 use super::Import;
-use crate::cli::pool::pool_for;
-use crate::cli::session::Session;
+use crate::cli::common::session::Session;
+use crate::cli::storage::pool::pool_for;
+use crate::cli::vm::new_volumes::Place;
 
 /// Where the volumes of an imported VM are created.
 #[derive(Debug)]

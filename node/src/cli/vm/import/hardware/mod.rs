@@ -6,8 +6,8 @@ use godwit_proto::api::{CreateGuest, Pc};
 use godwit_proto::device::{DiskBus, InterfaceName, LAST_HOT_PLUG_SLOT};
 use godwit_proto::pc::{MachineType, PcOptions, RtcBase};
 
-use super::super::set::parse_switch;
 use super::{Import, pair};
+use crate::cli::common::args::parse_switch;
 
 const NEEDS_PC: &str = "needs machine type pc, from feature level 4";
 

@@ -1,0 +1,97 @@
+//! The first-boot options that `godwit run` and `godwit vm create` share.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use godwit_image::Seed;
+use godwit_image::seed::{decode_user_data, plain_text};
+use godwit_proto::api::Provisioner;
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::login::Login;
+
+/// A guest's first-boot configuration.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SeedArgs {
+    /// SSH public key to authorize for the image's default user; repeatable
+    #[arg(long = "ssh-key", value_name = "FILE")]
+    ssh_keys: Vec<PathBuf>,
+    /// User data for cloud-init, an Ignition config, or a Talos machine configuration
+    #[arg(long, value_name = "FILE")]
+    user_data: Option<PathBuf>,
+    /// Network configuration for the guest, in cloud-init's format [default: DHCP]
+    #[arg(long, value_name = "FILE")]
+    network_config: Option<PathBuf>,
+    /// Program in the image that applies these options [default: detected]
+    #[arg(long, value_name = "NAME", value_parser = provisioner())]
+    provisioner: Option<Provisioner>,
+    #[command(flatten)]
+    pub(crate) login: Login,
+}
+
+impl SeedArgs {
+    /// The error message for these options without an image.
+    pub(crate) const NEED_IMAGE: &str = "--ssh-key, --user-data, --network-config, --provisioner, --hostname and --password require an image";
+
+    /// Whether any of the options is given.
+    pub(crate) const fn is_given(&self) -> bool {
+        !self.ssh_keys.is_empty()
+            || self.user_data.is_some()
+            || self.network_config.is_some()
+            || self.provisioner.is_some()
+            || self.login.is_given()
+    }
+
+    /// Reads and validates the files. The caller prompts for a password later, so that mistakes are reported first.
+    pub(crate) fn read(&self, guest: &str) -> Result<Seed, CodedError> {
+        let user_data = self.user_data.as_deref().map(read).transpose()?;
+        let seed = Seed {
+            hostname: self.login.hostname(guest)?,
+            ssh_keys: self
+                .ssh_keys
+                .iter()
+                .map(|path| text(path))
+                .collect::<Result<_, _>>()?,
+            password: self.login.password_from_file()?,
+            user_data: user_data.as_deref().map(decode_user_data).transpose()?,
+            network_config: self.network_config.as_deref().map(text).transpose()?,
+            provisioner: self.provisioner,
+            ..Seed::default()
+        };
+        seed.check()?;
+        Ok(seed)
+    }
+
+    /// The provisioner for a VM with `nics` NICs, given the one that was `detected` in its image.
+    pub(crate) fn provisioner(
+        &self,
+        detected: Option<Provisioner>,
+        nics: usize,
+    ) -> Option<Provisioner> {
+        self.provisioner.or(match detected {
+            // The guest would wait for a missing NIC, or for DHCP on all of them.
+            Some(Provisioner::CloudInitNetplan) if nics != 1 => Some(Provisioner::CloudInit),
+            other => other,
+        })
+    }
+}
+
+fn provisioner() -> impl TypedValueParser<Value = Provisioner> {
+    PossibleValuesParser::new(Provisioner::ALL.map(Provisioner::name))
+        .try_map(|name| Provisioner::named(&name).ok_or("unknown provisioner"))
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, CodedError> {
+    std::fs::read(path).map_err(|error| {
+        let text = format!("cannot read {}: {error}", path.display());
+        CodedError::new(ErrorCode::Usage, text).with_fix("check the path and its permissions")
+    })
+}
+
+fn text(path: &Path) -> Result<String, CodedError> {
+    String::from_utf8(plain_text(&read(path)?)).map_err(|_| {
+        let text = format!("{} is not a text file", path.display());
+        CodedError::new(ErrorCode::Usage, text).with_fix("specify a text file")
+    })
+}

@@ -1,0 +1,259 @@
+//! `godwit job`, and how other commands wait for the jobs that they queue.
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use godwit_client::{Call, Document, parse};
+use godwit_proto::api::{Consistency, Job, JobProgress, JobResult, JobState, Written};
+use godwit_proto::codes::CodedError;
+use godwit_system::size::bytes;
+use serde_json::Value;
+
+use crate::cli::common::find::Purpose;
+use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
+use crate::cli::common::table::{Facts, Table};
+use crate::cli::common::text::{age, sign};
+use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+
+/// Many jobs take only milliseconds, so the first checks come quickly.
+const FIRST_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Carry out one job for the daemon
+#[derive(Args, Debug)]
+pub(crate) struct JobWorker {}
+
+/// List, follow and cancel snapshots, clones, backups and restores that are in progress
+#[derive(Args, Debug)]
+pub(crate) struct JobArgs {
+    #[command(flatten)]
+    reach: Reach,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List current and recent jobs, oldest first
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a job
+    Show(Name),
+    /// Show a job's progress until it has finished
+    Wait(Name),
+    /// Cancel a job, and delete what it has written
+    Cancel(Name),
+}
+
+#[derive(Args, Debug)]
+struct Name {
+    /// Job ID, or a name such as backup-web for the latest job with that name
+    job: String,
+}
+
+impl JobArgs {
+    pub(crate) fn execute(&self) -> ExitCode {
+        self.reach.run(|session| match &self.command {
+            Command::List => session.show(session.client.list::<Job>(), |page| table(&page.items)),
+            Command::Show(name) => session.show(
+                session
+                    .client
+                    .show(&session.find::<Job>(&name.job, Purpose::Use)?),
+                facts,
+            ),
+            Command::Wait(name) => {
+                let job: Job = session.get(&session.find::<Job>(&name.job, Purpose::Use)?)?;
+                let job = follow(session, &job.id, None)?;
+                session.done(&job, &format!("job {} has succeeded", job.name))
+            }
+            Command::Cancel(name) => {
+                let job = session.find::<Job>(&name.job, Purpose::End)?;
+                session.done(
+                    &session.change(session.client.cancel_job(&job))?,
+                    &format!("canceled job {job}"),
+                )
+            }
+        })
+    }
+}
+
+/// Queues a job, waits unless the user has detached, and reports it. `line` describes its success.
+pub(crate) fn run(
+    session: &Session,
+    call: Call<Written<Job>>,
+    wait: Wait,
+    line: impl FnOnce(&JobResult) -> String,
+) -> Result<(), CodedError> {
+    run_then(session, call, wait, |result| Ok(line(result)))
+}
+
+/// As [`run`], for a command that has more to wait for after its job. `finish` does that, and describes the success.
+pub(crate) fn run_then(
+    session: &Session,
+    call: Call<Written<Job>>,
+    wait: Wait,
+    finish: impl FnOnce(&JobResult) -> Result<String, CodedError>,
+) -> Result<(), CodedError> {
+    let queued: Written<Value> = parse(session.change(call)?)?;
+    if wait.is_detached() {
+        return session.done(
+            &session.object::<Job>(&queued)?,
+            &format!(
+                "queued job {0}; follow it with `godwit job wait {0}`",
+                queued.id
+            ),
+        );
+    }
+    let job = follow(session, &queued.id, Some(wait))?;
+    session.done(&job, &finish(&job.result.clone().unwrap_or_default())?)
+}
+
+/// Queues a job, and waits until it has succeeded.
+pub(crate) fn complete(
+    session: &Session,
+    call: Call<Written<Job>>,
+) -> Result<Document<Job>, CodedError> {
+    let queued: Written<Value> = parse(session.change(call)?)?;
+    follow(session, &queued.id, None)
+}
+
+fn follow(session: &Session, id: &str, wait: Option<Wait>) -> Result<Document<Job>, CodedError> {
+    let _words = tell_on_interrupt(
+        session.output,
+        format!("`godwit job wait {id}` follows it, and `godwit job cancel {id}` cancels it"),
+    );
+    // A verification or a prune is a job of `default`, whatever the current project.
+    let show = session.client.with_project(None).show::<Job>(id).document();
+    let show_line = |text: &str| {
+        if session.output.shows_progress() {
+            let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
+        }
+    };
+    let begun = Instant::now();
+    loop {
+        let job = session.poll(&show, || show_line(""))?;
+        show_line("");
+        if let Some(failure) = &job.failure {
+            return Err(failure.clone().into());
+        }
+        if let Some(result) = &job.result {
+            result
+                .notes
+                .iter()
+                .for_each(|note| session.output.say(note));
+            return Ok(job);
+        }
+        wait.map_or(Ok(()), |wait| {
+            wait.check(begun, || format!("job {id} is still {}", sign(&job.state)))
+        })?;
+        show_line(&format!(
+            "{}: {}",
+            job.name,
+            job.progress.as_ref().map_or_else(|| state(&job), progress)
+        ));
+        std::thread::sleep((begun.elapsed() / 10).clamp(FIRST_INTERVAL, LOOK_EVERY));
+    }
+}
+
+/// How consistent a copy is, and how long its VM was paused.
+pub(crate) fn quality(result: &JobResult) -> String {
+    let consistency = match result.consistency {
+        Some(Consistency::Crash) => "crash-consistent",
+        Some(Consistency::FileSystem) => "file systems were frozen",
+        Some(Consistency::Stopped) => "VM was stopped",
+        Some(Consistency::Memory) => "with memory",
+        None => "",
+    };
+    match result.pause_us {
+        Some(pause) => format!("{consistency}, paused for {:.1} ms", pause as f64 / 1e3),
+        None => consistency.into(),
+    }
+}
+
+fn state(job: &Job) -> String {
+    match (job.state, job.attempts) {
+        (JobState::Queued, 1..) => "queued again".into(),
+        (JobState::Running, attempt @ 2..) => format!("running (attempt {attempt})"),
+        (state, _) => sign(&state),
+    }
+}
+
+pub(crate) fn progress(progress: &JobProgress) -> String {
+    match progress.total_bytes {
+        0 => progress.step.clone(),
+        total => format!(
+            "{}, {} of {}",
+            progress.step,
+            bytes(progress.done_bytes),
+            bytes(total)
+        ),
+    }
+}
+
+fn node(job: &Job) -> String {
+    job.node
+        .as_ref()
+        .map_or_else(String::new, |node| node.name.clone())
+}
+
+fn table(jobs: &[Job]) -> String {
+    let mut jobs = Vec::from_iter(jobs);
+    jobs.sort_by_key(|job| job.created.0);
+    let mut table = Table::new(&["ID", "NAME", "STATE", "NODE", "AGE", "ERROR"]);
+    for job in jobs {
+        let error = job
+            .failure
+            .as_ref()
+            .map_or_else(String::new, |failure| failure.message.clone());
+        table.row(vec![
+            job.id.chars().take(8).collect(),
+            job.name.clone(),
+            state(job),
+            node(job),
+            age(job.created),
+            error,
+        ]);
+    }
+    table.to_string()
+}
+
+fn facts(job: &Job) -> String {
+    let result = job.result.clone().unwrap_or_default();
+    let size = |size: u64| {
+        if size == 0 {
+            String::new()
+        } else {
+            bytes(size)
+        }
+    };
+    let facts = Facts::default()
+        .add("name", &job.name)
+        .add("id", &job.id)
+        .add("state", state(job))
+        .add("node", node(job))
+        .add(
+            "progress",
+            job.progress.as_ref().map_or_else(String::new, progress),
+        )
+        .add(
+            "error",
+            job.failure
+                .clone()
+                .map_or_else(String::new, |failure| CodedError::from(failure).to_string()),
+        )
+        .add("consistency", quality(&result))
+        .add("read", size(result.read_bytes))
+        .add(
+            if job.kind == "prune" {
+                "freed"
+            } else {
+                "stored"
+            },
+            size(result.stored_bytes),
+        )
+        .add("backup", result.backup.unwrap_or_default())
+        .add("notes", result.notes.join("\n"))
+        .add("created", job.created.to_string());
+    facts.to_string()
+}

@@ -1,0 +1,4 @@
+//! Placement rules and rebalancing.
+
+pub(super) mod rebalance;
+pub(super) mod rule;

@@ -1,0 +1,288 @@
+//! `godwit cluster rebalance`.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use clap::{Args, ValueEnum};
+use godwit_client::{Document, parse};
+use godwit_proto::api::{
+    MoveState, OperationState, Rebalance, RebalancePlan, StartRebalance, Strategy, Written,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::size::bytes;
+use serde_json::Value;
+
+use crate::cli::common::confirm::Confirm;
+use crate::cli::common::session::{LOOK_EVERY, Reach, Session, print};
+use crate::cli::common::table::Table;
+use crate::cli::common::text::{age, sign};
+use crate::cli::common::waiting::{Detach, tell_on_interrupt};
+
+/// Migrate VMs that wait for CPUs or memory, violate a placement rule, or take failover capacity (N+1)
+///
+/// Shows each migration with its reason, expected gain and cost, then starts them and waits. The cluster carries them out
+/// even if this command is interrupted. A gain is the CPU time that VMs no longer spend waiting.
+#[derive(Args, Debug)]
+pub(crate) struct RebalanceArgs {
+    #[command(flatten)]
+    reach: Reach,
+    /// Show the plan without migrating anything
+    #[arg(long, visible_alias = "dry-run", group = "action")]
+    plan: bool,
+    /// Whether to empty nodes too [default: the cluster's scheduling strategy]
+    #[arg(long, value_enum, value_name = "STRATEGY")]
+    strategy: Option<StrategyArg>,
+    /// Also migrate VMs that are in their cooldown
+    #[arg(long)]
+    force: bool,
+    /// Start no more migrations of the current rebalance until it is resumed
+    #[arg(long, group = "action")]
+    pause: bool,
+    /// Continue a paused rebalance, or wait for a running one
+    #[arg(long, group = "action")]
+    resume: bool,
+    /// Start no more migrations of the current rebalance
+    #[arg(long, group = "action")]
+    abort: bool,
+    /// List the migrations of recent rebalances, with their expected and actual gains
+    #[arg(long, group = "action")]
+    history: bool,
+    #[command(flatten)]
+    detach: Detach,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum StrategyArg {
+    /// Use all nodes
+    Spread,
+    /// Empty the nodes that are not needed, so that they can be powered off
+    Pack,
+}
+
+impl RebalanceArgs {
+    pub(crate) fn execute(&self) -> ExitCode {
+        self.reach.without_project().run(|session| {
+            let client = &session.client;
+            if self.history {
+                return session.show(client.list::<Rebalance>(), |page| history(&page.items));
+            }
+            if self.pause || self.abort {
+                let current = current(session)?;
+                let (call, verb) = match self.pause {
+                    true => (client.pause_rebalance(&current.id), "paused"),
+                    false => (client.abort_rebalance(&current.id), "aborted"),
+                };
+                return session.done(
+                    &session.change(call)?,
+                    &format!("{verb} {}; migrations in progress continue", current.name),
+                );
+            }
+            let started = match self.resume {
+                true => session.change(client.resume_rebalance(&current(session)?.id))?,
+                false => match self.start(session)? {
+                    Some(started) => started,
+                    None => return Ok(()),
+                },
+            };
+            let started: Written<Value> = parse(started)?;
+            if self.detach.is_detached() {
+                let rebalance = session.object::<Rebalance>(&started)?;
+                return session.done(&rebalance, &format!("{} is running", rebalance.name));
+            }
+            let rebalance = follow(session, &started.id)?;
+            session.done(
+                &rebalance,
+                &format!(
+                    "{} is complete; VMs migrated: {}",
+                    rebalance.name,
+                    rebalance.moves.len()
+                ),
+            )
+        })
+    }
+
+    /// Shows the plan, and starts it unless it is empty or only to be shown.
+    fn start(&self, session: &Session) -> Result<Option<Value>, CodedError> {
+        let strategy = self.strategy.map(|strategy| match strategy {
+            StrategyArg::Spread => Strategy::Spread,
+            StrategyArg::Pack => Strategy::Pack,
+        });
+        let plan = session
+            .client
+            .plan_rebalance(strategy)
+            .force(self.force)
+            .document()
+            .wait()?;
+        if self.plan || plan.moves.is_empty() {
+            return session.done(&plan, &describe(&plan)).map(|()| None);
+        }
+        if session.output.is_for_people() {
+            print(&describe(&plan))?;
+        }
+        self.confirm.ask("Start these migrations?")?;
+        session
+            .change(session.client.create(&StartRebalance::from(&*plan)))
+            .map(Some)
+    }
+}
+
+/// Migrates the VMs that keep a stopped VM from starting, if there are any.
+pub(crate) fn make_room(
+    session: &Session,
+    guest: &str,
+    node: Option<&str>,
+) -> Result<(), CodedError> {
+    let plan = session.client.plan_room(guest, node).wait()?;
+    if !plan.moves.is_empty() {
+        follow(
+            session,
+            &session
+                .client
+                .create(&StartRebalance::from(&plan))
+                .wait()?
+                .id,
+        )?;
+    }
+    Ok(())
+}
+
+fn current(session: &Session) -> Result<Rebalance, CodedError> {
+    let mut all = session.client.list::<Rebalance>().wait()?.items.into_iter();
+    all.find(|found| found.ended.is_none())
+        .ok_or_else(|| CodedError::new(ErrorCode::WrongState, "no rebalance is in progress"))
+}
+
+/// Reports each migration's result, and returns when all have succeeded.
+fn follow(session: &Session, id: &str) -> Result<Document<Rebalance>, CodedError> {
+    let _words = tell_on_interrupt(
+        session.output,
+        "`godwit cluster rebalance --abort` stops it",
+    );
+    let (show, mut reported, mut was_paused) = (
+        session.client.show::<Rebalance>(id).document(),
+        BTreeSet::new(),
+        false,
+    );
+    loop {
+        let rebalance = session.poll(&show, || {})?;
+        for one in &rebalance.moves {
+            let (vm, target) = (&one.guest.name, &one.target.name);
+            let text = match (one.state, &one.error) {
+                (MoveState::Migrated, _) => {
+                    format!("migrated VM {vm} from {} to {target}", one.source.name)
+                }
+                (_, Some(error)) => format!("did not migrate VM {vm} to {target}: {error}"),
+                _ => continue,
+            };
+            if reported.insert(one.guest.id.clone()) {
+                session.output.say(&text);
+            }
+        }
+        let (name, all) = (&rebalance.name, rebalance.moves.len());
+        let left = rebalance
+            .moves
+            .iter()
+            .filter(|one| one.state != MoveState::Migrated)
+            .count();
+        match rebalance.state {
+            OperationState::Done if left == 0 => return Ok(rebalance),
+            OperationState::Done => {
+                let error = CodedError::new(
+                    ErrorCode::Other,
+                    format!("{left} of the {all} migrations of {name} failed"),
+                );
+                return Err(error.with_fix("see `godwit cluster rebalance --history`"));
+            }
+            OperationState::Aborted => {
+                return Err(CodedError::new(
+                    ErrorCode::Cancelled,
+                    format!("{name} was aborted"),
+                ));
+            }
+            OperationState::Paused if !was_paused => session
+                .output
+                .say(&format!("{name} is paused; continue it with --resume")),
+            OperationState::Paused | OperationState::Running => {}
+        }
+        was_paused = rebalance.state == OperationState::Paused;
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
+fn describe(plan: &RebalancePlan) -> String {
+    let mut table = Table::new(&[
+        "VM", "FROM", "TO", "GAIN", "COPIES", "DURATION", "DOWNTIME", "REASON",
+    ]);
+    for one in &plan.moves {
+        let forecast = one.forecast.as_ref();
+        table.row(vec![
+            one.guest.name.clone(),
+            one.source.name.clone(),
+            one.target.name.clone(),
+            cpus(one.expected_gain_permille),
+            bytes(one.bytes),
+            forecast.map_or_else(String::new, |forecast| {
+                format!("{:.1} s", forecast.total_ms / 1e3)
+            }),
+            forecast.map_or_else(String::new, |forecast| {
+                format!("{:.0} ms", forecast.blackout_ms.ceil())
+            }),
+            one.detail.clone(),
+        ]);
+    }
+    let mut text = match plan.moves.is_empty() {
+        true => "no migration is worth its cost\n".into(),
+        false => table.to_string(),
+    };
+    for note in &plan.notes {
+        text.push_str(&format!("note: {note}\n"));
+    }
+    text
+}
+
+fn history(rebalances: &[Rebalance]) -> String {
+    let mut rebalances: Vec<_> = rebalances.iter().collect();
+    rebalances.sort_by_key(|rebalance| rebalance.created.0);
+    let mut table = Table::new(&[
+        "REBALANCE",
+        "AGE",
+        "VM",
+        "FROM",
+        "TO",
+        "STATE",
+        "EXPECTED",
+        "ACTUAL",
+        "REASON",
+    ]);
+    for rebalance in rebalances {
+        for one in &rebalance.moves {
+            table.row(vec![
+                format!(
+                    "{}{}",
+                    rebalance.name,
+                    if rebalance.automatic { " (auto)" } else { "" }
+                ),
+                age(rebalance.created),
+                one.guest.name.clone(),
+                one.source.name.clone(),
+                one.target.name.clone(),
+                match (one.state, rebalance.state) {
+                    (MoveState::Waiting, OperationState::Paused | OperationState::Aborted) => {
+                        sign(&rebalance.state)
+                    }
+                    _ => sign(&one.state),
+                },
+                cpus(one.expected_gain_permille),
+                one.actual_gain_permille.map_or_else(String::new, cpus),
+                one.error.as_ref().unwrap_or(&one.detail).clone(),
+            ]);
+        }
+    }
+    table.to_string()
+}
+
+fn cpus(permille: i32) -> String {
+    format!("{:.2} CPUs", f64::from(permille) / 1e3)
+}

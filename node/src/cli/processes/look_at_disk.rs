@@ -1,0 +1,88 @@
+//! `godwit look-at-disk`: what starts the system on a disk. The file systems of an image are read in a process of its
+//! own, which has no rights.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+
+use clap::Args;
+use godwit_boot_files::{BootMethod, Limits, detect, interfaces};
+use godwit_guest::guest_process::assignment::FIRST_USER;
+use godwit_proto::api::Startup;
+use godwit_vmm::jail::{self, Room};
+use godwit_vmm::processor::Processor;
+use rustix::process::{Resource, Rlimit, setrlimit};
+
+/// The word for a disk with a Linux kernel that can be taken out of it.
+const KERNEL: &str = "kernel";
+/// Nothing else would end this process once its parent is gone.
+const MAX_CPU_SECONDS: u64 = 120;
+/// Extracting a large directory takes longer. That ends at the first read after the parent is gone.
+const MAX_BACKUP_CPU_SECONDS: u64 = 4 * 3600;
+/// Limits the directories and journals that a disk in a backup can make this process hold.
+const MAX_BACKUP_MEMORY_BYTES: u64 = 512 << 20;
+
+/// Enter a jail, and print how the OS on the raw disk passed on stdin boots
+#[derive(Args, Debug)]
+pub(crate) struct LookAtDisk {
+    /// Print the interface names in its network configuration instead
+    #[arg(long)]
+    interfaces: bool,
+    /// Read files in a backup instead; stdin is a socket to a job worker
+    #[arg(long)]
+    backup: bool,
+}
+
+impl LookAtDisk {
+    pub(crate) fn execute(&self) -> ExitCode {
+        let disk = io::stdin().as_fd().try_clone_to_owned().map(File::from);
+        let limit = |resource, value| {
+            // A lower limit may be in force already.
+            let _ = setrlimit(
+                resource,
+                Rlimit {
+                    current: Some(value),
+                    maximum: Some(value),
+                },
+            );
+        };
+        if self.backup {
+            limit(Resource::Cpu, MAX_BACKUP_CPU_SECONDS);
+            limit(Resource::Data, MAX_BACKUP_MEMORY_BYTES);
+        } else {
+            limit(Resource::Cpu, MAX_CPU_SECONDS);
+        }
+        // What the jail lacks here is told by `godwit node show`.
+        let _ = jail::enter(&Room {
+            allows_tcp: false,
+            at: std::env::temp_dir(),
+            // A guest may have written the disk.
+            user: Some(FIRST_USER),
+            processor: Processor::Kvm,
+            sockets: Vec::new(),
+        });
+        let Ok(disk) = disk else {
+            return ExitCode::FAILURE;
+        };
+        if self.backup {
+            return crate::cli::backup::read_files(&disk);
+        }
+        if self.interfaces {
+            for name in interfaces::configured(&disk).unwrap_or_default() {
+                println!("{name}");
+            }
+            return ExitCode::SUCCESS;
+        }
+        let found = match detect(&disk, &Limits::default()) {
+            BootMethod::Kernel => KERNEL,
+            BootMethod::Firmware(_) | BootMethod::FirmwarePreferred => Startup::Firmware.name(),
+            BootMethod::Broken | BootMethod::Unknown(_) | BootMethod::Nothing => {
+                Startup::Nothing.name()
+            }
+        };
+        println!("{found}");
+        println!("{}", serde_json::json!(godwit_image::seed::detect(&disk)));
+        ExitCode::SUCCESS
+    }
+}

@@ -1,0 +1,647 @@
+//! `godwit vm`: guests of the cluster.
+
+mod backup_status;
+mod control;
+mod create;
+mod delete;
+mod disk;
+mod eject;
+mod forward;
+mod from_image;
+mod hardware;
+mod import;
+mod iso;
+mod logs;
+mod migrate;
+pub(super) mod migration;
+mod new_volumes;
+mod nic;
+mod os;
+mod outcome;
+pub(super) mod receipt;
+mod resize;
+mod screen;
+mod selection;
+mod set;
+mod snapshot;
+mod ssh;
+pub(super) mod ssh_user;
+mod standby;
+mod stop;
+mod tpm;
+mod tuning;
+mod wait;
+mod wait_for_port;
+mod watch;
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use godwit_client::{Channel, Document, parse};
+use godwit_proto::api::{
+    Explanation, Guest, GuestState, GuestUsage, Intent, Node, Processor, StartGuest, VerdictKind,
+    Written,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::firmware::Firmware;
+use serde_json::Value;
+
+use godwit_system::size::bytes;
+
+use self::create::Create;
+use self::delete::Delete;
+use self::eject::Eject;
+use self::forward::Forward;
+use self::migrate::{Forecast, Migrate};
+use self::screen::Screen;
+use self::selection::Selection;
+use self::set::Set;
+use self::ssh::Ssh;
+use self::standby::failover;
+use self::stop::Stop;
+use crate::cli::common::console;
+use crate::cli::common::find::Purpose;
+use crate::cli::common::resource::{self, Listed};
+use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
+use crate::cli::common::table::{Facts, Table};
+use crate::cli::common::text::{age, confirmed, labels, names, sign, without_kvm};
+use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::storage::replica_text::{protection, report_pending_protection, summary};
+
+pub(super) use self::migrate::follow;
+pub(super) use self::stop::{grace_of, parse_grace};
+
+/// The time after which a command reports what it waits for.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a guest may take to start or stop, unless the user says otherwise.
+const LONGEST: Duration = Duration::from_secs(120);
+
+/// Create, run, migrate and inspect VMs in the cluster
+#[derive(Args, Debug)]
+pub(super) struct Vm {
+    #[command(flatten)]
+    reach: Reach,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Create(Box<Create>),
+    Import(Box<import::Import>),
+    /// List VMs
+    #[command(visible_alias = "ls")]
+    List {
+        /// List only VMs on this node (name or ID)
+        #[arg(long, value_name = "NODE")]
+        node: Option<String>,
+        /// List only VMs with these labels
+        #[arg(long, value_name = "KEY=VALUE[,KEY=VALUE...]")]
+        label: Option<String>,
+        /// Show each VM's last good backup instead of its resources
+        #[arg(long)]
+        backups: bool,
+    },
+    /// Show a VM
+    Show(Name),
+    /// Start VMs and wait until they are running
+    Start {
+        #[command(flatten)]
+        guests: Selection,
+        /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
+        #[arg(long, value_name = "NODE")]
+        node: Option<String>,
+        /// Start the VM even if this uses capacity reserved for failover (N+1)
+        #[arg(long)]
+        force: bool,
+        /// If the VM fits nowhere, migrate a few other VMs so that it does
+        #[arg(long)]
+        make_room: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    Stop(Stop),
+    #[command(flatten)]
+    Controls(control::ControlCommand),
+    Wait(wait::WaitFor),
+    Set(Box<Set>),
+    /// Add, remove, grow and list the disks of a running or stopped VM
+    #[command(subcommand)]
+    Disk(disk::DiskCommand),
+    /// Add, remove and list the NICs of a running or stopped VM
+    #[command(subcommand)]
+    Nic(nic::NicCommand),
+    /// Insert and eject ISO images
+    #[command(subcommand)]
+    Iso(iso::IsoCommand),
+    Eject(Eject),
+    #[command(visible_alias = "rm")]
+    Delete(Delete),
+    /// Attach this terminal to a VM's console; press Ctrl-A x to detach
+    Console {
+        #[command(flatten)]
+        guest: Name,
+        /// Use the virtio console instead of the serial port
+        #[arg(long)]
+        r#virtio: bool,
+    },
+    Logs(logs::Logs),
+    Screen(Screen),
+    Ssh(Ssh),
+    Forward(Forward),
+    Migrate(Migrate),
+    Forecast(Forecast),
+    #[command(flatten)]
+    Snapshots(snapshot::SnapshotCommand),
+    /// Show which node the scheduler would choose for a VM, and why not the others
+    Explain(Name),
+}
+
+/// A guest by name or id.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Name {
+    /// VM name or ID
+    #[arg(value_name = "VM")]
+    pub(super) name: String,
+}
+
+impl Name {
+    /// The name or ID of the VM that is meant, which may have been given as a prefix.
+    pub(super) fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
+        session.find::<Guest>(&self.name, purpose)
+    }
+}
+
+impl Vm {
+    pub(super) fn execute(&self) -> ExitCode {
+        self.reach.run(|session| match &self.command {
+            Command::Create(create) => create.run(session),
+            Command::Import(import) => import.run(session),
+            Command::List {
+                node,
+                label,
+                backups,
+            } => list(session, node.as_deref(), label.as_deref(), *backups),
+            Command::Snapshots(command) => command.run(session),
+            Command::Show(guest) => {
+                let guest = guest.find(session, Purpose::Use)?;
+                session.show(session.client.show(&guest), |guest| {
+                    facts(guest, &backup_status::agent(session, guest))
+                })
+            }
+            Command::Start {
+                guests,
+                node,
+                force,
+                make_room,
+                wait,
+            } => {
+                let node = session.find_given::<Node>(node.as_deref())?;
+                guests.each(session, Purpose::Use, |session, guest| {
+                    let started = start(session, guest, node.clone(), *force, *make_room)?;
+                    tell_started(session, &started, *wait)
+                })
+            }
+            Command::Stop(stop) => stop.run(session),
+            Command::Controls(command) => command.run(session),
+            Command::Wait(wait) => wait.run(session),
+            Command::Set(set) => set.run(session),
+            Command::Disk(command) => command.run(session),
+            Command::Nic(command) => command.run(session),
+            Command::Iso(command) => command.run(session),
+            Command::Eject(eject) => eject.run(session),
+            Command::Delete(delete) => delete.run(session),
+            Command::Console { guest, r#virtio } => {
+                let channel = match r#virtio {
+                    true => Channel::Virtio,
+                    false => Channel::Serial,
+                };
+                let guest = guest.find(session, Purpose::Use)?;
+                console::attach(&session.client, &guest, channel)
+            }
+            Command::Logs(logs) => logs.run(session),
+            Command::Screen(screen) => screen.run(session, &self.reach),
+            Command::Ssh(ssh) => ssh.run(session, &self.reach),
+            Command::Forward(forward) => forward.run(session, &self.reach),
+            Command::Migrate(migrate) => migrate.run(session),
+            Command::Forecast(forecast) => forecast.run(session),
+            Command::Explain(guest) => {
+                let guest = guest.find(session, Purpose::Use)?;
+                session.show(session.client.explain_guest(&guest), explained)
+            }
+        })
+    }
+}
+
+fn start(
+    session: &Session,
+    guest: &str,
+    node: Option<String>,
+    force: bool,
+    make_room: bool,
+) -> Result<Written<Value>, CodedError> {
+    if make_room {
+        crate::cli::placement::rebalance::make_room(session, guest, node.as_deref())?;
+    }
+    let start = session
+        .client
+        .start_guest(guest, &StartGuest { node })
+        .force(force);
+    Ok(parse(session.change(start)?)?)
+}
+
+fn list(
+    session: &mut Session,
+    node: Option<&str>,
+    label: Option<&str>,
+    backups: bool,
+) -> Result<(), CodedError> {
+    let node = session.find_given::<Node>(node)?;
+    let guests = session.client.list::<Guest>().on_node(node.as_deref());
+    if backups {
+        return session.show(guests.with_labels(label), |page| {
+            backup_status::table(&page.items)
+        });
+    }
+    resource::list(session, guests.with_labels(label))?;
+    tell_of_slow_nodes(session);
+    Ok(())
+}
+
+impl Listed for Guest {
+    const COLUMNS: &[&str] = &[
+        "NAME", "STATE", "NODE", "VCPUS", "MEMORY", "FAILOVER", "AGE", "ADDRESS", "MAC",
+    ];
+
+    fn row(&self) -> Vec<String> {
+        let nics = self.networks.iter();
+        let addresses: Vec<_> = nics
+            .clone()
+            .filter_map(|nic| nic.address.as_deref())
+            .collect();
+        let macs: Vec<_> = nics.map(|nic| nic.mac.as_str()).collect();
+        vec![
+            self.name.clone(),
+            state(self),
+            place(self),
+            self.vcpus.to_string(),
+            bytes(self.memory_bytes),
+            failover(self),
+            age(self.created),
+            addresses.join(","),
+            macs.join(","),
+        ]
+    }
+
+    fn rows(guests: &[Self], session: &Session) -> Vec<Vec<String>> {
+        // Only the nodes know, and a read of old data must not wait for them.
+        let usage = (!session.stale)
+            .then(|| session.client.usage().wait().ok())
+            .flatten();
+        let row = |guest: &Self| {
+            let mut row = guest.row();
+            if usage
+                .as_ref()
+                .and_then(|usage| usage.guests.get(&guest.id))
+                .is_some_and(|usage| usage.outdated)
+            {
+                row[1].push_str(", old version");
+            }
+            row
+        };
+        guests.iter().map(row).collect()
+    }
+}
+
+/// Says on stderr where guests are slow for want of KVM.
+fn tell_of_slow_nodes(session: &mut Session) {
+    if !session.output.is_for_people() {
+        return;
+    }
+    let status = session.fetch(session.client.cluster_status());
+    if let Some(nodes) = status.ok().as_ref().and_then(without_kvm) {
+        session.output.say(&format!("without KVM: {nodes}"));
+    }
+}
+
+/// The state of a guest, and its intended state if that differs.
+fn state(guest: &Guest) -> String {
+    use godwit_proto::api::StallReason;
+    let state = match guest.stall.as_ref().map(|stall| stall.reason) {
+        Some(StallReason::NoSpace) => "paused (no disk space)",
+        Some(StallReason::PostCopy) => "stalled (waiting for memory)",
+        None => guest.state.name(),
+    };
+    let state = confirmed(state, guest.unconfirmed_since);
+    match guest.intent {
+        Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
+        _ if guest
+            .moving
+            .as_ref()
+            .is_some_and(|moving| Some(&moving.target) == guest.node.as_ref()) =>
+        {
+            format!("{state}, upgrading")
+        }
+        _ if guest.moving.is_some() => format!("{state}, migrating"),
+        _ => format!("{state}{}", hardware::status(guest)),
+    }
+}
+
+fn place(guest: &Guest) -> String {
+    let node = guest.node.as_ref().map_or("", |node| &node.name);
+    match (&guest.moving, &guest.memory_from) {
+        (Some(moving), _) if moving.target.name == node => node.into(),
+        (Some(moving), _) => format!("{node} -> {}", moving.target.name),
+        (None, Some(from)) if guest.stall.is_some() => {
+            format!("{node}, memory still on {}", from.name)
+        }
+        (None, Some(from)) => format!("{node}, memory still arriving from {}", from.name),
+        (None, None) => node.into(),
+    }
+}
+
+fn facts(guest: &Guest, agent: &str) -> String {
+    let failure = guest.failure.clone().map(CodedError::from);
+    let slot = |slot: Option<u8>| slot.map_or_else(String::new, |slot| format!(", slot {slot}"));
+    let disks = guest.disks.iter().map(|disk| {
+        let mode = match (disk.cdrom, disk.read_only) {
+            (true, _) => ", CD-ROM",
+            (false, true) => ", read-only",
+            (false, false) => "",
+        };
+        let replicas = disk.replication.as_ref().map_or_else(String::new, |found| {
+            format!(", replicas {}", summary(found))
+        });
+        let bus = disk.bus.map_or_else(String::new, |bus| format!(", {bus}"));
+        format!(
+            "{}: volume {}{mode}{bus}{}{replicas}",
+            disk.id,
+            disk.volume.name,
+            slot(disk.slot)
+        )
+    });
+    let cards = guest.networks.iter();
+    let cards = cards.map(|card| {
+        let address = match &card.address {
+            Some(address) => format!("{address}, {}", card.mac),
+            None => card.mac.clone(),
+        };
+        let filters = [
+            (card.anti_spoofing, ", anti-spoofing"),
+            (card.host_isolation, ", host isolation"),
+        ];
+        let filters = filters
+            .map(|(is_on, name)| if is_on { name } else { "" })
+            .concat();
+        let name = card
+            .interface_name
+            .as_ref()
+            .map_or_else(String::new, |name| format!(", {name}"));
+        format!(
+            "{}: network {}, {address}{name}{}{filters}",
+            card.id,
+            card.network.name,
+            slot(card.slot)
+        )
+    });
+    let boot = &guest.boot;
+    let firmware = guest.firmware.as_deref();
+    let kernel = match (&boot.kernel, firmware) {
+        (Some(kernel), _) => kernel,
+        (None, Some(_)) => "",
+        (None, None) if boot.cmdline.is_none() && !guest.disks.is_empty() => {
+            "the OS on its disks, or else the built-in test guest"
+        }
+        (None, None) => "built-in test guest",
+    };
+    let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());
+    let cpu = sign(&guest.cpu);
+    let facts = Facts::default()
+        .add("name", &guest.name)
+        .add("id", &guest.id)
+        .add("state", state(guest))
+        .add(
+            "cause",
+            guest.stall.as_ref().map_or("", |stall| &stall.message),
+        )
+        .add(
+            "failure",
+            failure.map_or_else(String::new, |error| error.to_string()),
+        )
+        .add("failed on", names(&guest.failed_on, ", "))
+        .add("node", place(guest))
+        .add("vcpus", guest.vcpus.to_string())
+        .add_if(cpu != "cluster", "cpu", cpu)
+        .add_if(
+            guest.processor != Some(Processor::Kvm),
+            "accel",
+            guest.processor.map_or("", Processor::name),
+        )
+        .add("memory", bytes(guest.memory_bytes))
+        .add("usage", guest.usage.as_ref().map_or_else(String::new, uses))
+        .add("in guest", hardware::guest_memory(guest))
+        .add(
+            "pending",
+            pending.map_or_else(String::new, |change| hardware::pending(change, "\n")),
+        )
+        .add("hardware", hardware::describe(&guest.hardware))
+        .add("machine", crate::cli::common::pc_args::describe(guest.pc))
+        .add("uuid", guest.hardware.uuid.as_deref().unwrap_or(""))
+        .add("firmware", firmware.map_or("", shown_firmware))
+        .add("kernel", kernel)
+        .add("initrd", boot.initrd.as_deref().unwrap_or(""))
+        .add("cmdline", boot.cmdline.as_deref().unwrap_or(""))
+        .add("disks", disks.collect::<Vec<_>>().join("\n"))
+        .add("networks", cards.collect::<Vec<_>>().join("\n"))
+        .add(
+            "queues",
+            guest
+                .queues
+                .filter(|count| *count > 1)
+                .map_or_else(String::new, |count| format!("{count} per disk and NIC")),
+        )
+        .add("warning", port_conflicts(guest).unwrap_or_default())
+        .add("tuning", tuning::describe(&guest.tuning))
+        .add(
+            "warning",
+            usage
+                .and_then(|usage| usage.limits_error.clone())
+                .unwrap_or_default(),
+        )
+        .add(
+            "version",
+            if usage.is_some_and(|usage| usage.outdated) {
+                "old; run `godwit cluster upgrade`"
+            } else {
+                ""
+            },
+        )
+        .add("failover", failover(guest))
+        .add("standby", standby::describe(guest))
+        .add("protected", protection(guest))
+        .add(
+            "deletion",
+            if guest.delete_protection {
+                "blocked"
+            } else {
+                ""
+            },
+        )
+        .add("backup", backup_status::describe(guest))
+        .add("agent", agent)
+        .add("firewall", guest.security_groups.join(", "))
+        .add("labels", labels(&guest.labels))
+        .add("selector", labels(&guest.node_selector))
+        .add("created", guest.created.to_string());
+    facts.to_string()
+}
+
+fn shown_firmware(firmware: &str) -> &str {
+    match Firmware::from(firmware) {
+        Firmware::Installed => "UEFI (installed on the node)",
+        Firmware::Bios => "BIOS (installed on the node)",
+        Firmware::File(_) => firmware,
+    }
+}
+
+/// The resources that a guest uses now, in one line.
+fn uses(usage: &GuestUsage) -> String {
+    let mut parts = Vec::new();
+    if let Some(permille) = usage.processor_permille {
+        parts.push(format!("{:.2} CPUs", f64::from(permille) / 1e3));
+    }
+    parts.push(format!("{} of memory", bytes(usage.resident_bytes)));
+    if let Some(huge) = usage.huge_page_bytes {
+        parts.push(format!("{} in huge pages", bytes(huge)));
+    }
+    if let Some(rate) = usage.dirty_bytes_per_second {
+        parts.push(format!("dirty rate {}/s", bytes(rate)));
+    }
+    parts.join(", ")
+}
+
+/// The nodes and their reasons, as a table.
+pub(super) fn explained(explanation: &Explanation) -> String {
+    let mut table = Table::new(&["NODE", "VERDICT", "LOAD", "REASON"]);
+    for node in &explanation.nodes {
+        table.row(vec![
+            node.name.clone(),
+            match node.verdict {
+                VerdictKind::Chosen => "chosen".into(),
+                VerdictKind::Fits => "fits".into(),
+                VerdictKind::Rejected => "rejected".into(),
+            },
+            node.score.map_or_else(String::new, |score| {
+                format!("{:.1} %", f64::from(score.load_permille) / 10.0)
+            }),
+            node.reasons.join("; "),
+        ]);
+    }
+    let mut text = match &explanation.chosen {
+        Some(node) => format!(
+            "VM {} would be placed on node {}\n",
+            explanation.guest, node.name
+        ),
+        None => format!("VM {} cannot be placed\n", explanation.guest),
+    };
+    text.push_str(&table.to_string());
+    for remedy in &explanation.remedies {
+        text.push_str(&format!("suggestion: {remedy}\n"));
+    }
+    text
+}
+
+/// Waits until a guest runs that is being started, and reports it.
+pub(super) fn tell_started(
+    session: &mut Session,
+    started: &Written<Value>,
+    wait: Wait,
+) -> Result<(), CodedError> {
+    // A guest that fails is started again at once, on another node if one can take it. So a failure counts only if
+    // the next check still finds it.
+    let mut failed = None;
+    let is_settled = |guest: &Guest| match guest.state {
+        GuestState::Starting => false,
+        GuestState::Failed => failed.replace(guest.observed) == Some(guest.observed),
+        _ => true,
+    };
+    let guest = match wait.is_detached() {
+        true => session.object::<Guest>(started)?,
+        false => wait_for(session, &started.id, wait.limit(LONGEST), None, is_settled)?,
+    };
+    if let Some(failure) = &guest.failure {
+        return Err(failed_to_start(&guest, failure.clone().into()));
+    }
+    session.warn(port_conflicts(&guest).as_slice());
+    report_pending_protection(session, &guest);
+    let (name, node) = (&guest.name, place(&guest));
+    let line = match (guest.state, node.as_str()) {
+        (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),
+        (GuestState::Stopped, _) => format!("VM {name} has stopped"),
+        (state, node) => format!("VM {name} is {} on node {node}", state.name()),
+    };
+    session.done(&guest, &line)
+}
+
+fn port_conflicts(guest: &Guest) -> Option<String> {
+    let ports = &guest.usage.as_ref()?.port_conflicts;
+    (!ports.is_empty()).then(|| {
+        format!(
+            "a process on node {} already uses port {}; stop it, publish another port, or migrate the VM",
+            place(guest),
+            ports.join(", ")
+        )
+    })
+}
+
+fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
+    let (name, nodes) = (&guest.name, names(&guest.failed_on, " and "));
+    error.message = format!("VM {name} failed on {nodes}: {}", error.message);
+    let fix = format!("the cluster retries until you run `godwit vm stop {name}`");
+    error.fix.get_or_insert(fix);
+    error
+}
+
+/// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
+fn wait_for(
+    session: &Session,
+    id: &str,
+    patience: Duration,
+    hint: Option<&str>,
+    mut wanted: impl FnMut(&Guest) -> bool,
+) -> Result<Document<Guest>, CodedError> {
+    let (began, mut told) = (Instant::now(), false);
+    let how = format!(
+        "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
+         forces the VM off"
+    );
+    let _words = tell_on_interrupt(session.output, how);
+    let show = session.client.show::<Guest>(id).document();
+    loop {
+        let guest = session.poll(&show, || {})?;
+        if wanted(&guest) {
+            return Ok(guest);
+        }
+        if !told && began.elapsed() >= PATIENCE && session.output.is_for_people() {
+            told = true;
+            session
+                .output
+                .say(&format!("VM {} is {}", guest.name, state(&guest)));
+            if let Some(hint) = hint {
+                session.output.say(hint);
+            }
+        }
+        if began.elapsed() >= patience {
+            let message = format!(
+                "after {} s VM {} is still {}",
+                patience.as_secs(),
+                guest.name,
+                state(&guest)
+            );
+            let error = CodedError::new(ErrorCode::Busy, message);
+            return Err(error.with_fix("the operation continues; see `godwit vm show`"));
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
