@@ -136,7 +136,7 @@ async function neitherStarves(page) {
   await audit(page, 'the first page of a member');
 }
 
-const VM_TABS = ['', '/hardware', '/snapshots', '/console', '/screen', '/log'].map((name) => `#/guests/blue%2Fsite${name}`);
+const VM_TABS = ['', '/hardware', '/settings', '/snapshots', '/console', '/screen', '/log'].map((name) => `#/guests/blue%2Fsite${name}`);
 const PAGES = ['#/', '#/guests', ...VM_TABS, '#/moves', '#/volumes', '#/backups', '#/events', '#/rules', '#/nodes/alpha', '#/nodes/alpha/drain', '#/new/guest', '#/new/rule', '#/new/backup-target'];
 
 /** Opens every page, and returns the text of the elements that `selector` finds. @type {(page: Page, selector: string) => Promise<string[]>} */

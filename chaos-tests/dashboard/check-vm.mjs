@@ -15,9 +15,9 @@ import { greeting, update, zrle } from './rfb-messages.mjs';
 const MEMORY = 2 ** 27;
 
 /** @type {(page: Page, name: string, value: string) => Promise<void>} */
-const fill = (page, name, value) => page.locator(`input[name=${name}]`).fill(value);
+const fill = (page, name, value) => page.locator(`input[name="${name}"]`).fill(value);
 /** @type {(page: Page, name: string, option: string | object) => Promise<unknown>} */
-const select = (page, name, option) => page.locator(`select[name=${name}]`).selectOption(option);
+const select = (page, name, option) => page.locator(`select[name="${name}"]`).selectOption(option);
 /** @type {(page: Page, selector: string, hasText?: string) => Promise<void>} */
 const gone = (page, selector, hasText) => page.locator(selector, { hasText }).waitFor({ state: 'detached' });
 
@@ -46,13 +46,40 @@ async function stoppedVm(context, address) {
   await fill(page, 'memory_bytes', '0.25');
   await press(page, 'Resize');
   await shows(page, '.told', 'Resized idle');
-  await select(page, 'watchdog', 'off');
-  await fill(page, 'min_memory_bytes', '0.125');
-  await press(page, 'Save options');
-  await shows(page, '.told', 'Saved the options');
+  await go(page, '#/guests/idle/settings');
+  await select(page, 'hardware.watchdog', 'false');
+  await select(page, 'failover', '0');
+  const typed = { 'hardware.min_memory_bytes': '0.125', description: HOSTILE, labels: 'a=1 b=2', priority: '7', 'tuning.cpu_limit_permille': '0.5' };
+  for (const [name, value] of Object.entries(typed)) await fill(page, name, value);
+  await press(page, 'Save settings');
+  await until('the settings are saved', async () => (await ask('GET', '/v1/guests/idle')).labels.a === '1');
   await page.reload();
-  const values = await Promise.all(['vcpus', 'memory_bytes', 'min_memory_bytes', 'watchdog'].map((name) => page.locator(`[name=${name}]`).inputValue()));
-  check('a stopped VM gets a new size and options', values.join() === '2,0.25,0.125,off', values.join());
+  const values = await Promise.all(['vcpus', 'memory_bytes', 'hardware.watchdog', ...Object.keys(typed)].map((name) => page.locator(`[name="${name}"]`).inputValue()));
+  check('a stopped VM gets a new size and settings', values.join() === ['2,0.25,false', ...Object.values(typed)].join(), values.join());
+  const names = await page.locator('.settings [name]').evaluateAll((all) => all.map((one) => one.name));
+  const missing = (await ask('GET', '/v1/setting-declarations')).vm.filter(({ name }) => !names.includes(name));
+  check('the form has every setting', !missing.length, missing.map(({ name }) => name).join());
+  await inspect(page, 'settings');
+  await fill(page, 'labels', 'b=3');
+  await fill(page, 'description', '');
+  await select(page, 'failover', 'never');
+  await press(page, 'Save settings');
+  await shows(page, '.told', 'Saved the settings');
+  const { labels, description } = await ask('GET', '/v1/guests/idle/settings');
+  check('a label and a description are removed', JSON.stringify([labels, description]) === '[{"b":"3"},null]');
+  await go(page, '#/new/guest');
+  await fill(page, 'name', 'noted');
+  await fill(page, 'memory', '0.125');
+  await press(page, 'More settings');
+  await fill(page, 'description', 'a note');
+  await select(page, 'hardware.balloon', 'false');
+  await inspect(page, 'more settings');
+  await press(page, 'Create and start');
+  await shows(page, '.facts', 'a note');
+  check('a new VM gets further settings', (await ask('GET', '/v1/guests/noted')).hardware.balloon === false);
+  cli('vm', 'stop', 'noted', '--force');
+  cli('vm', 'delete', 'noted', '--yes');
+  await go(page, '#/guests/idle/hardware');
 
   await fill(page, 'size', '0.0625');
   for (const row of [/disk0idle-diskBoot disk64/, /disk1idle-disk-2Data64/]) {
@@ -126,20 +153,23 @@ async function runningVm(context, address) {
   }
   await confirm(page, 'Reset', 'Reset VM');
   await shows(page, '.told', 'Reset busy');
-  await select(page, 'watchdog', 'off');
-  await press(page, 'Save options');
-  await shows(page, '.pending', /next start: turn off the watchdog.*needs a restart/);
+  await go(page, '#/guests/busy/settings');
+  const watchdog = () => page.locator('[name="hardware.watchdog"]').inputValue();
+  await select(page, 'hardware.watchdog', 'false');
+  await press(page, 'Save settings');
+  await shows(page, '.pending', /next start: turn off watchdog.*needs a restart/);
   await inspect(page, 'pending');
   await press(page, 'Cancel change');
   await gone(page, '.pending');
-  check('a pending change is shown and canceled', (await page.locator('[name=watchdog]').inputValue()) === 'on');
-  await select(page, 'watchdog', 'off');
-  await press(page, 'Save options');
+  await until('the form follows a canceled change', async () => (await watchdog()) === 'true');
+  await select(page, 'hardware.watchdog', 'false');
+  await press(page, 'Save settings');
   await shows(page, '.pending', 'watchdog');
   await confirm(page, 'Reboot', 'Reboot VM');
   await gone(page, '.pending');
   await shows(page, '.title .state', 'Running');
-  check('a reboot applies it', (await page.locator('[name=watchdog]').inputValue()) === 'off');
+  check('a reboot applies it', (await watchdog()) === 'false' && !(await ask('GET', '/v1/guests/busy')).hardware.watchdog);
+  await go(page, '#/guests/busy/hardware');
 
   // Real rejections would depend on the size of this host.
   const rejections = ['Unschedulable', 'NoRoomForNodeLoss'];

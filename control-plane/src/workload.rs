@@ -405,6 +405,7 @@ impl Workload {
             failover: FailoverPolicy::Restart { priority },
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         }
     }
 

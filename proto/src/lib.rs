@@ -47,6 +47,8 @@ pub mod process;
 pub mod raft;
 pub mod record;
 pub mod replica_file;
+pub mod settings;
+pub mod size;
 pub mod state;
 pub mod version;
 

@@ -109,7 +109,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node", None),
     (
         "deploy/opentofu",
-        Some(&["control-plane", "client", "connect", "apply"]),
+        Some(&["proto", "control-plane", "client", "connect", "apply"]),
     ),
     ("chaos-tests", None),
     ("chaos-tests/bench", None),

@@ -47,6 +47,7 @@ impl World {
             failover: FailoverPolicy::Never,
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         };
         Some(Task::BootTest(Box::new(BootTest {
             target: self.truth.objects::<BackupTarget>().next()?.id,

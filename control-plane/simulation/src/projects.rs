@@ -3,8 +3,8 @@
 use godwit_control_plane::workload::Workload;
 use godwit_proto::cluster::{
     AccessCommand, AccessRole, Command, Credential, FailoverPolicy, Grant, Guest, GuestCommand,
-    GuestControl, GuestTemplate, Labels, NewGuest, Object, Owner, Quota, ResourceCommand, Response,
-    VolumeAttachment,
+    GuestControl, GuestDetails, GuestEdit, GuestTemplate, Labels, NewGuest, Object, Owner, Quota,
+    ResourceCommand, Response, VolumeAttachment,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::hardware::HardwareOptions;
@@ -78,7 +78,10 @@ impl World {
             _ if !self.setup.has_project() => false,
             Command::Resource(_)
             | Command::Guest(
-                GuestCommand::Create(_) | GuestCommand::Update { .. } | GuestCommand::Delete { .. },
+                GuestCommand::Create(_)
+                | GuestCommand::Update { .. }
+                | GuestCommand::Configure { .. }
+                | GuestCommand::Delete { .. },
             ) => true,
             Command::Guest(GuestCommand::Control { guest, control, .. }) => {
                 self.truth.guest(*guest).and_then(Object::project) == Some(PROJECT)
@@ -116,15 +119,23 @@ impl World {
                 guest: guest.id,
                 expected,
             },
-            1..6 if is_stopped => GuestCommand::Update {
-                guest: guest.id,
-                template: GuestTemplate {
+            choice @ 1..6 if is_stopped => {
+                let resize = GuestEdit::Template(Box::new(GuestTemplate {
                     vcpus: size as u32,
                     memory_bytes: size * GIB,
                     ..guest.template.clone()
-                },
-                expected,
-            },
+                }));
+                // If the quota rejects the size, the description must stay too.
+                let describe = GuestEdit::Details(Box::new(GuestDetails { description: name }));
+                match choice == 5 && self.truth.has_level_5() {
+                    true => GuestCommand::Configure {
+                        guest: guest.id,
+                        edits: vec![describe, resize],
+                        expected,
+                    },
+                    false => resize.command(guest.id, expected),
+                }
+            }
             _ => {
                 // This spare volume is in `default`.
                 let foreign = self.random.one_in(4).then(|| VolumeAttachment {
@@ -151,6 +162,7 @@ impl World {
                     failover: FailoverPolicy::Never,
                     options: Default::default(),
                     tuning: Default::default(),
+                    details: Default::default(),
                 }))
             }
         })
@@ -167,9 +179,14 @@ impl World {
             }
             (Response::Refused(_), _) => return,
             (_, Command::Guest(GuestCommand::Create(_))) => "VMs that a member has created",
-            (_, Command::Guest(GuestCommand::Update { .. } | GuestCommand::Control { .. })) => {
-                "VMs that a member has changed"
-            }
+            (
+                _,
+                Command::Guest(
+                    GuestCommand::Update { .. }
+                    | GuestCommand::Configure { .. }
+                    | GuestCommand::Control { .. },
+                ),
+            ) => "VMs that a member has changed",
             _ => return,
         };
         self.count(what);

@@ -34,6 +34,17 @@ pub struct Requirement {
     pub feature: Cow<'static, str>,
 }
 
+impl Requirement {
+    /// The error of a node that does not know which members lack the level.
+    #[must_use]
+    pub fn error(&self) -> CodedError {
+        let Self { level, feature } = self;
+        let text = format!("{feature} requires feature level {level} on every node");
+        CodedError::new(ErrorCode::FeatureLevel, text)
+            .with_fix("upgrade and start all nodes (`godwit doctor` lists them), then try again")
+    }
+}
+
 /// What the migration of a VM with local volumes needs.
 pub const LOCAL_VOLUMES: Requirement = Requirement {
     level: FeatureLevel::IMAGES,
@@ -130,6 +141,15 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         ),
         Command::Node(NodeCommand::OwnCordon { .. }) => {
             (FeatureLevel::OPERATIONS, "storing the cause of a cordon")
+        }
+        Command::Guest(GuestCommand::Configure { .. }) => (
+            FeatureLevel::HEALTH,
+            "changing several settings of a VM atomically",
+        ),
+        Command::Guest(GuestCommand::Control { control, .. })
+            if matches!(**control, GuestControl::Describe(_)) =>
+        {
+            (FeatureLevel::HEALTH, "this setting")
         }
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,

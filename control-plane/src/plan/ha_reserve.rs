@@ -33,6 +33,9 @@ pub fn check_room(state: &State, command: &Command) -> Result<(), CodedError> {
     if !state.keeps_room_for_node_loss() {
         return Ok(());
     }
+    if let Some(steps) = command.steps() {
+        return state.rehearse(steps, &check_room);
+    }
     match command {
         Command::Node(
             NodeCommand::Cordon {

@@ -6,7 +6,7 @@ use godwit_proto::cluster::{
     NodeState, ObjectRef, ObservedState, Owner, PoolChange, ReplicaChange, ReplicaCommand,
     ResourceCommand, RunIntent, WriterReport, limits,
 };
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, VolumeId};
 
 use super::{Context, State};
@@ -47,13 +47,7 @@ impl DryRun {
         // Lower levels are not in the log: only the leader knows whether the nodes support them.
         let needed = requirement(&self.0, &entry.command);
         if let Some(needed) = needed.filter(|needed| needed.level >= FeatureLevel::COMMITTED) {
-            let text = format!(
-                "{} requires feature level {} on every node",
-                needed.feature, needed.level
-            );
-            return Err(CodedError::new(ErrorCode::FeatureLevel, text).with_fix(
-                "upgrade and start all nodes (`godwit doctor` lists them), then try again",
-            ));
+            return Err(needed.error());
         }
         check_room(&self.0, &entry.command)?;
         let applied = self.0.apply(entry).into_result()?;

@@ -21,6 +21,10 @@ impl State {
     /// The VMs that `command` would take out of a security group, each with whether it would then have none.
     #[must_use]
     pub fn leaving_groups(&self, command: &Command) -> Vec<(&Guest, bool)> {
+        if let Some(steps) = command.steps() {
+            let leaving = steps.iter().flat_map(|step| self.leaving_groups(step));
+            return leaving.collect();
+        }
         let (id, selector) = match command {
             Command::SecurityGroup(SecurityGroupCommand::Delete(id)) => (*id, None),
             Command::SecurityGroup(SecurityGroupCommand::Update {

@@ -9,7 +9,9 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
+use godwit_proto::settings::GuestConfig;
 
+use super::configure::check_declared;
 use super::guest_control::check_unprotected;
 use super::{Context, Refusal, State, VmAction, backup, check, tuning};
 use crate::scheduler::Purpose;
@@ -59,6 +61,7 @@ impl State {
             backups: None,
             controls: Default::default(),
             preferences,
+            details: new.details.clone(),
         }
     }
 
@@ -121,6 +124,11 @@ impl State {
                 control,
                 expected,
             } => self.control(context, *guest, control, *expected),
+            GuestCommand::Configure {
+                guest,
+                edits,
+                expected,
+            } => self.configure_guest(context, *guest, edits, *expected),
             GuestCommand::Delete { guest, expected } => {
                 check_unprotected(self.guests.want(*guest)?)?;
                 self.delete_guest(context, *guest, *expected)
@@ -136,6 +144,7 @@ impl State {
         check::name_in_project("VM name", &new.name)?;
         check::labels("labels", &new.options.with_labels(&new.labels))?;
         tuning::check(&new.tuning)?;
+        check_declared(GuestConfig::of_new(new))?;
         self.guests.check_new(new.id, &new.name)?;
         self.check_template(new.id, &new.template, new.failover)?;
         self.check_nat_addresses(&new.template)?;

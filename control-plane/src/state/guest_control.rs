@@ -4,7 +4,9 @@ use godwit_proto::cluster::{
     EventKind, Guest, GuestControl, ObjectRef, ObservedState, Owner, RunIntent, VmSnapshot,
 };
 use godwit_proto::id::{Epoch, GuestId, NodeId, Revision};
+use godwit_proto::settings::GuestConfig;
 
+use super::configure::check_declared;
 use super::{Context, Refusal, State, VmAction, as_restarted, check};
 
 impl State {
@@ -55,6 +57,18 @@ impl State {
                     "turned {} the delete protection of VM {name}",
                     if *is_protected { "on" } else { "off" }
                 ))
+            }
+            GuestControl::Describe(details) => {
+                guest.details = (**details).clone();
+                check_declared(GuestConfig::of(&guest))?;
+                // Its node needs none of them, and a new generation would invalidate a change that it is applying.
+                self.put_guest(context, guest);
+                let (object, message) = (
+                    ObjectRef::Guest(id),
+                    format!("updated the settings of VM {name}"),
+                );
+                self.happened(context, object, EventKind::Updated, message);
+                return Ok(object);
             }
             GuestControl::Change { wanted, .. } => {
                 self.change_hardware(context, &mut guest, wanted)?;

@@ -25,6 +25,7 @@ mod check;
 mod cluster;
 mod cluster_time;
 mod command;
+mod configure;
 mod cpu;
 mod disk_copy;
 mod drain_plan;

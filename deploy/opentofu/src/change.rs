@@ -116,7 +116,9 @@ fn update_vm(cluster: &Cluster<'_>, state: &Value, config: &Value) -> Result<(),
     devices::gather(cluster, config, &vm)?;
     devices::remove(cluster, state, config, &vm)?;
     // A saved plan may be older than a label. Only those that it shows as removed are removed.
-    vm["labels"] = state["labels"].clone();
+    for labels in ["labels", "node_selector"] {
+        vm[labels] = state[labels].clone();
+    }
     cluster.apply(&manifest(Kind::Vm, config, Some(&vm)))?;
     if config["name"] != local(&vm["name"]) {
         cluster

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::schema::Kind;
+use crate::schema::{self, Kind};
 use crate::value::{is_known, text};
 
 /// The planned values of what is configured. The configuration still has those that `ignore_changes` has kept out of the plan.
@@ -21,7 +21,6 @@ pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> V
             continue;
         }
         match (name.as_str(), current) {
-            ("kernel" | "initrd" | "cmdline", _) => manifest["boot"][name] = value.clone(),
             ("image" | "seed" | "node", Some(_)) if kind == Kind::Volume => {}
             // The provider removes devices itself.
             ("disks" | "networks", _) if *value == json!([]) => {}
@@ -29,7 +28,7 @@ pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> V
                 manifest[name] = failover(&text(value).replacen("standby", "restart", 1));
                 manifest["standby"] = text(value).starts_with("standby").into();
             }
-            ("labels", Some(vm)) => {
+            ("labels" | "node_selector", Some(vm)) => {
                 // Null removes a label.
                 let old = vm[name].as_object().into_iter().flatten();
                 let mut labels = value.clone();
@@ -38,7 +37,13 @@ pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> V
                 }
                 manifest[name] = labels;
             }
-            _ => manifest[name] = without_nulls(value),
+            _ => {
+                let path =
+                    schema::setting(kind, name).map_or(name.as_str(), |setting| setting.name);
+                *path
+                    .split('.')
+                    .fold(&mut manifest, |object, key| &mut object[key]) = without_nulls(value);
+            }
         }
     }
     if let Some(current) = current {

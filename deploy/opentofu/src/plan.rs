@@ -12,7 +12,7 @@ use crate::ledger::{Fate, Ledger};
 use crate::manifest::configured;
 use crate::private::Private;
 use crate::rehearsal::Step;
-use crate::schema::{Attribute, Kind, Rule};
+use crate::schema::{Attribute, Kind, Rule, is_size, vm_settings};
 use crate::value::{is_known, items, text, unknown};
 use crate::view::{self, parse_size};
 use crate::{change, devices, obstacles, restored, workspace};
@@ -412,7 +412,8 @@ fn check(config: &Value) -> Result<(), Failure> {
             "set the project in the provider block",
         ));
     }
-    for name in ["memory", "size"] {
+    let sizes = vm_settings().filter(|(_, setting)| is_size(setting));
+    for name in sizes.map(|(name, _)| name).chain(["size"]) {
         if config[name]
             .as_str()
             .is_some_and(|size| parse_size(size).is_none())

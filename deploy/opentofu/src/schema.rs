@@ -1,5 +1,8 @@
 //! The attributes of the provider and its resources, and how each may change.
 
+use std::sync::LazyLock;
+
+use godwit_proto::settings::{self, Setting, Unit};
 use serde_json::Value;
 
 use self::Rule::{Changeable, Content, Fixed, Identity, Marker, Optional, Required, Status};
@@ -14,6 +17,7 @@ pub(crate) enum Kind {
     Network,
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct Attribute(pub(crate) &'static str, pub(crate) Type, pub(crate) Rule);
 
 #[derive(Clone, Copy)]
@@ -66,27 +70,32 @@ pub(crate) const DEVICES: [(&str, Kind); 2] =
 
 const SENSITIVE: [&str; 2] = ["token", "seed"];
 
-const VM: &[Attribute] = &[
+static VM: LazyLock<Vec<Attribute>> = LazyLock::new(|| {
+    let declared = vm_settings().map(|(name, setting)| {
+        let shape = match setting.kind {
+            _ if is_size(setting) => Text,
+            settings::Kind::Switch => Flag,
+            settings::Kind::Number { .. } => Number,
+            settings::Kind::Labels => Map,
+            _ => Text,
+        };
+        Attribute(name, shape, Changeable)
+    });
+    VM_WITHOUT_SETTINGS
+        .iter()
+        .copied()
+        .chain(declared)
+        .collect()
+});
+
+const VM_WITHOUT_SETTINGS: &[Attribute] = &[
     Attribute("id", Text, Identity),
     Attribute("project", Text, Identity),
     Attribute("name", Text, Required),
     Attribute("intent", Text, Changeable),
     Attribute("node", Text, Optional),
-    Attribute("vcpus", Number, Changeable),
-    Attribute("memory", Text, Changeable),
-    Attribute("labels", Map, Changeable),
-    Attribute("failover", Text, Changeable),
-    Attribute("guest_agent", Flag, Changeable),
-    Attribute("delete_protection", Flag, Changeable),
     Attribute("disks", Objects(DISK), Changeable),
     Attribute("networks", Objects(NIC), Changeable),
-    Attribute("kernel", Text, Fixed),
-    Attribute("initrd", Text, Fixed),
-    Attribute("cmdline", Text, Fixed),
-    Attribute("firmware", Text, Fixed),
-    Attribute("cpu", Text, Fixed),
-    Attribute("huge_pages", Text, Fixed),
-    Attribute("node_selector", Map, Fixed),
     Attribute("state", Text, Status),
     Attribute("current_node", Text, Status),
     Attribute("addresses", Texts, Status),
@@ -172,14 +181,40 @@ impl Kind {
         }
     }
 
-    pub(crate) const fn attributes(self) -> &'static [Attribute] {
+    pub(crate) fn attributes(self) -> &'static [Attribute] {
         match self {
-            Self::Vm => VM,
+            Self::Vm => &VM,
             Self::Volume => VOLUME,
             Self::Image => IMAGE,
             Self::Network => NETWORK,
         }
     }
+}
+
+/// The settings of a VM, each with its attribute. `failover` includes the standby, as on the command line.
+pub(crate) fn vm_settings() -> impl Iterator<Item = (&'static str, &'static Setting)> {
+    let declared = Setting::of_vms().filter(|setting| setting.name != "standby");
+    declared.map(|setting| {
+        let name = setting.name.rsplit('.').next().unwrap_or_default();
+        (name.strip_suffix("_bytes").unwrap_or(name), setting)
+    })
+}
+
+/// The setting that an attribute stands for.
+pub(crate) fn setting(kind: Kind, attribute: &str) -> Option<&'static Setting> {
+    let found = vm_settings().find(|(name, _)| kind == Kind::Vm && *name == attribute);
+    found.map(|(_, setting)| setting)
+}
+
+/// Whether it is written with a unit.
+pub(crate) const fn is_size(setting: &Setting) -> bool {
+    matches!(
+        setting.kind,
+        settings::Kind::Number {
+            unit: Unit::Bytes | Unit::BytesPerSecond,
+            ..
+        }
+    )
 }
 
 /// `value` with exactly these attributes, as OpenTofu requires. Missing ones are null.

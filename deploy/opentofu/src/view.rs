@@ -1,10 +1,12 @@
 //! An object from the API as a resource's state. A value that means the same as the user's keeps the user's spelling.
 
+use godwit_proto::settings::{Setting, Shown};
+use godwit_proto::size::Size;
 use serde_json::{Value, json};
 
 use crate::godwit::split;
 use crate::restored::is_called;
-use crate::schema::{Attribute, DEVICES, Kind, Rule, conform};
+use crate::schema::{self, Attribute, DEVICES, Kind, Rule, conform, is_size};
 use crate::value::{is_known, items, text};
 
 const UNITS: [&str; 5] = ["", "K", "M", "G", "T"];
@@ -59,47 +61,19 @@ pub(crate) fn pair(list: &str, wanted: &Value, vm: &Value) -> Vec<Option<usize>>
 }
 
 fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
-    // As in `godwit apply`, a change that waits for a restart counts as applied.
-    let pending =
-        Some(&object["pending"]).filter(|one| one.is_object() && one["status"] != "failed");
+    if let Some(setting) = schema::setting(kind, name) {
+        return setting_value(setting, written, object);
+    }
     match name {
         "name" if is_called(object, written) => written.clone(),
         "name" => split(text(&object["name"])).1.into(),
         "project" => split(text(&object["name"])).0.into(),
-        "vcpus" => pending.unwrap_or(object)[name].clone(),
-        "memory" => size(written, &pending.unwrap_or(object)["memory_bytes"]),
         "size" => size(written, &object["size_bytes"]),
-        "guest_agent" => {
-            let wanted = pending.and_then(|pending| pending[name].as_bool());
-            wanted.unwrap_or(object[name] == true).into()
-        }
-        "delete_protection" => (object[name] == true).into(),
         "node" if kind == Kind::Volume || written.is_null() || object[name].is_null() => {
             written.clone()
         }
         "node" | "pool" => spelled(written, &object[name]),
         "current_node" => object["node"]["name"].clone(),
-        "kernel" | "initrd" | "cmdline" => object["boot"][name].clone(),
-        "failover" => {
-            let word = if object["standby"].is_object() {
-                "standby"
-            } else {
-                "restart"
-            };
-            match object[name]["restart"]["priority"].as_u64() {
-                Some(0) if *written != format!("{word}=0") => word.into(),
-                Some(priority) => format!("{word}={priority}").into(),
-                None => object[name].clone(),
-            }
-        }
-        // The daemon adds a label for firmware.
-        "node_selector" => match written.as_object().filter(|_| is_known(written)) {
-            Some(labels) => labels
-                .keys()
-                .map(|key| (key.as_str(), object[name][key].clone()))
-                .collect(),
-            None => object[name].clone(),
-        },
         "disks" | "networks" => devices(name, written, object),
         "addresses" => items(&object["networks"])
             .iter()
@@ -108,6 +82,48 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
         "replicas" => object["replication"]["wanted"].as_u64().unwrap_or(1).into(),
         "nat" => object["subnet"].is_string().into(),
         _ => object[name].clone(),
+    }
+}
+
+fn setting_value(setting: &Setting, written: &Value, vm: &Value) -> Value {
+    let shown = Shown(vm);
+    // As in `godwit apply`, a change that waits for a restart counts as applied.
+    let pending = shown
+        .pending(setting)
+        .filter(|_| vm["pending"]["status"] != "failed");
+    let now = pending.unwrap_or_else(|| shown.value(setting));
+    let wanted = match is_size(setting) {
+        true => parse_size(text(written)).into(),
+        false => written.clone(),
+    };
+    match setting.name {
+        "failover" => {
+            let word = if vm["standby"].is_object() {
+                "standby"
+            } else {
+                "restart"
+            };
+            match now["restart"]["priority"].as_u64() {
+                Some(0) if *written != format!("{word}=0") => word.into(),
+                Some(priority) => format!("{word}={priority}").into(),
+                None => now,
+            }
+        }
+        // The daemon adds a label for firmware.
+        "node_selector" if let Some(labels) = written.as_object().filter(|_| is_known(written)) => {
+            labels
+                .keys()
+                .map(|key| (key.as_str(), now[key].clone()))
+                .collect()
+        }
+        _ if !wanted.is_null()
+            && is_known(written)
+            && shown.is_met(setting, &wanted, &now, vm["node"].is_object()) =>
+        {
+            written.clone()
+        }
+        _ if is_size(setting) => size(written, &now),
+        _ => now,
     }
 }
 
@@ -164,31 +180,12 @@ fn size(written: &Value, now: &Value) -> Value {
     if parse_size(text(written)) == Some(bytes) {
         return written.clone();
     }
-    let power = (bytes.trailing_zeros() as usize / 10).min(UNITS.len() - 1);
+    let power = (bytes.max(1).trailing_zeros() as usize / 10).min(UNITS.len() - 1);
     format!("{}{}", bytes >> (10 * power), UNITS[power]).into()
 }
 
-/// Reads a size as the program does: units are powers of 1024, and a fraction of `G` or `T` is rounded down to MiB.
 pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim().to_ascii_uppercase();
-    let end = text.find(|c: char| c != '.' && !c.is_ascii_digit());
-    let (number, unit) = text.split_at(end.unwrap_or(text.len()));
-    let unit = unit.trim_start();
-    let unit = unit.strip_suffix('B').unwrap_or(unit);
-    let unit = unit
-        .strip_suffix('I')
-        .filter(|rest| !rest.is_empty())
-        .unwrap_or(unit);
-    let shift = 10 * UNITS.iter().position(|known| *known == unit)?;
-    let (whole, fraction) = match number.split_once('.') {
-        Some(_) if shift == 0 => return None,
-        Some((whole, fraction)) => (whole, &fraction[..fraction.len().min(9)]),
-        None => (number, "0"),
-    };
-    let more =
-        (u128::from(fraction.parse::<u64>().ok()?) << shift) / 10_u128.pow(fraction.len() as u32);
-    let more = if shift > 20 { more >> 20 << 20 } else { more };
-    u64::try_from((u128::from(whole.parse::<u64>().ok()?) << shift) + more).ok()
+    text.parse().ok().map(|Size(bytes)| bytes)
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CpuBaseline, CreateGuest, DiskDefinition, Named, NewDisk, NewNetworkCard, VmDefinition,
-    label_map,
+    CpuBaseline, CreateGuest, DiskDefinition, Named, NewDisk, NewNetworkCard, OtherSettings,
+    VmDefinition, label_map,
 };
 use godwit_proto::cluster::{
     CpuChoice, Guest, GuestControls, GuestOptions, GuestPreferences, GuestTemplate, GuestTuning,
@@ -19,6 +19,7 @@ use godwit_proto::device::DiskBus;
 use godwit_proto::device::Queues;
 use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, VolumeId};
+use godwit_proto::settings::GuestConfig;
 
 use super::{placing, view};
 use crate::access::Scoped;
@@ -59,6 +60,8 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
                         network_bytes_per_second: _,
                     },
             },
+        // The declarations of the settings have these.
+        details: _,
         // It has these as labels.
         options: GuestOptions { ports: _, image: _ },
         preferences:
@@ -104,6 +107,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         had_pending_change: change.is_some(),
         standby: guest.wants_standby(),
         cpu_baseline: cpu_baseline(state, guest),
+        settings: OtherSettings(GuestConfig::with(guest, template).added_values()),
     }
 }
 
@@ -236,6 +240,7 @@ fn request(state: &State, guest: &Guest, template: &GuestTemplate) -> CreateGues
         tuning: guest.tuning.into(),
         start: false,
         node: None,
+        settings: OtherSettings::default(),
     }
 }
 

@@ -2,9 +2,7 @@
 
 use godwit_control_plane::scheduler::Rejection;
 use godwit_control_plane::state::{Refusal, State};
-use godwit_proto::cluster::{
-    Command, FeatureLevel, Guest, GuestCommand, GuestControl, GuestTemplate,
-};
+use godwit_proto::cluster::{Command, FeatureLevel, Guest, GuestCommand, GuestEdit, GuestTemplate};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Connection, DeviceError, Requested};
 use godwit_proto::guest::DiskSpec;
@@ -96,7 +94,22 @@ impl<'a> Edit<'a> {
     }
 
     /// The command. `read` is the revision that the client last saw, if it has said so.
-    pub(super) fn decide(mut self, read: Option<u64>) -> Result<Decision, CodedError> {
+    pub(super) fn decide(self, read: Option<u64>) -> Result<Decision, CodedError> {
+        let guest = self.guest;
+        Ok(decision(guest, vec![self.finish(read)?], read))
+    }
+
+    /// The command for a stopped VM, with the slots that `wanted` has.
+    pub(super) fn update(self, read: Option<u64>) -> Decision {
+        decision(
+            self.guest,
+            vec![GuestEdit::Template(Box::new(self.wanted))],
+            read,
+        )
+    }
+
+    /// The edit, as a step of a command.
+    pub(super) fn finish(mut self, read: Option<u64>) -> Result<GuestEdit, CodedError> {
         // The cluster assigns the slots of a running VM, and takes only the connection of a new device from the command.
         let has_connection = self
             .added
@@ -106,49 +119,21 @@ impl<'a> Edit<'a> {
             let kept = self.keep_slots();
             kept.map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))?;
         }
-        match self.is_live() {
-            true => self.change(read),
-            false => Ok(self.update(read)),
+        if !self.is_live() {
+            return Ok(GuestEdit::Template(Box::new(self.wanted)));
         }
-    }
-
-    /// The command for a stopped VM, with the slots that `wanted` has.
-    pub(super) fn update(self, read: Option<u64>) -> Decision {
-        Decision {
-            command: Command::Guest(GuestCommand::Update {
-                guest: self.guest.id,
-                expected: Some(self.expected(read)),
-                template: self.wanted,
-            }),
-            again: read.is_none(),
-        }
-    }
-
-    fn change(self, read: Option<u64>) -> Result<Decision, CodedError> {
-        let expected = self.expected(read);
         // A client with an outdated revision must get a conflict, whatever else is wrong.
-        if expected == self.guest.meta.revision {
-            let planned = self.state.plan_change(self.guest, &self.wanted);
-            planned.map_err(|refusal| explain(&refusal))?;
+        if read.is_none_or(|read| read == self.guest.meta.revision.get())
+            && let Err(refusal @ Refusal::DoesNotFit { .. }) =
+                self.state.plan_change(self.guest, &self.wanted)
+        {
+            return Err(explain(&refusal));
         }
-        let control = GuestControl::Change {
+        Ok(GuestEdit::Hardware {
             // A pending size was admitted already, perhaps by force.
             use_reserve: !needs_more(&self.wanted, latest(self.guest)),
             wanted: Box::new(self.wanted),
-        };
-        Ok(Decision {
-            command: Command::Guest(GuestCommand::Control {
-                guest: self.guest.id,
-                control: Box::new(control),
-                expected: Some(expected),
-            }),
-            again: read.is_none(),
         })
-    }
-
-    /// What the edit leaves out must stay as it was read just now.
-    fn expected(&self, read: Option<u64>) -> Revision {
-        read.map_or(self.guest.meta.revision, Revision::new)
     }
 
     fn keep_slots(&mut self) -> Result<(), DeviceError> {
@@ -164,6 +149,23 @@ impl<'a> Edit<'a> {
             });
         self.wanted.slots = self.wanted.device_set().change(&before, added.as_slice())?;
         Ok(())
+    }
+}
+
+/// The command that makes `edits`. What they leave out must stay as it was read just now.
+pub(super) fn decision(guest: &Guest, mut edits: Vec<GuestEdit>, read: Option<u64>) -> Decision {
+    let expected = Some(read.map_or(guest.meta.revision, Revision::new));
+    let command = match edits.len() {
+        1 => edits.remove(0).command(guest.id, expected),
+        _ => GuestCommand::Configure {
+            guest: guest.id,
+            edits,
+            expected,
+        },
+    };
+    Decision {
+        command: Command::Guest(command),
+        again: read.is_none(),
     }
 }
 

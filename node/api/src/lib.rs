@@ -24,6 +24,7 @@ mod access;
 mod backups;
 mod cluster;
 mod collection;
+mod configure;
 mod connection;
 mod content;
 mod definition;

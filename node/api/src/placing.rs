@@ -8,8 +8,8 @@ use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Spa
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Boot, CreateGuest, Disk, Failover, NewDisk, labels};
 use godwit_proto::cluster::{
-    AccessRole, FeatureLevel, Guest, GuestOptions, GuestTemplate, GuestTuning, NewGuest, Owner,
-    Volume, VolumeAttachment,
+    AccessRole, FeatureLevel, Guest, GuestDetails, GuestOptions, GuestTemplate, GuestTuning,
+    NewGuest, Owner, Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
@@ -17,6 +17,7 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, NodeId, VolumeId};
+use godwit_proto::settings::GuestConfig;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::service::Api;
@@ -229,8 +230,19 @@ pub(super) fn new_guest_with(
             wants_standby: request.standby && request.failover != Failover::Never,
             ..GuestTuning::default()
         }),
+        details: GuestDetails::default(),
     };
     new_hardware::choose(state, request, &mut new.template)?;
+    if !request.settings.is_empty() {
+        let mut config = GuestConfig::of_new(&new);
+        config.apply(&request.settings.0)?;
+        // The disks keep their slots in another order.
+        let devices = new.template.devices().unwrap_or_default();
+        let slots = config.template.device_set().change(&devices, &[]);
+        config.template.slots =
+            slots.map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))?;
+        (new.template, new.tuning, new.details) = (config.template, config.tuning, config.details);
+    }
     Ok(new)
 }
 
@@ -244,7 +256,7 @@ pub(super) async fn boot(api: &Api, request: &CreateGuest) -> Result<(), CodedEr
         if *boot != Boot::default() {
             let text =
                 "firmware and boot are mutually exclusive: firmware boots from the VM's disks";
-            return invalid(text, "omit one of them");
+            return invalid(text, "omit one of them, or make the firmware empty");
         }
         let memory = request.memory_bytes;
         if memory < LEAST_WITH_FIRMWARE || !memory.is_multiple_of(MIB) {

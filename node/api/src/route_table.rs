@@ -93,26 +93,6 @@ fn of_guests(routes: Routes) -> Routes {
                 )
                 .fails(&[Conflict, WrongState, NodeNotReady]),
         )
-        .put(
-            "/v1/guests/{guest}/policy",
-            guests::set_policy,
-            changes::<Guest>(
-                "setGuestPolicy",
-                "Changes a VM's labels and failover policy.",
-            )
-            .note(
-                "`labels` replaces all labels of the VM, so include the labels you want to \
-                 keep.",
-            )
-            .fails(&[
-                Conflict,
-                InUse,
-                WrongState,
-                FeatureLevel,
-                NoRoomForNodeLoss,
-                Unschedulable,
-            ]),
-        )
         .get(
             "/v1/guests/{guest}/explain",
             guests::explain_guest,

@@ -4,15 +4,16 @@ use std::fmt;
 
 use godwit_proto::api::{
     CreateGuest, CreateNetwork, CreatePoolWithOptions, CreateProject, CreateRule,
-    CreateSecurityGroup, CreateVolume, Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic,
-    SetPool, SetSecurityGroup, SetSize, Tuning,
+    CreateSecurityGroup, CreateVolume, Named, NewDisk, NewNetworkCard, SetNic, SetPool,
+    SetSecurityGroup,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
+use godwit_proto::settings::Values;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::manifest::{LabelChanges, Object};
+use crate::manifest::Object;
 
 /// The creation or the update of one object.
 pub struct Change<'a> {
@@ -56,14 +57,13 @@ pub(crate) enum Step {
     SetReplicas(u8),
     CreateVm(Box<CreateGuest>),
     Stop,
-    /// The labels, the failover policy, and whether the VM has a standby.
-    SetPolicy(LabelChanges, Option<Failover>, Option<bool>),
-    SetTuning(Tuning),
-    Protect(bool),
+    /// Settings that take effect immediately, among them the labels.
+    SetPolicy(Values),
     Migrate(String),
-    SetHardware(Hardware),
-    SetSize(SetSize),
-    SetAgent(bool),
+    /// The other settings.
+    SetHardware(Values),
+    /// Turns on the delete protection of a new VM.
+    Protect,
     SetNic(SetNic),
     AddDisk(NewDisk),
     AddNic(NewNetworkCard),

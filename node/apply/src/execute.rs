@@ -7,19 +7,18 @@ use std::time::{Duration, Instant};
 use godwit_client::{Call, Client, StopMode, is_transient};
 use godwit_control_plane::grace;
 use godwit_proto::api::{
-    CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, MigrateGuest, Migration,
-    MigrationPhase, Named, Network, PendingStatus, Pool, ResizeVolume, SecurityGroup, SetPolicy,
-    SetSecurityGroup, StartGuest, Written,
+    CreateGuest, CreateVolume, Guest, GuestState, Intent, MigrateGuest, Migration, MigrationPhase,
+    Named, Network, PendingStatus, Pool, ResizeVolume, SecurityGroup, SetSecurityGroup, StartGuest,
+    Written,
 };
 use godwit_proto::cluster::released_text;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::settings::Values;
 use serde::de::DeserializeOwned;
 
 use crate::applier::Applier;
 use crate::change::{Change, Placement, Step};
 use crate::discovery::{await_files, await_nodes};
-use crate::manifest::LabelChanges;
-use crate::plan_vm::merged;
 
 /// How long a VM may take to start, stop or change, beyond its grace period. Migrations have their own limits.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -137,17 +136,20 @@ impl<'a> Executor<'a> {
                 self.send(client.stop_guest(target, StopMode::Graceful(None)))?;
                 self.settle(target).map(drop)
             }
-            Step::SetPolicy(labels, failover, standby) => {
-                self.set_policy(client, target, labels, *failover, *standby)
+            Step::SetPolicy(values) => {
+                // The failover policy cannot change during a migration.
+                if values.get("failover").is_some()
+                    && client.show::<Guest>(target).wait()?.moving.is_some()
+                {
+                    self.settle(target)?;
+                }
+                self.change(client, target, values)
             }
-            Step::SetTuning(request) => self.send(client.set_guest_tuning(target, request)),
-            Step::Protect(is_on) => self.send(client.set_delete_protection(target, *is_on)),
+            Step::Protect => self.send(client.set_delete_protection(target, true)),
             Step::Migrate(node) => self.migrate(target, node),
-            Step::SetHardware(request) => {
-                self.plug(target, client.set_guest_hardware(target, request))
+            Step::SetHardware(values) => {
+                self.plug_with(target, &|| self.change(client, target, values))
             }
-            Step::SetSize(request) => self.plug(target, client.set_guest_size(target, request)),
-            Step::SetAgent(is_on) => self.plug(target, client.set_guest_agent(target, *is_on)),
             Step::SetNic(request) => self.plug(target, client.set_guest_nic(target, request)),
             Step::AddDisk(request) => self.plug(target, client.add_guest_disk(target, request)),
             Step::AddNic(request) => self.plug(target, client.add_guest_nic(target, request)),
@@ -191,11 +193,28 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Sends a change of a VM's hardware. An interrupted apply may have left the VM busy, so it waits before as well as after.
+    fn change(&self, client: &Client, vm: &str, values: &Values) -> Result<(), CodedError> {
+        let written = client.change_guest(vm, values, false)?;
+        written
+            .warnings
+            .iter()
+            .for_each(|text| self.applier.warn(text));
+        Ok(())
+    }
+
     fn plug<T>(&self, vm: &str, call: Call<Written<T>>) -> Result<(), CodedError> {
         let call = call.parse_as::<Written<()>>();
+        self.plug_with(vm, &|| self.send(call.clone()))
+    }
+
+    /// Sends a change of a VM's hardware. An interrupted apply may have left the VM busy, so it waits before as well as after.
+    fn plug_with(
+        &self,
+        vm: &str,
+        send: &dyn Fn() -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
         let (mut seen, mut tries) = (self.settle(vm)?.revision, 1);
-        while let Err(error) = self.send(call.clone()) {
+        while let Err(error) = send() {
             // Another client may have begun a change since.
             let may_pass = matches!(error.code(), ErrorCode::WrongState | ErrorCode::Conflict)
                 && tries < MAX_TRIES;
@@ -254,37 +273,6 @@ impl<'a> Executor<'a> {
                     .with_fix(format!("see `godwit vm show {name}`")));
             }
             self.pause()?;
-        }
-    }
-
-    /// The request replaces all labels, so those that the file does not name are sent as the VM has them now.
-    fn set_policy(
-        &self,
-        client: &Client,
-        vm: &str,
-        labels: &LabelChanges,
-        failover: Option<Failover>,
-        standby: Option<bool>,
-    ) -> Result<(), CodedError> {
-        // The policy cannot change during a migration.
-        if failover.is_some() && client.show::<Guest>(vm).wait()?.moving.is_some() {
-            self.settle(vm)?;
-        }
-        let mut tries = 1;
-        loop {
-            let now: Guest = client.show(vm).wait()?;
-            let request = SetPolicy {
-                labels: Some(merged(now.labels, labels)),
-                failover,
-                standby,
-                revision: Some(now.revision),
-            };
-            match self.send(client.set_guest_policy(vm, &request)) {
-                Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
-                    tries += 1;
-                }
-                result => return result,
-            }
         }
     }
 

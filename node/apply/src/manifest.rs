@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use godwit_control_plane::state::check_volume_name;
-use godwit_proto::api::{
-    Boot, Cpu, Failover, Hardware, HugePages, Intent, LabelMap, NewNetworkCard, Pc, PoolKind,
-    RuleKind, Seed, Strength, Tuning,
-};
+use godwit_proto::api::{Intent, LabelMap, NewNetworkCard, PoolKind, RuleKind, Seed, Strength};
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::DiskBus;
+use godwit_proto::settings::Values;
 use godwit_system::encoding;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -121,37 +119,31 @@ pub(crate) struct VolumeSpec {
     pub(crate) replicas: Option<u8>,
 }
 
-/// Labels to set, or with `None` to remove.
-pub(crate) type LabelChanges = BTreeMap<String, Option<String>>;
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct VmSpec {
-    pub(crate) labels: LabelChanges,
     pub(crate) intent: Option<Intent>,
     pub(crate) node: Option<String>,
-    pub(crate) vcpus: Option<u32>,
-    pub(crate) memory_bytes: Option<u64>,
     pub(crate) disks: Vec<DiskSpec>,
     pub(crate) networks: Vec<NewNetworkCard>,
-    pub(crate) failover: Option<Failover>,
-    pub(crate) standby: Option<bool>,
-    pub(crate) huge_pages: Option<HugePages>,
-    pub(crate) cpu: Option<Cpu>,
-    pub(crate) boot: Boot,
-    pub(crate) firmware: Option<String>,
-    pub(crate) queues: Option<u16>,
-    pub(crate) rng: Option<bool>,
-    pub(crate) guest_agent: Option<bool>,
-    pub(crate) hardware: Hardware,
-    #[serde(default)]
-    pub(crate) pc: Pc,
-    pub(crate) delete_protection: Option<bool>,
-    pub(crate) node_selector: LabelMap,
-    pub(crate) tuning: Tuning,
+    #[serde(flatten)]
+    pub(crate) settings: Values,
     /// Whether it was exported with a pending change, so that its other fields show the values from before that.
     #[serde(skip)]
     pub(crate) has_pending: bool,
+}
+
+impl VmSpec {
+    /// The value of a numeric setting.
+    pub(crate) fn number(&self, name: &str) -> Option<u64> {
+        self.settings.get(name)?.as_u64()
+    }
+
+    /// Whether it sets or removes any of these labels.
+    pub(crate) fn has_labels(&self, name: &str) -> bool {
+        let labels = self.settings.get(name).and_then(Value::as_object);
+        labels.is_some_and(|labels| !labels.is_empty())
+    }
 }
 
 #[derive(Deserialize)]

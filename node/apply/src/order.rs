@@ -54,10 +54,14 @@ pub(crate) fn tasks(objects: &[Object], changes: &[Change<'_>], order: Order) ->
         let freedom = (
             new_vms.contains(&position),
             spec.node.is_none(),
-            spec.node_selector.is_empty(),
+            !spec.has_labels("node_selector"),
             is_dynamic,
         );
-        Some((freedom, Reverse((spec.memory_bytes, spec.vcpus)), &vm.name))
+        Some((
+            freedom,
+            Reverse((spec.number("memory_bytes"), spec.number("vcpus"))),
+            &vm.name,
+        ))
     };
     let mut sorted: Vec<_> = changes.iter().enumerate().collect();
     if order == Order::Canonical {
@@ -136,7 +140,7 @@ const fn phase(kind: Kind, step: &Step) -> Phase {
         (_, Step::Stop) => Phase::Stop,
         (_, Step::CreateSecurityGroup(_)) => Phase::CreateGroups,
         (_, Step::SetSecurityGroup(_)) => Phase::ChangeGroups,
-        (_, Step::SetPolicy(..)) => Phase::Relabel,
+        (_, Step::SetPolicy(_)) => Phase::Relabel,
         (Kind::SecurityGroup, _) => Phase::FinishGroups,
         (Kind::Volume | Kind::Vm, _) => Phase::Rest,
         _ => Phase::Infrastructure,

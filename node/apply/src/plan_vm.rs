@@ -4,9 +4,11 @@ use std::collections::HashMap;
 
 use godwit_proto::api::{CreateGuest, Guest, Hardware, Intent, LabelMap};
 use godwit_proto::codes::CodedError;
+use godwit_proto::settings::{self, Effect, Values};
+use serde_json::Value;
 
 use crate::change::{Change, Step};
-use crate::manifest::{Kind, LabelChanges, Object, Spec, VmSpec};
+use crate::manifest::{Kind, Object, Spec, VmSpec};
 use crate::plan::Context;
 use crate::plan_devices::Devices;
 use crate::plan_settings::Settings;
@@ -26,10 +28,11 @@ pub(crate) fn plan<'a>(
         .node(object, spec.node.as_deref())?
         .map(|node| node.name.clone());
     let existing = current.vms.existing(object)?;
-    let mut request = match existing {
+    let request = match existing {
         Some(vm) => resulting(spec, vm),
         None => new(object, spec, &devices),
     };
+    let mut request = request.map_err(|error| object.failed(error))?;
     let home = node
         .clone()
         .or_else(|| Some(existing?.node.as_ref()?.name.clone()))
@@ -71,12 +74,13 @@ pub(crate) fn plan<'a>(
                 node: node.filter(|_| start),
                 ..request.clone()
             };
+            let order = spec
+                .settings
+                .only(|setting| setting.kind == settings::Kind::Order);
+            let create = create.with_settings(&order)?;
             let mut change = Change::creation(object, Step::CreateVm(Box::new(create)));
-            change.steps.extend(
-                spec.delete_protection
-                    .filter(|is_on| *is_on)
-                    .map(Step::Protect),
-            );
+            let is_protected = spec.settings.get("delete_protection") == Some(&true.into());
+            change.steps.extend(is_protected.then_some(Step::Protect));
             change
         }
     };
@@ -91,11 +95,12 @@ pub(crate) fn plan<'a>(
     Ok(change)
 }
 
-/// `labels` with the changes.
-pub(crate) fn merged(mut labels: LabelMap, changes: &LabelChanges) -> LabelMap {
-    for (key, value) in changes {
-        match value {
-            Some(value) => labels.insert(key.clone(), value.clone()),
+/// `labels` with the changes in `settings`.
+pub(crate) fn merged(mut labels: LabelMap, settings: &Values) -> LabelMap {
+    let changes = settings.get("labels").and_then(Value::as_object);
+    for (key, value) in changes.into_iter().flatten() {
+        match value.as_str() {
+            Some(value) => labels.insert(key.clone(), value.into()),
             None => labels.remove(key),
         };
     }
@@ -103,53 +108,45 @@ pub(crate) fn merged(mut labels: LabelMap, changes: &LabelChanges) -> LabelMap {
 }
 
 /// A new VM without its disks, whose volumes may not exist yet.
-fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> CreateGuest {
-    let defaults = CreateGuest::new(&object.name);
+fn new(object: &Object, spec: &VmSpec, devices: &Devices) -> Result<CreateGuest, CodedError> {
     // An export omits a single queue, but the default is one per vCPU.
-    let has_one_queue = object.status.is_export && spec.vcpus > Some(1);
-    CreateGuest {
-        labels: merged(LabelMap::new(), &spec.labels),
-        vcpus: spec.vcpus.unwrap_or(defaults.vcpus),
-        memory_bytes: spec.memory_bytes.unwrap_or(defaults.memory_bytes),
-        huge_pages: spec.huge_pages,
-        cpu: spec.cpu.unwrap_or_default(),
-        boot: spec.boot.clone(),
-        firmware: spec.firmware.clone(),
+    let has_one_queue = object.status.is_export && spec.number("vcpus") > Some(1);
+    let request = CreateGuest {
         networks: devices.nics.clone(),
-        queues: spec.queues.or(has_one_queue.then_some(1)),
-        rng: spec.rng.unwrap_or(defaults.rng),
-        guest_agent: spec.guest_agent.unwrap_or(defaults.guest_agent),
-        hardware: Hardware {
-            pc: spec.pc,
-            ..spec.hardware.clone()
-        },
-        node_selector: spec.node_selector.clone(),
-        failover: spec.failover.unwrap_or_default(),
-        standby: spec.standby.unwrap_or_default(),
-        tuning: spec.tuning,
-        ..defaults
-    }
+        queues: has_one_queue.then_some(1),
+        ..CreateGuest::new(&object.name)
+    };
+    request.with_settings(
+        &spec
+            .settings
+            .only(|setting| setting.kind != settings::Kind::Order),
+    )
 }
 
-/// A VM without devices that has the settings of `vm` after the change.
-fn resulting(spec: &VmSpec, vm: &Guest) -> CreateGuest {
+/// A VM without devices that needs as much of a node as `vm` after the change.
+fn resulting(spec: &VmSpec, vm: &Guest) -> Result<CreateGuest, CodedError> {
     let (vcpus, memory_bytes) = Settings { spec, vm }.latest_size();
-    let (wanted, now) = (&spec.hardware, &vm.hardware);
-    CreateGuest {
-        labels: merged(vm.labels.clone(), &spec.labels),
-        vcpus: spec.vcpus.unwrap_or(vcpus),
-        memory_bytes: spec.memory_bytes.unwrap_or(memory_bytes),
+    let request = CreateGuest {
+        labels: merged(vm.labels.clone(), &spec.settings),
+        vcpus,
+        memory_bytes,
         huge_pages: Some(vm.huge_pages),
         cpu: vm.cpu,
         hardware: Hardware {
-            balloon: wanted.balloon.or(now.balloon),
-            min_memory_bytes: wanted.min_memory_bytes.or(now.min_memory_bytes),
-            ..wanted.clone()
+            balloon: vm.hardware.balloon,
+            min_memory_bytes: vm.hardware.min_memory_bytes,
+            ..Hardware::default()
         },
         node_selector: vm.node_selector.clone(),
-        tuning: spec.tuning,
         ..CreateGuest::new(&vm.name)
-    }
+    };
+    // These depend on its disks, or on settings that the file may omit.
+    let omitted = ["boot", "firmware", "pc.", "failover", "standby"];
+    request.with_settings(
+        &spec
+            .settings
+            .only(|setting| !omitted.iter().any(|start| setting.name.starts_with(start))),
+    )
 }
 
 fn update<'a>(
@@ -161,35 +158,21 @@ fn update<'a>(
 ) -> Result<Change<'a>, CodedError> {
     let Settings { spec, vm } = settings;
     let mut change = Change::update(object, &vm.id);
-    check_fixed(&change, spec, vm)?;
     let intent = change.compare("intent", spec.intent, &vm.intent);
     if intent == Some(Intent::Stopped) {
         change.steps.push(Step::Stop);
     }
     let is_live = vm.node.is_some() && vm.intent == Intent::Running && intent.is_none();
 
+    let changes = settings.changes(&mut change, is_live);
+    let part = |effects: &[Effect]| {
+        let values = changes.only(|setting| effects.contains(&setting.effect));
+        Some(values).filter(|values| !values.is_empty())
+    };
     // Before a migration, because placement rules select VMs by their labels.
-    let mut labels = spec.labels.clone();
-    labels.retain(|key, value| vm.labels.get(key) != value.as_ref());
-    for (key, value) in &labels {
-        change.note(&format!("labels.{key}"), &vm.labels.get(key), value);
-    }
-    let failover = change.compare("failover", spec.failover, &vm.failover);
-    let standby = change.compare("standby", spec.standby, &vm.standby.is_some());
-    if !labels.is_empty() || failover.is_some() || standby.is_some() {
-        // The API rejects a file that turns failover off but keeps the standby.
-        let standby = standby.or(spec.standby.filter(|is_on| *is_on));
-        change
-            .steps
-            .push(Step::SetPolicy(labels, failover, standby));
-    }
-    settings.update_tuning(&mut change);
-    let protection = change.compare(
-        "delete_protection",
-        spec.delete_protection,
-        &vm.delete_protection,
-    );
-    change.steps.extend(protection.map(Step::Protect));
+    change
+        .steps
+        .extend(part(&[Effect::Now]).map(Step::SetPolicy));
 
     // Before growth, for which only the new node may have the capacity. A stopped VM is where its local disks are.
     let source = match &vm.node {
@@ -200,31 +183,18 @@ fn update<'a>(
         let target = change.compare("node", node.clone(), &source);
         change.steps.extend(target.map(Step::Migrate));
     }
-    settings.update_hardware(&mut change, is_live);
+    change
+        .steps
+        .extend(part(&[Effect::HotPlug, Effect::NextStart]).map(Step::SetHardware));
     devices.update(&mut change, spec, vm, is_live)?;
+    // The boot order may name a new disk.
+    change
+        .steps
+        .extend(part(&[Effect::Stopped]).map(Step::SetHardware));
     if intent == Some(Intent::Running) {
         change.steps.push(Step::Start(node));
     }
     Ok(change)
-}
-
-fn check_fixed(change: &Change<'_>, spec: &VmSpec, vm: &Guest) -> Result<(), CodedError> {
-    change.keep("huge_pages", &spec.huge_pages, &vm.huge_pages)?;
-    change.keep("cpu", &spec.cpu, &vm.cpu)?;
-    change.keep("boot.kernel", &spec.boot.kernel, &vm.boot.kernel)?;
-    change.keep("boot.initrd", &spec.boot.initrd, &vm.boot.initrd)?;
-    change.keep("boot.cmdline", &spec.boot.cmdline, &vm.boot.cmdline)?;
-    change.keep("firmware", &spec.firmware, &vm.firmware)?;
-    change.keep("rng", &spec.rng, &vm.rng)?;
-    // Label by label, because the daemon adds one for firmware.
-    for (key, value) in &spec.node_selector {
-        change.keep(
-            &format!("node_selector.{key}"),
-            value,
-            &vm.node_selector.get(key),
-        )?;
-    }
-    Ok(())
 }
 
 fn node_of_disks(context: &Context<'_>, vm: &Guest) -> Option<String> {

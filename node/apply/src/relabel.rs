@@ -65,7 +65,7 @@ impl<'a> Membership<'a> {
             match &object.spec {
                 Spec::Vm(spec) => {
                     let vm = project.vms.entry(&object.name).or_default();
-                    vm.after = merged(std::mem::take(&mut vm.after), &spec.labels);
+                    vm.after = merged(std::mem::take(&mut vm.after), &spec.settings);
                 }
                 Spec::SecurityGroup(spec) => {
                     let existing = current.security_groups.named(&object.name);

@@ -1,9 +1,10 @@
 //! The fields of each kind of object, and the conversion of YAML to the JSON that the API uses for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use godwit_proto::cluster::limits::{MAX_GUEST_VCPUS, MAX_LABEL_BYTES};
+use godwit_proto::cluster::limits::MAX_LABEL_BYTES;
 use godwit_proto::cluster::{InboundRule, TrafficSource};
+use godwit_proto::settings::{Choice, Kind, Setting, Unit};
 use godwit_system::size::Size;
 use serde_json::{Map, Value};
 
@@ -16,6 +17,8 @@ pub(crate) struct Record {
     required: &'static [&'static str],
     /// A name that ends in `_bytes` may be written without that.
     fields: &'static [(&'static str, Shape)],
+    /// It also has the VM settings in this object, which is empty for the top level.
+    settings: Option<&'static str>,
     /// What the API reports, and a file cannot set.
     pub(crate) ignored: &'static [&'static str],
 }
@@ -35,6 +38,9 @@ enum Shape {
     /// A rule of a security group.
     Inbound,
     Word(&'static [&'static str]),
+    Chosen(&'static [Choice]),
+    /// The VM settings whose names begin with this object.
+    Settings(&'static str),
     /// A map of labels with such values.
     Labels(&'static Shape),
     /// A value that `null` removes.
@@ -52,12 +58,12 @@ const fn record(
     Record {
         required,
         fields,
+        settings: None,
         ignored: &[],
     }
 }
 
 const BYTE: Shape = Number(0, 255);
-const COUNT: Shape = Number(0, u32::MAX as u64);
 const SLOT: Shape = Number(1, 31);
 
 /// Fields that every kind of object may have, which are not compared.
@@ -66,6 +72,7 @@ const METADATA: [&str; 5] = ["kind", "id", "revision", "created", "stale"];
 pub(crate) const PROJECT: Record = Record {
     required: &["name"],
     fields: &[("name", Text), ("quota", Nested(&QUOTA))],
+    settings: None,
     ignored: &["used"],
 };
 
@@ -88,6 +95,7 @@ pub(crate) const NETWORK: Record = Record {
         ("subnet", Text),
         ("vlan", Number(1, 4094)),
     ],
+    settings: None,
     ignored: &["nodes"],
 };
 
@@ -132,6 +140,7 @@ pub(crate) const POOL: Record = Record {
         ("size_bytes", Shape::Size),
         ("direct_io", Flag),
     ],
+    settings: None,
     ignored: &["nodes", "status"],
 };
 
@@ -146,6 +155,7 @@ pub(crate) const VOLUME: Record = Record {
         ("seed", Nested(&SEED)),
         ("replicas", Number(1, 3)),
     ],
+    settings: None,
     ignored: &[
         "attached",
         "deleting",
@@ -174,31 +184,12 @@ pub(crate) const VM: Record = Record {
     required: &["name"],
     fields: &[
         ("name", Text),
-        ("labels", Labels(&Removable(&Text))),
         ("intent", Word(&["running", "stopped"])),
         ("node", Reference),
-        ("vcpus", Number(1, MAX_GUEST_VCPUS as u64)),
-        ("memory_bytes", Shape::Size),
         ("disks", List(&Nested(&DISK))),
         ("networks", List(&Nested(&NIC))),
-        ("failover", OneOf(&["never"], &RESTART)),
-        ("standby", Shape::FlagOrStatus),
-        ("huge_pages", Word(&["none", "transparent", "2m"])),
-        (
-            "cpu",
-            Word(&["cluster", "host", "x86-64-v2", "x86-64-v3", "x86-64-v4"]),
-        ),
-        ("boot", Nested(&BOOT)),
-        ("firmware", Text),
-        ("queues", Number(0, 16)),
-        ("rng", Flag),
-        ("guest_agent", Flag),
-        ("hardware", Nested(&HARDWARE)),
-        ("pc", Nested(&PC)),
-        ("delete_protection", Flag),
-        ("node_selector", Labels(&Text)),
-        ("tuning", Nested(&TUNING)),
     ],
+    settings: Some(""),
     ignored: &[
         "generation",
         "state",
@@ -225,10 +216,6 @@ pub(crate) const VM: Record = Record {
 
 const RESTART: Record = record(&[], &[("restart", Nested(&PRIORITY))]);
 const PRIORITY: Record = record(&[], &[("priority", BYTE)]);
-const BOOT: Record = record(
-    &[],
-    &[("kernel", Text), ("initrd", Text), ("cmdline", Text)],
-);
 
 const DISK: Record = Record {
     required: &["volume"],
@@ -240,6 +227,7 @@ const DISK: Record = Record {
         ("slot", SLOT),
         ("bus", Word(&["virtio", "scsi", "nvme", "sata"])),
     ],
+    settings: None,
     ignored: &["replication"],
 };
 
@@ -254,43 +242,6 @@ const NIC: Record = record(
         ("host_isolation", Flag),
         ("slot", SLOT),
         ("interface_name", Text),
-    ],
-);
-
-const HARDWARE: Record = record(
-    &[],
-    &[
-        ("hot_plug", Flag),
-        ("max_vcpus", COUNT),
-        ("max_memory_bytes", Shape::Size),
-        ("balloon", Flag),
-        ("min_memory_bytes", Shape::Size),
-        ("watchdog", Flag),
-        ("uuid", Text),
-    ],
-);
-
-const PC: Record = record(
-    &[],
-    &[
-        ("machine", Word(&["minimal", "pc"])),
-        ("rtc", Word(&["utc", "local"])),
-        ("tpm", Flag),
-        ("secure_boot", Flag),
-        ("hyperv", Flag),
-    ],
-);
-
-const TUNING: Record = record(
-    &[],
-    &[
-        ("pinned", Flag),
-        ("start_priority", BYTE),
-        ("cpu_weight", COUNT),
-        ("cpu_limit_permille", COUNT),
-        ("disk_bytes_per_second", Shape::Size),
-        ("disk_iops", COUNT),
-        ("network_bytes_per_second", Shape::Size),
     ],
 );
 
@@ -319,13 +270,29 @@ impl Record {
         Ok((fields, reading))
     }
 
+    fn fields(&self) -> impl Iterator<Item = (&'static str, Shape)> {
+        let declared = Setting::of_vms().filter_map(|setting| {
+            match (self.settings?, setting.name.split_once('.')) {
+                ("", None) => Some((setting.name, Shape::of(setting))),
+                ("", Some((object, _))) => Some((object, Shape::Settings(object))),
+                (wanted, Some((object, key))) if wanted == object => {
+                    Some((key, Shape::of(setting)))
+                }
+                _ => None,
+            }
+        });
+        self.fields.iter().copied().chain(declared)
+    }
+
     fn field(&self, key: &str) -> Option<(&'static str, Shape)> {
-        let mut fields = self.fields.iter().copied();
-        fields.find(|(name, _)| *name == key || name.strip_suffix("_bytes") == Some(key))
+        self.fields()
+            .find(|(name, _)| *name == key || name.strip_suffix("_bytes") == Some(key))
     }
 
     fn names(&self) -> Vec<&'static str> {
-        self.fields.iter().map(|(name, _)| *name).collect()
+        let mut seen = BTreeSet::new();
+        let names = self.fields().map(|(name, _)| name);
+        names.filter(|name| seen.insert(*name)).collect()
     }
 
     fn convert(
@@ -401,6 +368,24 @@ impl Record {
 }
 
 impl Shape {
+    fn of(setting: &Setting) -> Self {
+        match setting.kind {
+            Kind::Switch if setting.name == "standby" => Self::FlagOrStatus,
+            Kind::Switch => Flag,
+            Kind::Number {
+                unit: Unit::Bytes | Unit::BytesPerSecond,
+                ..
+            } => Self::Size,
+            Kind::Number { min, max, zero, .. } => {
+                Number(if zero.is_empty() { min } else { 0 }, max)
+            }
+            Kind::Choice { choices } => Self::Chosen(choices),
+            Kind::Text | Kind::Order => Text,
+            Kind::Labels => Labels(&Removable(&Text)),
+            Kind::Failover => OneOf(&["never"], &RESTART),
+        }
+    }
+
     /// No error repeats a text, because it may be a password.
     fn convert(
         self,
@@ -415,6 +400,11 @@ impl Shape {
                 format!("invalid value for {path}"),
                 format!("use {expected}"),
             )
+        };
+        let one_of = |words: &[&str]| {
+            let word = node.text().filter(|text| words.contains(text));
+            word.map(Value::from)
+                .ok_or_else(|| wrong(&words.join(" or ")))
         };
         match (self, &node.content) {
             // A forgotten value must not lift a quota.
@@ -465,10 +455,18 @@ impl Shape {
                 }
                 Ok(rule.to_string().into())
             }
-            (Word(words), _) => {
-                let word = node.text().filter(|text| words.contains(text));
-                word.map(Value::from)
-                    .ok_or_else(|| wrong(&words.join(" or ")))
+            (Word(words), _) => one_of(words),
+            (Self::Chosen(choices), _) => {
+                one_of(&Vec::from_iter(choices.iter().map(|one| one.word)))
+            }
+            (Self::Settings(object), _) => {
+                let settings = Record {
+                    settings: Some(object),
+                    ..record(&[], &[])
+                };
+                settings
+                    .convert(node, path, line, reading)
+                    .map(Value::Object)
             }
             (Labels(shape), Content::Map(entries)) => {
                 let mut labels = Map::new();

@@ -234,10 +234,13 @@ fn of_vm(current: &Current, object: &Object, spec: &VmSpec, warn: &mut impl FnMu
             "networks",
             spec.networks.is_empty() && !vm.networks.is_empty(),
         ),
-        ("labels", spec.labels.is_empty() && !vm.labels.is_empty()),
+        (
+            "labels",
+            !spec.has_labels("labels") && !vm.labels.is_empty(),
+        ),
         (
             "node_selector",
-            spec.node_selector.is_empty() && !vm.node_selector.is_empty(),
+            !spec.has_labels("node_selector") && !vm.node_selector.is_empty(),
         ),
     ] {
         if is_kept && object.fields.contains_key(field) {
@@ -250,30 +253,32 @@ fn of_vm(current: &Current, object: &Object, spec: &VmSpec, warn: &mut impl FnMu
             .and_then(|volume| vm.disks.iter().position(|disk| disk.volume.id == volume.id))
             .unwrap_or(usize::MAX)
     };
-    if !spec
-        .disks
-        .iter()
-        .map(|disk| position(&disk.volume))
-        .is_sorted()
+    if spec.settings.get("boot_order").is_none()
+        && !spec
+            .disks
+            .iter()
+            .map(|disk| position(&disk.volume))
+            .is_sorted()
     {
         warn(
             "disks",
-            "has another order than the VM, whose boot order stays; new disks come last",
+            "has another order than the VM, whose boot order only `boot_order` changes; new disks come last",
         );
     }
     let has_maxima = vm.hardware.hot_plug == Some(true);
     for (field, is_ignored) in [
         (
             "queues",
-            spec.queues == Some(0) && vm.queues.unwrap_or(1) != Queues::PerVcpu.count(vm.vcpus),
+            spec.number("queues") == Some(0)
+                && vm.queues.unwrap_or(1) != Queues::PerVcpu.count(vm.vcpus),
         ),
         (
             "hardware.max_vcpus",
-            has_maxima && spec.hardware.max_vcpus == Some(0),
+            has_maxima && spec.number("hardware.max_vcpus") == Some(0),
         ),
         (
             "hardware.max_memory_bytes",
-            has_maxima && spec.hardware.max_memory_bytes == Some(0),
+            has_maxima && spec.number("hardware.max_memory_bytes") == Some(0),
         ),
     ] {
         if is_ignored && vm.node.is_some() && !is_stopped {

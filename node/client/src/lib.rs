@@ -39,6 +39,7 @@ mod image_pulls;
 mod operations;
 mod proxy;
 mod security_groups;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod transport;

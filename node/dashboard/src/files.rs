@@ -33,6 +33,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "admin/teams.js"
         "api.js"
         "console.js"
+        "declared.js"
         "dom.js"
         "event-log.js" "export.js" "form.js"
         "format.js"
@@ -87,8 +88,8 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "vm/disks.js"
         "vm/hardware.js"
         "vm/nics.js"
-        "vm/options.js"
         "vm/serial-log.js"
+        "vm/settings.js"
         "vm/size.js"
         "vm/standby.js";
 };

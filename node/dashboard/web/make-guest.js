@@ -13,16 +13,18 @@ const UEFI_VARIABLES = 2 ** 20;
 const FIRMWARE = { firmware: 'auto', nothing: 'bios' };
 
 /** The guest itself, without its disks. */
-export function requestFor({ name, vcpus, memory, labels, failover, standby, network, node, image, firmware: chosen }) {
+export function requestFor({ name, vcpus, memory, labels, failover, standby, network, node, image, firmware: chosen, more }) {
   const firmware = chosen || FIRMWARE[image?.startup];
   const boot = !image ? {} : firmware ? { firmware } : { boot: { kernel: 'disk' } };
-  return {
+  const request = {
     name, vcpus, memory_bytes: memory, failover, ...boot,
     labels: image ? { image: localName(image.name), ...labels } : labels,
     networks: network ? [{ network }] : [],
     ...(standby ? { standby } : {}),
     ...(node ? { node } : {}),
   };
+  more?.addTo(request);
+  return request;
 }
 
 /** The node on whose disks the guest's are made, where nodes do not share them. */

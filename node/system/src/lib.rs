@@ -18,10 +18,11 @@ pub mod process_ids;
 pub mod random;
 pub mod shell;
 pub mod signals;
-pub mod size;
 pub mod socket;
 pub mod unix_path;
 pub mod version;
 pub mod wait;
 pub mod write_behind;
 pub mod write_out;
+
+pub use godwit_proto::size;

@@ -337,7 +337,7 @@ fn placement_is_explained_by_commands() {
 fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     let daemon = Daemon::start();
     let shown = daemon.ok(&["cluster", "settings"]);
-    assert!(shown.contains("1x memory"), "{shown}");
+    assert!(shown.contains("memory-overcommit        1\n"), "{shown}");
     let changed = daemon.ok(&[
         "cluster",
         "settings",
@@ -352,10 +352,10 @@ fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
         "--raise-cpu-baseline",
     ]);
     for fact in [
-        "pack: ",
-        "1.5x memory",
-        "at most 7 at a time",
-        "3 s, renewed every 1 s",
+        "pack (Prefer the most",
+        "memory-overcommit        1.5\n",
+        "migrations-per-cluster   7\n",
+        "3 s (a node keeps its current lease",
     ] {
         assert!(changed.contains(fact), "{fact}: {changed}");
     }

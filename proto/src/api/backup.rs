@@ -437,6 +437,9 @@ pub struct VmDefinition {
     /// Its CPU features, if it had the `cluster` CPU model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<super::CpuBaseline>,
+    /// Its newer settings, which earlier versions would reject in `guest`.
+    #[serde(default, skip_serializing_if = "super::OtherSettings::is_empty")]
+    pub settings: super::OtherSettings,
 }
 
 /// A disk in a [`VmDefinition`].

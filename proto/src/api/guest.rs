@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Pc;
 use super::{
     Failure, GuestUsage, Hardware, LabelMap, Named, NetworkCard, NewNetworkCard, Processor, Time,
     Tuning, yes,
 };
+use super::{OtherSettings, Pc};
 #[cfg(feature = "schema")]
 use crate::cluster::limits;
 use crate::device::DiskBus;
@@ -87,6 +87,9 @@ pub struct CreateGuest {
     /// The node to start the VM on, by name or ID. If omitted, the scheduler chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// The other settings.
+    #[serde(flatten)]
+    pub settings: OtherSettings,
 }
 
 impl CreateGuest {
@@ -115,6 +118,7 @@ impl CreateGuest {
             tuning: Tuning::default(),
             start: true,
             node: None,
+            settings: OtherSettings::default(),
         }
     }
 }
@@ -458,6 +462,9 @@ pub struct Guest {
     /// The limits, start priority and pinning that are set.
     #[serde(default, skip_serializing_if = "Tuning::is_empty")]
     pub tuning: Tuning,
+    /// The other settings that are not at their defaults. Requires the request header `Godwit-Feature-Level: 5`.
+    #[serde(flatten)]
+    pub settings: OtherSettings,
 }
 
 /// The most recent placement of a VM: when, by whom and why.

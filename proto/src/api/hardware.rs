@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::Pc;
 use crate::hardware::HardwareOptions;
 use crate::process::DeviceStats;
+use crate::settings::Values;
 
 /// A VM's optional hardware. In a request, omitted fields are unchanged. A running VM gets a new `min_memory_bytes` at once,
 /// and the rest at its next start.
@@ -122,6 +123,9 @@ pub struct PendingChange {
     /// The NICs whose filters change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<PendingNic>,
+    /// All settings that change, with their new values.
+    #[serde(default, skip_serializing_if = "Values::is_empty")]
+    pub settings: Values,
 }
 
 /// The filters of a NIC after a pending change.

@@ -11,6 +11,7 @@
 //! | `error` | errors |
 //! | `guest`, `nic`, `tuning`, `placement` | VMs, their NICs and limits, and the choice of a node for them |
 //! | `hardware` | optional hardware, pending changes, and everyday operations on VMs |
+//! | `settings` | all settings of a VM, and the declarations of settings |
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
 //! | `migration`, `operation`, `rebalance` | migrations, drains and rebalances |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
@@ -65,6 +66,7 @@ mod rule;
 #[cfg(feature = "schema")]
 mod schema;
 mod security_group;
+mod settings;
 mod stall;
 mod standby;
 mod time;
@@ -129,6 +131,7 @@ pub use retained::{RestoreRetainedCopy, RetainedCopy, RetentionReason};
 pub use roll::{ReportRoll, Roll, RollGuest, RollNode, RollReport, StartRoll};
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use security_group::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
+pub use settings::{GuestSettings, OtherSettings, SettingDeclarations};
 pub use stall::{Stall, StallReason};
 pub use standby::{GuestStandby, StandbyCondition, StandbyUsage};
 pub use time::Time;

@@ -156,6 +156,7 @@ impl Command {
                 GuestCommand::Start { .. }
                     | GuestCommand::Update { .. }
                     | GuestCommand::SetPolicy { .. }
+                    | GuestCommand::Configure { .. }
             ),
             _ => false,
         }
@@ -374,6 +375,15 @@ pub enum GuestCommand {
         /// The revision that the author read.
         expected: Option<Revision>,
     },
+    /// Make all of these edits in order, or none. Requires feature level 5.
+    Configure {
+        /// The VM.
+        guest: GuestId,
+        /// The edits.
+        edits: Vec<super::GuestEdit>,
+        /// The revision that the author read.
+        expected: Option<Revision>,
+    },
 }
 record!(GuestCommand, Kind::GuestCommand, version = 1; converted);
 
@@ -395,6 +405,9 @@ pub struct NewGuest {
     /// Its limits, start priority and pinning.
     #[rkyv(with = Required<{ field::name("new.tuning") }, 3>)]
     pub tuning: GuestTuning,
+    /// Its other settings.
+    #[rkyv(with = Required<{ field::name("new.details") }, 5>)]
+    pub details: super::GuestDetails,
 }
 
 /// A report about a guest from its owner.

@@ -55,6 +55,9 @@ pub struct Guest {
     /// How it is stopped, backed up and logged in to.
     #[rkyv(with = Required<{ field::name("vm.preferences") }, 4>)]
     pub preferences: super::GuestPreferences,
+    /// Its other settings.
+    #[rkyv(with = Required<{ field::name("vm.details") }, 5>)]
+    pub details: super::GuestDetails,
 }
 record!(Guest, Kind::Guest, version = 1; converted);
 

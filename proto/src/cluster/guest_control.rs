@@ -113,6 +113,8 @@ pub enum GuestControl {
     Park(NodeId),
     /// Change its standby. Requires feature level 4.
     Standby(Box<super::StandbyCommand>),
+    /// Replace its details. Requires feature level 5.
+    Describe(Box<super::GuestDetails>),
 }
 
 /// The hardware of a VM's process after a change.

@@ -57,6 +57,7 @@ mod feature_level;
 mod growth;
 mod guest;
 mod guest_control;
+mod guest_edit;
 mod guest_note;
 mod guest_options;
 mod guest_preferences;
@@ -134,6 +135,7 @@ pub use guest_control::{
     ChangeStatus, DesiredControls, GuestControl, GuestControls, HardwareChange, HardwareReport,
     HardwareTarget, Parked,
 };
+pub use guest_edit::{GuestDetails, GuestEdit};
 pub use guest_note::{Forced, GuestFact, GuestNote, GuestStall};
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use guest_preferences::GuestPreferences;

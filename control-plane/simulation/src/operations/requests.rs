@@ -80,6 +80,7 @@ impl World {
             failover: FailoverPolicy::Never,
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         };
         let disks = vec![
             PlannedVolume {

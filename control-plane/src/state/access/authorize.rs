@@ -44,6 +44,9 @@ impl State {
     /// [`Refusal::Denied`], or [`Refusal::Busy`] if a member would delay maintenance.
     pub fn authorize(&self, grants: &[Grant], command: &Command) -> Result<(), Refusal> {
         self.check_roles(grants, command)?;
+        for step in command.steps().iter().flatten() {
+            self.authorize(grants, step)?;
+        }
         match Grant::role_in(grants, None) >= Some(Operator) {
             true => Ok(()),
             false => self.check_effects(command),
@@ -204,11 +207,14 @@ impl Author<'_> {
                 operates(guest)
             }
             GuestCommand::Tune { .. } => self.needs(THIS, Operator, None),
+            // Each step is checked too.
+            GuestCommand::Configure { guest, .. } => operates(guest),
             GuestCommand::Control { guest, control, .. } => match &**control {
                 GuestControl::Pause
                 | GuestControl::Resume
                 | GuestControl::Reboot
                 | GuestControl::Rename(_)
+                | GuestControl::Describe(_)
                 | GuestControl::Protect(_) => operates(guest),
                 GuestControl::Change {
                     wanted,

@@ -60,6 +60,7 @@ impl State {
                     id: _,
                     name: _,
                     tuning: _,
+                    details: _,
                     labels,
                     options,
                     template,

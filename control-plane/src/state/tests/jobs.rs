@@ -395,6 +395,7 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         failover: FailoverPolicy::Never,
         options: Default::default(),
         tuning: Default::default(),
+        details: Default::default(),
     };
     let pool = cluster.state().volume(volume(1)).unwrap().pool;
     let disks = vec![PlannedVolume {

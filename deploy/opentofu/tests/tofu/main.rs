@@ -1,6 +1,7 @@
 //! The provider under real OpenTofu, against a real cluster. `GODWIT` names another program than the one built beside it.
 
 mod random;
+mod settings;
 mod support;
 
 use serde_json::json;
@@ -89,7 +90,7 @@ fn a_project_member_creates_changes_imports_and_destroys() {
 
     for (from, to, command, error) in [
         ("4M", "3M", PLAN, "cannot shrink"),
-        ("tick=10000", "tick=1", PLAN, "cmdline cannot be changed"),
+        ("tick=10000", "tick=é", PLAN, "must be ASCII"),
         ("hunter2", "hunter3", PLAN, "seed cannot be changed"),
         ("65536K", "64 parsecs", PLAN, "memory is invalid"),
         ("= 2\n", "= 3\n", PLAN, "quota"),

@@ -66,12 +66,14 @@ impl Scoped<'_> {
             return None;
         }
         let mut vms = self.opened_by(command);
-        if let Command::Guest(GuestCommand::SetPolicy { guest, .. }) = command
-            && self
-                .guest(*guest)
-                .is_some_and(|vm| self.is_open_unconfirmed(vm))
-        {
-            vms.push(*guest);
+        for step in command.steps().iter().flatten().chain([command]) {
+            if let Command::Guest(GuestCommand::SetPolicy { guest, .. }) = step
+                && self
+                    .guest(*guest)
+                    .is_some_and(|vm| self.is_open_unconfirmed(vm))
+            {
+                vms.push(*guest);
+            }
         }
         (!vms.is_empty()).then_some(Command::SecurityGroup(SecurityGroupCommand::ConfirmOpen(
             vms,

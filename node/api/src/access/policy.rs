@@ -75,6 +75,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/{guest}/agent"
             | "/v1/guests/{guest}/explain"
             | "/v1/guests/{guest}/history"
+            | "/v1/guests/{guest}/settings"
+            | "/v1/setting-declarations"
             | "/v1/migrations/{migration}/progress"
             | "/v1/backup-targets/{backup-target}/backups",
         ) => Project(Viewer),
@@ -210,6 +212,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/backup-targets/{backup-target}/verify"
             | "/v1/backup-targets/{backup-target}/prune",
         ) => Cluster(Operator),
+        ("PATCH", "/v1/guests/{guest}/settings") => Project(Operator),
         ("PUT", "/v1/guests/{guest}/tuning") => Cluster(Operator),
         ("DELETE", "/v1/rules/{rule}") => Cluster(Operator),
         _ => Cluster(Admin),

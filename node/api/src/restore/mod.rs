@@ -84,6 +84,7 @@ pub(crate) fn plan(
         had_pending_change,
         standby,
         cpu_baseline,
+        settings,
     } = definition;
     let mut planner = Planner {
         state,
@@ -92,6 +93,17 @@ pub(crate) fn plan(
     };
     let mut wanted = original.clone();
     wanted.standby = *standby;
+    match state.has_level_5() {
+        true => wanted.settings = settings.clone(),
+        false => planner
+            .warnings
+            .extend(settings.0.of_vm().map(|(setting, _)| {
+                format!(
+                    "the setting {} is left out, because it requires feature level 5",
+                    setting.name
+                )
+            })),
+    }
     wanted.name = state.access.new_name_beside(
         &original.name,
         request.name.as_ref().unwrap_or(&original.name),

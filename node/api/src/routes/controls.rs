@@ -1,9 +1,9 @@
-//! Everyday operations on a VM: reboot, reset, pause, resume, rename, delete protection and the serial log.
+//! Everyday operations on a VM: reboot, reset, pause, resume, rename and the serial log.
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::VmAction;
-use godwit_proto::api::{self, RenameGuest, SerialLog, SetDeleteProtection};
+use godwit_proto::api::{self, RenameGuest, SerialLog};
 use godwit_proto::cluster::{
     self, Applied, Command, Guest, GuestCommand, GuestControl, ObjectRef, ObservedState, RunIntent,
 };
@@ -76,11 +76,6 @@ pub(super) fn routes(routes: Routes) -> Routes {
         )
         .note("Its volumes and its existing backups keep their names.")
         .fails(&[AlreadyExists])
-        .put(
-            "/v1/guests/{guest}/delete-protection",
-            protect,
-            about("setDeleteProtection", "Sets whether a VM can be deleted."),
-        )
         .get(
             "/v1/guests/{guest}/serial-log",
             serial_log,
@@ -169,17 +164,6 @@ async fn rename(
     };
     let applied = api.commit(&asked, 0, decide).await?;
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
-}
-
-async fn protect(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetDeleteProtection>,
-) -> Result<Response, ApiError> {
-    let control = GuestControl::Protect(request.enabled);
-    commit(&api, &requester.request(&request), &name, control).await
 }
 
 async fn reset(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {

@@ -2,28 +2,29 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::grace;
 use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
 use godwit_control_plane::state::VmAction;
 use godwit_control_plane::state::check_new_guest;
-use godwit_control_plane::{advice, grace};
-use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
+use godwit_proto::api::{self, CreateGuest, LabelMap, OtherSettings, StartGuest};
 use godwit_proto::cluster::{
-    Applied, Command, FailoverPolicy, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent,
-    limits, released_text,
+    Applied, Command, Guest, GuestCommand, GuestDetails, ObjectRef, RunIntent, limits,
+    released_text,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, Revision};
+use godwit_proto::id::GuestId;
+use godwit_proto::settings::GuestConfig;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::super::collection::{Collection, Deletable};
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
+use super::super::extract::{Json, Name, NoBody, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
-use super::super::{find, placing, space, view};
+use super::super::{configure, find, placing, space, view};
 use super::{replicas, standby};
 use crate::access::Scoped;
 use godwit_system::random;
@@ -44,6 +45,11 @@ fn for_caller(state: &Scoped<'_>, stored: &Guest, mut guest: api::Guest) -> api:
     let freshness = state.access.freshness();
     if state.access.knows_level_5 {
         guest.unconfirmed_since = freshness.of_guest(state, stored);
+        // Most VMs have none, and a list would copy the configuration of each.
+        if stored.details != GuestDetails::default() {
+            guest.settings =
+                OtherSettings(GuestConfig::with(stored, &stored.template).added_values());
+        }
     }
     for volume in guest
         .disks
@@ -163,7 +169,7 @@ pub(in super::super) async fn create(
         }
         _ => made,
     };
-    Ok(written_with_advice(&api, StatusCode::CREATED, applied).await)
+    Ok(configure::respond(&api, StatusCode::CREATED, applied, true).await)
 }
 
 /// Rejects an invalid grace period, for which the default would silently be used.
@@ -187,7 +193,7 @@ pub(in super::super) async fn start(
 ) -> Result<Response, ApiError> {
     let asked = requester.request(&request);
     let applied = start_guest(&api, &asked, &name, request.node.as_deref(), query).await?;
-    Ok(written_with_advice(&api, StatusCode::OK, applied).await)
+    Ok(configure::respond(&api, StatusCode::OK, applied, true).await)
 }
 
 async fn start_guest(
@@ -309,67 +315,6 @@ pub(in super::super) async fn stop(
         })?;
     }
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
-}
-
-pub(in super::super) async fn set_policy(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetPolicy>,
-) -> Result<Response, ApiError> {
-    request.labels.as_ref().map_or(Ok(()), check_grace)?;
-    if let Some(failover) = request.failover {
-        replicas::check_failover(&api, &name, failover).await?;
-    }
-    let asked = requester.request(&request);
-    let before = standby::set(&api, &asked, &name, &request).await?;
-    let decide = |state: &Scoped<'_>| {
-        let guest = find::guest(state, &name)?;
-        // The change of the standby has checked the revision, and raised it.
-        let is_checked = before.as_ref().is_some_and(|before| {
-            before.labels() == guest.labels() && before.failover == guest.failover
-        });
-        let read = request.revision.filter(|_| !is_checked).map(Revision::new);
-        let (labels, options) = GuestOptions::split(match &request.labels {
-            Some(wanted) => labels(wanted),
-            None => guest.labels().into_owned(),
-        });
-        let command = GuestCommand::SetPolicy {
-            guest: guest.id,
-            labels,
-            options,
-            failover: request.failover.map_or(guest.failover, Into::into),
-            // Fields that the request leaves out stay as they were read just now.
-            expected: read.or(Some(guest.meta.revision)),
-        };
-        Ok(Decision {
-            command: Command::Guest(command),
-            again: read.is_none(),
-        })
-    };
-    let applied = api.commit(&asked, standby::SET_POLICY, decide).await;
-    let applied = applied.map_err(|mut error| {
-        if before.is_some_and(|before| before.failover != FailoverPolicy::Never) {
-            error
-                .message
-                .insert_str(0, "only the standby setting was changed: ");
-        }
-        error
-    })?;
-    Ok(written_with_advice(&api, StatusCode::OK, applied).await)
-}
-
-/// Responds to a committed change, with warnings about the VM.
-async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
-    api.written_object_with(status, applied, |state, guest: &Guest| {
-        // Unlike the advice, this is also for the members of a project.
-        if let Some(warning) = standby::lost_connections(state, guest) {
-            state.access.warn(warning);
-        }
-        advice::of_guest(state, guest)
-    })
-    .await
 }
 
 /// Query parameters for explaining the placement of a VM.

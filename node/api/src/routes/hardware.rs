@@ -1,17 +1,14 @@
-//! Changes the hardware of a running or stopped VM: its size, options, disks and NICs.
+//! Adds, changes and removes the disks and NICs of a running or stopped VM.
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_proto::api::{
-    self, Disk, Hardware, NewDisk, NewNetworkCard, RemoveDevice, SetGuestAgent, SetNic, SetSize,
-};
+use godwit_proto::api::{self, Disk, NewDisk, NewNetworkCard, RemoveDevice, SetNic};
 use godwit_proto::cluster::{self, Guest, Volume, VolumeAttachment};
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
     AlreadyExists, Conflict, FeatureLevel, InUse, LimitReached, NoRoomForNodeLoss, NodeNotReady,
     NotFound, RequestInvalid, Unschedulable, WrongState,
 };
-use godwit_proto::device::Queues;
 use godwit_proto::device::{Connection, DeviceKind, DiskBus};
 use godwit_proto::guest::DiskSpec;
 use schemars::JsonSchema;
@@ -27,7 +24,7 @@ use super::super::{new_hardware, nics, view};
 use super::replicas;
 use crate::access::Scoped;
 
-const PENDING: &str = "A running VM has the change once its `pending` is absent. While `pending.status` is `applying`, its node \
+pub(super) const PENDING: &str = "A running VM has the change once its `pending` is absent. While `pending.status` is `applying`, its node \
     is at work. Any other status says why the change is not in effect.";
 
 /// Query parameters for removing a device.
@@ -53,38 +50,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
     };
     routes
         .put(
-            "/v1/guests/{guest}/size",
-            set_size,
-            about(
-                "setGuestSize",
-                "Changes a VM's vCPU count, memory size or queues.",
-            ),
-        )
-        .put(
-            "/v1/guests/{guest}/hardware",
-            set_options,
-            about(
-                "setGuestHardware",
-                "Changes a VM's machine type, optional devices or system UUID.",
-            ),
-        )
-        .put(
-            "/v1/guests/{guest}/cpu",
-            set_cpu,
-            about("setGuestCpu", "Changes a VM's CPU model."),
-        )
-        .put(
             "/v1/guests/{guest}/nic",
             set_nic,
             about("setGuestNic", "Changes the filters of a VM's NIC."),
-        )
-        .put(
-            "/v1/guests/{guest}/agent",
-            set_agent,
-            about(
-                "setGuestAgent",
-                "Adds or removes a VM's guest agent channel.",
-            ),
         )
         .post(
             "/v1/guests/{guest}/disks",
@@ -139,65 +107,6 @@ async fn commit(
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
-async fn set_size(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    Query(force): Query<ForceQuery>,
-    Json(request): Json<SetSize>,
-) -> Result<Response, ApiError> {
-    commit(&api, &requester.request(&request), force, |state| {
-        let mut edit = Edit::of(state, &name)?;
-        let wanted = &mut edit.wanted;
-        wanted.vcpus = request.vcpus.unwrap_or(wanted.vcpus);
-        wanted.memory_bytes = request.memory_bytes.unwrap_or(wanted.memory_bytes);
-        wanted.queues = request.queues.map_or(wanted.queues, Queues::requested);
-        edit.decide(request.revision)
-    })
-    .await
-}
-
-async fn set_options(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<Hardware>,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
-    commit(&api, &asked, ForceQuery::default(), |state| {
-        let mut edit = Edit::of(state, &name)?;
-        let was_pc = edit.wanted.hardware.pc.is_pc();
-        edit.wanted.hardware = new_hardware::over(&request, edit.wanted.hardware)?;
-        if was_pc
-            && !edit.wanted.hardware.pc.is_pc()
-            && has_device(&edit.wanted, DiskSpec::TPM_STATE)
-        {
-            let text = "machine type minimal would show the TPM's keys to the guest as a disk";
-            return Err(CodedError::new(RequestInvalid, text)
-                .with_fix("turn the TPM off and remove the disk tpm-state first"));
-        }
-        edit.decide(None)
-    })
-    .await
-}
-
-async fn set_cpu(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<api::SetCpu>,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
-    commit(&api, &asked, ForceQuery::default(), |state| {
-        let mut edit = Edit::of(state, &name)?;
-        edit.wanted.cpu = request.cpu.into();
-        edit.decide(None)
-    })
-    .await
-}
-
 async fn set_nic(
     api: Api,
     Name(name): Name,
@@ -210,22 +119,6 @@ async fn set_nic(
         let mut edit = Edit::of(state, &name)?;
         nics::change(state, &mut edit.wanted.networks, &request)?;
         edit.decide(request.revision)
-    })
-    .await
-}
-
-async fn set_agent(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetGuestAgent>,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
-    commit(&api, &asked, ForceQuery::default(), |state| {
-        let mut edit = Edit::of(state, &name)?;
-        edit.wanted.guest_agent = request.enabled;
-        edit.decide(None)
     })
     .await
 }

@@ -29,15 +29,15 @@ mod pool_options;
 mod projects;
 mod rbd;
 mod rebalances;
-mod replicas;
+pub(super) mod replicas;
 mod resources;
 mod retained;
 mod rolls;
 mod rules;
 mod security_groups;
+mod settings;
 mod snapshots;
-mod standby;
-mod tuning;
+pub(super) mod standby;
 mod upgrade;
 pub(super) mod usage;
 mod volume_size;
@@ -60,7 +60,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         rebalances::routes,
         rolls::routes,
         notifications::routes,
-        tuning::routes,
+        settings::routes,
         controls::routes,
         hardware::routes,
         upgrade::routes,

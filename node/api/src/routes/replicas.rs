@@ -383,7 +383,7 @@ pub(super) fn check_applicable(
 }
 
 /// Checks that the volumes of a VM can have the replicas that a new failover policy needs.
-pub(super) async fn check_failover(
+pub(crate) async fn check_failover(
     api: &Api,
     guest: &str,
     failover: Failover,

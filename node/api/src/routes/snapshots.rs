@@ -226,12 +226,10 @@ async fn clone(
             .as_ref()
             .map(|snapshot| state.resolve::<VmSnapshot>(&format!("{}.{snapshot}", guest.meta.name)))
             .transpose()?;
-        let mut copy = definition(
-            state,
-            guest,
-            snapshot.map_or(&guest.template, |snapshot| &snapshot.template),
-        )
-        .guest;
+        let template = snapshot.map_or(&guest.template, |snapshot| &snapshot.template);
+        let defined = definition(state, guest, template);
+        let mut copy = defined.guest;
+        copy.settings = defined.settings;
         copy.name = state
             .access
             .new_name_beside(&guest.meta.name, &request.name)?;

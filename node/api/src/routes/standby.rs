@@ -1,18 +1,13 @@
-//! Turns a VM's standby on or off. The log stores that with its tuning, so it takes a separate command.
+//! What the API checks and reports about a VM's standby.
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{Failover, SetPolicy, StandbyCondition};
-use godwit_proto::cluster::{Command, Guest, GuestCommand, GuestTuning};
+use godwit_proto::api::{Failover, StandbyCondition};
+use godwit_proto::cluster::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, Revision};
+use godwit_proto::id::GuestId;
 
 use crate::find;
-use crate::idempotency::ChangeRequest;
-use crate::service::{Api, Decision};
-
-/// The numbers of the commands of a request that changes the policy.
-pub(super) const SET_POLICY: u8 = 0;
-const SET_STANDBY: u8 = 1;
+use crate::service::Api;
 
 const OUTPUT_BLOCKED: &str =
     "the VM has lost its standby, and its output is held until its node reaches a quorum";
@@ -26,52 +21,8 @@ pub(super) fn check(standby: bool, failover: Failover) -> Result<(), CodedError>
     Ok(())
 }
 
-/// Returns the previous state of the VM if this has changed it.
-///
-/// This precedes the rest of the request, so that a VM that cannot have a standby keeps its policy.
-pub(super) async fn set(
-    api: &Api,
-    asked: &ChangeRequest,
-    name: &str,
-    request: &SetPolicy,
-) -> Result<Option<Box<Guest>>, CodedError> {
-    if request.standby.is_none() && request.failover.is_none() {
-        return Ok(None);
-    }
-    api.refresh(false).await?;
-    if api.look(|state| asked.done(SET_POLICY, state))?.is_some() {
-        return Ok(None);
-    }
-    let before = Box::new(api.look(|state| find::guest(state, name).cloned())?);
-    let failover = request.failover.unwrap_or(before.failover.into());
-    check(request.standby == Some(true), failover)?;
-    // Without failover the stored setting has no effect. It is reset here when failover is turned on again.
-    let wants_standby = request.standby.unwrap_or(before.wants_standby());
-    if failover == Failover::Never || wants_standby == before.tuning.wants_standby {
-        return Ok(None);
-    }
-    let read = request.revision.map(Revision::new);
-    api.commit(asked, SET_STANDBY, |state| {
-        let guest = find::guest(state, name)?;
-        let command = GuestCommand::Tune {
-            guest: guest.id,
-            tuning: Box::new(GuestTuning {
-                wants_standby,
-                ..guest.tuning
-            }),
-            expected: read.or(Some(guest.meta.revision)),
-        };
-        Ok(Decision {
-            command: Command::Guest(command),
-            again: read.is_none(),
-        })
-    })
-    .await?;
-    Ok(Some(before))
-}
-
 /// Warns about the connections that a takeover cannot keep.
-pub(super) fn lost_connections(state: &State, guest: &Guest) -> Option<String> {
+pub(crate) fn lost_connections(state: &State, guest: &Guest) -> Option<String> {
     let nics = guest.template.networks.iter();
     let mut networks = nics.filter_map(|nic| state.network(nic.network));
     let has_nat = networks.any(|network| network.bridge == godwit_network::BRIDGE);

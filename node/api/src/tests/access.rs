@@ -56,6 +56,7 @@ red     viewer   GET    /v1/guests/red%2Fweb
 red     viewer   GET    /v1/guests/red%2Fweb/agent
 red     viewer   GET    /v1/guests/red%2Fweb/explain
 red     viewer   GET    /v1/guests/red%2Fweb/history
+red     viewer   GET    /v1/guests/red%2Fweb/settings
 red     viewer   GET    /v1/volumes/red%2Fdata
 red     viewer   GET    /v1/images/red%2Fbase
 red     viewer   GET    /v1/security-groups/red%2Fssh
@@ -87,6 +88,7 @@ red     operator PUT    /v1/guests/red%2Fdb/hardware {"watchdog":false}
 red     operator PUT    /v1/guests/red%2Fdb/cpu {"cpu":"host"}
 red     operator PUT    /v1/guests/red%2Fweb/size {"vcpus":2}
 red     operator PUT    /v1/guests/red%2Fweb/name {"name":"new"}
+red     operator PATCH  /v1/guests/red%2Fweb/settings {"description":"a"}
 red     operator PUT    /v1/guests/red%2Fweb/policy {"labels":{"a":"c"}}
 red     operator PUT    /v1/guests/red%2Fweb/delete-protection {"enabled":true}
 red     operator DELETE /v1/guests/red%2Fweb/pending
@@ -191,6 +193,7 @@ cluster admin    POST   /v1/rolls/x/resume {"batches":[],"timeout_seconds":1}
 cluster admin    POST   /v1/rolls/x/report {"driver":1,"report":{"request-drain":{"node":"a"}}}
 cluster admin    POST   /v1/rolls/x/abort
 any     viewer   GET    /v1/problems
+any     viewer   GET    /v1/setting-declarations
 cluster viewer   GET    /v1/receivers
 cluster viewer   GET    /v1/receivers/x
 cluster admin    POST   /v1/receivers {"name":"x","type":"webhook","url":"https://a.test"}

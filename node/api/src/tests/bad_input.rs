@@ -42,7 +42,7 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
         (r#"{"name": "web", "vcpus": 0}"#, "vCPUs"),
         (r#"{"name": "web", "labels": {"a b": "c"}}"#, "labels"),
         (r#"{"name": "web"} x"#, "trailing"),
-        (r#"["web"]"#, "the body is an array"),
+        (r#"["web"]"#, "expected struct CreateGuest"),
         (r#"{"name": "web", "boot": ["/k"]}"#, "boot is an array"),
         (
             r#"{"name": "web", "failover": {"restart": [1]}}"#,
@@ -353,6 +353,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "POST",
             "/v1/nodes/a/restore",
             json!({"terms": {"streams": 1}}),
+        ),
+        (
+            "PATCH",
+            "/v1/guests/g/settings",
+            json!({"description": "a", "vcpus": 2, "labels": {"a": "b"}, "tuning": {"pinned": true}, "revision": 1}),
         ),
         (
             "PUT",

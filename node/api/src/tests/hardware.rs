@@ -312,8 +312,8 @@ async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
     );
     let changes = [
         "change vCPUs from 1 to 5",
-        "turn off the watchdog",
-        "turn on the guest agent",
+        "turn off watchdog",
+        "turn on guest agent",
         "turn off anti-spoofing of net0",
     ];
     assert_eq!(pending["changes"], json!(changes));

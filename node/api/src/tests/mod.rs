@@ -33,6 +33,7 @@ mod schema;
 mod secured;
 mod security_groups;
 mod served;
+mod settings;
 mod slots;
 mod standby;
 mod teams;

@@ -155,6 +155,7 @@ fn view(
         }),
         node_selector: label_map(&template.node_selector),
         tuning: guest.tuning.into(),
+        settings: api::OtherSettings::default(),
     }
 }
 

@@ -1,9 +1,11 @@
 //! A VM's optional hardware, and its pending change.
 
 use godwit_proto::api::{Hardware, Pc, PendingChange, PendingNic, PendingStatus};
-use godwit_proto::cluster::{ChangeStatus, CpuChoice, Guest, GuestTemplate};
+use godwit_proto::cluster::{ChangeStatus, Guest, GuestTemplate};
 use godwit_proto::device::Queues;
+use godwit_proto::settings::{GuestConfig, Kind, Setting, Values};
 use godwit_system::size::bytes;
+use serde_json::Value;
 
 use super::is_cdrom;
 
@@ -36,10 +38,21 @@ pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
     let removals = removed
         .iter()
         .map(|(kind, id)| format!("remove {kind} {id}"));
+    let (mut phrases, mut settings) = (Vec::new(), Values::default());
+    let differences = GuestConfig::with(guest, now).differences(GuestConfig::with(guest, wanted));
+    // The boot order differs only by the removed disks.
+    for (setting, old, new) in differences
+        .into_iter()
+        .filter(|(one, ..)| one.kind != Kind::Order)
+    {
+        phrases.push(phrase(setting, &old, &new));
+        settings.insert(setting.name, new);
+    }
+    phrases.extend(filter_phrases(now, wanted));
     Some(PendingChange {
         status,
         reason,
-        changes: settings(now, wanted).into_iter().chain(removals).collect(),
+        changes: phrases.into_iter().chain(removals).collect(),
         vcpus: wanted.vcpus,
         memory_bytes: wanted.memory_bytes,
         remove: removed.iter().map(|(_, id)| (*id).to_owned()).collect(),
@@ -51,6 +64,7 @@ pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
         pc: Pc::between(guest.template.hardware.pc, wanted.hardware.pc),
         hardware: changed_options(guest, wanted),
         networks: changed_nics(now, wanted),
+        settings,
     })
 }
 
@@ -129,88 +143,41 @@ fn removed<'a>(now: &'a GuestTemplate, wanted: &GuestTemplate) -> Vec<(&'static 
     disks.chain(nics).filter(is_removed).collect()
 }
 
-/// A phrase for each setting that differs.
-fn settings(now: &GuestTemplate, wanted: &GuestTemplate) -> Vec<String> {
+fn phrase(setting: &Setting, old: &Value, new: &Value) -> String {
+    // Names and abbreviations have more capitals, and keep them.
+    let name = match setting.title[1..].contains(char::is_uppercase) {
+        true => setting.title.replacen("Maximum", "maximum", 1),
+        false => setting.title.to_lowercase(),
+    };
+    let (old, new) = (setting.kind.show(old), setting.kind.show(new));
+    match setting.kind {
+        Kind::Switch => format!("turn {new} {name}"),
+        _ => format!("change {name} from {old} to {new}"),
+    }
+}
+
+fn filter_phrases(now: &GuestTemplate, wanted: &GuestTemplate) -> Vec<String> {
     let mut phrases = Vec::new();
-    let mut value = |name: &str, show: fn(&GuestTemplate) -> String| {
-        let (old, new) = (show(now), show(wanted));
-        if old != new {
-            phrases.push(format!("change {name} from {old} to {new}"));
-        }
-    };
-    value("vCPUs", |vm| vm.vcpus.to_string());
-    value("memory", |vm| exact(vm.memory_bytes));
-    value("queues", |vm| match vm.queues {
-        Queues::PerVcpu => "auto".into(),
-        queues => queues.count(vm.vcpus).to_string(),
-    });
-    value("the maximum vCPUs", |vm| match vm.hardware.max_vcpus {
-        0 => "the default".into(),
-        most => most.to_string(),
-    });
-    value("the maximum memory", |vm| {
-        match vm.hardware.max_memory_bytes {
-            0 => "the default".into(),
-            most => exact(most),
-        }
-    });
-    value("the minimum memory", |vm| {
-        match vm.hardware.min_memory_bytes {
-            0 => "none".into(),
-            least => exact(least),
-        }
-    });
-    value("the UUID", |vm| match vm.hardware.uuid {
-        None => "the VM's ID".into(),
-        Some(uuid) => uuid.to_string(),
-    });
-    value("the CPU model", |vm| match vm.cpu {
-        CpuChoice::Cluster => "cluster".into(),
-        CpuChoice::Host => "host".into(),
-        CpuChoice::Level(level) => level.name().into(),
-    });
-    value("the machine type", |vm| vm.hardware.pc.machine.to_string());
-    value("the RTC", |vm| vm.hardware.pc.rtc.to_string());
-    let mut switch = |name: &str, old: bool, new: bool| {
-        if old != new {
-            phrases.push(format!("turn {} {name}", if new { "on" } else { "off" }));
-        }
-    };
-    switch("hot plug", now.hardware.hot_plug, wanted.hardware.hot_plug);
-    switch("the balloon", now.hardware.balloon, wanted.hardware.balloon);
-    switch(
-        "the watchdog",
-        now.hardware.watchdog,
-        wanted.hardware.watchdog,
-    );
-    let (old, new) = (now.hardware.pc, wanted.hardware.pc);
-    switch("the TPM", old.tpm, new.tpm);
-    switch("Secure Boot", old.secure_boot, new.secure_boot);
-    switch("Hyper-V enlightenments", old.hyperv, new.hyperv);
-    switch("the guest agent", now.guest_agent, wanted.guest_agent);
     for new in &wanted.networks {
-        if let Some(old) = now.networks.iter().find(|old| old.id == new.id) {
-            let (id, old, new) = (&new.id, old.filter, new.filter);
-            switch(
-                &format!("anti-spoofing of {id}"),
-                old.anti_spoofing,
-                new.anti_spoofing,
-            );
-            switch(
-                &format!("host isolation of {id}"),
-                old.host_isolation,
-                new.host_isolation,
-            );
+        let Some(old) = now.networks.iter().find(|old| old.id == new.id) else {
+            continue;
+        };
+        for (name, was_on, is_on) in [
+            (
+                "anti-spoofing",
+                old.filter.anti_spoofing,
+                new.filter.anti_spoofing,
+            ),
+            (
+                "host isolation",
+                old.filter.host_isolation,
+                new.filter.host_isolation,
+            ),
+        ] {
+            let position = if is_on { "on" } else { "off" };
+            phrases
+                .extend((was_on != is_on).then(|| format!("turn {position} {name} of {}", new.id)));
         }
     }
     phrases
-}
-
-/// A size without rounding, so that different sizes never look the same.
-fn exact(size: u64) -> String {
-    match size.trailing_zeros() {
-        30.. => format!("{} GiB", size >> 30),
-        20.. => format!("{} MiB", size >> 20),
-        _ => format!("{size} bytes"),
-    }
 }

@@ -4,10 +4,11 @@ mod input;
 mod relabeling;
 
 use godwit_proto::api::{
-    CreateGuest, Failover, Guest, Hardware, Named, Network, NewDisk, NewNetworkCard, Pool, Project,
-    Rule, SecurityGroup, SetSecurityGroup, SetSize, Volume,
+    CreateGuest, Failover, Guest, Named, Network, NewDisk, NewNetworkCard, Pool, Project, Rule,
+    SecurityGroup, SetSecurityGroup, Volume,
 };
 use godwit_proto::cluster::Quota;
+use godwit_proto::settings::Values;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -134,12 +135,12 @@ fn assert_rejected(cases: &[(&str, &str)]) {
     }
 }
 
-fn resize(vcpus: Option<u32>, memory_bytes: Option<u64>) -> Step {
-    Step::SetSize(SetSize {
-        vcpus,
-        memory_bytes,
-        ..SetSize::default()
-    })
+fn policy(values: &Value) -> Step {
+    Step::SetPolicy(Values::of(values))
+}
+
+fn hardware(values: &Value) -> Step {
+    Step::SetHardware(Values::of(values))
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn a_standby_is_a_flag_that_an_export_keeps() {
     let standby = serde_json::from_value(json!({"state": "armed", "takeovers": 1})).unwrap();
     let armed = Guest { standby, ..web() };
     let export = json!(armed).to_string();
-    let set = |is_on| [Step::SetPolicy([].into(), None, Some(is_on))];
+    let set = |is_on: bool| [policy(&json!({"standby": is_on}))];
     assert_eq!(
         steps(web(), "name: web\nvcpus: 2\nstandby: true"),
         set(true)
@@ -243,7 +244,7 @@ fn files_are_read_as_people_save_and_type_them() {
         let diff = "~ VM web\n    memory_bytes: 1 GiB -> 2 GiB".to_owned();
         assert_eq!(
             planned(&cluster_with(web()), &bytes, None),
-            Ok((vec![resize(None, Some(2 << 30))], diff))
+            Ok((vec![hardware(&json!({"memory_bytes": 2_u64 << 30}))], diff))
         );
     }
 }
@@ -352,15 +353,14 @@ networks: [{network: nat}, {network: nat, id: net0}]
     assert_eq!(*quota, Step::SetQuota(limits));
     assert_eq!(*grow, Step::Grow(2 << 30, Some("id-web".into())));
     assert_eq!(data.node.as_deref(), Some("b"));
-    let labels = [("public".into(), None), ("rack".into(), Some("1".into()))];
     let nic = NewNetworkCard {
         network: "nat".into(),
         ..NewNetworkCard::default()
     };
     let expected = [
-        Step::SetPolicy(labels.into(), None, None),
+        policy(&json!({"labels": {"public": null, "rack": "1"}})),
         Step::Migrate("b".into()),
-        resize(Some(4), None),
+        hardware(&json!({"vcpus": 4})),
         Step::AddDisk(NewDisk::new("data")),
         Step::AddNic(nic),
     ];
@@ -377,14 +377,6 @@ networks: [{network: nat}, {network: nat, id: net0}]
 #[test]
 fn what_cannot_be_applied_is_rejected_by_the_plan() {
     assert_rejected(&[
-        (
-            "name: web\ncpu: host",
-            "2: VM web: cpu cannot be changed from cluster to host",
-        ),
-        (
-            "name: web\nboot:\n  cmdline: c",
-            "3: VM web: boot.cmdline cannot be changed",
-        ),
         (
             "name: web\ndisks:\n- volume: root\n  read_only: true",
             "4: VM web: disks[0].read_only cannot",
@@ -444,17 +436,15 @@ fn a_pending_change_counts_as_applied_until_the_file_takes_it_back() {
     let text =
         "name: web\nqueues: 4\nguest_agent: true\nnetworks: [{network: nat, anti_spoofing: false}]";
     assert!(steps(web_with_pending_change(), text).is_empty());
-    assert_eq!(steps(web(), text).len(), 3);
-    let watchdog = Hardware {
-        watchdog: Some(true),
-        ..Hardware::default()
-    };
+    assert_eq!(steps(web(), text).len(), 2);
     assert_eq!(
         steps(
             web_with_pending_change(),
             "name: web\nvcpus: 2\nhardware: {watchdog: on}"
         ),
-        [resize(Some(2), None), Step::SetHardware(watchdog)]
+        [hardware(
+            &json!({"vcpus": 2, "hardware": {"watchdog": true}})
+        )]
     );
 }
 
@@ -485,7 +475,7 @@ fn an_export_from_default_does_not_change_the_same_name_in_another_project() {
         "{name: web, vcpus: 1}",
         "{id: id-red, name: red/web, vcpus: 1}",
     ] {
-        assert_eq!(plan(text).unwrap().0, [resize(Some(1), None)]);
+        assert_eq!(plan(text).unwrap().0, [hardware(&json!({"vcpus": 1}))]);
     }
 }
 

@@ -52,7 +52,7 @@ impl Model {
                 labels: new.labels.clone(),
                 ..web()
             }),
-            (Step::SetPolicy(labels, ..), _) => {
+            (Step::SetPolicy(labels), _) => {
                 let vm = self.vms.iter_mut().find(|vm| vm.name == name).unwrap();
                 vm.labels = merged(vm.labels.clone(), labels);
             }

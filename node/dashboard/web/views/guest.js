@@ -15,6 +15,7 @@ import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.j
 import { standbyFacts } from '../vm/standby.js';
 import { hardwareTab } from '../vm/hardware.js';
 import { serialLog } from '../vm/serial-log.js';
+import { settingsTab } from '../vm/settings.js';
 import { guestMemoryFacts } from '../vm/size.js';
 import { since, why } from './overview.js';
 
@@ -46,7 +47,7 @@ const TUNING = [
   ['network_bytes_per_second', 'Network limit', rate],
 ];
 
-const TABS = [['placement', 'Placement'], ['hardware', 'Hardware'], ['snapshots', 'Snapshots and backups'], ['console', 'Console'], ['screen', 'Screen'], ['log', 'Serial log']];
+const TABS = [['placement', 'Placement'], ['hardware', 'Hardware'], ['settings', 'Settings'], ['snapshots', 'Snapshots and backups'], ['console', 'Console'], ['screen', 'Screen'], ['log', 'Serial log']];
 const FIRMWARE = { auto: 'UEFI', bios: 'BIOS' };
 
 /** @type {(guest: {name: string}, tab: string) => string} */
@@ -61,7 +62,7 @@ export default function guest([name, tab = 'placement']) {
   let attached = null;
   // Not by name: a proxy may decode the slash in the name of a project's VM.
   const path = () => `/v1/guests/${find()?.id}`;
-  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), log = serialLog(path);
+  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), settings = settingsTab(), log = serialLog(path);
   const isNamed = (one) => one.name === name || one.id === name;
   // By ID once it is known, so that the page follows a rename.
   const find = () => db.guests.get(view.id) ?? [...db.guests.values()].find(isNamed);
@@ -130,6 +131,7 @@ export default function guest([name, tab = 'placement']) {
     const restart = one.failover.restart;
     const { disks, protection } = view.current ?? one;
     return h('dl', { class: 'facts list' },
+      one.description ? fact('Description', one.description) : null,
       identityFacts(one),
       used ? [
         fact('CPU usage', used.processor_permille === undefined ? '–' : percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
@@ -160,6 +162,7 @@ export default function guest([name, tab = 'placement']) {
     if (tab === 'console' || tab === 'screen') return isUp(one) ? h('div', { key: tab, class: 'console', keep: true }) : unavailable(tab);
     if (tab === 'log') return isUp(one) ? log() : unavailable('serial log');
     if (tab === 'hardware') return hardware(one);
+    if (tab === 'settings') return settings(one);
     if (tab === 'snapshots') return snapshots.tab(one);
     return h('div', { class: 'columns' },
       h('div', {}, snapshots.activeJobs(one), !isMember() && h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),

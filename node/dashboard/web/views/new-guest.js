@@ -9,6 +9,7 @@ import { makeGuest, requestFor } from '../make-guest.js';
 import { projectNameEntry, storedName } from '../projects.js';
 import { changed, db, learn, need } from '../store.js';
 import { icon, say, to } from '../ui.js';
+import { moreSettings } from '../vm/settings.js';
 
 const usual = (map) => [...map.values()].find((one) => one.name === 'default') ?? [...map.values()][0];
 const pairs = (map, told = () => '') => [...map.values()].map((one) => [one.id, `${one.name}${told(one)}`]);
@@ -25,7 +26,7 @@ const RANK = { chosen: 0, fits: 1, rejected: 2 };
 
 export default function newGuest(_, query) {
   const values = { vcpus: 1, memory: 1, failover: 'never', firmware: '', key: localStorage.getItem('ssh-key') ?? '' };
-  const view = { values, told: null, asked: '' };
+  const view = { values, told: null, asked: '' }, more = moreSettings();
 
   function begin() {
     const images = [...db.images.values()].filter((one) => mayOperate(one) && one.startup !== 'nothing');
@@ -39,7 +40,7 @@ export default function newGuest(_, query) {
     name: storedName({ ...values, name: values.name || 'new' }), vcpus: Number(values.vcpus), memory: sizeOf(values.memory), labels: labels(values.labels),
     failover: values.failover === 'never' ? 'never' : { restart: { priority: Number(values.failover) || 0 } }, standby: values.failover === 'standby',
     network: values.network, node: values.node, image: db.images.get(values.image), pool: db.pools.get(values.pool),
-    disk: values.disk ? sizeOf(values.disk) : null, firmware: values.firmware, isInstaller: Boolean(values.installer),
+    disk: values.disk ? sizeOf(values.disk) : null, firmware: values.firmware, isInstaller: Boolean(values.installer), more,
     seed: { ssh_keys: values.key.split('\n').map((key) => key.trim()).filter(Boolean), ...(values.password ? { password: values.password } : {}) },
   });
 
@@ -122,7 +123,8 @@ export default function newGuest(_, query) {
               ['standby', 'Standby: continue on another node']]),
               isLocal && values.failover !== 'never' ? (pool.nodes.length < 2 ? `Failover needs a second node with pool ${pool.name}` : 'Its disks get a second replica. The VM is protected once that copy is in sync.') : null),
             entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
-            entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),
+            entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label'),
+            more.render()),
           h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Placement preview'), placement())));
     },
   };

@@ -4,10 +4,9 @@ import { mayOperate } from '../access.js';
 import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { need } from '../store.js';
-import { fact } from '../ui.js';
+import { fact, to } from '../ui.js';
 import { diskEditor } from './disks.js';
 import { nicEditor } from './nics.js';
-import { optionsForm } from './options.js';
 import { guestMemoryFacts, sizeForm } from './size.js';
 
 const SWITCHES = [['hot_plug', 'Hot plug'], ['balloon', 'Balloon'], ['watchdog', 'Watchdog']];
@@ -20,7 +19,7 @@ const section = (id, title, ...content) => h('section', { 'aria-labelledby': id 
 
 /** @type {() => (guest: import('./change.js').Guest) => Node} */
 export function hardwareTab() {
-  const size = sizeForm(), disks = diskEditor(), nics = nicEditor(), options = optionsForm();
+  const size = sizeForm(), disks = diskEditor(), nics = nicEditor();
   return (guest) => {
     if (!need('volumes', 'pools', 'images', 'networks')) return h('p', { class: 'empty' }, 'Loading…');
     const memory = guestMemoryFacts(guest);
@@ -29,6 +28,7 @@ export function hardwareTab() {
         section('size', 'vCPUs and memory', mayOperate(guest) ? size(guest) : facts([['vCPUs', guest.vcpus], ['Memory', bytes(guest.memory_bytes)]]), memory.length ? h('dl', { class: 'facts list' }, memory) : null),
         section('disks', 'Disks', disks(guest)),
         section('nics', 'NICs', nics(guest))),
-      h('div', { class: 'aside' }, section('options', 'Options', mayOperate(guest) ? options(guest) : facts(SWITCHES.map(([key, title]) => [title, guest.hardware?.[key] ? 'Enabled' : 'Disabled'])))));
+      h('div', { class: 'aside' }, section('options', 'Options', facts(SWITCHES.map(([key, title]) => [title, guest.hardware?.[key] ? 'Enabled' : 'Disabled'])),
+        h('p', {}, h('a', { href: `${to.guest(guest)}/settings` }, 'All settings')))));
   };
 }

@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use godwit_proto::api::{HaStatus, PauseHa, ResumeHa, Settings};
 use godwit_proto::cluster::HaPausePhase;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::settings::Unit;
 
-use super::settings::parse_seconds;
 use crate::cli::common::session::{Reach, Session};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -133,4 +133,8 @@ fn describe(status: &HaStatus) -> String {
         Some(pause) if status.silent.is_empty() => format!("HA is paused: {}", pause.message),
         Some(pause) => format!("HA is paused: {}; {}", pause.message, obstacle(status)),
     }
+}
+
+fn parse_seconds(text: &str) -> Result<u32, String> {
+    Unit::Seconds.parse(text).map(|seconds| seconds as u32)
 }

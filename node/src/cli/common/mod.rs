@@ -18,6 +18,7 @@ pub(crate) mod processor;
 pub(crate) mod resource;
 pub(crate) mod seed_args;
 pub(crate) mod session;
+pub(crate) mod setting_args;
 pub(crate) mod table;
 pub(crate) mod terms;
 pub(crate) mod text;

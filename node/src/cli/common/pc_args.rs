@@ -6,11 +6,10 @@ use godwit_proto::pc::{MachineType, RtcBase};
 
 use super::args::parse_switch;
 
-/// The options that `run`, `vm create` and `vm set` share.
+/// The options of a standalone VM.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct PcArgs {
-    /// Machine type. `pc` needs firmware, and adds an RTC, a PS/2 mouse, legacy interrupts and, with a BIOS, a VGA adapter
-    /// [default: pc for a new cluster VM with its node's firmware, otherwise minimal]
+    /// Machine type. `pc` needs firmware, and adds an RTC, a PS/2 mouse, legacy interrupts and, with a BIOS, a VGA adapter [default: minimal]
     #[arg(long, value_name = "minimal|pc")]
     machine: Option<MachineType>,
     /// Whether the RTC starts with UTC or the host's local time [default: utc]

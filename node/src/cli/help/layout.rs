@@ -13,7 +13,7 @@ pub(super) const GROUPS: &[[&str; 3]] = &[
     ["vm", "Common", "create list show start stop ssh migrate delete"],
     ["vm", "Power", "reboot reset pause resume wait"],
     ["vm", "Access", "console logs screen forward"],
-    ["vm", "Configuration", "set rename disk nic iso eject"],
+    ["vm", "Configuration", "set settings rename disk nic iso eject"],
     ["vm", "Copy", "snapshot snapshots rollback clone import"],
     ["vm", "Planning", "forecast explain"],
     ["cluster", "Common", "init token join status settings"],

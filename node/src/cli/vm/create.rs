@@ -1,38 +1,27 @@
 //! `godwit vm create`.
 
 use std::num::NonZeroU16;
-use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use crate::cli::common::setting_args::{Declared, SettingArgs};
+use clap::Args;
 use godwit_client::parse;
-use godwit_proto::api::{
-    Boot, Cpu, CreateGuest, Failover, Guest, Hardware, HugePages, NewDisk, NewNetworkCard, Node,
-    Written,
-};
+use godwit_proto::api::{CreateGuest, Guest, NewDisk, NewNetworkCard, Node, Written};
 use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::guest::Kernel;
+use godwit_proto::settings::Setting;
 use serde_json::Value;
 
-use godwit_system::size::Size;
-
 use super::from_image::{self, FromImage};
-use super::hardware::HardwareArgs;
 use super::stop::{grace_label, parse_grace};
-use super::tuning::TuningArgs;
 use super::{explained, new_volumes, os, start, tell_started};
-use crate::cli::common::args::{
-    Assignment, absolute, map, one_line, parse_queues, parse_slot, parse_switch, split_commas,
-};
+use crate::cli::common::args::{parse_slot, parse_switch, split_commas};
 use crate::cli::common::session::Session;
 use crate::cli::common::waiting::Wait;
-use crate::cli::standalone::guest_args::HugePagesArg;
 use crate::cli::storage::replica_text::report_pending_protection;
 
-/// The memory of a guest for which no size is given, in bytes.
-const MEMORY: u64 = 512 << 20;
+const MEMORY_HELP: &str = "Memory size, such as 2G. Without K, M, G or T, it is in bytes [default: 512M, or 1G with --image, --cdrom or --firmware]";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,42 +38,16 @@ Examples:
 /// The scheduler chooses a node. If no node is eligible, the VM is not created, and the command prints the reasons for
 /// each node.
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("initrd", |option| option.requires("kernel")))]
+#[command(mut_arg("memory", |option| option.help(MEMORY_HELP)))]
 pub(super) struct Create {
     /// VM name: a-z, 0-9 and dashes
     name: String,
-    /// Number of vCPUs, 1 to 64
-    #[arg(
-        long,
-        visible_alias = "cpus",
-        value_name = "N",
-        default_value_t = 1,
-        default_value_if("os", "windows", "2")
-    )]
-    vcpus: u32,
-    /// Memory size, such as 2G. Without K, M, G or T, it is in bytes [default: 512M, or 1G with --image, --cdrom or --firmware]
-    #[arg(long, value_name = "SIZE")]
-    memory: Option<Size>,
-    /// Type of host pages backing guest memory [default: transparent]
-    #[arg(long, value_enum, value_name = "KIND")]
-    huge_pages: Option<HugePagesArg>,
-    /// CPU features presented to the guest: the baseline of the VM's node, all features of that node, or an x86-64
-    /// microarchitecture level
-    #[arg(long, value_enum, default_value_t = CpuArg::Cluster, value_name = "CPU")]
-    cpu: CpuArg,
-    /// Kernel, at the same path on every node: an x86-64 ELF or a bzImage; or `disk` for the OS on the first disk
-    /// [default: the OS on the disks; the built-in test guest if they have none, or with --cmdline]
-    #[arg(long, value_name = "FILE")]
-    kernel: Option<String>,
+    #[command(flatten)]
+    settings: SettingArgs<Self>,
     /// Boot the built-in test guest, even if a disk has an OS
     #[arg(long, conflicts_with_all = ["kernel", "initrd"])]
     payload: bool,
-    /// Initrd for the kernel
-    #[arg(long, value_name = "FILE", requires = "kernel")]
-    initrd: Option<String>,
-    /// Kernel command line, or options for the test guest
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = one_line)]
-    cmdline: Option<String>,
     /// Attach a volume (name or ID) as a disk; repeatable
     #[arg(
         long = "disk",
@@ -102,9 +65,6 @@ pub(super) struct Create {
     /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
     #[arg(long = "publish", value_name = "PORT:GUEST-PORT[/udp]")]
     published: Vec<PublishArg>,
-    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8 [default: auto; 1 below feature level 3]
-    #[arg(long, value_name = "N", value_parser = parse_queues)]
-    queues: Option<u16>,
     /// Add a channel for qemu-guest-agent, which freezes file systems for snapshots and backups, reports addresses and
     /// shuts the VM down
     #[arg(long)]
@@ -112,22 +72,6 @@ pub(super) struct Create {
     /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
-    #[command(flatten)]
-    hardware: HardwareArgs,
-    /// System UUID that the guest sees [default: the VM's ID]
-    #[arg(long, value_name = "UUID")]
-    uuid: Option<String>,
-    /// VM label, which placement rules can match; repeatable
-    #[arg(long = "label", value_name = "KEY=VALUE")]
-    labels: Vec<Assignment>,
-    /// Run the VM only on nodes with this label; repeatable
-    #[arg(long = "node-selector", value_name = "KEY=VALUE")]
-    node_selector: Vec<Assignment>,
-    /// High availability (HA) policy if the VM's node fails: never, restart or standby. restart[=PRIORITY] restarts
-    /// the VM on another node, and standby[=PRIORITY] continues it there with its memory and connections.
-    /// PRIORITY is 0 to 255; higher priorities restart first
-    #[arg(long, value_name = "POLICY", default_value = "never")]
-    failover: FailoverArg,
     /// Number of replicas for each of the VM's local disks, 1 to 3 [default: 1 for new disks; at least 2 with failover]
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
@@ -154,8 +98,15 @@ pub(super) struct Create {
     from_image: FromImage,
     #[command(flatten)]
     wait: Wait,
-    #[command(flatten)]
-    tuning: TuningArgs,
+}
+
+impl Declared for Create {
+    const CREATES: bool = true;
+
+    fn settings() -> impl Iterator<Item = &'static Setting> {
+        // Their released options take no value, or need none.
+        Setting::of_vms().filter(|one| !matches!(one.name, "firmware" | "guest_agent" | "rng"))
+    }
 }
 
 impl Create {
@@ -192,7 +143,7 @@ impl Create {
         let made = session.change(session.client.create(&request).force(self.force));
         let mut made: Written<Value> =
             parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
-        if self.hardware.protect == Some(true) {
+        if self.settings.values.get("delete_protection") == Some(&true.into()) {
             let protected = session.change(session.client.set_delete_protection(&made.id, true));
             let failed = format!("VM {} was created but not protected", self.name);
             made = parse(protected.map_err(|error| error.causing(failed))?)?;
@@ -218,130 +169,50 @@ impl Create {
 
     /// Reports that the test guest may run, because a user who attaches disks may expect an OS.
     fn explain_boot_source(&self, session: &Session) {
-        let is_explicit = self.kernel.is_some() || self.payload || self.from_image.is_given();
+        let is_explicit =
+            self.is_given("boot.kernel") || self.payload || self.from_image.is_given();
         if is_explicit || self.disks.is_empty() {
             return;
         }
-        let source = match self.cmdline {
-            Some(_) => {
+        let source = match self.is_given("boot.cmdline") {
+            true => {
                 "the built-in test guest because of --cmdline; add `--kernel disk` to boot from its first disk"
             }
-            None => "the OS on its disks, or the built-in test guest if none is found",
+            false => "the OS on its disks, or the built-in test guest if none is found",
         };
         session
             .output
             .say(&format!("VM {} boots {source}", self.name));
     }
 
-    fn boot(&self) -> Result<Boot, CodedError> {
-        let kernel = self.kernel.as_deref().map(|kernel| match kernel {
-            Kernel::FIRST_DISK if !Path::new(kernel).is_file() => Ok(kernel.to_owned()),
-            path => absolute(path),
-        });
-        // Any command line, even an empty one, keeps the VM from searching its disks for an OS.
-        let empty = (self.payload && !self.disks.is_empty()).then(String::new);
-        Ok(Boot {
-            kernel: kernel.transpose()?,
-            initrd: self.initrd.as_deref().map(absolute).transpose()?,
-            cmdline: self.cmdline.clone().or(empty),
-        })
+    fn is_given(&self, setting: &str) -> bool {
+        self.settings.values.get(setting).is_some()
     }
 
     fn request(&self) -> Result<CreateGuest, CodedError> {
-        let memory = match self.from_image.is_given() {
-            true if self.from_image.os.is_windows() => os::WINDOWS_MEMORY,
-            true => from_image::MEMORY,
-            false => MEMORY,
-        };
-        Ok(CreateGuest {
-            name: self.name.clone(),
-            labels: {
-                let mut labels = map(&self.labels);
-                labels.extend(self.published.iter().map(|port| port.0.clone()));
-                labels.extend(self.stop_grace.map(grace_label));
-                labels
-            },
-            vcpus: self.vcpus,
-            memory_bytes: self.memory.map_or(memory, |size| size.0),
-            huge_pages: self
-                .huge_pages
-                .map(|kind| HugePages::from(godwit_proto::guest::HugePages::from(kind))),
-            cpu: self.cpu.into(),
-            boot: self.boot()?,
-            firmware: None,
+        let mut request = CreateGuest {
             disks: self.disks.iter().map(|disk| disk.0.clone()).collect(),
             networks: self.nets.iter().map(|net| net.0.clone()).collect(),
-            queues: self.queues,
             guest_agent: self.guest_agent,
-            hardware: Hardware {
-                uuid: self.uuid.clone(),
-                ..self.hardware.request()
-            },
             rng: !self.no_rng,
-            node_selector: map(&self.node_selector),
-            failover: self.failover.policy,
-            standby: self.failover.standby,
             replicas: self.replicas,
-            tuning: self.tuning.request(),
             start: !self.no_start,
             node: self.node.clone(),
-        })
-    }
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum CpuArg {
-    /// The features that the VM's node shares with compatible nodes
-    Cluster,
-    /// All features of the node where the VM starts
-    Host,
-    /// Level 2 of the x86-64 psABI
-    #[value(name = "x86-64-v2")]
-    V2,
-    /// Level 3 of the x86-64 psABI
-    #[value(name = "x86-64-v3")]
-    V3,
-    /// Level 4 of the x86-64 psABI
-    #[value(name = "x86-64-v4")]
-    V4,
-}
-
-impl From<CpuArg> for Cpu {
-    fn from(cpu: CpuArg) -> Self {
-        match cpu {
-            CpuArg::Cluster => Self::Cluster,
-            CpuArg::Host => Self::Host,
-            CpuArg::V2 => Self::V2,
-            CpuArg::V3 => Self::V3,
-            CpuArg::V4 => Self::V4,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FailoverArg {
-    pub(super) policy: Failover,
-    pub(super) standby: bool,
-}
-
-impl FromStr for FailoverArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let policy = match text.split_once('=') {
-            None if text == "never" => Failover::Never,
-            None if text == "restart" || text == "standby" => Failover::Restart { priority: 0 },
-            Some(("restart" | "standby", priority)) => Failover::Restart {
-                priority: priority
-                    .parse()
-                    .map_err(|_| format!("priority {priority:?} must be between 0 and 255"))?,
-            },
-            _ => return Err("use never, restart[=PRIORITY] or standby[=PRIORITY]".into()),
+            ..CreateGuest::new(&self.name)
         };
-        Ok(Self {
-            policy,
-            standby: text.starts_with("standby"),
-        })
+        if self.from_image.os.is_windows() {
+            (request.vcpus, request.memory_bytes) = (2, os::WINDOWS_MEMORY);
+        } else if self.from_image.is_given() {
+            request.memory_bytes = from_image::MEMORY;
+        }
+        // Any command line, even an empty one, keeps the VM from searching its disks for an OS.
+        request.boot.cmdline = (self.payload && !self.disks.is_empty()).then(String::new);
+        let mut request = request.with_settings(&self.settings.values)?;
+        let ports = self.published.iter().map(|port| port.0.clone());
+        request
+            .labels
+            .extend(ports.chain(self.stop_grace.map(grace_label)));
+        Ok(request)
     }
 }
 
@@ -442,20 +313,6 @@ impl FromStr for NetArg {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_policy_is_a_word_and_a_priority() {
-        let of = |text: &str| text.parse::<FailoverArg>().map(|arg| arg.policy);
-        assert_eq!(of("standby=9"), of("restart=9"));
-        let has_standby = |text: &str| text.parse::<FailoverArg>().unwrap().standby;
-        assert_eq!(["standby", "restart"].map(has_standby), [true, false]);
-        assert_eq!(of("never"), Ok(Failover::Never));
-        assert_eq!(of("restart"), Ok(Failover::Restart { priority: 0 }));
-        assert_eq!(of("restart=9"), Ok(Failover::Restart { priority: 9 }));
-        for text in ["", "always", "restart=", "restart=256", "never=1"] {
-            assert!(of(text).is_err(), "{text}");
-        }
-    }
 
     #[test]
     fn a_disk_is_a_volume_and_options() {

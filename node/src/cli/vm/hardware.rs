@@ -1,54 +1,7 @@
-//! The options for a VM's optional hardware and its delete protection, and how they are shown.
+//! Shows a VM's optional hardware and its pending change.
 
-use clap::Args;
 use godwit_proto::api::{Guest, Hardware, PendingChange, PendingStatus};
-use godwit_system::size::{Size, bytes};
-
-use crate::cli::common::args::parse_switch;
-use crate::cli::common::pc_args::PcArgs;
-
-/// The options that `vm create` and `vm set` share.
-#[derive(Args, Clone, Copy, Debug)]
-pub(super) struct HardwareArgs {
-    /// Whether disks, NICs, vCPUs and memory can be added and removed while the VM runs [default: on]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    hot_plug: Option<bool>,
-    /// Most vCPUs without a restart; 0 for the default [default: four times the number at the VM's start]
-    #[arg(long, value_name = "N")]
-    max_vcpus: Option<u32>,
-    /// Most memory without a restart; 0 for the default [default: four times the size at the VM's start, but at most 32G more]
-    #[arg(long, value_name = "SIZE")]
-    max_memory: Option<Size>,
-    /// Whether the guest returns free memory to its host through a virtio balloon [default: on, except with reserved huge pages]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    balloon: Option<bool>,
-    /// Size to which a node that is short of memory may shrink the VM; 0 if it may not [default: 0]
-    #[arg(long, value_name = "SIZE")]
-    min_memory: Option<Size>,
-    /// Whether the VM has a watchdog, which the guest can start, and reports kernel panics [default: on]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    watchdog: Option<bool>,
-    #[command(flatten)]
-    pc: PcArgs,
-    /// Whether the VM is protected against deletion [default: off]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
-    pub(super) protect: Option<bool>,
-}
-
-impl HardwareArgs {
-    pub(super) fn request(self) -> Hardware {
-        Hardware {
-            hot_plug: self.hot_plug,
-            max_vcpus: self.max_vcpus,
-            max_memory_bytes: self.max_memory.map(|size| size.0),
-            balloon: self.balloon,
-            min_memory_bytes: self.min_memory.map(|size| size.0),
-            watchdog: self.watchdog,
-            uuid: None,
-            pc: self.pc.request(),
-        }
-    }
-}
+use godwit_system::size::bytes;
 
 /// What is on, in one line.
 pub(super) fn describe(options: &Hardware) -> String {

@@ -23,6 +23,7 @@ mod resize;
 mod screen;
 mod selection;
 mod set;
+mod settings;
 mod snapshot;
 mod ssh;
 pub(super) mod ssh_user;
@@ -105,6 +106,8 @@ enum Command {
     },
     /// Show a VM
     Show(Name),
+    /// Show all settings of a VM, as of its next start
+    Settings(Name),
     /// Start VMs and wait until they are running
     Start {
         #[command(flatten)]
@@ -189,6 +192,10 @@ impl Vm {
                 session.show(session.client.show(&guest), |guest| {
                     facts(guest, &backup_status::agent(session, guest))
                 })
+            }
+            Command::Settings(guest) => {
+                let guest = guest.find(session, Purpose::Use)?;
+                session.show(session.client.guest_settings(&guest), settings::table)
             }
             Command::Start {
                 guests,
@@ -417,8 +424,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
     };
     let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());
     let cpu = sign(&guest.cpu);
-    let facts = Facts::default()
-        .add("name", &guest.name)
+    let facts = settings::add_others(Facts::default().add("name", &guest.name), guest)
         .add("id", &guest.id)
         .add("state", state(guest))
         .add(

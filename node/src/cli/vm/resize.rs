@@ -21,10 +21,10 @@ use crate::cli::operation;
 pub(super) struct ResizeArgs {
     /// If the new size does not fit on the VM's node, first migrate the VM to a node where it does
     #[arg(long)]
-    migrate: bool,
+    pub(super) migrate: bool,
     /// Grow the VM even if this uses capacity reserved for failover (N+1)
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
 impl ResizeArgs {

@@ -1,8 +1,9 @@
 //! The volume for the state of a TPM that is added to an existing VM.
 
-use godwit_proto::api::{Guest, Hardware, NewDisk};
+use godwit_proto::api::{Guest, Hardware, NewDisk, Pc};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
+use godwit_proto::settings::Values;
 
 use super::new_volumes;
 use crate::cli::common::session::Session;
@@ -11,9 +12,11 @@ use crate::cli::common::session::Session;
 pub(super) fn prepare(
     session: &mut Session,
     guest: &str,
-    request: &Hardware,
+    values: &Values,
 ) -> Result<(), CodedError> {
-    if request.pc.tpm != Some(true) {
+    let pc = values.get("pc").cloned().unwrap_or_default();
+    let request: Pc = serde_json::from_value(pc).unwrap_or_default();
+    if request.tpm != Some(true) {
         return Ok(());
     }
     let guest: Guest = session.get(guest)?;
@@ -24,7 +27,7 @@ pub(super) fn prepare(
     {
         return Ok(());
     }
-    if !request.pc.over(guest.pc.over(Default::default())).is_pc() {
+    if !request.over(guest.pc.over(Default::default())).is_pc() {
         return Err(
             CodedError::new(ErrorCode::Usage, "a TPM needs machine type pc")
                 .with_fix("add --machine pc"),
@@ -38,9 +41,9 @@ pub(super) fn prepare(
         .with_fix("stop the VM first"));
     }
     // The machine type goes first, because only a pc hides the disk from the guest.
-    if request.pc.machine.is_some() {
+    if request.machine.is_some() {
         let mut machine = Hardware::default();
-        machine.pc.machine = request.pc.machine;
+        machine.pc.machine = request.machine;
         session.change(session.client.set_guest_hardware(&guest.id, &machine))?;
     }
     let volume =

@@ -185,7 +185,7 @@ fn a_change_beyond_the_maxima_is_pending_until_a_reboot() {
     assert_eq!(pending["status"], "needs-restart");
     assert_eq!(
         pending["changes"],
-        json!(["change vCPUs from 1 to 2", "turn off the balloon"])
+        json!(["change vCPUs from 1 to 2", "turn off balloon"])
     );
     cluster.refused(
         0,

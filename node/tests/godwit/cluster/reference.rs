@@ -7,7 +7,8 @@ use std::process::Command;
 
 use godwit_daemon::config::NodeConfig;
 use godwit_proto::codes::ErrorCode;
-use serde_json::Value;
+use godwit_proto::settings::{CLUSTER, Setting};
+use serde_json::{Value, json};
 
 use super::Cluster;
 use crate::support::GODWIT;
@@ -125,11 +126,11 @@ fn add_fields(page: &mut String, root: &Value, object: &Value, prefix: &str) {
     }
 }
 
-fn configuration(openapi: &Value) -> String {
+fn configuration() -> String {
     const HEADER: &str = "| field | type | description |\n|---|---|---|";
     let mut page = page(
         "Configuration",
-        "Each node has a configuration file. Cluster settings are replicated, and apply to all nodes.",
+        "Each node has a configuration file. The settings of VMs and of the cluster are replicated, and apply to all nodes.",
     );
     writeln!(
         page,
@@ -139,16 +140,33 @@ fn configuration(openapi: &Value) -> String {
     .unwrap();
     let node = NodeConfig::schema();
     add_fields(&mut page, &node, &node, "");
-    writeln!(
-        page,
-        "\n## Cluster settings\n\n[`godwit cluster settings`](cli.md#godwit-cluster-settings) shows and changes these, as does \
-         `/v1/cluster/settings`.\n\n{HEADER}"
-    )
-    .unwrap();
-    let settings = &openapi["components"]["schemas"]["Settings"];
-    assert!(settings["properties"].is_object());
-    add_fields(&mut page, openapi, settings, "");
+    page += "\n## VM settings\n\n`godwit vm create` and `vm set` have these options, and `godwit vm settings` shows them. The fields are those of\n\
+             `/v1/guests/{guest}/settings` and of `godwit apply`.\n";
+    add_settings(&mut page, Setting::of_vms());
+    page += "\n## Cluster settings\n\n`godwit cluster settings` shows and changes these, as does `/v1/cluster/settings`.\n";
+    add_settings(&mut page, CLUSTER.iter());
     page
+}
+
+fn add_settings(page: &mut String, settings: impl Iterator<Item = &'static Setting>) {
+    *page += "\n| option and field | description | values | default | changed by | takes effect | feature level |\n|---|---|---|---|---|---|---|\n";
+    for setting in settings {
+        let Setting {
+            name,
+            option,
+            help,
+            default,
+            level,
+            ..
+        } = setting;
+        let (values, role, effect) = (
+            setting.kind.expected(),
+            json!(setting.role),
+            setting.effect.phrase(),
+        );
+        let role = role.as_str().unwrap();
+        writeln!(page, "| `--{option}`, `{name}` | {help} | {values} | {default} | {role} | {effect} | {level} |").unwrap();
+    }
 }
 
 fn metrics(exposition: &str) -> String {
@@ -198,6 +216,6 @@ fn the_pages_on_the_api_settings_and_metrics_are_current() {
     let api = cluster.api(0);
     let openapi = api.openapi().wait().unwrap();
     assert_current("openapi.json", &format!("{openapi:#}\n"));
-    assert_current("configuration.md", &configuration(&openapi));
+    assert_current("configuration.md", &configuration());
     assert_current("metrics.md", &metrics(&api.metrics().wait().unwrap()));
 }

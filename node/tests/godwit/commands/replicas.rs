@@ -63,7 +63,7 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
     expect(
         "cluster settings --resync-rate 10M --replace-replicas-after 0 --scrub-interval 48h",
         0,
-        "resync rate: 10 MiB/s; replace if absent: never; scrub: every 2d",
+        "10 MiB/s\nreplace-replicas-after   never\nscrub-interval           2d",
     );
 
     expect(

@@ -266,6 +266,7 @@ fn guest(owner: Owner) -> Guest {
         },
         options: Default::default(),
         tuning: Default::default(),
+        details: Default::default(),
         backups: None,
         controls: Default::default(),
         preferences: Default::default(),

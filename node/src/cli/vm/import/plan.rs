@@ -339,6 +339,7 @@ fn request(import: &Import, vm: &Vm) -> Result<CreateGuest, CodedError> {
         Firmware::Uefi => godwit_proto::firmware::Firmware::Installed,
     };
     Ok(CreateGuest {
+        settings: Default::default(),
         labels: map(&import.labels),
         vcpus: import.vcpus.unwrap_or(vm.vcpus),
         memory_bytes: import

@@ -387,6 +387,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         failover,
         options: options.clone(),
         tuning: Default::default(),
+        details: Default::default(),
     };
     let report = GuestReport {
         guest,

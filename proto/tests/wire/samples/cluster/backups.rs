@@ -39,6 +39,7 @@ pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
             failover: FailoverPolicy::Never,
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         },
         disks: vec![PlannedVolume {
             pool: POOL,

@@ -114,6 +114,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
             failover: FailoverPolicy::Never,
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         })),
         GuestCommand::Update {
             guest,
@@ -160,6 +161,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         GuestCommand::Start { .. } => "guest-command-start",
         GuestCommand::Stop { .. } => "guest-command-stop",
         GuestCommand::StopWithin { .. } => "guest-command-stop-within",
+        GuestCommand::Configure { .. } => "guest-command-configure",
         GuestCommand::Report(_) => "guest-command-report",
         GuestCommand::FailOver { .. } => "guest-command-fail-over",
         GuestCommand::Release { .. } => "guest-command-release",

@@ -1,8 +1,8 @@
 //! Samples of the commands that pause, reboot and change running VMs, and of the fields that go with them.
 
 use godwit_proto::cluster::{
-    ChangeStatus, DesiredControls, GuestCommand, GuestControl, GuestControls, HardwareChange,
-    HardwareReport, HeartbeatAnswer,
+    ChangeStatus, DesiredControls, GuestCommand, GuestControl, GuestControls, GuestDetails,
+    GuestEdit, HardwareChange, HardwareReport, HeartbeatAnswer,
 };
 use godwit_proto::device::{Connection, DiskBus, Requested};
 
@@ -41,7 +41,46 @@ pub(super) fn records() -> Vec<Sample> {
         .chain(guests)
         .chain([record("guest-rolled-back", rolled_back())])
         .chain([answer, record("guest-pc", pc())])
+        .chain([
+            record("guest-described", described()),
+            record("guest-command-configure", configure()),
+        ])
         .collect()
+}
+
+fn details() -> GuestDetails {
+    GuestDetails {
+        description: "the shop's database".into(),
+    }
+}
+
+fn described() -> Guest {
+    Guest {
+        details: details(),
+        ..guest(Owner::Nobody)
+    }
+}
+
+fn configure() -> GuestCommand {
+    let edits = vec![
+        GuestEdit::Template(Box::new(with_hardware())),
+        GuestEdit::Hardware {
+            wanted: Box::new(with_hardware()),
+            use_reserve: true,
+        },
+        GuestEdit::Policy(
+            [("tier", "db")].into_iter().collect(),
+            FailoverPolicy::Restart { priority: 3 },
+        ),
+        GuestEdit::Tuning(Box::new(super::rebalancing::tuning())),
+        GuestEdit::Protection(true),
+        GuestEdit::Details(Box::new(details())),
+    ];
+    GuestCommand::Configure {
+        guest: GUEST,
+        edits,
+        expected: Some(REVISION),
+    }
 }
 
 fn rolled_back() -> Guest {
@@ -145,6 +184,7 @@ fn controls() -> Vec<GuestControl> {
         GuestControl::Progress(NODE, Epoch::new(8)),
         GuestControl::UseVolume(NODE, Epoch::new(8), VOLUME),
         GuestControl::Park(NODE),
+        GuestControl::Describe(Box::new(details())),
     ]
 }
 
@@ -162,5 +202,6 @@ fn name(control: &GuestControl) -> &'static str {
         GuestControl::UseVolume(..) => "use-volume",
         GuestControl::Park(_) => "park",
         GuestControl::Standby(_) => "standby",
+        GuestControl::Describe(_) => "describe",
     }
 }

@@ -21,6 +21,7 @@ pub(super) fn records() -> Vec<Sample> {
             failover: vm.failover,
             options: Default::default(),
             tuning: Default::default(),
+            details: Default::default(),
         }),
         disks: Vec::new(),
         node: NODE,

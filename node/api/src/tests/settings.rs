@@ -1,0 +1,282 @@
+//! One request changes any set of a VM's settings, or none.
+
+use godwit_proto::cluster::{Command, FeatureLevel, ObservedState, RaiseLevel};
+use godwit_proto::codes::ErrorCode;
+use godwit_proto::settings::{CLUSTER, Kind, Setting, Values};
+use serde_json::{Value, json};
+
+use super::fake::node_id;
+use super::{Answer, World};
+
+const SETTINGS: &str = "/v1/guests/db/settings";
+
+impl World {
+    async fn patch(&self, values: Value) -> Answer {
+        self.with_body("PATCH", SETTINGS, &values.to_string(), None)
+            .await
+    }
+
+    async fn settings(&self) -> Value {
+        self.get(SETTINGS).await.ok()
+    }
+
+    /// A cluster at `level` with the VM `db`.
+    async fn with_vm(level: FeatureLevel, start: bool) -> Self {
+        let (world, supporters) = (Self::new(), (0..8).map(node_id).collect());
+        let raise = Command::RaiseLevel(RaiseLevel { level, supporters });
+        world.fake.apply(raise).unwrap();
+        world
+            .post("/v1/guests", json!({"name": "db", "start": start}))
+            .await
+            .ok();
+        if start {
+            world.fake.report("db", ObservedState::Running);
+        }
+        world
+    }
+}
+
+#[track_caller]
+fn assert_rejected(answer: &Answer, code: ErrorCode, text: &str) {
+    assert!(
+        answer.code() == u64::from(code.exit_code()) && answer.error().contains(text),
+        "{answer:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_new_vm_has_the_declared_defaults() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, false).await;
+    let shown = Values::of(&world.settings().await);
+    for setting in Setting::of_vms().filter(|one| !one.default.is_empty()) {
+        assert_eq!(
+            shown.get(setting.name),
+            Some(&setting.default_value()),
+            "{}",
+            setting.name
+        );
+    }
+}
+
+#[tokio::test]
+async fn every_cluster_setting_is_declared_with_the_range_that_the_cluster_accepts() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, false).await;
+    let document = crate::openapi::document();
+    let fields = document["components"]["schemas"]["Configure"]["properties"].as_object();
+    for name in fields.unwrap().keys().filter(|name| *name != "revision") {
+        assert!(
+            CLUSTER
+                .iter()
+                .any(|one| one.name.split('.').next() == Some(name)),
+            "{name}"
+        );
+    }
+    for setting in CLUSTER {
+        let Kind::Number { min, max, zero, .. } = setting.kind else {
+            continue;
+        };
+        for number in [0, min - 1, min, max, max + 1] {
+            // Each end of the lease's ranges needs the same end of the other.
+            let lease = match number <= min {
+                true => json!({"duration_ms": 1000, "renew_ms": 100}),
+                false => json!({"duration_ms": 600_000, "renew_ms": 100}),
+            };
+            let overcommit = json!({"cpu_permille": 1000, "memory_permille": 1000});
+            let mut request = Values::of(&json!({"lease": lease, "overcommit": overcommit}));
+            request.insert(setting.name, number.into());
+            let body = json!(request).to_string();
+            let answer = world
+                .with_body("PATCH", "/v1/cluster/settings", &body, None)
+                .await;
+            let is_valid = (min..=max).contains(&number) || number == 0 && !zero.is_empty();
+            assert_eq!(answer.status.is_success(), is_valid, "{body}: {answer:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_changes_all_of_its_settings_or_none() {
+    for level in [FeatureLevel::OPERATIONS, FeatureLevel::SUPPORTED] {
+        for start in [false, true] {
+            let world = World::with_vm(level, start).await;
+            let before = world.settings().await;
+            let mut request = json!({
+                "labels": {"a": "1"}, "delete_protection": true, "tuning": {"pinned": true}, "vcpus": 2,
+                "hardware": {"min_memory_bytes": 1 << 30},
+            });
+            // The minimum is valid only together with more memory.
+            assert_rejected(
+                &world.patch(request.clone()).await,
+                ErrorCode::RequestInvalid,
+                "minimum memory",
+            );
+            assert_eq!(world.settings().await, before);
+            request["memory_bytes"] = (1 << 30).into();
+            world.patch(request.clone()).await.ok();
+            let after = Values::of(&world.settings().await);
+            for (setting, value) in Values::of(&request).of_vm() {
+                assert_eq!(after.get(setting.name), Some(value), "{}", setting.name);
+            }
+            let steps =
+                after.0["revision"].as_u64().unwrap() - before["revision"].as_u64().unwrap();
+            assert_eq!(
+                steps,
+                if level == FeatureLevel::SUPPORTED {
+                    1
+                } else {
+                    4
+                }
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_setting_that_an_older_node_does_not_know_changes_nothing() {
+    let world = World::with_vm(FeatureLevel::OPERATIONS, false).await;
+    let before = world.settings().await;
+    let answer = world.patch(json!({"vcpus": 2, "description": "a"})).await;
+    assert_rejected(&answer, ErrorCode::FeatureLevel, "feature level 5");
+    assert_eq!(world.settings().await, before);
+}
+
+#[tokio::test]
+async fn invalid_requests_name_the_setting() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, false).await;
+    let before = world.settings().await;
+    for (request, text) in [
+        (json!({"vcpu": 2}), "unknown setting"),
+        (json!({"hardware.balloon": true}), "unknown setting"),
+        (json!({"tuning": {"pin": true}}), "tuning.pin"),
+        (json!({"tuning": 1}), "tuning must be an object"),
+        (json!({"vcpus": 65}), "vcpus must be 1 to 64"),
+        (json!({"cpu": "fast"}), "cpu must be cluster or host"),
+        (
+            json!({"description": "a\u{1b}[2J"}),
+            "description must be one line",
+        ),
+        (json!({"labels": null}), "labels must be a map"),
+        (json!({"labels": {"stop-grace": "long"}}), "grace"),
+        (json!({"hardware": {"uuid": "1"}}), "UUID"),
+        (json!({"boot_order": "disk0"}), "which are none"),
+        (
+            json!({"boot": {"initrd": "/boot/initrd"}}),
+            "needs a kernel",
+        ),
+        (
+            json!({"boot": {"kernel": "disk"}, "firmware": "auto"}),
+            "mutually exclusive",
+        ),
+        (
+            json!({"boot": {"kernel": "/srv/closed/file"}}),
+            "is not allowed",
+        ),
+        (
+            json!({"boot": {"kernel": "disk", "initrd": "/srv/closed/file"}}),
+            "is not allowed",
+        ),
+        (json!({"firmware": "/srv/closed/file"}), "is not allowed"),
+        (json!({"standby": true}), "requires failover"),
+        (json!({"huge_pages": "2m"}), "balloon"),
+    ] {
+        let answer = world.patch(request).await;
+        assert!(
+            answer.status == 400 && answer.error().contains(text),
+            "{answer:?}"
+        );
+    }
+    assert_rejected(
+        &world.patch(json!({"revision": 1})).await,
+        ErrorCode::Conflict,
+        "",
+    );
+    // An empty request is valid.
+    world
+        .patch(json!({"revision": before["revision"]}))
+        .await
+        .ok();
+    assert_eq!(world.settings().await, before);
+}
+
+#[tokio::test]
+async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
+    world
+        .patch(json!({"boot": {"cmdline": "a"}, "node_selector": {"rack": "1"}}))
+        .await
+        .ok();
+    for (firmware, selector) in [
+        (
+            json!("auto"),
+            json!({"rack": "1", "uefi-firmware": "installed"}),
+        ),
+        (
+            json!("bios"),
+            json!({"rack": "1", "bios-firmware": "installed"}),
+        ),
+        (json!(null), json!({"rack": "1"})),
+    ] {
+        let changed = world.patch(json!({"firmware": firmware})).await.ok();
+        assert!(
+            changed["warnings"].to_string().contains("no disk to boot"),
+            "{changed}"
+        );
+        assert_eq!(
+            changed["object"]["pending"]["settings"]["firmware"],
+            firmware
+        );
+        assert_eq!(changed["object"]["pending"]["status"], "needs-restart");
+        let shown = world.settings().await;
+        assert_eq!(
+            (&shown["node_selector"], &shown["boot"]["cmdline"]),
+            (&selector, &Value::Null)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_member_gains_nothing_by_combining_settings() {
+    let world = World::with_teams().await;
+    let quota = json!({"memory_bytes": 1536 << 20});
+    world.put("/v1/projects/red/quota", quota).await.ok();
+    let selector = json!({"node_selector": {"trusted": "yes"}}).to_string();
+    world
+        .with_body("PATCH", "/v1/guests/red%2Fdb/settings", &selector, None)
+        .await
+        .ok();
+    let member = world.member("operator").await;
+    let before = member.settings().await;
+    let standby = json!({"failover": {"restart": {}}, "standby": true, "memory_bytes": 768 << 20});
+    for (mut request, code) in [
+        (json!({"tuning": {"disk_iops": 100}}), ErrorCode::Denied),
+        (
+            json!({"node_selector": {"trusted": null}}),
+            ErrorCode::Denied,
+        ),
+        (
+            json!({"boot": {"kernel": "/boot/vmlinuz"}}),
+            ErrorCode::Denied,
+        ),
+        (
+            json!({"labels": {"publish-tcp-22": "22"}}),
+            ErrorCode::Denied,
+        ),
+        (
+            json!({"failover": {"restart": {"priority": 9}}}),
+            ErrorCode::Denied,
+        ),
+        (
+            json!({"huge_pages": "2m", "hardware": {"balloon": false}}),
+            ErrorCode::Denied,
+        ),
+        (standby, ErrorCode::QuotaExceeded),
+    ] {
+        request["description"] = "mine".into();
+        assert_rejected(&member.patch(request).await, code, "");
+        assert_eq!(member.settings().await, before);
+    }
+    member
+        .patch(json!({"description": "mine", "vcpus": 2}))
+        .await
+        .ok();
+}

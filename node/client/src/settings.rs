@@ -1,0 +1,150 @@
+//! The settings of VMs.
+
+use godwit_proto::api::{Guest, GuestSettings, Written};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::settings::Values;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::{Call, Client, Document, Error};
+
+/// The routes of releases before 0.3.0, and the settings of each.
+const RELEASED_ROUTES: [(&str, &[&str]); 7] = [
+    ("size", &["vcpus", "memory_bytes", "queues"]),
+    ("hardware", &["hardware", "pc"]),
+    ("cpu", &["cpu"]),
+    ("agent", &["guest_agent"]),
+    ("delete-protection", &["delete_protection"]),
+    ("tuning", &["tuning"]),
+    ("policy", &["labels", "failover", "standby"]),
+];
+/// How often to merge the labels again if the VM has changed meanwhile.
+const MAX_TRIES: u32 = 32;
+
+type Changed = Result<Document<Written<Value>>, Error>;
+
+impl Client {
+    /// Shows all settings of a VM, as of its next start.
+    pub fn guest_settings(&self, guest: &str) -> Call<GuestSettings> {
+        self.action::<Guest, _>(Method::GET, guest, "settings")
+    }
+
+    /// Changes any set of a VM's settings, or none. Accepts [`Call::force`].
+    pub fn set_guest_settings(&self, guest: &str, request: &GuestSettings) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PATCH, guest, "settings")
+            .json(request)
+    }
+
+    /// Sends [`Client::set_guest_settings`] and waits. A daemon before 0.3.0 gets one request for each of its routes.
+    ///
+    /// # Errors
+    /// The change was rejected, or the daemon is too old for one of the settings.
+    pub fn change_guest(&self, guest: &str, values: &Values, force: bool) -> Changed {
+        let request = GuestSettings {
+            revision: None,
+            values: values.clone(),
+        };
+        let call = self.set_guest_settings(guest, &request).force(force);
+        match call.parse_as().wait() {
+            Err(error)
+                if error.code() == ErrorCode::NotFound && error.message.starts_with("API path") =>
+            {
+                self.change_by_released_routes(guest, values, force)
+            }
+            result => result,
+        }
+    }
+
+    fn change_by_released_routes(&self, guest: &str, values: &Values, force: bool) -> Changed {
+        let too_old = |name: &str| {
+            let text = format!("this node's version cannot change {name} of a VM");
+            Error::not_sent(
+                CodedError::new(ErrorCode::FeatureLevel, text)
+                    .with_fix("upgrade it with `godwit cluster upgrade`"),
+            )
+        };
+        let is_known = |key: &&String| {
+            RELEASED_ROUTES
+                .iter()
+                .any(|(_, keys)| keys.contains(&key.as_str()))
+        };
+        if let Some(key) = values.0.keys().find(|key| !is_known(key)) {
+            return Err(too_old(key));
+        }
+        let mut routes = RELEASED_ROUTES;
+        // The minimum must not exceed the memory at any step.
+        if let (Some(memory), Some(_)) = (
+            values.get("memory_bytes"),
+            values.get("hardware.min_memory_bytes"),
+        ) {
+            let vm: Guest = self.show(guest).wait()?;
+            if memory.as_u64()
+                < Some(
+                    vm.pending
+                        .map_or(vm.memory_bytes, |change| change.memory_bytes),
+                )
+            {
+                routes.swap(0, 1);
+            }
+        }
+        let mut changed = Err(too_old("no setting"));
+        for (route, keys) in routes {
+            let mut body = json!({});
+            for (key, value) in values
+                .0
+                .iter()
+                .filter(|(key, _)| keys.contains(&key.as_str()))
+            {
+                match (key.as_str(), value) {
+                    ("hardware" | "tuning", Value::Object(fields)) => {
+                        fields
+                            .iter()
+                            .for_each(|(key, value)| body[key] = value.clone());
+                    }
+                    ("guest_agent" | "delete_protection", _) => body["enabled"] = value.clone(),
+                    _ => body[key] = value.clone(),
+                }
+            }
+            if body != json!({}) {
+                changed = Ok(match route {
+                    "policy" => self.change_policy(guest, &body)?,
+                    _ => self
+                        .put(guest, route, &body)
+                        .force(force && route == "size")
+                        .wait()?,
+                });
+            }
+        }
+        changed
+    }
+
+    /// The route replaces all labels.
+    fn change_policy(&self, guest: &str, changes: &Value) -> Changed {
+        let mut tries = 1;
+        loop {
+            let (vm, mut body): (Guest, _) = (self.show(guest).wait()?, Values::of(changes));
+            if let Some(changed) = changes["labels"].as_object() {
+                let mut labels = Values::of(&vm.labels).0;
+                labels.extend(changed.clone());
+                labels.retain(|_, value| !value.is_null());
+                body.insert("labels", labels.into());
+                body.insert("revision", vm.revision.into());
+            }
+            // Release 2aef8829 rejects the field.
+            if changes["standby"] == false && vm.standby.is_none() {
+                body.0.remove("standby");
+            }
+            match self.put(guest, "policy", &body.0.into()).wait() {
+                Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
+                    tries += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn put(&self, guest: &str, route: &str, body: &Value) -> Call<Document<Written<Value>>> {
+        self.action::<Guest, _>(Method::PUT, guest, route)
+            .json(body)
+    }
+}
