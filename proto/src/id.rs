@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Size of a guest page frame, the unit of [`Gfn`].
+/// Size of a guest page frame.
 pub const PAGE_BYTES: u64 = 4096;
 
 /// Why a text is not a 128-bit id.
@@ -318,61 +318,6 @@ impl Timestamp {
     }
 }
 
-/// Guest frame number: a guest-physical address divided by [`PAGE_BYTES`].
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-)]
-pub struct Gfn(u64);
-
-impl Gfn {
-    /// The frame with this number; `None` if its address would not fit 64 bits.
-    #[must_use]
-    pub const fn new(number: u64) -> Option<Self> {
-        if number <= u64::MAX / PAGE_BYTES {
-            Some(Self(number))
-        } else {
-            None
-        }
-    }
-
-    /// The frame that holds the guest-physical `address`.
-    #[must_use]
-    pub const fn containing(address: u64) -> Self {
-        Self(address / PAGE_BYTES)
-    }
-
-    /// The number of the frame.
-    #[must_use]
-    pub const fn get(self) -> u64 {
-        self.0
-    }
-
-    /// The guest-physical address of the frame's first byte.
-    ///
-    /// Saturates for a number above 2^52, which only an unchecked record can carry.
-    #[must_use]
-    pub const fn address(self) -> u64 {
-        self.0.saturating_mul(PAGE_BYTES)
-    }
-}
-
-impl fmt::Display for Gfn {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#x}", self.0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -410,13 +355,5 @@ mod tests {
         let epoch = Epoch::new(7);
         assert!(epoch.next() > epoch);
         assert_eq!(epoch.next().get(), 8);
-    }
-
-    #[test]
-    fn a_frame_number_names_the_page_around_an_address() {
-        assert_eq!(Gfn::containing(0x1fff), Gfn::containing(0x1000));
-        assert_eq!(Gfn::containing(0x1fff).address(), 0x1000);
-        assert_eq!(Gfn::new(1 << 52), None);
-        assert_eq!(Gfn::new((1 << 52) - 1).unwrap().address(), u64::MAX - 0xfff);
     }
 }

@@ -53,12 +53,6 @@ impl VersionRange {
         Ok(Self { oldest, newest })
     }
 
-    /// The oldest version of the range.
-    #[must_use]
-    pub const fn oldest(self) -> u16 {
-        self.oldest
-    }
-
     /// The newest version of the range.
     #[must_use]
     pub const fn newest(self) -> u16 {

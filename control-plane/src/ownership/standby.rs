@@ -193,12 +193,6 @@ impl Follower {
         matches!(self.phase, StandbyPhase::Following(_))
     }
 
-    /// Whether a page may be written to memory outside a checkpoint.
-    #[must_use]
-    pub fn is_seeding(&self) -> bool {
-        self.is_following() && self.accepted == 0
-    }
-
     /// The checkpoint to resume when the takeover is committed. Without one, the process must fail.
     #[must_use]
     pub fn takeover(&self) -> Option<u64> {

@@ -83,7 +83,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Applied, Change, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
+    AdmittedMachine, Applied, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
     EventKind, FeatureLevel, FormerNode, Guest, Image, Lease, LeaseState, Migration, Network, Node,
     ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign, Response, Settings, Volume,
     limits,
@@ -460,12 +460,6 @@ impl State {
             self.journal.all_changes().len(),
             self.journal.requests().len(),
         )
-    }
-
-    /// The oldest change that is remembered.
-    #[must_use]
-    pub fn oldest_change(&self) -> Option<&Change> {
-        self.journal.all_changes().next()
     }
 
     /// The index as it was maintained, and as rebuilt from the objects: for

@@ -13,25 +13,12 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use twox_hash::XxHash3_64;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::PAGE_BYTES;
 
 /// Pages in a chunk, the unit in which the table is allocated: 16 MiB of guest memory, 32 KiB of
 /// digests.
 const CHUNK_PAGES: u64 = 4096;
-
-/// The first bytes of a serialised table.
-const MAGIC: [u8; 4] = *b"GDIG";
-
-/// The version of serialised tables that this build writes, and the only one that it reads.
-const VERSION: u32 = 1;
-
-/// Length of magic, version, pages and seed.
-const HEADER_BYTES: usize = 24;
-
-/// Length of the index and the digests of a chunk.
-const CHUNK_RECORD_BYTES: usize = 8 + CHUNK_PAGES as usize * 8;
 
 /// The seed for all digests of a migration; both sides know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,37 +40,6 @@ pub struct DigestTable {
     pages: u64,
     zero: u64,
     chunks: Box<[OnceLock<Box<[AtomicU64]>>]>,
-}
-
-/// Why bytes are not a digest table of a guest.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum DigestTableError {
-    /// The length is not that of a header and whole chunks.
-    #[error("the digest table is truncated or too long ({found} bytes)")]
-    Length {
-        /// Bytes found.
-        found: usize,
-    },
-    /// The bytes are no table, or one of a version that this build does not know.
-    #[error("not a version {VERSION} digest table")]
-    Unknown,
-    /// The table belongs to a guest of another size.
-    #[error("the digest table covers {found} pages, but the VM has {expected}")]
-    Pages {
-        /// Pages in the table.
-        found: u64,
-        /// Pages of the guest.
-        expected: u64,
-    },
-    /// A chunk is outside the guest, repeated or out of order.
-    #[error("chunk {index} of the digest table is outside guest memory or out of order")]
-    Chunk {
-        /// The index of the chunk.
-        index: u64,
-    },
-    /// The bytes were altered.
-    #[error("checksum mismatch in the digest table")]
-    Checksum,
 }
 
 impl DigestTable {
@@ -161,80 +117,6 @@ impl DigestTable {
         allocated * CHUNK_PAGES * 8 + size_of_val(&*self.chunks) as u64
     }
 
-    /// The most bytes that [`to_bytes`](Self::to_bytes) returns for a guest with `pages` pages.
-    #[must_use]
-    pub fn max_bytes(pages: u64) -> u64 {
-        let chunks = pages.div_ceil(CHUNK_PAGES);
-        chunks
-            .saturating_mul(CHUNK_RECORD_BYTES as u64)
-            .saturating_add(HEADER_BYTES as u64 + 8)
-    }
-
-    /// Serialises the table, to keep it until the guest returns: magic, version, pages, seed, then
-    /// index and digests of each chunk, then a checksum; all little-endian.
-    #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.memory_bytes() as usize + HEADER_BYTES + 8);
-        bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
-        bytes.extend_from_slice(&self.pages.to_le_bytes());
-        bytes.extend_from_slice(&self.seed.0.to_le_bytes());
-        for (index, chunk) in self.chunks.iter().enumerate() {
-            let Some(chunk) = chunk.get() else { continue };
-            bytes.extend_from_slice(&(index as u64).to_le_bytes());
-            for digest in chunk {
-                bytes.extend_from_slice(&digest.load(Ordering::Relaxed).to_le_bytes());
-            }
-        }
-        let check = xxh3_64(&bytes);
-        bytes.extend_from_slice(&check.to_le_bytes());
-        bytes
-    }
-
-    /// Reads a serialised table for a guest with `pages` pages. Takes no more memory than a full
-    /// table of such a guest.
-    ///
-    /// # Errors
-    /// When the bytes are not such a table.
-    pub fn from_bytes(bytes: &[u8], pages: u64) -> Result<Self, DigestTableError> {
-        let length = DigestTableError::Length { found: bytes.len() };
-        if bytes.len() as u64 > Self::max_bytes(pages) {
-            return Err(length);
-        }
-        let Some((body, check)) = bytes.split_last_chunk::<8>() else {
-            return Err(length);
-        };
-        let Some((header, records)) = body.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(length);
-        };
-        if header[..4] != MAGIC || header[4..8] != VERSION.to_le_bytes() {
-            return Err(DigestTableError::Unknown);
-        }
-        if xxh3_64(body) != u64::from_le_bytes(*check) {
-            return Err(DigestTableError::Checksum);
-        }
-        let found = u64_at(header, 8);
-        if found != pages {
-            let expected = pages;
-            return Err(DigestTableError::Pages { found, expected });
-        }
-        if records.len() % CHUNK_RECORD_BYTES != 0 {
-            return Err(length);
-        }
-        let table = Self::new(pages, DigestSeed(u64_at(header, 16)));
-        let mut lowest = 0;
-        for record in records.chunks_exact(CHUNK_RECORD_BYTES) {
-            let index = u64_at(record, 0);
-            if index < lowest || index >= table.chunks.len() as u64 {
-                return Err(DigestTableError::Chunk { index });
-            }
-            lowest = index + 1;
-            let digests = (1..=CHUNK_PAGES as usize).map(|at| u64_at(record, at * 8).into());
-            table.chunks[index as usize].get_or_init(|| digests.collect());
-        }
-        Ok(table)
-    }
-
     fn store_where_allocated(&self, first: u64, count: u64, digest: u64) {
         let end = first.saturating_add(count).min(self.pages);
         let mut page = first;
@@ -249,11 +131,6 @@ impl DigestTable {
             page = chunk_end;
         }
     }
-}
-
-/// The little-endian integer at `at`. The caller ensures that it lies within `bytes`.
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
 #[cfg(test)]
@@ -297,58 +174,5 @@ mod tests {
             "{}",
             table.memory_bytes()
         );
-    }
-
-    #[test]
-    fn a_table_survives_being_kept() {
-        let table = DigestTable::new(9000, SEED);
-        table.note(1, 11);
-        table.note(8999, 99);
-        let bytes = table.to_bytes();
-        assert!(bytes.len() as u64 <= DigestTable::max_bytes(9000));
-        let again = DigestTable::from_bytes(&bytes, 9000).unwrap();
-        assert_eq!(again.seed(), SEED);
-        assert!((0..9000).all(|page| again.known(page) == table.known(page)));
-    }
-
-    #[test]
-    fn a_damaged_table_is_refused() {
-        let table = DigestTable::new(9000, SEED);
-        table.note(8999, 99);
-        let bytes = table.to_bytes();
-        for length in (0..64).chain(bytes.len() - 64..bytes.len()) {
-            assert!(DigestTable::from_bytes(&bytes[..length], 9000).is_err());
-        }
-        for at in (0..48).chain(bytes.len() - 48..bytes.len()) {
-            let mut bytes = bytes.clone();
-            bytes[at] ^= 1;
-            assert!(DigestTable::from_bytes(&bytes, 9000).is_err(), "byte {at}");
-        }
-        let other = DigestTable::from_bytes(&bytes, 9001);
-        let (found, expected) = (9000, 9001);
-        assert_eq!(
-            other.unwrap_err(),
-            DigestTableError::Pages { found, expected }
-        );
-    }
-
-    #[test]
-    fn chunks_out_of_order_or_outside_are_refused_even_with_a_right_checksum() {
-        let table = DigestTable::new(9000, SEED);
-        table.note(0, 1);
-        table.note(4096, 2);
-        let bytes = table.to_bytes();
-        for index in [1u64, 3, u64::MAX] {
-            let mut bytes = bytes.clone();
-            bytes[HEADER_BYTES..][..8].copy_from_slice(&index.to_le_bytes());
-            let end = bytes.len() - 8;
-            let check = xxh3_64(&bytes[..end]);
-            bytes[end..].copy_from_slice(&check.to_le_bytes());
-            let found = DigestTable::from_bytes(&bytes, 9000);
-            assert!(
-                matches!(found, Err(DigestTableError::Chunk { .. })),
-                "{index}"
-            );
-        }
     }
 }

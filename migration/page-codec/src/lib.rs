@@ -90,7 +90,7 @@ pub use block::looks_random;
 pub use codec::{Codec, CodecChooser, Compression};
 pub use decoder::{ApplyError, PageDecoder};
 pub use delta::DeltaError;
-pub use digest::{DigestSeed, DigestTable, DigestTableError};
+pub use digest::{DigestSeed, DigestTable};
 pub use encoder::{Clock, EncodeError, PageEncoder};
 pub use guest_memory::{GuestMemory, PAGE_BYTES, PortError};
 pub use output::BlockPool;

@@ -154,11 +154,6 @@ impl Baseline {
         self
     }
 
-    /// The vendor of the hosts that support this baseline.
-    pub fn vendor(&self) -> Vendor {
-        self.vendor
-    }
-
     /// The names of the features in this baseline that `host` lacks; empty when `host` supports it.
     ///
     /// # Errors

@@ -221,7 +221,6 @@ pub struct Guest {
     /// How fast the guest writes to its memory.
     dirty_rate: DirtyRate,
     storage_probe: storage_probe::StorageProbe,
-    state_restore: OnceLock<Duration>,
 }
 
 impl Guest {
@@ -296,7 +295,6 @@ impl Guest {
             throttle: Mutex::new(None),
             dirty_rate: DirtyRate::default(),
             storage_probe: storage_probe::StorageProbe::default(),
-            state_restore: OnceLock::new(),
         })
     }
 
@@ -310,12 +308,6 @@ impl Guest {
         attachments: Attachments,
     ) -> Result<Self, GuestError> {
         restore::restore(dir, options, attachments)
-    }
-
-    /// How long it took to restore the state of vCPUs, interrupt controllers, clock and devices, after the machine was
-    /// built and its memory was in place (or available on demand); `None` for a guest that was not restored.
-    pub fn state_restore_time(&self) -> Option<Duration> {
-        self.state_restore.get().copied()
     }
 
     /// The specification of the guest, with the hardware that it has now.

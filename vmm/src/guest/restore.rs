@@ -348,7 +348,6 @@ pub(super) fn take_state(guest: &Guest, bytes: &[u8], age: Duration) -> Result<(
 /// what raises interrupts after them.
 fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
     let machine = &guest.machine;
-    let begin = Instant::now();
     machine.power_on().adopt_cpu_model(&saved.vcpus)?;
     machine.vm.restore_irqchip(&saved.irqchip)?;
     machine.vm.restore_clock(&saved.clock)?;
@@ -403,7 +402,6 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
         })?;
     }
     *guest.phase() = Phase::Paused;
-    guest.state_restore.get_or_init(|| begin.elapsed());
     Ok(())
 }
 

@@ -62,22 +62,6 @@ pub enum Part {
     Calls,
 }
 
-impl Part {
-    /// The part's name in output for programs.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::User => "user",
-            Self::Files => "files",
-            Self::Processes => "processes",
-            Self::Ipc => "ipc",
-            Self::Capabilities => "capabilities",
-            Self::Landlock => "landlock",
-            Self::Calls => "system-calls",
-        }
-    }
-}
-
 /// A part that is missing, and why.
 #[derive(Debug)]
 pub struct Missing {

@@ -200,14 +200,6 @@ impl Simulation {
         }
     }
 
-    /// The state and the loads after one window.
-    #[must_use]
-    pub fn first_window(mut self) -> (State, Loads) {
-        (0..3).for_each(|_| self.advance());
-        let loads = self.loads();
-        (self.workload.state, loads)
-    }
-
     fn now(&self) -> Timestamp {
         Timestamp::from_millis(self.began_ms + self.step * STEP_S * 1000)
     }

@@ -147,11 +147,10 @@ fn a_guest_that_returns_brings_only_what_changed() {
     let there = FakeMemory::filled(&generate(Population::Random, 200, 1));
     let mut trip = Pair::new(200, Compression::Auto);
     let first_bytes = trip.send(&there, &[(0, 200)], 0);
-    let kept = trip.received.to_bytes();
 
     let changed = generate(Population::Random, 5, 2);
     trip.target.write(70, &changed).unwrap();
-    let digests = Arc::new(DigestTable::from_bytes(&kept, 200).unwrap());
+    let digests = trip.received.clone();
     let mut back = Pair::new(200, Compression::Auto);
     back.encoder = encoder(Arc::new(SentPages::new(digests, 0)), Compression::Auto);
     back.target = there;
