@@ -13,31 +13,18 @@ use godwit_chaos_tests::nested::external;
 use godwit_lab::{Lab, Options, Place, S3Server};
 use serde_json::Value;
 
-use super::hosts::failed;
 use super::nodes::LONG;
 use super::program::number;
-use super::{Aim, Bench, BenchError, Document, Row, Samples, godwit};
+use super::{Aim, Bench, BenchError, Part, Row, Samples, failed, godwit};
 
 const IDLE: &str = "heartbeat=1000 tick=100000";
 const SLOW_TARGET_BYTES_PER_SECOND: f64 = 1e6;
 
-type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-
-const PARTS: [Part; 3] = [
+pub(super) const PARTS: &[Part] = &[
     ("full", full),
     ("incremental", incremental),
     ("slow target", slow_target),
 ];
-
-pub(super) fn parts() -> Vec<&'static str> {
-    PARTS.map(|(name, _)| name).to_vec()
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    for (name, part) in PARTS {
-        document.add(bench, name, part);
-    }
-}
 
 /// A cluster with the stopped VM `vm`, whose volume `v` is on the first node.
 struct Setup {

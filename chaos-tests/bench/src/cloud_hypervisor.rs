@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use godwit_chaos_tests::nested::external;
 
-use super::BenchError;
 use super::guests::BenchGuest;
-use super::hosts::failed;
+use super::{BenchError, failed};
 
 pub(super) const NAME: &str = "Cloud Hypervisor";
 const VARIABLE: &str = "GODWIT_BENCH_CLOUD_HYPERVISOR";

@@ -1,7 +1,6 @@
 //! Network namespaces that stand for hosts. Each belongs to a sleeping process and goes with it.
 
 use std::fs::File;
-use std::io;
 use std::os::fd::AsFd;
 use std::process::Command;
 use std::thread;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use godwit_chaos_tests::nested::external;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::{BenchError, Program};
+use super::{BenchError, Program, failed};
 
 const SETUP: Duration = Duration::from_secs(10);
 /// Longer than any part that uses them takes.
@@ -70,14 +69,5 @@ impl Host {
 
     fn path(&self) -> String {
         format!("/proc/{}/ns/net", self.0.pid())
-    }
-}
-
-/// The error of something that was tried.
-pub(super) fn failed(doing: &str) -> impl Fn(io::Error) -> BenchError {
-    let doing = doing.to_owned();
-    move |source| BenchError::System {
-        doing: doing.clone(),
-        source,
     }
 }

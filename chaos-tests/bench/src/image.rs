@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::{Bench, BenchError};
+use super::{Bench, BenchError, failed};
 
 const ENTRY: u64 = 0x20_0000;
 const HEADER_BYTES: u64 = 64;
@@ -36,10 +36,7 @@ pub(super) fn spark(bench: &Bench) -> Result<PathBuf, BenchError> {
 /// A file in the folder of this run.
 pub(super) fn write(bench: &Bench, name: &str, bytes: &[u8]) -> Result<PathBuf, BenchError> {
     let path = bench.file(name);
-    fs::write(&path, bytes).map_err(|source| BenchError::System {
-        doing: format!("write {}", path.display()),
-        source,
-    })?;
+    fs::write(&path, bytes).map_err(failed(&format!("write {}", path.display())))?;
     Ok(path)
 }
 

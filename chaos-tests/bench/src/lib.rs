@@ -94,6 +94,9 @@ pub enum BenchError {
     NoProgram,
 }
 
+/// A measurement of a subject, and its name for `--only`.
+type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
+
 /// What can be measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject {
@@ -141,16 +144,20 @@ impl Subject {
     /// What its parts are called, for `--only`.
     #[must_use]
     pub fn parts(self) -> Vec<&'static str> {
+        self.table().iter().map(|(name, _)| *name).collect()
+    }
+
+    fn table(self) -> &'static [Part] {
         match self {
-            Self::Run => run::parts(),
-            Self::Migrate => migrate::parts(),
-            Self::Control => control::parts(),
-            Self::Images => images::parts(),
-            Self::Operate => operate::parts(),
-            Self::Disks => disks::parts(),
-            Self::Backup => backup::parts(),
-            Self::HotPlug => hot_plug::parts(),
-            Self::Standby => standby::parts(),
+            Self::Run => run::PARTS,
+            Self::Migrate => migrate::PARTS,
+            Self::Control => control::PARTS,
+            Self::Images => images::PARTS,
+            Self::Operate => operate::PARTS,
+            Self::Disks => disks::PARTS,
+            Self::Backup => backup::PARTS,
+            Self::HotPlug => hot_plug::PARTS,
+            Self::Standby => standby::PARTS,
         }
     }
 }
@@ -185,19 +192,16 @@ impl Bench {
             subject,
             Subject::Control | Subject::Images | Subject::Operate | Subject::Backup
         );
-        let this = std::env::current_exe().map_err(|source| BenchError::System {
-            doing: "locate this binary".into(),
-            source,
-        })?;
+        let this = std::env::current_exe().map_err(failed("locate this binary"))?;
         let godwit = if has_guests { godwit::program()? } else { this };
         let beside = godwit.parent().unwrap_or(&godwit);
         let folder = tempfile::Builder::new()
             .prefix("bench-")
             .tempdir_in(beside)
-            .map_err(|source| BenchError::System {
-                doing: format!("create a directory in {}", beside.display()),
-                source,
-            })?;
+            .map_err(failed(&format!(
+                "create a directory in {}",
+                beside.display()
+            )))?;
         Ok(Self {
             quick,
             only: only.to_owned(),
@@ -221,16 +225,8 @@ impl Bench {
     #[must_use]
     pub fn measure(&self, subject: Subject) -> Document {
         let mut document = Document::new(self);
-        match subject {
-            Subject::Run => run::measure(self, &mut document),
-            Subject::Migrate => migrate::measure(self, &mut document),
-            Subject::Control => control::measure(self, &mut document),
-            Subject::Images => images::measure(self, &mut document),
-            Subject::Operate => operate::measure(self, &mut document),
-            Subject::Disks => disks::measure(self, &mut document),
-            Subject::Backup => backup::measure(self, &mut document),
-            Subject::HotPlug => hot_plug::measure(self, &mut document),
-            Subject::Standby => standby::measure(self, &mut document),
+        for (name, part) in subject.table() {
+            document.add(self, name, part);
         }
         document
     }
@@ -270,6 +266,15 @@ fn rounds(
         round()?;
     }
     Ok(())
+}
+
+/// Converts the error of an attempt to do something.
+fn failed(doing: &str) -> impl Fn(io::Error) -> BenchError + use<> {
+    let doing = doing.to_owned();
+    move |source| BenchError::System {
+        doing: doing.clone(),
+        source,
+    }
 }
 
 /// An error and its causes in one line.

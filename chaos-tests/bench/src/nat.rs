@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use godwit_network::{Config, NatNetwork};
 
-use super::hosts::{Host, failed};
-use super::{Aim, Bench, BenchError, Row, Samples, rounds};
+use super::hosts::Host;
+use super::{Aim, Bench, BenchError, Row, Samples, failed, rounds};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const CONNECTING: Duration = Duration::from_secs(10);

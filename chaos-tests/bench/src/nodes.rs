@@ -10,8 +10,8 @@ use godwit_chaos_tests::nested::external;
 use godwit_lab::{Lab, Options, Place};
 use serde_json::Value;
 
-use super::hosts::{Host, failed};
-use super::{Bench, BenchError, godwit};
+use super::hosts::Host;
+use super::{Bench, BenchError, failed, godwit};
 
 pub(super) const SHORT: Duration = Duration::from_secs(30);
 /// An import, a boot, or a move, also on a software processor.

@@ -6,7 +6,7 @@
 
 use std::fs;
 
-use super::BenchError;
+use super::{BenchError, failed};
 
 /// Godwit's guest memory: a memfd, or an unlinked file on a private tmpfs.
 pub(super) const GUEST_FILE: &str = "godwit-guest-memory";
@@ -19,10 +19,7 @@ const MIN_GUEST_KIB: u64 = 16 << 10;
 /// When it is gone, or has no guest.
 pub fn mib(pid: u32) -> Result<f64, BenchError> {
     let path = format!("/proc/{pid}/smaps");
-    let smaps = fs::read_to_string(&path).map_err(|source| BenchError::System {
-        doing: format!("read {path}"),
-        source,
-    })?;
+    let smaps = fs::read_to_string(&path).map_err(failed(&format!("read {path}")))?;
     overhead_kib(&smaps)
         .map(|kib| kib as f64 / 1024.0)
         .ok_or_else(|| BenchError::Report {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::BenchError;
+use super::{BenchError, failed};
 
 const CONNECT: Duration = Duration::from_secs(10);
 const ANSWER: Duration = Duration::from_secs(60);
@@ -32,12 +32,12 @@ impl Qmp {
             match UnixStream::connect(path) {
                 Ok(stream) => break stream,
                 Err(_) if Instant::now() < deadline => std::thread::sleep(POLL),
-                Err(source) => return Err(system("connect to QEMU", source)),
+                Err(source) => return Err(failed("connect to QEMU")(source)),
             }
         };
         stream
             .set_read_timeout(Some(ANSWER))
-            .map_err(|source| system("set up QMP", source))?;
+            .map_err(failed("set up QMP"))?;
         let mut qmp = Self {
             stream: BufReader::new(stream),
         };
@@ -56,7 +56,7 @@ impl Qmp {
         self.stream
             .get_mut()
             .write_all(request.as_bytes())
-            .map_err(|source| system("write to QEMU", source))?;
+            .map_err(failed("write to QEMU"))?;
         for _ in 0..MAX_EVENTS {
             let mut answer = self.receive()?;
             if let Some(error) = answer.get("error") {
@@ -88,17 +88,10 @@ impl Qmp {
         let count = self
             .stream
             .read_line(&mut line)
-            .map_err(|source| system("read from QEMU", source))?;
+            .map_err(failed("read from QEMU"))?;
         if count == 0 {
             return Err(BenchError::Peer("connection closed".to_owned()));
         }
         serde_json::from_str(&line).map_err(|_| BenchError::Peer(line))
-    }
-}
-
-fn system(doing: &str, source: std::io::Error) -> BenchError {
-    BenchError::System {
-        doing: doing.to_owned(),
-        source,
     }
 }

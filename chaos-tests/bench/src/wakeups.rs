@@ -5,8 +5,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use super::BenchError;
-use super::hosts::failed;
+use super::{BenchError, failed};
 
 /// Watches the process for `period`. A thread that exits during the period is not counted.
 pub(super) fn per_second(pid: u32, period: Duration) -> Result<f64, BenchError> {

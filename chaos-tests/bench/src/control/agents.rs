@@ -11,8 +11,7 @@ use rustix::process::Pid;
 use super::nodes::{Leases, Nodes};
 use super::process::{busy, resident_mib};
 use super::swarm::Swarm;
-use super::system;
-use crate::{Aim, Bench, BenchError, Row, Samples, godwit};
+use crate::{Aim, Bench, BenchError, Row, Samples, failed, godwit};
 
 /// Real nodes. All of them vote, so that no simulated one has to.
 const VOTERS: usize = 5;
@@ -96,7 +95,7 @@ fn agent_count(default: usize) -> Result<usize, BenchError> {
     let Ok(text) = std::env::var("GODWIT_BENCH_AGENTS") else {
         return Ok(default);
     };
-    let invalid = system("parse GODWIT_BENCH_AGENTS as a number of agents");
+    let invalid = failed("parse GODWIT_BENCH_AGENTS as a number of agents");
     text.parse()
         .ok()
         .filter(|count| *count > 0)

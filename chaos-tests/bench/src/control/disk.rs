@@ -7,8 +7,7 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::time::Instant;
 
-use super::system;
-use crate::{BenchError, Samples};
+use crate::{BenchError, Samples, failed};
 
 /// Bytes that are appended each time: about an entry of the log.
 const BYTES: [u8; 512] = [0x5a; 512];
@@ -16,15 +15,15 @@ const BYTES: [u8; 512] = [0x5a; 512];
 /// Microseconds of appending to a file and syncing it, `count` times.
 pub(super) fn sync(folder: &Path, count: usize) -> Result<Samples, BenchError> {
     let path = folder.join("fdatasync");
-    let mut file = File::create(&path).map_err(system("create a file"))?;
+    let mut file = File::create(&path).map_err(failed("create a file"))?;
     let mut times = Samples::new();
     for _ in 0..count {
         let begin = Instant::now();
-        file.write_all(&BYTES).map_err(system("write a file"))?;
-        file.sync_data().map_err(system("sync a file"))?;
+        file.write_all(&BYTES).map_err(failed("write a file"))?;
+        file.sync_data().map_err(failed("sync a file"))?;
         times.push(begin.elapsed().as_secs_f64() * 1e6);
     }
-    std::fs::remove_file(&path).map_err(system("remove a file"))?;
+    std::fs::remove_file(&path).map_err(failed("remove a file"))?;
     Ok(times)
 }
 
@@ -49,7 +48,7 @@ pub(super) fn majority(folder: &Path, count: usize) -> Result<Samples, BenchErro
         let all: Vec<io::Result<_>> = (0..count).map(once).collect();
         all.into_iter().collect::<io::Result<Vec<_>>>()
     };
-    let files = files.map_err(system("create a file"))?;
+    let files = files.map_err(failed("create a file"))?;
     let written: io::Result<Vec<_>> = std::thread::scope(|scope| {
         let threads = [0, 1, 2].map(|at| {
             let file = &files[at];
@@ -58,7 +57,7 @@ pub(super) fn majority(folder: &Path, count: usize) -> Result<Samples, BenchErro
         let joined = threads.map(|thread| thread.join().expect("writing does not panic"));
         joined.into_iter().collect()
     });
-    let written = written.map_err(system("sync a file"))?;
+    let written = written.map_err(failed("sync a file"))?;
     let mut times = Samples::new();
     for ((first, second), third) in written[0].iter().zip(&written[1]).zip(&written[2]) {
         let mut three = [*first, *second, *third];

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use godwit_chaos_tests::nested::etcd::Etcd;
 use serde_json::Value;
 
-use super::system;
 use super::voters::free_ports;
-use crate::BenchError;
+use crate::{BenchError, failed};
 
 const LONG: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
@@ -61,7 +60,7 @@ impl Members {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn();
-            members.children.push(child.map_err(system("start etcd"))?);
+            members.children.push(child.map_err(failed("start etcd"))?);
         }
         members.leader()?;
         Ok(members)

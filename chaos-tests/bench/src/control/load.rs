@@ -8,8 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::{system, wire};
-use crate::{BenchError, Samples};
+use super::wire;
+use crate::{BenchError, Samples, failed};
 
 /// Connections that many clients share, alike for all servers.
 const CONNECTIONS: usize = 16;
@@ -52,7 +52,7 @@ impl Load {
             .worker_threads(1)
             .enable_all()
             .build();
-        let runtime = runtime.map_err(system("start clients"))?;
+        let runtime = runtime.map_err(failed("start clients"))?;
         let connections = self.clients.min(CONNECTIONS);
         let begin = Instant::now();
         let seen = runtime.block_on(async {
@@ -74,7 +74,7 @@ impl Load {
             }
             Ok(all)
         });
-        let seen: Seen = seen.map_err(system("request commits"))?;
+        let seen: Seen = seen.map_err(failed("request commits"))?;
         let rate = seen.done as f64 / begin.elapsed().as_secs_f64();
         Ok((seen, rate))
     }

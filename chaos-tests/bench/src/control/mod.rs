@@ -19,31 +19,13 @@ mod voter;
 mod voters;
 mod wire;
 
-use super::{Bench, BenchError, Document, Row};
+use super::Part;
 
 pub use voter::run as run_voter;
 
-type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-
 /// The parts, by name.
-const PARTS: [Part; 3] = [
+pub(super) const PARTS: &[Part] = &[
     ("commits", commits::measure),
     ("agents", agents::measure),
     ("failover", failover::measure),
 ];
-
-/// The names of the parts.
-pub(super) fn parts() -> Vec<&'static str> {
-    PARTS.map(|(name, _)| name).to_vec()
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    for (name, part) in PARTS {
-        document.add(bench, name, part);
-    }
-}
-
-pub(super) fn system(doing: &str) -> impl FnOnce(std::io::Error) -> BenchError {
-    let doing = doing.to_owned();
-    move |source| BenchError::System { doing, source }
-}

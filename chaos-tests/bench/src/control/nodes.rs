@@ -12,8 +12,7 @@ use godwit_lab::{Lab, Options};
 use rustix::process::Pid;
 use serde_json::Value;
 
-use super::system;
-use crate::BenchError;
+use crate::{BenchError, failed};
 
 /// Longer than anything here takes.
 const LONG: Duration = Duration::from_secs(90);
@@ -87,7 +86,7 @@ impl Nodes {
 
     fn run(&self, arguments: &[&str]) -> Result<String, BenchError> {
         let output = Command::new(&self.program).args(arguments).output();
-        let output = output.map_err(system("run godwit"))?;
+        let output = output.map_err(failed("run godwit"))?;
         if !output.status.success() {
             let said = String::from_utf8_lossy(&output.stderr).into_owned();
             return Err(BenchError::NotSeen {

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use rustix::process::Pid;
 
-use super::system;
-use crate::BenchError;
+use crate::{BenchError, failed};
 
 /// How long a process has been on processors.
 pub(crate) fn busy(process: Pid) -> Result<Duration, BenchError> {
@@ -14,9 +13,9 @@ pub(crate) fn busy(process: Pid) -> Result<Duration, BenchError> {
     // Of all its threads: `schedstat` of the process is that of its first.
     let tasks = format!("/proc/{}/task", process.as_raw_nonzero());
     let mut total = Duration::ZERO;
-    for task in std::fs::read_dir(tasks).map_err(system(&format!("read {path}")))? {
+    for task in std::fs::read_dir(tasks).map_err(failed(&format!("read {path}")))? {
         let file = task
-            .map_err(system("read a thread"))?
+            .map_err(failed("read a thread"))?
             .path()
             .join("schedstat");
         // A thread may end at any moment.
@@ -30,7 +29,7 @@ pub(crate) fn busy(process: Pid) -> Result<Duration, BenchError> {
 /// What a process has in memory.
 pub(crate) fn resident_mib(process: Pid) -> Result<f64, BenchError> {
     let path = format!("/proc/{}/status", process.as_raw_nonzero());
-    let status = std::fs::read_to_string(&path).map_err(system("read the daemon's memory"))?;
+    let status = std::fs::read_to_string(&path).map_err(failed("read the daemon's memory"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
     kib.map(|kib| kib / 1024.0)

@@ -35,8 +35,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::nodes::Nodes;
-use super::system;
-use crate::BenchError;
+use crate::{BenchError, failed};
 
 /// What a request may take.
 const ANSWER_TIME: Duration = Duration::from_secs(5);
@@ -103,7 +102,7 @@ impl Swarm {
             .worker_threads(1)
             .enable_all()
             .build()
-            .map_err(system("start a runtime"))?;
+            .map_err(failed("start a runtime"))?;
         let cpu = cpu()?;
         let shared = Arc::new(Shared::default());
         let beginning = Arc::new(Beginning {

@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::voter::node;
-use super::{system, wire};
-use crate::BenchError;
+use super::wire;
+use crate::{BenchError, failed};
 
 /// Longer than anything here takes.
 const LONG: Duration = Duration::from_secs(60);
@@ -34,8 +34,8 @@ pub(super) fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
     let mut listeners = Vec::new();
     let mut ports = [0; N];
     for port in &mut ports {
-        let listener = TcpListener::bind("127.0.0.1:0").map_err(system("find a free port"))?;
-        let address = listener.local_addr().map_err(system("find a free port"))?;
+        let listener = TcpListener::bind("127.0.0.1:0").map_err(failed("find a free port"))?;
+        let address = listener.local_addr().map_err(failed("find a free port"))?;
         *port = address.port();
         listeners.push(listener);
     }
@@ -46,7 +46,7 @@ impl Voters {
     /// Starts three and makes them one cluster.
     pub(super) fn start(folder: &Path) -> Result<Self, BenchError> {
         let mut voters = Self {
-            program: std::env::current_exe().map_err(system("locate this binary"))?,
+            program: std::env::current_exe().map_err(failed("locate this binary"))?,
             folder: folder.to_owned(),
             ports: free_ports()?,
             children: [None, None, None],
@@ -85,7 +85,7 @@ impl Voters {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn();
-        self.children[at] = Some(child.map_err(system("start a voter"))?);
+        self.children[at] = Some(child.map_err(failed("start a voter"))?);
         Ok(())
     }
 
@@ -93,8 +93,8 @@ impl Voters {
     pub(super) fn kill(&mut self, number: u8) -> Result<(), BenchError> {
         match self.children[usize::from(number) - 1].take() {
             Some(mut child) => {
-                child.kill().map_err(system("kill a voter"))?;
-                child.wait().map_err(system("kill a voter"))?;
+                child.kill().map_err(failed("kill a voter"))?;
+                child.wait().map_err(failed("kill a voter"))?;
                 Ok(())
             }
             None => Ok(()),

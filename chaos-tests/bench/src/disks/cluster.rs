@@ -10,9 +10,8 @@ use godwit_lab::{Options, Place};
 use godwit_proto::api::{ReplicationState, Volume};
 use serde_json::Value;
 
-use super::super::hosts::failed;
 use super::super::nodes::{Cluster, LONG, SHORT};
-use super::super::{Bench, BenchError};
+use super::super::{Bench, BenchError, failed};
 use super::{IDLE, MEMORY_MIB, Shape, fill};
 
 /// Each poll starts a process, which competes with a resync.

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use godwit_lab::processes::{self, Process, Role};
 use rustix::process::Pid;
 
-use super::super::hosts::failed;
 use super::super::nodes::LONG;
-use super::super::{Aim, Bench, BenchError, Row, Samples};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed};
 use super::cluster::Nodes;
 
 const NODES: [&str; 3] = ["a", "b", "c"];

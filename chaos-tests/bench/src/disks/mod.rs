@@ -15,12 +15,9 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 
-use super::hosts::failed;
-use super::{Bench, BenchError, Document, Row, Samples};
+use super::{BenchError, Part, Samples, failed};
 
-type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-
-const PARTS: [Part; 9] = [
+pub(super) const PARTS: &[Part] = &[
     ("writes", io::writes),
     ("local", io::local),
     ("downtime", migration::to_replica),
@@ -58,17 +55,6 @@ impl Shape {
             size_mib: mib,
             data_mib: mib,
         }
-    }
-}
-
-/// The names of the parts.
-pub(super) fn parts() -> Vec<&'static str> {
-    PARTS.map(|(name, _)| name).to_vec()
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    for (name, part) in PARTS {
-        document.add(bench, name, part);
     }
 }
 

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::super::guests::{BenchGuest, QemuMachine};
-use super::super::hosts::{Host, failed};
+use super::super::hosts::Host;
 use super::super::migrate::{End, credentials};
 use super::super::nodes::SHORT;
 use super::super::qmp::Qmp;
-use super::super::{Bench, BenchError, Peer, Program, image};
+use super::super::{Bench, BenchError, Peer, Program, failed, image};
 use super::cluster::{MIGRATION_TIMEOUT_S, Nodes};
 use super::{MEMORY_MIB, Shape, fill};
 

@@ -6,8 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Instant;
 
-use super::super::hosts::failed;
-use super::super::{Aim, Bench, BenchError, Row, Samples};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed};
 use super::cluster::{Nodes, Storage};
 use super::{IDLE, Shape, TIB_IN_MIB, fill, require_space};
 

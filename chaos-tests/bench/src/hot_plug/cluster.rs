@@ -10,9 +10,9 @@ use godwit_chaos_tests::nested::external;
 use godwit_lab::{Lab, Options, Place};
 use serde_json::Value;
 
-use super::super::hosts::{Host, failed};
+use super::super::hosts::Host;
 use super::super::nodes::LONG;
-use super::super::{Bench, BenchError};
+use super::super::{Bench, BenchError, failed};
 
 /// Most polls start a process, which competes with the guest.
 const POLL: Duration = Duration::from_millis(100);

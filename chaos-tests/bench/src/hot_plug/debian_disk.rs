@@ -6,9 +6,8 @@ use std::process::Command;
 
 use godwit_chaos_tests::nested::external;
 
-use super::super::BenchError;
-use super::super::hosts::failed;
 use super::super::nodes::LONG;
+use super::super::{BenchError, failed};
 
 /// Starts udev and the watcher, and little else that could run during a measurement. Added memory comes online by the policy
 /// that Godwit's SMBIOS credential also sets.

@@ -10,9 +10,9 @@ mod qemu;
 mod watcher;
 
 use self::debian_vm::DebianVm;
-use super::{Bench, Document};
+use super::{Bench, BenchError, Part, Row};
 
-const LATENCY: &str = "latency";
+pub(super) const PARTS: &[Part] = &[("latency", latency)];
 
 /// The Debian guest's memory at its start, under both VMMs. It starts with one vCPU.
 const MEMORY_MIB: u64 = 2048;
@@ -23,15 +23,10 @@ const MAX_VCPUS: u64 = 8;
 const ADDED_MEMORY_MIB: u64 = 128;
 const ADDED_DISK_MIB: u64 = 16;
 
-pub(super) fn parts() -> Vec<&'static str> {
-    vec![LATENCY]
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
+fn latency(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let Some(image) = std::env::var_os("GODWIT_BENCH_IMAGE") else {
-        return eprintln!("bench: skipping {LATENCY}: GODWIT_BENCH_IMAGE is not set");
+        eprintln!("bench: skipping latency: GODWIT_BENCH_IMAGE is not set");
+        return Ok(Vec::new());
     };
-    document.add(bench, LATENCY, |bench| {
-        latency::measure(bench, &mut DebianVm::start(bench, image.as_ref())?)
-    });
+    latency::measure(bench, &mut DebianVm::start(bench, image.as_ref())?)
 }

@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::super::hosts::failed;
 use super::super::nodes::has_kvm_for_linux;
 use super::super::qmp::Qmp;
-use super::super::{BenchError, Peer};
+use super::super::{BenchError, Peer, failed};
 use super::debian_disk::CMDLINE;
 use super::debian_vm::DebianVm;
 use super::watcher::{Device, Watcher};

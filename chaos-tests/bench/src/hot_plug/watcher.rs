@@ -4,8 +4,7 @@ use std::io::{self, PipeWriter, Write};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::super::hosts::failed;
-use super::super::{BenchError, Program};
+use super::super::{BenchError, Program, failed};
 
 /// For a boot, or for filling the guest's memory, in an emulator on a busy machine.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(300);

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, kill_process, setpriority_process};
 
 use super::pair::Pair;
-use crate::BenchError;
-use crate::hosts::failed;
+use crate::{BenchError, failed};
 
 const INTERVAL: Duration = Duration::from_millis(1);
 const BEFORE: Duration = Duration::from_millis(100);

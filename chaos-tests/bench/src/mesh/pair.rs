@@ -7,10 +7,10 @@ use godwit_chaos_tests::nested::external;
 use godwit_lab::{Options, Place};
 use godwit_proto::api::Node;
 
-use crate::hosts::{Host, failed};
+use crate::hosts::Host;
 use crate::nat::rate;
 use crate::nodes::{Cluster, SHORT};
-use crate::{Bench, BenchError};
+use crate::{Bench, BenchError, failed};
 
 /// The second VM through the tunnel of [`Pair::add_tunnel_by_hand`].
 pub(super) const BY_HAND: &str = "198.51.100.11:5001";

@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 
 use super::super::cloud_hypervisor::{CloudHypervisor, NAME};
 use super::super::guests::BenchGuest;
-use super::super::hosts::failed;
-use super::super::{Bench, BenchError, Program, image};
+use super::super::{Bench, BenchError, Program, failed, image};
 use super::godwit::fresh;
 use super::link::{End, Link};
 use super::trip::Asked;

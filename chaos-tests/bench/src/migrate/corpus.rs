@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::super::guests::Content;
-use super::super::{Bench, BenchError, image};
+use super::super::{Bench, BenchError, failed, image};
 
 const PAGE: usize = 4096;
 /// Deeper than any folder of a package.
@@ -61,7 +61,7 @@ impl Kind {
 
 /// Bytes of the pages of `content` that are not all zero.
 pub(super) fn non_zero_bytes(content: &Content) -> Result<f64, BenchError> {
-    let bytes = fs::read(&content.file).map_err(failed(&content.file))?;
+    let bytes = fs::read(&content.file).map_err(unreadable(&content.file))?;
     let pages = bytes
         .chunks(PAGE)
         .filter(|page| page.iter().any(|&byte| byte != 0));
@@ -87,7 +87,7 @@ fn files(bench: &Bench, length: usize) -> Result<Vec<u8>, BenchError> {
         if bytes.len() >= length {
             break;
         }
-        bytes.extend(fs::read(path).map_err(failed(path))?);
+        bytes.extend(fs::read(path).map_err(unreadable(path))?);
         // In memory a file begins on a page.
         bytes.resize(bytes.len().next_multiple_of(PAGE), 0);
     }
@@ -96,9 +96,9 @@ fn files(bench: &Bench, length: usize) -> Result<Vec<u8>, BenchError> {
 }
 
 fn walk(folder: &Path, depth: usize, into: &mut Vec<PathBuf>) -> Result<(), BenchError> {
-    for entry in fs::read_dir(folder).map_err(failed(folder))? {
-        let entry = entry.map_err(failed(folder))?;
-        let kind = entry.file_type().map_err(failed(folder))?;
+    for entry in fs::read_dir(folder).map_err(unreadable(folder))? {
+        let entry = entry.map_err(unreadable(folder))?;
+        let kind = entry.file_type().map_err(unreadable(folder))?;
         if kind.is_dir() && depth < MAX_DEPTH {
             walk(&entry.path(), depth + 1, into)?;
         } else if kind.is_file() && into.len() < MAX_FILES {
@@ -161,12 +161,8 @@ impl Random {
     }
 }
 
-fn failed(path: &Path) -> impl Fn(std::io::Error) -> BenchError {
-    let path = path.display().to_string();
-    move |source| BenchError::System {
-        doing: format!("read {path}"),
-        source,
-    }
+fn unreadable(path: &Path) -> impl Fn(std::io::Error) -> BenchError {
+    failed(&format!("read {}", path.display()))
 }
 
 #[cfg(test)]

@@ -13,9 +13,8 @@ use std::time::Duration;
 use godwit_guest::guest_process::spawn::GuestProcess;
 use serde_json::Value;
 
-use super::super::hosts::failed;
 use super::super::nodes::{Cluster, LONG, SHORT};
-use super::super::{Aim, Bench, BenchError, Row, Samples, overhead, rounds};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed, overhead, rounds};
 
 /// Name and GiB. The others are compared with the first.
 const SIZES: [(&str, u64); 3] = [("10 GiB", 10), ("1 TiB", 1 << 10), ("15 TiB", 15 << 10)];

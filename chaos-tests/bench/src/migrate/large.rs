@@ -4,8 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use super::super::guests::BenchGuest;
-use super::super::hosts::failed;
-use super::super::{Aim, Bench, BenchError, Row, Samples, image};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed, image};
 use super::link::{Link, Speed};
 use super::trip::{Asked, Mover};
 use super::{cost, heartbeat, warm};

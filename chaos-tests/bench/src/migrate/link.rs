@@ -18,8 +18,7 @@ use godwit_chaos_tests::nested::external;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
-use super::super::hosts::failed;
-use super::super::{BenchError, Program};
+use super::super::{BenchError, Program, failed};
 use super::relay::{Path, Relay};
 
 const SETUP: Duration = Duration::from_secs(10);

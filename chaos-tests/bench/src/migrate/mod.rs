@@ -24,14 +24,12 @@ mod results;
 mod trip;
 mod warm;
 
-use super::{Bench, BenchError, Document, Row, Samples};
+use super::{Part, Samples};
 pub(super) use link::End;
 pub(super) use qemu::credentials;
 
-type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-
 /// The parts, by name.
-const PARTS: [Part; 9] = [
+pub(super) const PARTS: &[Part] = &[
     ("idle downtime", blackout::idle),
     ("busy downtime", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
@@ -42,17 +40,6 @@ const PARTS: [Part; 9] = [
     ("throughput", cost::throughput),
     ("disks", disks::sizes),
 ];
-
-/// The names of the parts.
-pub(super) fn parts() -> Vec<&'static str> {
-    PARTS.map(|(name, _)| name).to_vec()
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    for (name, part) in PARTS {
-        document.add(bench, name, part);
-    }
-}
 
 /// The tuning with the smallest median (or the largest, for a rate), with its samples.
 fn best<T>(tried: &[(T, Samples)], larger_is_better: bool) -> Option<(&T, &Samples)> {

@@ -15,8 +15,7 @@ use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::super::BenchError;
-use super::super::hosts::failed;
+use super::super::{BenchError, failed};
 use super::link::{End, Link};
 use super::warm::touch_free_memory;
 

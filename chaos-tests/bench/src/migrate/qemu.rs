@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::qmp::Qmp;
-use super::super::{Bench, BenchError, Peer, Program};
+use super::super::{Bench, BenchError, Peer, Program, failed};
 use super::link::{End, Link};
 use super::trip::{Asked, Mode};
 
@@ -229,10 +229,7 @@ fn uri() -> Value {
 /// The object with the key that both ends share.
 pub(crate) fn credentials(bench: &Bench, end: End) -> Result<String, BenchError> {
     let folder = bench.folder.path();
-    fs::write(folder.join(PSK_FILE), PSK).map_err(|source| BenchError::System {
-        doing: format!("write {PSK_FILE}"),
-        source,
-    })?;
+    fs::write(folder.join(PSK_FILE), PSK).map_err(failed(&format!("write {PSK_FILE}")))?;
     let endpoint = match end {
         End::Source => "client,username=qemu",
         End::Target => "server",

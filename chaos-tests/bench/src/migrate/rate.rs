@@ -4,8 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::super::guests::BenchGuest;
-use super::super::hosts::failed;
-use super::super::{Aim, Bench, BenchError, Row, Samples, image};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed, image};
 use super::corpus::Kind;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};

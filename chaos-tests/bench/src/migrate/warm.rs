@@ -15,8 +15,7 @@ use rustix::mount::{
     fsopen,
 };
 
-use super::super::BenchError;
-use super::super::hosts::failed;
+use super::super::{BenchError, failed};
 
 const HUGE_PAGE: u64 = 2 << 20;
 /// The page allocator's order of a huge page.

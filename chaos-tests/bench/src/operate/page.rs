@@ -7,9 +7,8 @@ use std::time::Duration;
 use godwit_chaos_tests::nested::external;
 use serde_json::Value;
 
-use super::super::control::system;
 use super::super::godwit;
-use super::super::{Aim, Bench, BenchError, Row, Samples};
+use super::super::{Aim, Bench, BenchError, Row, Samples, failed};
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -21,7 +20,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (mut paint, mut live, mut bytes) = (Samples::new(), Samples::new(), Samples::new());
     for line in said.lines() {
         let visit: Value = serde_json::from_str(line)
-            .map_err(|error| system("read the browser's measurements")(error.into()))?;
+            .map_err(|error| failed("read the browser's measurements")(error.into()))?;
         paint.extend(visit["paint_ms"].as_f64());
         live.extend(visit["live_ms"].as_f64());
         bytes.extend(visit["bytes"].as_f64().map(|bytes| bytes / 1024.0));

@@ -15,7 +15,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::program::number;
-use super::super::{Aim, Bench, BenchError, Program, Row, Samples, rounds};
+use super::super::{Aim, Bench, BenchError, Program, Row, Samples, failed, rounds};
 use super::{PATIENCE, image};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -56,10 +56,7 @@ fn enter_namespace() -> Result<Program, BenchError> {
         let kind = Some(LinkNameSpaceType::Network);
         Ok(move_into_link_name_space(namespace.as_fd(), kind)?)
     });
-    entered.map_err(|source| BenchError::System {
-        doing: format!("enter {path}"),
-        source,
-    })?;
+    entered.map_err(failed(&format!("enter {path}")))?;
     for command in [
         "link set lo up".to_owned(),
         format!("tuntap add {TAP} mode tap"),
@@ -162,12 +159,4 @@ fn round_trip_us(socket: &UdpSocket, count: usize) -> Result<f64, BenchError> {
         }
     }
     Ok(times.median().expect("at least one was taken"))
-}
-
-fn failed(doing: &str) -> impl Fn(std::io::Error) -> BenchError {
-    let doing = doing.to_owned();
-    move |source| BenchError::System {
-        doing: doing.clone(),
-        source,
-    }
 }

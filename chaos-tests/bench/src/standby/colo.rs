@@ -6,10 +6,9 @@ use serde_json::json;
 
 use super::{MEMORY_MIB, QUIET};
 use crate::guests::{BenchGuest, QemuMachine};
-use crate::hosts::failed;
 use crate::nodes::SHORT;
 use crate::qmp::Qmp;
-use crate::{Bench, BenchError, Peer, Program};
+use crate::{Bench, BenchError, Peer, Program, failed};
 
 pub(super) const INTERVAL: Duration = Duration::from_millis(25);
 /// The first pauses end the migration, and fill the secondary's cache.

@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 use godwit_proto::process::StandbyStatus;
 
 use crate::program::number;
-use crate::{Aim, Bench, BenchError, Document, Row, Samples};
+use crate::{Aim, Bench, BenchError, Part, Row, Samples};
 use vm::{Vm, invalid};
 
 type Rows = Result<Vec<Row>, BenchError>;
-type Part = (&'static str, fn(&Bench) -> Rows);
 
-const PARTS: [Part; 7] = [
+pub(super) const PARTS: &[Part] = &[
     ("gap follower", |bench| gap(bench, false)),
     ("gap leader", |bench| gap(bench, true)),
     ("pause", pause),
@@ -29,17 +28,6 @@ const MEMORY_MIB: u64 = 1024;
 const QUIET: &str = "heartbeat=600000 every=600000";
 const WINDOW: Duration = Duration::from_secs(2);
 const BASELINE: &str = "--failover restart";
-
-/// The names of the parts.
-pub(super) fn parts() -> Vec<&'static str> {
-    PARTS.map(|(name, _)| name).to_vec()
-}
-
-pub(super) fn measure(bench: &Bench, document: &mut Document) {
-    for (name, part) in PARTS {
-        document.add(bench, name, part);
-    }
-}
 
 /// For each figure, its samples with and without a standby.
 fn compare<const N: usize>(

@@ -13,9 +13,8 @@ use godwit_proto::process::StandbyStatus;
 use rustix::process::{Pid, Signal};
 
 use super::{MEMORY_MIB, QUIET};
-use crate::hosts::failed;
 use crate::nodes::{Cluster, SHORT};
-use crate::{Bench, BenchError};
+use crate::{Bench, BenchError, failed};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 /// On the NAT network, the MAC address chooses the IP address.
