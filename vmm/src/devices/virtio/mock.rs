@@ -15,6 +15,7 @@ use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::VirtioDevice;
+use super::testing::{AVAIL, PATIENCE, TestRing, USED};
 use super::transport::VirtioPciDevice;
 use crate::bus::Bus;
 use crate::devices::pci::{IntxLines, PciRoot, Socket, Topology};
@@ -24,21 +25,13 @@ use crate::interrupt::{
 use crate::memory::GuestMemory;
 use crate::memory::layout::{PCI_CONFIG_PORT, PCI_ECAM_START, Platform, pci_irq};
 
-/// How long a test waits for a worker before it fails.
-const PATIENCE: Duration = Duration::from_secs(20);
 /// Guest memory, bytes.
 pub(crate) const MEMORY: u64 = 64 << 20;
-/// Address of the first ring; each has 64 KiB.
+/// Address of the first ring; each has 1 MiB.
 const RINGS: u64 = 0x10_0000;
 const RING_STRIDE: u64 = 0x10_0000;
-const AVAIL: u64 = 0x8_0000;
-const USED: u64 = 0xa_0000;
 /// Address from which tests may place buffers.
 pub(crate) const BUFFERS: u64 = 0x200_0000;
-
-pub(crate) const F_NEXT: u16 = 1;
-pub(crate) const F_WRITE: u16 = 2;
-pub(crate) const F_INDIRECT: u16 = 4;
 
 pub(crate) const VERSION_1: u64 = 1 << 32;
 pub(crate) const EVENT_IDX: u64 = 1 << 29;
@@ -479,7 +472,7 @@ impl<'a> Driver<'a> {
 
     /// Zeroes the ring's memory and writes the queue's registers, but does not enable the queue.
     /// Its interrupt is vector `queue + 1`.
-    pub(crate) fn describe_queue(&self, queue: u16, size: u16) -> Ring {
+    pub(crate) fn describe_queue(&self, queue: u16, size: u16) -> TestRing {
         let base = RINGS + u64::from(queue) * RING_STRIDE;
         let zero = vec![0; RING_STRIDE as usize];
         self.machine
@@ -493,13 +486,7 @@ impl<'a> Driver<'a> {
             self.write_common(register, &(address as u32).to_le_bytes());
             self.write_common(register + 4, &((address >> 32) as u32).to_le_bytes());
         }
-        Ring {
-            memory: self.machine.memory.clone(),
-            base,
-            size,
-            avail: 0,
-            used: 0,
-        }
+        TestRing::new(&self.machine.memory, base, size)
     }
 
     pub(crate) fn enable_queue(&self, queue: u16) {
@@ -509,7 +496,7 @@ impl<'a> Driver<'a> {
 
     /// Performs all steps of a driver up to `DRIVER_OK`, with `size` entries in each of the first
     /// `queues` queues.
-    pub(crate) fn start(&self, features: u64, queues: u16, size: u16) -> Vec<Ring> {
+    pub(crate) fn start(&self, features: u64, queues: u16, size: u16) -> Vec<TestRing> {
         assert!(self.negotiate(features), "features refused");
         self.enable_msix();
         self.write_common(0x10, &0u16.to_le_bytes());
@@ -536,9 +523,8 @@ impl<'a> Driver<'a> {
     }
 
     /// Waits for the next used element of `ring`: its head and length.
-    pub(crate) fn wait_used(&self, ring: &mut Ring) -> (u16, u32) {
-        let seen = ring.used;
-        let arrived = self.machine.msi.wait(|| ring.used_idx() != seen);
+    pub(crate) fn wait_used(&self, ring: &mut TestRing) -> (u16, u32) {
+        let arrived = self.machine.msi.wait(|| ring.has_used());
         assert!(arrived, "the device used no buffer");
         ring.pop_used().unwrap()
     }
@@ -549,108 +535,5 @@ impl<'a> Driver<'a> {
             self.machine.msi.wait(|| self.status() & 0x40 != 0),
             "the device did not ask for a reset"
         );
-    }
-}
-
-/// One descriptor.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Desc {
-    pub(crate) address: u64,
-    pub(crate) len: u32,
-    pub(crate) flags: u16,
-    pub(crate) next: u16,
-}
-
-/// The driver's side of a ring.
-#[derive(Clone)]
-pub(crate) struct Ring {
-    memory: GuestMemory,
-    pub(crate) base: u64,
-    pub(crate) size: u16,
-    pub(crate) avail: u16,
-    used: u16,
-}
-
-impl Ring {
-    pub(crate) fn write_desc(&self, index: u16, desc: Desc) {
-        self.write_desc_at(self.base, index, desc);
-    }
-
-    /// Writes an entry of an indirect table.
-    pub(crate) fn write_desc_at(&self, table: u64, index: u16, desc: Desc) {
-        let at = table + u64::from(index) * 16;
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&desc.address.to_le_bytes());
-        bytes[8..12].copy_from_slice(&desc.len.to_le_bytes());
-        bytes[12..14].copy_from_slice(&desc.flags.to_le_bytes());
-        bytes[14..].copy_from_slice(&desc.next.to_le_bytes());
-        self.memory.write_slice(&bytes, GuestAddress(at)).unwrap();
-    }
-
-    /// Writes a chain of `(address, len, device-writable)` buffers from descriptor `head` on, and
-    /// makes it available.
-    pub(crate) fn push(&mut self, head: u16, buffers: &[(u64, u32, bool)]) {
-        for (n, &(address, len, writable)) in (head..).zip(buffers) {
-            let last = usize::from(n - head) + 1 == buffers.len();
-            let mut flags = if writable { F_WRITE } else { 0 };
-            flags |= if last { 0 } else { F_NEXT };
-            self.write_desc(
-                n,
-                Desc {
-                    address,
-                    len,
-                    flags,
-                    next: n + 1,
-                },
-            );
-        }
-        self.offer(head);
-    }
-
-    /// Makes the chain at `head` available.
-    pub(crate) fn offer(&mut self, head: u16) {
-        let slot = u64::from(self.avail % self.size);
-        self.write_u16(AVAIL + 4 + slot * 2, head);
-        self.set_avail(self.avail.wrapping_add(1));
-    }
-
-    /// Sets the available index to any value.
-    pub(crate) fn set_avail(&mut self, index: u16) {
-        self.avail = index;
-        self.memory
-            .store(
-                index,
-                GuestAddress(self.base + AVAIL + 2),
-                Ordering::Release,
-            )
-            .unwrap();
-    }
-
-    /// Requests an interrupt when the used index passes `index` (`used_event`).
-    pub(crate) fn set_used_event(&self, index: u16) {
-        self.write_u16(AVAIL + 4 + u64::from(self.size) * 2, index);
-    }
-
-    pub(crate) fn used_idx(&self) -> u16 {
-        self.memory
-            .load(GuestAddress(self.base + USED + 2), Ordering::Acquire)
-            .unwrap()
-    }
-
-    fn pop_used(&mut self) -> Option<(u16, u32)> {
-        if self.used_idx() == self.used {
-            return None;
-        }
-        let at = self.base + USED + 4 + u64::from(self.used % self.size) * 8;
-        let [id, len]: [u32; 2] =
-            [0, 4].map(|n| self.memory.read_obj(GuestAddress(at + n)).unwrap());
-        self.used = self.used.wrapping_add(1);
-        Some((id as u16, len))
-    }
-
-    fn write_u16(&self, offset: u64, value: u16) {
-        self.memory
-            .write_obj(value, GuestAddress(self.base + offset))
-            .unwrap();
     }
 }

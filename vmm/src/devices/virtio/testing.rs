@@ -16,6 +16,10 @@ use crate::memory::GuestMemory;
 /// How long a test waits for an expected event.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
+/// The offsets of the available and the used ring from the descriptor table.
+pub(crate) const AVAIL: u64 = 0x1000;
+pub(crate) const USED: u64 = 0x2000;
+
 pub(crate) const NEXT: u16 = 1;
 pub(crate) const WRITE: u16 = 2;
 pub(crate) const INDIRECT: u16 = 4;
@@ -108,8 +112,8 @@ pub(crate) fn writable(address: u64, len: u32) -> Desc {
 /// The driver's side of a split ring. Takes 0x3000 bytes of guest memory from `base`.
 pub(crate) struct TestRing {
     memory: GuestMemory,
-    base: u64,
-    size: u16,
+    pub(crate) base: u64,
+    pub(crate) size: u16,
     next_desc: u16,
     avail: u16,
     used_seen: u16,
@@ -136,10 +140,10 @@ impl TestRing {
             .try_set_desc_table_address(GuestAddress(self.base))
             .unwrap();
         queue
-            .try_set_avail_ring_address(GuestAddress(self.base + 0x1000))
+            .try_set_avail_ring_address(GuestAddress(self.base + AVAIL))
             .unwrap();
         queue
-            .try_set_used_ring_address(GuestAddress(self.base + 0x2000))
+            .try_set_used_ring_address(GuestAddress(self.base + USED))
             .unwrap();
         queue.set_event_idx(event_idx);
         queue.set_ready(true);
@@ -180,6 +184,18 @@ impl TestRing {
         head
     }
 
+    /// As [`TestRing::post`], at a chosen head, for buffers of `(address, len, device-writable)`.
+    pub(crate) fn push(&mut self, head: u16, buffers: &[(u64, u32, bool)]) {
+        let chain = buffers
+            .iter()
+            .map(|&(address, len, is_writable)| match is_writable {
+                true => writable(address, len),
+                false => readable(address, len),
+            });
+        self.next_desc = head;
+        self.post(&chain.collect::<Vec<_>>());
+    }
+
     /// The head that the next [`TestRing::post`] uses.
     pub(crate) fn next_head(&self) -> u16 {
         self.next_desc
@@ -187,7 +203,7 @@ impl TestRing {
 
     /// Writes a head to the available ring, even an invalid one.
     pub(crate) fn publish(&mut self, head: u16) {
-        let slot = self.base + 0x1004 + u64::from(self.avail % self.size) * 2;
+        let slot = self.base + AVAIL + 4 + u64::from(self.avail % self.size) * 2;
         self.memory.write_obj(head, GuestAddress(slot)).unwrap();
         self.avail = self.avail.wrapping_add(1);
         self.set_avail_index(self.avail);
@@ -195,19 +211,19 @@ impl TestRing {
 
     /// Writes an index to the available ring, even an invalid one.
     pub(crate) fn set_avail_index(&self, index: u16) {
-        let at = GuestAddress(self.base + 0x1002);
+        let at = GuestAddress(self.base + AVAIL + 2);
         self.memory.store(index, at, Ordering::SeqCst).unwrap();
     }
 
     /// Writes the flags of the available ring.
     pub(crate) fn set_avail_flags(&self, flags: u16) {
-        let at = GuestAddress(self.base + 0x1000);
+        let at = GuestAddress(self.base + AVAIL);
         self.memory.store(flags, at, Ordering::SeqCst).unwrap();
     }
 
     /// Requests an interrupt when the used index passes `index` (EVENT_IDX).
     pub(crate) fn set_used_event(&self, index: u16) {
-        let at = GuestAddress(self.base + 0x1004 + u64::from(self.size) * 2);
+        let at = GuestAddress(self.base + AVAIL + 4 + u64::from(self.size) * 2);
         self.memory.store(index, at, Ordering::SeqCst).unwrap();
     }
 
@@ -217,16 +233,20 @@ impl TestRing {
 
     /// The number of chains that the device has put into the used ring in total (mod 2^16).
     pub(crate) fn used_index(&self) -> u16 {
-        let at = GuestAddress(self.base + 0x2002);
+        let at = GuestAddress(self.base + USED + 2);
         self.memory.load(at, Ordering::SeqCst).unwrap()
+    }
+
+    pub(crate) fn has_used(&self) -> bool {
+        self.used_index() != self.used_seen
     }
 
     /// The next used chain: head and length.
     pub(crate) fn pop_used(&mut self) -> Option<(u16, u32)> {
-        if self.used_index() == self.used_seen {
+        if !self.has_used() {
             return None;
         }
-        let slot = self.base + 0x2004 + u64::from(self.used_seen % self.size) * 8;
+        let slot = self.base + USED + 4 + u64::from(self.used_seen % self.size) * 8;
         let [head, len] = self
             .memory
             .read_obj::<[u32; 2]>(GuestAddress(slot))

@@ -9,8 +9,9 @@ use vm_memory::{Bytes, GuestAddress};
 use super::Cdrom;
 use crate::devices::virtio::VirtioDevice;
 use crate::devices::virtio::block::{Block, BlockConfig, CacheMode};
-use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, Ring, VERSION_1};
+use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, VERSION_1};
 use crate::devices::virtio::rate_limiter::RateLimiter;
+use crate::devices::virtio::testing::TestRing;
 use crate::opened::OpenedFiles;
 
 const COMMAND: u64 = BUFFERS;
@@ -71,7 +72,13 @@ struct Found {
 }
 
 /// Sends a command with room for so much data.
-fn send(driver: &Driver<'_>, ring: &mut Ring, unit: [u8; 8], command: &[u8], room: u32) -> Found {
+fn send(
+    driver: &Driver<'_>,
+    ring: &mut TestRing,
+    unit: [u8; 8],
+    command: &[u8],
+    room: u32,
+) -> Found {
     let memory = &driver.machine.memory;
     let mut request = [0; 51];
     request[..8].copy_from_slice(&unit);
@@ -111,7 +118,7 @@ fn send(driver: &Driver<'_>, ring: &mut Ring, unit: [u8; 8], command: &[u8], roo
 }
 
 /// The data that a command gets, or its sense data.
-fn ask(driver: &Driver<'_>, ring: &mut Ring, command: &[u8]) -> Result<Vec<u8>, [u8; 3]> {
+fn ask(driver: &Driver<'_>, ring: &mut TestRing, command: &[u8]) -> Result<Vec<u8>, [u8; 3]> {
     let found = send(driver, ring, DRIVE, command, 16 << 10);
     assert_eq!(found.response, 0);
     match found.status {
@@ -127,7 +134,7 @@ fn the_cd_is_read_with_zeros_behind_its_end_and_nothing_else() {
     let driver = machine.driver(1);
     let mut ring = driver.start(VERSION_1 | EVENT_IDX, 3, 16).remove(2);
     let mut ask = |command: &[u8]| {
-        ring.set_used_event(ring.used_idx());
+        ring.set_used_event(ring.used_index());
         ask(&driver, &mut ring, command)
     };
     assert_eq!(ask(&[0x25]).unwrap(), [0, 0, 0, 3, 0, 0, 8, 0]);

@@ -11,9 +11,10 @@ use godwit_proto::state::console::AgentPortState;
 use virtio_queue::QueueT;
 
 use super::inbox::{CAPACITY, Inbox};
-use super::worker::{ConsoleWorker, Port, ServeError};
+use super::worker::{ConsoleWorker, Port};
 use crate::devices::Pause;
 use crate::devices::terminal::Sink;
+use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
@@ -258,7 +259,7 @@ struct PortWorker {
 
 impl PortWorker {
     /// Takes the driver's control messages, and passes it the responses.
-    fn exchange(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
+    fn exchange(&mut self, poller: &mut Poller) -> Result<(), RingError> {
         let memory = &self.memory;
         let mut state = self.channel.state();
         let mut budget = QUEUE_SIZES[3];
@@ -298,7 +299,7 @@ impl PortWorker {
 }
 
 /// Takes the next chain. If there is none, the driver will notify the device of it.
-fn next(port: &mut Port, memory: &GuestMemory) -> Result<bool, ServeError> {
+fn next(port: &mut Port, memory: &GuestMemory) -> Result<bool, RingError> {
     let queue = &mut port.active.queue;
     Ok(port.chain.pop(queue, memory)?
         || queue.enable_notification(memory)? && port.chain.pop(queue, memory)?)

@@ -8,9 +8,8 @@ use super::worker::MAX_WRITE;
 use super::{Console, ConsoleHandle, WindowSize};
 use crate::devices::terminal::{InputPort, NullSink, Sink};
 use crate::devices::virtio::VirtioDevice;
-use crate::devices::virtio::mock::{
-    BUFFERS, Desc, Driver, EVENT_IDX, F_NEXT, MEMORY, Machine, Ring, VERSION_1,
-};
+use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, MEMORY, Machine, VERSION_1};
+use crate::devices::virtio::testing::{Desc, NEXT, TestRing};
 
 const SIZE: WindowSize = WindowSize {
     columns: 80,
@@ -57,7 +56,7 @@ fn text(machine: &Machine, address: u64, len: u32) -> Vec<u8> {
 }
 
 /// Lets the driver receive until it has `expected`, in buffers of `len` bytes.
-fn receive(driver: &Driver<'_>, ring: &mut Ring, expected: &[u8], len: u32) {
+fn receive(driver: &Driver<'_>, ring: &mut TestRing, expected: &[u8], len: u32) {
     let mut got = Vec::new();
     let mut head = 0;
     while got.len() < expected.len() {
@@ -71,7 +70,7 @@ fn receive(driver: &Driver<'_>, ring: &mut Ring, expected: &[u8], len: u32) {
     assert_eq!(got, expected);
 }
 
-fn send(driver: &Driver<'_>, ring: &mut Ring, bytes: &[u8]) {
+fn send(driver: &Driver<'_>, ring: &mut TestRing, bytes: &[u8]) {
     let address = BUFFERS + 0x10_0000;
     driver
         .machine
@@ -215,7 +214,7 @@ fn a_driver_with_one_queue_must_reset() {
 
 #[test]
 fn a_driver_that_breaks_the_rules_must_reset_and_is_served_again() {
-    type Crime = (&'static str, u16, fn(&mut Ring));
+    type Crime = (&'static str, u16, fn(&mut TestRing));
     let crimes: [Crime; 6] = [
         ("output to write into", 1, |r| {
             r.push(0, &[(BUFFERS, 8, true)]);
@@ -233,16 +232,16 @@ fn a_driver_that_breaks_the_rules_must_reset_and_is_served_again() {
             let desc = Desc {
                 address: BUFFERS,
                 len: 1,
-                flags: F_NEXT,
+                flags: NEXT,
                 next: 0,
             };
-            r.write_desc(0, desc);
-            r.offer(0);
+            r.put_desc(0, desc);
+            r.publish(0);
         }),
         ("a receive buffer to read", 0, |r| {
             r.push(0, &[(BUFFERS, 8, false)]);
         }),
-        ("a receive ring from nowhere", 0, |r| r.set_avail(999)),
+        ("a receive ring from nowhere", 0, |r| r.set_avail_index(999)),
     ];
     let rig = rig();
     let driver = rig.machine.driver(1);
@@ -252,7 +251,7 @@ fn a_driver_that_breaks_the_rules_must_reset_and_is_served_again() {
         commit(&mut rings[usize::from(queue)]);
         driver.kick(queue);
         driver.wait_needs_reset();
-        assert_eq!(rings[usize::from(queue)].used_idx(), 0, "{crime}");
+        assert_eq!(rings[usize::from(queue)].used_index(), 0, "{crime}");
         let mut rings = driver.start(VERSION_1, 2, 16);
         rig.tape.0.lock().unwrap().clear();
         send(&driver, &mut rings[1], b"again");

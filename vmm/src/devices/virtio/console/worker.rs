@@ -8,6 +8,7 @@ use vm_memory::{Address, Bytes};
 
 use crate::devices::terminal::Sink;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
+use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
@@ -22,17 +23,6 @@ const ARRIVED: u64 = 2;
 pub(super) const MAX_WRITE: u64 = 1 << 20;
 /// Output is copied from guest memory in pieces of this many bytes.
 const PIECE: usize = 4096;
-
-/// Why the rings cannot be served; the device then needs a reset.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ServeError {
-    #[error(transparent)]
-    Chain(#[from] ChainError),
-    #[error("ring: {0}")]
-    Ring(#[from] virtio_queue::Error),
-    #[error("memory: {0}")]
-    Memory(#[from] vm_memory::GuestMemoryError),
-}
 
 /// A ring with buffers that are reused for each chain.
 pub(super) struct Port {
@@ -69,7 +59,7 @@ impl Port {
         &mut self,
         memory: &GuestMemory,
         written: u32,
-    ) -> Result<(), ServeError> {
+    ) -> Result<(), RingError> {
         let head = self.chain.head;
         Ok(self
             .used
@@ -116,7 +106,7 @@ impl ConsoleWorker {
     }
 
     /// Passes input to the driver as long as there are input and buffers.
-    fn receive(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
+    fn receive(&mut self, poller: &mut Poller) -> Result<(), RingError> {
         let port = &mut self.receive;
         for _ in 0..port.queue().size() {
             if self.inbox.is_empty() || poller.stop_requested() {
@@ -146,7 +136,7 @@ impl ConsoleWorker {
     }
 
     /// Passes the driver's output to the sink.
-    fn transmit(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
+    fn transmit(&mut self, poller: &mut Poller) -> Result<(), RingError> {
         let port = &mut self.transmit;
         let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..port.queue().size() {
@@ -191,8 +181,8 @@ impl ConsoleWorker {
     }
 }
 
-fn shape(chain: &Chain, need: &'static str) -> ServeError {
-    ServeError::Chain(ChainError::Shape {
+fn shape(chain: &Chain, need: &'static str) -> RingError {
+    RingError::Chain(ChainError::Shape {
         head: chain.head,
         need,
     })

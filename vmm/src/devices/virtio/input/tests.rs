@@ -5,7 +5,8 @@ use vm_memory::{Bytes, GuestAddress};
 use super::waiting::{Event, MOST_WAITING, Waiting};
 use super::{Pointer, Tablet, TabletHandle};
 use crate::devices::virtio::VirtioDevice;
-use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, Ring, VERSION_1};
+use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, VERSION_1};
+use crate::devices::virtio::testing::TestRing;
 
 /// The kind, the code and the value of an event.
 type Told = (u16, u16, i32);
@@ -48,13 +49,13 @@ fn on(machine: Machine) -> (Machine, TabletHandle) {
 }
 
 /// Gives the driver's buffer `head` to the device.
-fn offer(driver: &Driver<'_>, ring: &mut Ring, head: u16) {
+fn offer(driver: &Driver<'_>, ring: &mut TestRing, head: u16) {
     ring.push(head, &[(BUFFERS + u64::from(head) * 8, 8, true)]);
     driver.kick(0);
 }
 
 /// The next event, for which a buffer waits.
-fn next(driver: &Driver<'_>, ring: &mut Ring) -> Told {
+fn next(driver: &Driver<'_>, ring: &mut TestRing) -> Told {
     let (head, length) = driver.wait_used(ring);
     assert_eq!(length, 8);
     let place = GuestAddress(BUFFERS + u64::from(head) * 8);
@@ -65,7 +66,7 @@ fn next(driver: &Driver<'_>, ring: &mut Ring) -> Told {
     (kind, code, i32::from_le_bytes(value))
 }
 
-fn receive(driver: &Driver<'_>, ring: &mut Ring, expected: &[Told]) {
+fn receive(driver: &Driver<'_>, ring: &mut TestRing, expected: &[Told]) {
     for expected in expected {
         offer(driver, ring, 0);
         assert_eq!(next(driver, ring), *expected);
@@ -235,7 +236,7 @@ fn the_status_queue_takes_everything_and_a_bad_event_buffer_needs_a_reset() {
         rings[0].push(0, buffers);
         driver.kick(0);
         driver.wait_needs_reset();
-        assert_eq!(rings[0].used_idx(), 0);
+        assert_eq!(rings[0].used_index(), 0);
     }
     let mut rings = driver.start(VERSION_1, 2, 16);
     handle.set_pointer(at(2, 0));

@@ -122,9 +122,8 @@ mod tests {
     use super::super::budget::{BURST, RATE};
     use super::super::worker::MAX_REQUEST;
     use super::*;
-    use crate::devices::virtio::mock::{
-        BUFFERS, Desc, EVENT_IDX, F_INDIRECT, F_NEXT, F_WRITE, MEMORY, Machine, Ring, VERSION_1,
-    };
+    use crate::devices::virtio::mock::{BUFFERS, EVENT_IDX, MEMORY, Machine, VERSION_1};
+    use crate::devices::virtio::testing::{Desc, INDIRECT, NEXT, TestRing, WRITE};
     use std::collections::HashSet;
     use vm_memory::{Bytes, GuestAddress};
 
@@ -213,7 +212,7 @@ mod tests {
     }
 
     /// A way to violate the rules of the ring.
-    type Crime = (&'static str, fn(&mut Ring));
+    type Crime = (&'static str, fn(&mut TestRing));
 
     const CRIMES: [Crime; 12] = [
         ("no buffer to write", |r| r.push(0, &[(BUFFERS, 8, false)])),
@@ -232,28 +231,30 @@ mod tests {
         }),
         ("a loop", |r| {
             for n in 0..2 {
-                r.write_desc(n, desc(BUFFERS, 8, F_WRITE | F_NEXT, 1 - n));
+                r.put_desc(n, desc(BUFFERS, 8, WRITE | NEXT, 1 - n));
             }
-            r.offer(0);
+            r.publish(0);
         }),
-        ("a head outside the table", |r| r.offer(16)),
+        ("a head outside the table", |r| r.publish(16)),
         ("a next outside the table", |r| {
-            r.write_desc(0, desc(BUFFERS, 8, F_WRITE | F_NEXT, 99));
-            r.offer(0);
+            r.put_desc(0, desc(BUFFERS, 8, WRITE | NEXT, 99));
+            r.publish(0);
         }),
-        ("an available index from nowhere", |r| r.set_avail(0x8000)),
+        ("an available index from nowhere", |r| {
+            r.set_avail_index(0x8000);
+        }),
         ("a table within a table", |r| {
-            r.write_desc(0, desc(BUFFERS, 32, F_INDIRECT, 0));
-            r.write_desc_at(BUFFERS, 0, desc(BUFFERS, 32, F_INDIRECT, 0));
-            r.offer(0);
+            r.put_desc(0, desc(BUFFERS, 32, INDIRECT, 0));
+            r.put_desc_at(BUFFERS, 0, desc(BUFFERS, 32, INDIRECT, 0));
+            r.publish(0);
         }),
         ("a huge table", |r| {
-            r.write_desc(0, desc(BUFFERS, 0xffff * 16, F_INDIRECT, 0));
+            r.put_desc(0, desc(BUFFERS, 0xffff * 16, INDIRECT, 0));
             for n in 0..0xffffu32 {
                 let next = (n + 1) as u16;
-                r.write_desc_at(BUFFERS, n as u16, desc(BUFFERS, 8, F_WRITE | F_NEXT, next));
+                r.put_desc_at(BUFFERS, n as u16, desc(BUFFERS, 8, WRITE | NEXT, next));
             }
-            r.offer(0);
+            r.publish(0);
         }),
     ];
 
@@ -275,7 +276,7 @@ mod tests {
             commit(&mut ring);
             driver.kick(0);
             driver.wait_needs_reset();
-            assert_eq!(ring.used_idx(), 0, "{crime} was answered");
+            assert_eq!(ring.used_index(), 0, "{crime} was answered");
             let mut ring = driver.start(VERSION_1, 1, 16).remove(0);
             ring.push(0, &[(BUFFERS, 8, true)]);
             driver.kick(0);

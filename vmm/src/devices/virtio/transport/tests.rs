@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use proptest::prelude::*;
 use virtio_queue::{QueueOwnedT, QueueT};
 
-use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, MEMORY, Machine, Ring, VERSION_1};
+use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, MEMORY, Machine, VERSION_1};
+use crate::devices::virtio::testing::TestRing;
 use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
@@ -151,7 +152,7 @@ fn assert_works(driver: &Driver<'_>) {
     exchange(driver, &mut rings[1], 3);
 }
 
-fn exchange(driver: &Driver<'_>, ring: &mut Ring, head: u16) {
+fn exchange(driver: &Driver<'_>, ring: &mut TestRing, head: u16) {
     let queue = ((ring.base - 0x10_0000) / 0x10_0000) as u16;
     ring.push(head, &[(BUFFERS, 8, true)]);
     driver.kick(queue);
@@ -451,7 +452,7 @@ fn a_device_works_only_while_it_is_bus_master() {
     driver.set_command(2);
     rings[0].push(1, &[(BUFFERS, 8, true)]);
     driver.kick(0);
-    assert_eq!(rings[0].used_idx(), 1, "its worker is gone");
+    assert_eq!(rings[0].used_index(), 1, "its worker is gone");
     driver.set_command(6);
     assert_eq!(driver.wait_used(&mut rings[0]), (1, 0));
 }
@@ -478,8 +479,8 @@ fn used_event_holds_interrupts_back_until_it_is_passed() {
 fn an_available_index_from_nowhere_needs_a_reset_and_says_so() {
     let machine = machine();
     let driver = machine.driver(1);
-    let mut rings = driver.start(VERSION_1, 1, SIZE);
-    rings[0].set_avail(SIZE + 1);
+    let rings = driver.start(VERSION_1, 1, SIZE);
+    rings[0].set_avail_index(SIZE + 1);
     driver.kick(0);
     driver.wait_needs_reset();
     assert!(machine.msi.wait(|| driver.interrupts(0) == 1));
@@ -538,7 +539,7 @@ fn a_kick_during_a_pause_is_served_on_resume() {
         machine.root.quiesce_all();
         rings[1].push(head, &[(BUFFERS, 8, true)]);
         driver.kick(1);
-        assert_eq!(rings[1].used_idx(), head);
+        assert_eq!(rings[1].used_index(), head);
         machine.root.resume_all();
         assert_eq!(driver.wait_used(&mut rings[1]), (head, 0));
     }

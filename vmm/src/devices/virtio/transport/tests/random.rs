@@ -52,7 +52,7 @@ proptest! {
                 Act::Start => {
                     let driver = machine.driver(1);
                     if driver.bar == bar && driver.negotiate(VERSION_1) {
-                        driver.describe_queue(0, SIZE).set_avail(3);
+                        driver.describe_queue(0, SIZE).set_avail_index(3);
                         driver.enable_queue(0);
                         driver.set_status(15);
                         driver.kick(0);
