@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use godwit_migration::report::{Outcome, Receipt};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
+use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{ConsoleKind, ExitReason, MigrateRequest};
 
@@ -64,30 +64,12 @@ impl Workload {
     }
 
     fn spec(&self) -> GuestSpec {
-        GuestSpec {
-            name: "bench".into(),
-            vcpus: self.vcpus,
-            memory: MemorySpec {
-                size_bytes: self.memory_bytes,
-                huge_pages: HugePages::Transparent,
-            },
-            cpu_profile: "host".into(),
-            boot: BootSpec {
-                kernel: Kernel::BuiltIn,
-                initrd: None,
-                cmdline: Some(self.command_line()),
-            },
-            serial: SerialSpec::Null,
-            disks: Vec::new(),
-            nets: Vec::new(),
-            rng: true,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
-        }
+        let mut spec = GuestSpec::new("bench", self.memory_bytes);
+        spec.vcpus = self.vcpus;
+        spec.memory.huge_pages = HugePages::Transparent;
+        spec.boot.cmdline = Some(self.command_line());
+        spec.rng = true;
+        spec
     }
 }
 

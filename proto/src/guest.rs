@@ -76,6 +76,35 @@ impl Record for GuestSpec {
 }
 
 impl GuestSpec {
+    /// The built-in guest with one vCPU, ordinary pages and no optional devices.
+    #[must_use]
+    pub fn new(name: &str, memory_bytes: u64) -> Self {
+        Self {
+            name: name.into(),
+            vcpus: 1,
+            memory: MemorySpec {
+                size_bytes: memory_bytes,
+                huge_pages: HugePages::None,
+            },
+            cpu_profile: "host".into(),
+            boot: BootSpec {
+                kernel: Kernel::BuiltIn,
+                initrd: None,
+                cmdline: None,
+            },
+            serial: SerialSpec::Null,
+            disks: Vec::new(),
+            nets: Vec::new(),
+            rng: false,
+            console: None,
+            slots: Slots::default(),
+            uuid: None,
+            fallback_firmware: None,
+            guest_agent: false,
+            hardware: HardwareOptions::default(),
+        }
+    }
+
     /// The disk that keeps the guest's UEFI variables.
     #[must_use]
     pub fn variables(&self) -> Option<&DiskSpec> {
@@ -259,6 +288,19 @@ impl DiskSpec {
     pub const TPM_STATE: &str = "tpm-state";
     /// The size of each of those two disks.
     pub const STATE_BYTES: u64 = 1 << 20;
+
+    /// A writable disk with discards, the host's page cache and one queue.
+    #[must_use]
+    pub fn new(id: impl Into<String>, path: impl Into<String>) -> Self {
+        Self {
+            id: id.into(),
+            path: path.into(),
+            read_only: false,
+            discard: true,
+            direct: false,
+            queues: None,
+        }
+    }
 
     /// What the disk with this ID holds, if that is the state of a device.
     #[must_use]

@@ -401,31 +401,12 @@ fn derived_mac(guest: &str, id: &str) -> [u8; 6] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use godwit_proto::guest::{BootSpec, DiskSpec, MemorySpec, NetSpec, SerialSpec};
+    use godwit_proto::guest::{DiskSpec, NetSpec};
 
     fn good() -> GuestSpec {
         GuestSpec {
-            name: "web-1".into(),
             vcpus: 2,
-            memory: MemorySpec {
-                size_bytes: 64 << 20,
-                huge_pages: spec::HugePages::None,
-            },
-            cpu_profile: "host".into(),
-            boot: BootSpec {
-                kernel: Kernel::BuiltIn,
-                initrd: None,
-                cmdline: None,
-            },
-            serial: SerialSpec::Null,
-            disks: vec![DiskSpec {
-                id: "root".into(),
-                path: "/d".into(),
-                read_only: false,
-                discard: true,
-                direct: false,
-                queues: None,
-            }],
+            disks: vec![DiskSpec::new("root", "/d")],
             nets: vec![NetSpec {
                 id: "net0".into(),
                 tap: "tap0".into(),
@@ -434,12 +415,7 @@ mod tests {
                 offload: true,
             }],
             rng: true,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
+            ..GuestSpec::new("web-1", 64 << 20)
         }
     }
 

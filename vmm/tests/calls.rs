@@ -96,14 +96,7 @@ fn live() {
     let spec = GuestSpec {
         vcpus: 2,
         rng: true,
-        disks: vec![DiskSpec {
-            id: "vda".into(),
-            path: disk.to_str().unwrap().into(),
-            read_only: false,
-            direct: false,
-            discard: true,
-            queues: None,
-        }],
+        disks: vec![DiskSpec::new("vda", disk.to_str().unwrap())],
         ..spec("heartbeat=20 every=50 check=1M blk=0,size:1M,flush:20 regs")
     };
     let mut guest = Running::start(&spec);

@@ -1,31 +1,20 @@
 use super::*;
-use crate::guest::{BootSpec, HugePages, Kernel, MemorySpec, NetSpec, SerialSpec};
+use crate::guest::{BootSpec, Kernel, NetSpec, SerialSpec};
 use crate::record::{HAS_REQUIRED_FIELDS, Record};
 
 /// A Q35 with every kind of device.
 fn spec() -> GuestSpec {
     let disk = |id: &str, read_only| DiskSpec {
-        id: id.into(),
-        path: format!("/{id}"),
         read_only,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new(id, format!("/{id}"))
     };
     GuestSpec {
-        name: "web".into(),
-        vcpus: 1,
-        memory: MemorySpec {
-            size_bytes: 128 << 20,
-            huge_pages: HugePages::None,
-        },
-        cpu_profile: "host".into(),
         boot: BootSpec {
             kernel: Kernel::Firmware("/code.fd".into()),
             initrd: None,
             cmdline: None,
         },
-        serial: SerialSpec::Null,
         disks: vec![
             disk("root", false),
             disk(DiskSpec::UEFI_VARIABLES, false),
@@ -40,11 +29,7 @@ fn spec() -> GuestSpec {
         }],
         rng: true,
         console: Some(SerialSpec::Null),
-        slots: Slots::default(),
-        uuid: None,
-        fallback_firmware: None,
-        guest_agent: false,
-        hardware: Default::default(),
+        ..GuestSpec::new("web", 128 << 20)
     }
 }
 

@@ -88,7 +88,7 @@ fn search(
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::guest::{BootSpec, DiskSpec, HugePages, MemorySpec, SerialSpec};
+    use godwit_proto::guest::DiskSpec;
 
     use super::*;
 
@@ -102,35 +102,8 @@ mod tests {
         content[offset..offset + magic.len()].copy_from_slice(magic);
         std::fs::write(&path, content).unwrap();
         GuestSpec {
-            name: "web".into(),
-            vcpus: 1,
-            memory: MemorySpec {
-                size_bytes: 64 << 20,
-                huge_pages: HugePages::None,
-            },
-            cpu_profile: "host".into(),
-            boot: BootSpec {
-                kernel: Kernel::BuiltIn,
-                initrd: None,
-                cmdline: None,
-            },
-            serial: SerialSpec::Null,
-            disks: vec![DiskSpec {
-                id: "root".into(),
-                path: path.to_str().unwrap().into(),
-                read_only: false,
-                discard: true,
-                direct: false,
-                queues: None,
-            }],
-            nets: Vec::new(),
-            rng: false,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
+            disks: vec![DiskSpec::new("root", path.to_str().unwrap())],
+            ..GuestSpec::new("web", 64 << 20)
         }
     }
 

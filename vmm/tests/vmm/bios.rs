@@ -184,12 +184,9 @@ pub(crate) fn spec(disks: &[(&str, &str)]) -> Option<GuestSpec> {
     spec.memory.size_bytes = 128 << 20;
     (spec.boot.kernel, spec.boot.cmdline) = (Kernel::Bios(BIOS.into()), None);
     let disk = |&(id, path): &(&str, &str)| DiskSpec {
-        id: id.into(),
-        path: path.into(),
         read_only: id.starts_with("cdrom"),
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new(id, path)
     };
     spec.disks = disks.iter().map(disk).collect();
     Some(spec)

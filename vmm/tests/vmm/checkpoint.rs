@@ -17,12 +17,8 @@ fn with_disk(cmdline: &str, path: &Path) -> GuestSpec {
     let mut spec = spec(cmdline);
     spec.rng = true;
     spec.disks.push(DiskSpec {
-        id: "data".into(),
-        path: path.to_str().unwrap().into(),
-        read_only: false,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new("data", path.to_str().unwrap())
     });
     spec
 }

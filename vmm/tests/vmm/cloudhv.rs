@@ -61,12 +61,9 @@ fn disk(dir: &Path, id: &str, read_only: bool) -> DiskSpec {
     let path = dir.join(id);
     std::fs::write(&path, vec![0; 1 << 20]).unwrap();
     DiskSpec {
-        id: id.into(),
-        path: path.to_str().unwrap().into(),
         read_only,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new(id, path.to_str().unwrap())
     }
 }
 

@@ -125,12 +125,8 @@ fn what_devices_write_is_in_the_log() {
         let mut spec = spec("every=20 check=4M,rate:1000 blk=size:2M");
         spec.vcpus = 2;
         spec.disks = vec![DiskSpec {
-            id: "d".into(),
-            path: disk.path().to_str().unwrap().into(),
-            read_only: false,
             discard: false,
-            direct: false,
-            queues: None,
+            ..DiskSpec::new("d", disk.path().to_str().unwrap())
         }];
         assert_the_log_is_complete(&spec, tracking);
     }

@@ -85,12 +85,8 @@ fn with_variables(path: &Path, variables: &Path) -> GuestSpec {
     File::create(variables).unwrap().set_len(1 << 20).unwrap();
     let mut spec = with_firmware(path);
     spec.disks.push(DiskSpec {
-        id: DiskSpec::UEFI_VARIABLES.into(),
-        path: variables.to_str().unwrap().into(),
-        read_only: false,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new(DiskSpec::UEFI_VARIABLES, variables.to_str().unwrap())
     });
     spec
 }
@@ -221,12 +217,9 @@ fn a_cd_is_in_a_drive_if_the_guest_has_firmware_and_else_a_disk_as_in_older_buil
         let path = place.path().join(id);
         std::fs::write(&path, [0; 4096]).unwrap();
         DiskSpec {
-            id: id.into(),
-            path: path.to_str().unwrap().into(),
             read_only,
             discard: false,
-            direct: false,
-            queues: None,
+            ..DiskSpec::new(id, path.to_str().unwrap())
         }
     };
     // Virtio types: block 2, SCSI 8, pointer 18.

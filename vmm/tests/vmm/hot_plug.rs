@@ -38,12 +38,8 @@ fn disk(dir: &Path, id: &str) -> DiskSpec {
         File::create(dir.join(id)).unwrap().set_len(MIB).unwrap();
     }
     DiskSpec {
-        id: id.into(),
-        path: dir.join(id).to_str().unwrap().into(),
-        read_only: false,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new(id, dir.join(id).to_str().unwrap())
     }
 }
 

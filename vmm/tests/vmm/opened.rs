@@ -21,12 +21,8 @@ fn of_files(dir: &Path) -> GuestSpec {
     spec.boot.kernel = Kernel::File(path("kernel"));
     spec.boot.initrd = Some(path("initrd"));
     spec.disks.push(DiskSpec {
-        id: "a".into(),
-        path: path("disk"),
-        read_only: false,
         discard: false,
-        direct: false,
-        queues: None,
+        ..DiskSpec::new("a", path("disk"))
     });
     spec
 }

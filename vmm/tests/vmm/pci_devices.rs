@@ -67,12 +67,8 @@ fn a_guest_finds_its_devices_in_slots_with_gaps_also_after_a_restore() {
     for id in ["high", "low"] {
         std::fs::write(path(id), vec![0; 2 << 20]).unwrap();
         spec.disks.push(DiskSpec {
-            id: id.into(),
-            path: path(id).to_str().unwrap().into(),
-            read_only: false,
             discard: false,
-            direct: false,
-            queues: None,
+            ..DiskSpec::new(id, path(id).to_str().unwrap())
         });
     }
     spec.slots = spec

@@ -165,12 +165,9 @@ fn no_disk_write_is_lost_or_repeated_over_a_restore() {
     config.vcpus = 2;
     for (id, path) in [("a", &path), ("b", &other)] {
         config.disks.push(DiskSpec {
-            id: id.into(),
-            path: path.to_str().unwrap().into(),
-            read_only: false,
             discard: false,
-            direct: false,
             queues: (id == "a").then_some(4),
+            ..DiskSpec::new(id, path.to_str().unwrap())
         });
     }
     let mut guest = Running::start(&config);

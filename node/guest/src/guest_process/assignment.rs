@@ -208,37 +208,13 @@ impl Assignment {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::guest::{BootSpec, HugePages, Kernel, MemorySpec, SerialSpec};
 
     use super::*;
 
     #[test]
     fn an_assignment_is_read_as_it_was_written_and_half_of_one_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = GuestSpec {
-            name: "web".into(),
-            vcpus: 1,
-            memory: MemorySpec {
-                size_bytes: 64 << 20,
-                huge_pages: HugePages::None,
-            },
-            cpu_profile: "host".into(),
-            boot: BootSpec {
-                kernel: Kernel::BuiltIn,
-                initrd: None,
-                cmdline: None,
-            },
-            serial: SerialSpec::Null,
-            disks: Vec::new(),
-            nets: Vec::new(),
-            rng: false,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
-        };
+        let spec = GuestSpec::new("web", 64 << 20);
         let moves = vec![MigrationId::from_bytes([7; 16])];
         let described = Described { spec, moves };
         let lease = Some("/pool/leases/a b".into());

@@ -51,7 +51,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use godwit_proto::cluster::LeaseProfile;
-    use godwit_proto::guest::{BootSpec, HugePages, Kernel, MemorySpec, SerialSpec};
+    use godwit_proto::guest::{BootSpec, Kernel, SerialSpec};
     use godwit_proto::id::{Epoch, GuestId, NodeId};
     use godwit_proto::process::{DiskTerms, ExitReason, Mandate, Origin, Request, Response};
 
@@ -61,35 +61,15 @@ mod tests {
     fn spec(dir: &Path) -> GuestSpec {
         let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
         GuestSpec {
-            name: "guest".into(),
-            vcpus: 1,
-            memory: MemorySpec {
-                size_bytes: 32 << 20,
-                huge_pages: HugePages::None,
-            },
-            cpu_profile: "host".into(),
             boot: BootSpec {
                 kernel: Kernel::File(path("kernel")),
                 initrd: None,
                 cmdline: Some("heartbeat=20".into()),
             },
             serial: SerialSpec::File(path("serial.log")),
-            disks: vec![DiskSpec {
-                id: "root".into(),
-                path: path("disk"),
-                read_only: false,
-                discard: true,
-                direct: false,
-                queues: None,
-            }],
-            nets: Vec::new(),
-            rng: false,
+            disks: vec![DiskSpec::new("root", path("disk"))],
             console: Some(SerialSpec::File(path("console.log"))),
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
+            ..GuestSpec::new("guest", 32 << 20)
         }
     }
 

@@ -153,19 +153,13 @@ impl Described {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::guest::{DiskSpec, HugePages, MemorySpec, SerialSpec};
+    use godwit_proto::guest::{DiskSpec, SerialSpec};
 
     use super::*;
 
     fn spec(dir: &str) -> GuestSpec {
         GuestSpec {
-            name: "web".into(),
             vcpus: 2,
-            memory: MemorySpec {
-                size_bytes: 64 << 20,
-                huge_pages: HugePages::None,
-            },
-            cpu_profile: "host".into(),
             boot: BootSpec {
                 kernel: Kernel::File(format!("{dir}/kernel")),
                 initrd: None,
@@ -173,12 +167,8 @@ mod tests {
             },
             serial: SerialSpec::File(format!("{dir}/serial.log")),
             disks: vec![DiskSpec {
-                id: "root".into(),
-                path: format!("{dir}/disk"),
                 read_only: true,
-                discard: true,
-                direct: false,
-                queues: None,
+                ..DiskSpec::new("root", format!("{dir}/disk"))
             }],
             nets: vec![NetSpec {
                 id: "lan".into(),
@@ -188,12 +178,7 @@ mod tests {
                 offload: true,
             }],
             rng: true,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
+            ..GuestSpec::new("web", 64 << 20)
         }
     }
 

@@ -216,35 +216,11 @@ fn inactive_file(stat: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::guest::{BootSpec, Kernel, MemorySpec, SerialSpec};
 
     use super::*;
 
     fn spec(memory_mib: u64) -> GuestSpec {
-        GuestSpec {
-            name: "guest".into(),
-            vcpus: 1,
-            memory: MemorySpec {
-                size_bytes: memory_mib << 20,
-                huge_pages: HugePages::None,
-            },
-            cpu_profile: "host".into(),
-            boot: BootSpec {
-                kernel: Kernel::BuiltIn,
-                initrd: None,
-                cmdline: None,
-            },
-            serial: SerialSpec::Null,
-            disks: Vec::new(),
-            nets: Vec::new(),
-            rng: false,
-            console: None,
-            slots: Default::default(),
-            uuid: None,
-            fallback_firmware: None,
-            guest_agent: false,
-            hardware: Default::default(),
-        }
+        GuestSpec::new("guest", memory_mib << 20)
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
+use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_vmm::devices::serial::Sink;
 use godwit_vmm::guest::{
     Attachments, DirtyTracking, Guest, GuestError, GuestEvent, RestoreOptions,
@@ -19,30 +19,10 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The built-in guest with this command line.
 pub fn spec(cmdline: &str) -> GuestSpec {
-    GuestSpec {
-        name: "test".into(),
-        vcpus: 1,
-        memory: MemorySpec {
-            size_bytes: 64 << 20,
-            huge_pages: HugePages::Transparent,
-        },
-        cpu_profile: "host".into(),
-        boot: BootSpec {
-            kernel: Kernel::BuiltIn,
-            initrd: None,
-            cmdline: Some(cmdline.into()),
-        },
-        serial: SerialSpec::Null,
-        disks: Vec::new(),
-        nets: Vec::new(),
-        rng: false,
-        console: None,
-        slots: Default::default(),
-        uuid: None,
-        fallback_firmware: None,
-        guest_agent: false,
-        hardware: Default::default(),
-    }
+    let mut spec = GuestSpec::new("test", 64 << 20);
+    spec.memory.huge_pages = HugePages::Transparent;
+    spec.boot.cmdline = Some(cmdline.into());
+    spec
 }
 
 /// Begins the first line of each start of the built-in guest.
