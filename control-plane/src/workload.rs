@@ -437,6 +437,20 @@ impl Workload {
     }
 }
 
+/// The request for a drain without a plan or options.
+#[cfg(test)]
+pub(crate) fn plain_drain(node: NodeId, operation: godwit_proto::id::OperationId) -> NodeCommand {
+    NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+        stopped_vms: false,
+        move_replicas: false,
+        stop_blocked_s: None,
+    }
+}
+
 /// The request for a change of a running VM, on top of the one that is pending.
 pub fn change_of(guest: &Guest, edit: impl FnOnce(&mut GuestTemplate)) -> GuestControl {
     let pending = guest.controls.change.as_ref().map(|change| &change.wanted);

@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use super::{drain, fail_over, restart};
 use crate::invariants;
 use crate::state::State;
-use crate::workload::{Random, Size, Workload};
+use crate::workload::{Random, Size, Workload, plain_drain};
 
 const SMALL: Size = Size {
     nodes: 8,
@@ -149,15 +149,7 @@ fn a_plan_that_is_out_of_date_is_refused_step_by_step_and_does_no_harm() {
     let mut workload = Workload::full(SMALL, 5);
     let node = busiest(&workload.state);
     let operation = OperationId::from_bytes([1; 16]);
-    let drain_node = NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    };
+    let drain_node = plain_drain(node, operation);
     workload.apply(Command::Node(drain_node)).unwrap();
     let plan = drain(&workload.state, node);
     assert!(!plan.steps.is_empty());
@@ -180,15 +172,7 @@ fn a_drain_keeps_within_the_limits_on_migrations() {
         let mut workload = Workload::full(SMALL, 4);
         let node = busiest(&workload.state);
         let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = NodeCommand::Drain {
-            node,
-            operation,
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas: false,
-            stop_blocked_s: None,
-        };
+        let drain_node = plain_drain(node, operation);
         workload.apply(Command::Node(drain_node)).unwrap();
         workload
     };

@@ -10,6 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::{OPERATION, World};
+use crate::workload::plain_drain;
 
 /// A cluster in which a node with many guests is being drained, and every move of three of them fails.
 struct Drained {
@@ -27,15 +28,7 @@ impl Drained {
         let guests: Vec<GuestId> = guests.collect();
         assert!(guests.len() > 4, "{}", guests.len());
         let operation = OPERATION;
-        world.apply(Command::Node(NodeCommand::Drain {
-            node,
-            operation,
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas: false,
-            stop_blocked_s: None,
-        }));
+        world.apply(Command::Node(plain_drain(node, operation)));
         Self {
             world,
             node,
@@ -123,16 +116,7 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
             use_reserve: false,
         }));
     }
-    let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    }));
+    world.apply(Command::Node(plain_drain(node, OPERATION)));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let blockers = &state.operation(OPERATION).unwrap().blockers;
@@ -147,16 +131,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
     let mut world = World::of(cluster.workload);
     let error = CodedError::new(ErrorCode::FeatureLevel, "a node is too old");
     world.controller.set_volume_blocker(Some(error.clone()));
-    let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    }));
+    world.apply(Command::Node(plain_drain(node, OPERATION)));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let migrating: Vec<_> = state.migrations().map(|one| one.guest).collect();

@@ -25,7 +25,7 @@ use godwit_proto::migrate::Terms;
 
 use super::{Controller, desired};
 use crate::lease::ClockBound;
-use crate::workload::{Size, Workload};
+use crate::workload::{Size, Workload, plain_drain};
 
 const MIGRATION: MigrationId = MigrationId::from_bytes([7; 16]);
 const OPERATION: OperationId = OperationId::from_bytes([8; 16]);
@@ -312,16 +312,7 @@ fn a_guest_that_was_stopped_stays_so() {
 fn a_node_that_is_drained_is_emptied_in_rounds() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
-    let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    }));
+    world.apply(Command::Node(plain_drain(node, OPERATION)));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
         let commands = world.pass(1, &[]);
@@ -363,16 +354,7 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
 fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
-    let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain {
-        node,
-        operation,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    }));
+    world.apply(Command::Node(plain_drain(node, OPERATION)));
     world.settle();
     let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {
         let running = world.workload.state.migrations();

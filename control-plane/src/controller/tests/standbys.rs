@@ -5,6 +5,7 @@ use godwit_proto::cluster::{Standby, StandbyChange as Change};
 use super::*;
 use crate::state::tests::replicated::{Cluster, VM, node};
 use crate::state::tests::standby::command;
+use crate::workload::plain_drain;
 
 /// A VM without disks that runs on node 1 and wants a standby.
 fn diskless(mut cluster: Cluster) -> World {
@@ -54,15 +55,7 @@ fn a_standby_goes_to_a_suitable_node_and_leaves_a_drained_one() {
     cluster.join(3, |report| report.cpu.features.physical_bits -= 1);
     let mut world = diskless(cluster);
     assert_eq!(world.next_standby().0.node, node(5));
-    world.apply(Command::Node(NodeCommand::Drain {
-        node: node(5),
-        operation: OPERATION,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: false,
-        move_replicas: false,
-        stop_blocked_s: None,
-    }));
+    world.apply(Command::Node(plain_drain(node(5), OPERATION)));
     assert_eq!(world.next_standby().0.node, node(4));
 }
 

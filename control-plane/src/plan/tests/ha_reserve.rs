@@ -13,7 +13,7 @@ use crate::scheduler::tests::speed::cpu_seconds;
 use crate::scheduler::tests::world::World;
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::state::State;
-use crate::workload::{Size, Workload};
+use crate::workload::{Size, Workload, plain_drain};
 
 /// The command that sets whether the room is kept.
 fn keep_room(state: &State, kept: bool) -> Command {
@@ -92,15 +92,10 @@ impl Trio {
     }
 
     fn drain(&self, node: usize) -> Command {
-        Command::Node(NodeCommand::Drain {
-            node: self.nodes[node],
-            operation: OperationId::from_bytes([9; 16]),
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas: false,
-            stop_blocked_s: None,
-        })
+        Command::Node(plain_drain(
+            self.nodes[node],
+            OperationId::from_bytes([9; 16]),
+        ))
     }
 
     #[track_caller]

@@ -11,7 +11,7 @@ use super::super::choose::has_room;
 use super::super::explain::order;
 use super::super::{Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
-use crate::workload::{Random, Size, Workload};
+use crate::workload::{Random, Size, Workload, plain_drain};
 
 /// A cluster with history: some nodes are cordoned, draining or lost, some guests are stopped, some
 /// nodes are full.
@@ -49,15 +49,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
                 reason: "test".into(),
                 use_reserve: false,
             },
-            1 => NodeCommand::Drain {
-                node,
-                operation: OperationId::from_bytes(*node.as_bytes()),
-                plan: None,
-                use_reserve: false,
-                stopped_vms: false,
-                move_replicas: false,
-                stop_blocked_s: None,
-            },
+            1 => plain_drain(node, OperationId::from_bytes(*node.as_bytes())),
             2 => NodeCommand::LapseLease {
                 node,
                 incarnation: workload.state.lease(node).unwrap().incarnation,

@@ -7,7 +7,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{NodeId, OperationId, PoolId, VolumeId};
 
 use crate::state::Refusal;
-use crate::workload::{Size, Workload};
+use crate::workload::{Size, Workload, plain_drain};
 
 const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
 
@@ -32,18 +32,7 @@ fn node_command(workload: &mut Workload, command: NodeCommand) -> Result<(), Ref
 
 fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
     let operation = DRAIN;
-    node_command(
-        workload,
-        NodeCommand::Drain {
-            node,
-            operation,
-            plan: None,
-            use_reserve: false,
-            stopped_vms: false,
-            move_replicas: false,
-            stop_blocked_s: None,
-        },
-    )
+    node_command(workload, plain_drain(node, operation))
 }
 
 #[test]

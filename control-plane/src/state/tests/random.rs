@@ -21,7 +21,7 @@ use super::restored;
 use crate::invariants;
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::State;
-use crate::workload::{Random, Size, Workload, change_of};
+use crate::workload::{Random, Size, Workload, change_of, plain_drain};
 
 /// A generator of random commands that suit the current state.
 struct Commands {
@@ -178,15 +178,7 @@ impl Commands {
                 use_reserve: false,
             },
             15 | 16 => NodeCommand::Uncordon { node, plan: None },
-            17 | 18 => NodeCommand::Drain {
-                node,
-                operation: OperationId::from_bytes(self.id()),
-                plan: None,
-                use_reserve: false,
-                stopped_vms: false,
-                move_replicas: false,
-                stop_blocked_s: None,
-            },
+            17 | 18 => plain_drain(node, OperationId::from_bytes(self.id())),
             _ => NodeCommand::Remove {
                 node,
                 force: self.random.one_in(2),

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use godwit_control_plane::workload::Random;
 use godwit_proto::raft::{LogId, Vote};
 
-use super::disk::{Image, Random, SimDisk};
+use super::disk::{Image, SimDisk};
 use super::{all, append, entry, vote};
 use crate::store::{Logged, Store};
 
@@ -84,7 +85,7 @@ async fn ask(store: &Store, step: &Step, model: &Model, durable: &Arc<AtomicUsiz
 }
 
 async fn lose_power_once(seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let mut image = Image::new();
     let mut model = Model::default();
     // Two rounds on the same disk: the repaired store must survive another power loss.

@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use godwit_control_plane::workload::Random;
 use godwit_proto::raft::{LogEntry, Marks, SnapshotHead, Vote};
 use godwit_proto::record::{Kind, Record};
 
-use super::disk::{Image, Name, Random, SimDisk};
+use super::disk::{Image, Name, SimDisk};
 use super::{all, append, config, entry, id, identity, is_damage, membership, open, purge, vote};
 use crate::store::frame::{self, FrameBuilder, Head};
 use crate::store::{Ends, Logged, Store, StoreError};
@@ -77,7 +78,7 @@ async fn opened_with(directory: &Path, bytes: &[u8]) -> Result<Content, StoreErr
 /// Positions in a file that are worth damaging: those with data.
 fn positions(bytes: &[u8], count: usize) -> Vec<usize> {
     let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-    let mut random = Random(7);
+    let mut random = Random::new(7);
     let any = (0..count).map(|_| used[usize::try_from(random.below(used.len() as u64)).unwrap()]);
     // The whole header, and random other positions.
     (0..320).step_by(2).chain(any).collect()

@@ -4,10 +4,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use godwit_control_plane::workload::Random;
 use godwit_proto::raft::StoreIdentity;
 use tokio::time::sleep;
 
-use super::disk::{Image, Random, SimDisk};
+use super::disk::{Image, SimDisk};
 use crate::store::writer::gather;
 use crate::store::{DEFAULT_WINDOW_BYTES, Store, StoreError};
 
@@ -27,7 +28,7 @@ impl Disk {
     pub(crate) fn new(seed: u64, slowest: Duration) -> Self {
         Self {
             disk: SimDisk::new(Image::new()),
-            random: Arc::new(Mutex::new(Random(seed))),
+            random: Arc::new(Mutex::new(Random::new(seed))),
             slowest: Arc::new(Mutex::new(slowest)),
             forgets_since: None,
         }
