@@ -67,19 +67,14 @@ pub(crate) mod testing {
     use std::path::Path;
 
     use super::*;
-    use crate::devices::virtio::block::{Block, BlockConfig, CacheMode};
+    use crate::devices::virtio::block::{Block, BlockConfig};
     use crate::opened::OpenedFiles;
 
     pub(crate) fn config(path: &Path) -> BlockConfig {
         BlockConfig {
             id: "state".into(),
-            path: path.into(),
-            read_only: false,
             discard: false,
-            cache: CacheMode::Host,
-            is_leased: false,
-            retries_errors: false,
-            queues: 1,
+            ..BlockConfig::writable(path.into())
         }
     }
 

@@ -63,7 +63,7 @@ pub(crate) struct BlockConfig {
 #[cfg(test)]
 impl BlockConfig {
     /// The writable disk `vda` with the image at `path`, with discard and in the host's page cache.
-    pub(super) fn writable(path: PathBuf) -> Self {
+    pub(crate) fn writable(path: PathBuf) -> Self {
         Self {
             id: "vda".into(),
             path,

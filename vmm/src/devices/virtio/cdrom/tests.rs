@@ -8,7 +8,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::Cdrom;
 use crate::devices::virtio::VirtioDevice;
-use crate::devices::virtio::block::{Block, BlockConfig, CacheMode};
+use crate::devices::virtio::block::{Block, BlockConfig};
 use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, VERSION_1};
 use crate::devices::virtio::rate_limiter::RateLimiter;
 use crate::devices::virtio::testing::TestRing;
@@ -38,13 +38,9 @@ fn cdrom(path: &Path) -> Cdrom {
 pub(crate) fn block(path: &Path) -> Block {
     let config = BlockConfig {
         id: "cdrom0".into(),
-        path: path.into(),
         read_only: true,
         discard: false,
-        cache: CacheMode::Host,
-        is_leased: false,
-        retries_errors: false,
-        queues: 1,
+        ..BlockConfig::writable(path.into())
     };
     Block::open(&config, &OpenedFiles::default()).unwrap()
 }

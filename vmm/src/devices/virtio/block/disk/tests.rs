@@ -11,13 +11,7 @@ use vm_memory::GuestAddress;
 fn config(path: &Path) -> BlockConfig {
     BlockConfig {
         id: "disk0".into(),
-        path: path.into(),
-        read_only: false,
-        discard: true,
-        cache: CacheMode::Host,
-        is_leased: false,
-        retries_errors: false,
-        queues: 1,
+        ..BlockConfig::writable(path.into())
     }
 }
 

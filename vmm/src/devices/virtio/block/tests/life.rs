@@ -176,14 +176,9 @@ fn a_direct_disk_must_consist_of_whole_blocks() {
     let path = dir.path().join("disk.raw");
     File::create(&path).unwrap().set_len(4096 + 100).unwrap();
     let config = BlockConfig {
-        id: "vda".into(),
-        path,
-        read_only: false,
         discard: false,
         cache: CacheMode::Direct,
-        is_leased: false,
-        retries_errors: false,
-        queues: 1,
+        ..BlockConfig::writable(path)
     };
     assert!(matches!(
         Block::open(&config, &OpenedFiles::default()),

@@ -100,14 +100,8 @@ impl Rig {
         let path = dir.path().join("disk.raw");
         File::create(&path).unwrap().set_len(SECTORS * 512).unwrap();
         let mut config = BlockConfig {
-            id: "vda".into(),
-            path: path.clone(),
-            read_only: false,
-            discard: true,
             cache: mode.cache,
-            is_leased: false,
-            retries_errors: false,
-            queues: 1,
+            ..BlockConfig::writable(path.clone())
         };
         change(&mut config);
         let memory = GuestMemory::from_ranges(&[

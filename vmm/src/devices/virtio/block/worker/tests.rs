@@ -55,6 +55,22 @@ fn worker_with(
     (worker, memory)
 }
 
+/// A request at the start of the disk that must be durable when it completes.
+fn durable(kind: Kind, bytes: u64, origin: Origin) -> Pending {
+    Pending {
+        ticket: None,
+        bypass: None,
+        is_sync: false,
+        buffers: Vec::new(),
+        mirrored_pieces: None,
+        origin,
+        is_durable: true,
+        kind,
+        offset: 0,
+        bytes,
+    }
+}
+
 #[test]
 fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_discard_is_none() {
     let dir = tempfile::tempdir().unwrap();
@@ -68,21 +84,14 @@ fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_d
         (Kind::Discard, libc::EOPNOTSUPP, Status::Unsupported, 4, 2),
         (Kind::Read, libc::EOPNOTSUPP, Status::IoError, 5, 2),
     ] {
-        let pending = Pending {
-            ticket: None,
-            bypass: None,
-            is_sync: false,
-            buffers: Vec::new(),
-            mirrored_pieces: None,
-            origin: Origin {
+        let pending = durable(
+            kind,
+            512,
+            Origin {
                 status,
                 ..Origin::default()
             },
-            is_durable: true,
-            kind,
-            offset: 0,
-            bytes: 512,
-        };
+        );
         let failed = Err(io::Error::from_raw_os_error(errno));
         worker.conclude(&pending, failed).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
@@ -116,18 +125,7 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
     });
     // As with io_uring: out of order, and some of them succeed.
     for (index, errno) in [(2, libc::EDQUOT), (1, 0), (0, libc::ENOSPC), (3, 0)] {
-        let pending = Pending {
-            ticket: None,
-            bypass: None,
-            is_sync: false,
-            buffers: Vec::new(),
-            mirrored_pieces: None,
-            origin: origins[index],
-            is_durable: true,
-            kind: Kind::Write,
-            offset: 0,
-            bytes: 512,
-        };
+        let pending = durable(Kind::Write, 512, origins[index]);
         let result = match errno {
             0 => Ok(()),
             errno => Err(io::Error::from_raw_os_error(errno)),
@@ -189,21 +187,14 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
         .store(true, Ordering::Relaxed);
     let status = GuestAddress(0x8000);
     for expected in [Status::IoError, Status::Ok] {
-        let pending = Pending {
-            ticket: None,
-            bypass: None,
-            is_sync: false,
-            buffers: Vec::new(),
-            mirrored_pieces: None,
-            origin: Origin {
+        let pending = durable(
+            Kind::Flush,
+            0,
+            Origin {
                 status,
                 ..Origin::default()
             },
-            is_durable: true,
-            kind: Kind::Flush,
-            offset: 0,
-            bytes: 0,
-        };
+        );
         worker.conclude(&pending, Ok(())).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
     }
