@@ -96,14 +96,7 @@ fn live() {
     let spec = GuestSpec {
         vcpus: 2,
         rng: true,
-        disks: vec![DiskSpec {
-            id: "vda".into(),
-            path: disk.to_str().unwrap().into(),
-            read_only: false,
-            direct: false,
-            discard: true,
-            queues: None,
-        }],
+        disks: vec![DiskSpec::new("vda", disk.to_str().unwrap())],
         ..spec("heartbeat=20 every=50 check=1M blk=0,size:1M,flush:20 regs")
     };
     let mut guest = Running::start(&spec);
@@ -226,43 +219,4 @@ fn look_around_in(part: Part) {
         }
     };
     thread::spawn(look).join().unwrap();
-}
-
-#[test]
-#[ignore = "a measurement"]
-fn what_the_limits_cost() {
-    let ended = alone("what_the_limits_cost", 1, |_| {
-        measure("without limits");
-        let began = Instant::now();
-        confine_process(Processor::Kvm, false).unwrap();
-        eprintln!("confine_process: {:?}", began.elapsed());
-        measure("in a confined process");
-        let vcpu = || {
-            let began = Instant::now();
-            confine_thread(Part::Vcpu);
-            eprintln!("confine_thread: {:?}", began.elapsed());
-            measure("in a vCPU's thread");
-        };
-        thread::spawn(vcpu).join().unwrap();
-    });
-    assert_eq!(ended[0].code(), Some(WELL));
-}
-
-/// Measures the shortest time of two calls: one that is always allowed, and `prctl`, whose arguments are checked.
-fn measure(place: &str) {
-    let fastest = |call: &dyn Fn()| {
-        let rounds = (0..2000).map(|_| {
-            let began = Instant::now();
-            (0..100).for_each(|_| call());
-            began.elapsed() / 100
-        });
-        rounds.min().unwrap()
-    };
-    let always = fastest(&|| {
-        let _ = rustix::io::ioctl_fionread(io::stdin());
-    });
-    let sometimes = fastest(&|| {
-        let _ = rustix::thread::name();
-    });
-    eprintln!("{place}: ioctl {always:?}, prctl {sometimes:?}");
 }
