@@ -9,11 +9,6 @@ use std::time::Duration;
 pub use godwit_page_codec::{GuestMemory, PAGE_BYTES, PortError};
 use godwit_proto::codes::CodedError;
 
-/// A [`PortError`] of the storage that holds a VM's disks. The user gets its code and fix unchanged, whichever step failed.
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct StorageError(pub CodedError);
-
 /// The log of pages that the guest and its devices write.
 pub trait DirtyLog: Send + Sync {
     /// Starts logging.

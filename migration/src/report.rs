@@ -261,7 +261,7 @@ pub struct Receipt {
     pub rounds_total: u32,
     /// Guest memory, bytes.
     pub memory_bytes: u64,
-    /// Disks whose content moves with the guest, bytes.
+    /// The size of the local disks that were copied for the migration, in bytes.
     pub disk_bytes: u64,
     /// Bytes sent, by kind of page data.
     pub bytes: BytesByKind,
@@ -283,12 +283,6 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Counts `bytes` of what was moved as content of disks.
-    pub fn note_disks(&mut self, bytes: u64) {
-        self.disk_bytes = bytes;
-        self.memory_bytes = self.memory_bytes.saturating_sub(bytes);
-    }
-
     /// Records that the guest's first frame left the target `after_resume` after the guest was
     /// resumed.
     pub fn note_first_frame(&mut self, after_resume: Duration) {

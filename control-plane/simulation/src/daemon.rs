@@ -8,11 +8,10 @@ use godwit_control_plane::agent::{Action, Agent, Found, MigrationPeers};
 use godwit_proto::cluster::{
     Command, DesiredState, Heartbeat, HeartbeatAnswer, Ledger, NodeCommand,
 };
-use godwit_proto::id::{JobId, MigrationId, Revision};
+use godwit_proto::id::{JobId, Revision};
 
 use super::Broken;
 use super::log::{Leader, pretend_quorum};
-use super::offline::Transfer;
 use super::process::Timer;
 use super::world::{Event, Message, World};
 
@@ -42,7 +41,6 @@ pub(super) struct Daemon {
     asked: BTreeMap<u64, Duration>,
     /// The ledger that is being written.
     writing: Option<Ledger>,
-    pub(super) transfers: BTreeMap<MigrationId, Transfer>,
     pub(super) attempts: BTreeMap<JobId, super::jobs::Attempt>,
     pub(super) changes: BTreeMap<super::host::Key, super::hot_plug::Attempt>,
 }
@@ -73,7 +71,6 @@ impl World {
             sequence: 0,
             asked: BTreeMap::new(),
             writing: None,
-            transfers: BTreeMap::new(),
             attempts: BTreeMap::new(),
             changes: BTreeMap::new(),
         });
@@ -182,9 +179,9 @@ impl World {
         if due.is_some_and(|daemon| clock >= daemon.heartbeat_at) {
             self.beat(host);
         }
-        match self.setup.has_standbys {
-            true => self.supervise_replicas(host),
-            false => self.migrate_offline(host),
+        self.advance_view(host, 0);
+        if self.setup.has_standbys {
+            self.supervise_replicas(host);
         }
         if self.setup.has_jobs {
             self.work_on_jobs(host);
@@ -193,9 +190,28 @@ impl World {
             self.apply_controls(host);
         }
         if self.random.one_in(8) {
-            self.reconcile_pool(host);
+            let more = self.random.below(20) as usize;
+            self.advance_view(host, more);
         }
         self.act(host);
+    }
+
+    /// Advances the state that a host decides on to that of its desired state, and then by up to `more` entries.
+    pub(super) fn advance_view(&mut self, host: usize, more: usize) {
+        let host = &mut self.hosts[host];
+        let desired = host
+            .daemon
+            .as_ref()
+            .and_then(|daemon| daemon.agent.desired());
+        let wanted = desired.map(|desired| desired.revision).unwrap_or_default();
+        let (view, applied) = &mut host.view;
+        let at_least = *applied + more;
+        while let Some(entry) = self.log.entries.get(*applied)
+            && (view.revision() < wanted || *applied < at_least)
+        {
+            view.apply(entry);
+            *applied += 1;
+        }
     }
 
     /// The leader's work when something has changed or time has passed.
@@ -364,9 +380,6 @@ impl World {
                 }
             }
             Action::Propose(command) => {
-                let Some(command) = self.amend(host, command) else {
-                    return;
-                };
                 let daemon = self.hosts[host].daemon.as_ref();
                 let leads = daemon.is_some_and(|daemon| matches!(daemon.role, Role::Leader(_)));
                 let leader = daemon.and_then(|daemon| daemon.leader);

@@ -32,8 +32,6 @@ pub(super) enum Fault {
     PowerCut(usize, Duration),
     /// Ends a host's shutdown, also while the faults heal.
     PowerOff(usize, Duration),
-    /// Takes all free space of a host's local pool for a while.
-    FillPool(usize, Duration),
     /// Kills a host's daemon for a while.
     KillDaemon(usize, Duration),
     /// Restores a cut link.
@@ -70,11 +68,7 @@ impl World {
                 self.cut_power(host);
                 self.after(length, Event::StartDaemon { host });
             }
-            Fault::FillPool(host, length) if !self.healing => {
-                self.note(|| format!("the pool of host {host} is full for {length:?}"));
-                self.hosts[host].pool_full_until = self.now + length;
-            }
-            Fault::Cut(..) | Fault::PowerCut(..) | Fault::FillPool(..) => {}
+            Fault::Cut(..) | Fault::PowerCut(..) => {}
             Fault::KillDaemon(host, length) => {
                 self.kill_daemon(host);
                 self.after(length, Event::StartDaemon { host });
@@ -123,7 +117,6 @@ impl World {
         self.loss_permille = 0;
         for host in &mut self.hosts {
             host.disks_out_until = Duration::ZERO;
-            host.pool_full_until = Duration::ZERO;
         }
         self.note(|| "all is well from now on".into());
         self.tidy();
@@ -210,7 +203,7 @@ impl World {
     fn one_of_many(&mut self) {
         let length = self.between(LONG_MS.0, LONG_MS.1);
         let victim = self.a_victim();
-        match self.random.below(22) {
+        match self.random.below(21) {
             0..3 => {
                 self.note(|| format!("host {victim} is cut off for {length:?}"));
                 for other in 0..self.hosts.len() {
@@ -261,7 +254,6 @@ impl World {
                 }
             }
             20 => self.shut_down(victim, length),
-            21 => self.strike(Fault::FillPool(victim, length)),
             17 => {
                 self.stop_daemon(victim, length);
                 self.count("daemons stopped from outside");
@@ -280,10 +272,6 @@ impl World {
 
     /// Sometimes injects a fault within the few milliseconds in which a guest is handed over.
     pub(super) fn strike_handover(&mut self, source: (usize, Key), target: (usize, Key)) {
-        if self.local_volume(source.1.0).is_some() && self.random.one_in(3) {
-            let (moment, length) = (self.between(0, 6), self.between(500, 5_000));
-            self.after(moment, Event::Fault(Fault::FillPool(target.0, length)));
-        }
         if self.healing || !self.random.one_in(3) {
             return;
         }
@@ -313,6 +301,16 @@ impl World {
                 self.after(length, Event::StartDaemon { host });
             }
         }
+    }
+
+    /// A host loses power: its daemon and its processes die.
+    pub(super) fn cut_power(&mut self, host: usize) {
+        self.kill_daemon(host);
+        let keys: Vec<Key> = self.hosts[host].processes.keys().copied().collect();
+        for key in keys {
+            self.crash(host, key);
+        }
+        self.count("power cuts");
     }
 
     /// Shuts down a host's VMs, and then cuts its power, whether or not they have finished.
@@ -379,16 +377,7 @@ impl World {
             return self.job_wish(id);
         }
         let guests: Vec<Guest> = self.truth.guests().cloned().collect();
-        let mut guest = &guests[self.random.below(guests.len() as u64) as usize];
-        // Few VMs are stopped at any time, so offline migrations need a bias.
-        let can_move_offline = |guest: &&Guest| {
-            guest.ownership.owner == Owner::Nobody && self.local_volume(guest.id).is_some()
-        };
-        if let Some(stopped) = guests.iter().find(can_move_offline)
-            && self.random.one_in(2)
-        {
-            guest = stopped;
-        }
+        let guest = &guests[self.random.below(guests.len() as u64) as usize];
         let expected = None;
         let id = guest.id;
         match self.random.below(16) {

@@ -52,7 +52,6 @@ impl World {
     ) {
         let target = token.split(' ').next().and_then(|host| host.parse().ok());
         let target = target.expect("tokens here begin with the host");
-        self.prepare_departure(host, key.0, migration);
         if self
             .truth
             .migration(migration)
@@ -130,9 +129,6 @@ impl World {
         let signal = Signal::Switch {
             migration,
             from: key,
-            write: self
-                .open_file(host, key)
-                .map_or(0, |file| file.cached.write),
         };
         self.send(host, target, Message::ToProcess(to, signal));
         self.timer(host, key, SWITCH, Timer::SwitchOver);
@@ -250,18 +246,11 @@ impl World {
             return;
         }
         match signal {
-            Signal::Switch {
-                migration,
-                from,
-                write,
-            } => {
+            Signal::Switch { migration, from } => {
                 let Some(receiving) = process.receiving.as_mut() else {
                     return;
                 };
                 receiving.ready = true;
-                if !self.receive_volume(host, key, write) {
-                    return self.act(host);
-                }
                 if self.setup.broken == Broken::NoRelinquish {
                     self.handed_over(host, key, None, (from_host, from));
                 }
@@ -315,9 +304,6 @@ impl World {
         memory: Option<u64>,
         (from_host, from): (usize, Key),
     ) {
-        if !self.mark_handover(host, key) {
-            return;
-        }
         let hands = self.disks.get(&key.0).copied().unwrap_or(0);
         if let Some(process) = self.process(host, key) {
             process.receiving = None;

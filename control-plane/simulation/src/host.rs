@@ -8,7 +8,6 @@ use godwit_proto::cluster::Ledger;
 use godwit_proto::id::{Epoch, GuestId, NodeId};
 
 use super::daemon::Daemon;
-use super::pool::Pool;
 use super::process::Process;
 
 /// The key of a guest process: the guest and the epoch that the process was created for.
@@ -30,14 +29,12 @@ pub(super) struct Host {
     pub(super) processes: BTreeMap<Key, Process>,
     /// The host cannot reach the shared disks until then.
     pub(super) disks_out_until: Duration,
-    /// The local pool has no free space until then.
-    pub(super) pool_full_until: Duration,
     /// No write of its ledger completes before this time.
     pub(super) ledger_hangs_until: Duration,
     /// The state as of the last entry that this node applied as a leader.
     pub(super) replica: State,
     pub(super) applied: usize,
-    /// The state by which this node handles the files of volumes, and the number of entries applied to it.
+    /// This node's own copy of the state, which may lag, and the number of entries applied to it.
     pub(super) view: (State, usize),
 }
 
@@ -45,7 +42,6 @@ pub(super) struct Host {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) ledger: Ledger,
-    pub(super) pool: Pool,
     /// The highest term in which this host voted or followed a leader.
     pub(super) promised: u64,
 }

@@ -43,15 +43,14 @@ impl World {
             .snapshots_of(guest)
             .next()
             .map(|snapshot| snapshot.id);
-        // The snapshots of local volumes need replicas, which the mirror's simulation has.
         let task = match (self.random.below(10), snapshot) {
             (8, _) => Task::Template {
                 guest,
                 disk: self.truth.guest(guest)?.template.volumes[0].id.clone(),
                 image: format!("t{}", self.requests),
             },
-            (9, _) if self.local_volume(guest).is_none() => self.boot_test_wish(guest, id)?,
-            (kind, _) if kind < 3 || self.local_volume(guest).is_some() => Task::Backup {
+            (9, _) => self.boot_test_wish(guest, id)?,
+            (0..3, _) => Task::Backup {
                 guest,
                 target: self.truth.objects::<BackupTarget>().next()?.id,
                 schedule: None,
@@ -139,7 +138,7 @@ impl World {
                 {
                     return Some(failure(job));
                 }
-                let (runners, capture) = self.note_capture(host, job, guest);
+                let (runners, capture) = self.note_capture(job, guest);
                 self.set_attempt(
                     host,
                     job.id,

@@ -10,8 +10,6 @@
 //! | `daemon` | a node's daemon: passes messages to the controller and the agent, and acts for them |
 //! | `disk` | leases on disks that several nodes share |
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
-//! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
-//! | `offline` | migrations of stopped VMs |
 //! | `jobs` | snapshots, rollbacks and backups |
 //! | `hot_plug`, `hardware` | pauses, reboots and hardware changes: the daemon's side, and that of the process and its guest |
 //! | `projects` | a project with a quota, and the requests of its member |
@@ -45,16 +43,13 @@ mod hot_plug;
 mod jobs;
 mod log;
 mod lost_peer_tests;
-mod offline;
 mod operations;
 mod partial_faults;
-mod pool;
 mod process;
 mod projects;
 mod standby;
 mod tests;
 mod upgrade;
-mod volumes;
 mod world;
 
 use std::time::Duration;
@@ -94,18 +89,10 @@ enum Broken {
     NoQuorum,
     /// A new owner does not wait for the guest's lease on the disk.
     NoDisk,
-    /// A target runs the VM without marking its copy of a local volume.
-    NoHandoverMark,
-    /// A target reports that it is ready without syncing its copy of a local volume.
-    NoTargetSync,
     /// A restarted daemon does not wait for the processes that it adopts to respond.
     NoAdoptionWait,
     /// The leader writes commands above the cluster's feature level.
     NoLevelGate,
-    /// The target of an offline migration completes it without syncing its copy.
-    NoOfflineSync,
-    /// A restarted target copies again for an offline migration that it had claimed before.
-    RepeatedOfflineCopy,
     /// A backup becomes visible without a check that its VM is still in the same process.
     NoSourceCheck,
     /// A process accepts more requests of a generation for which its hardware was reported.

@@ -45,8 +45,6 @@ pub(super) enum Timer {
     PatienceOver,
     /// The target has all memory.
     Served,
-    /// The VM writes to its local volume.
-    Write,
     /// An event of the lease on the disk.
     Disk(DiskEvent),
 }
@@ -74,8 +72,6 @@ pub(super) struct Process {
     pub(super) receiving: Option<Receiving>,
     pub(super) sending: Option<Move>,
     pub(super) disk: Option<DiskEnd>,
-    /// The inode of the local volume that the process has open.
-    pub(super) volume: Option<usize>,
     pub(super) hardware: Hardware,
     /// Whether a user has paused the VM.
     pub(super) is_held: bool,
@@ -256,7 +252,6 @@ impl World {
             (Broken::NoDisk, Origin::FailedOver { .. }) => Origin::Fresh,
             (_, origin) => origin,
         };
-        let volume = self.open_volume(host, key, receiving.map(|receiving| receiving.migration));
         let process = Process {
             birth: self.births,
             runner: Runner::new(launch.epoch, launch.leased, origin),
@@ -265,14 +260,13 @@ impl World {
             fresh: receiving.is_none(),
             memory: 0,
             ran: false,
-            ended: volume.clone().err().map(End::Failed),
+            ended: None,
             unread: false,
             stopped_until: None,
             inbox: Vec::new(),
             receiving,
             sending: None,
             disk: None,
-            volume: volume.ok().flatten(),
             hardware: Hardware::of(&launch.machine),
             is_held: false,
             vm: Vm::default(),
@@ -371,10 +365,6 @@ impl World {
                 let error = CodedError::new(ErrorCode::NodeNotReady, "its host shut down");
                 self.release_disk(host, key);
                 self.end(host, key, Some(&End::Interrupted(error)));
-            }
-            Timer::Write => {
-                self.write_volume(host, key);
-                return;
             }
             Timer::Disk(event) => {
                 self.disk_event(host, key, event);
@@ -509,13 +499,8 @@ impl World {
                 let memory = process.memory;
                 let fresh = std::mem::take(&mut process.fresh);
                 process.ran = true;
-                let writes = process.volume.is_some();
                 self.check_runs(host, key, fresh, memory, hands);
                 self.note_runner(key);
-                if writes {
-                    let delay = self.between(0, 10);
-                    self.timer(host, key, delay, Timer::Write);
-                }
             }
             (true, false) => {
                 process.ran = false;

@@ -14,7 +14,6 @@ use godwit_proto::device::{Connection, DiskBus, Requested};
 use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
 
 use super::host::{Disk, Host};
-use super::volumes::POOL;
 use super::world::{Event, Failure, World};
 use super::{Broken, LEASE, Setup, projects};
 
@@ -22,6 +21,8 @@ use super::{Broken, LEASE, Setup, projects};
 const SEEDS: u64 = 200;
 /// Too few to reach every situation. `.ci/run extended` runs enough, and checks that.
 const QUICK_SEEDS: u64 = 15;
+/// The only local pool, for the VMs with a standby.
+const POOL: PoolId = PoolId::from_bytes([9; 16]);
 const RBD_POOL: PoolId = PoolId::from_bytes([10; 16]);
 
 impl World {
@@ -157,7 +158,7 @@ impl World {
             };
             let guest = new.id;
             new.tuning.wants_standby = setup.has_standbys;
-            let is_local = number % 3 == 0 || setup.has_standbys;
+            let is_local = setup.has_standbys;
             if is_local || (on_rbd && number % 3 == 2) {
                 let create = ResourceCommand::CreateVolume {
                     replicas: if setup.has_standbys { 2 } else { 0 },
@@ -220,7 +221,6 @@ impl World {
             stopped_until: None,
             processes: BTreeMap::new(),
             disks_out_until: Duration::ZERO,
-            pool_full_until: Duration::ZERO,
             ledger_hangs_until: Duration::ZERO,
             replica: workload.state.clone(),
             applied: 0,
@@ -299,16 +299,10 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "acknowledged",
             "commands above the level",
             "daemons killed",
-            "dead targets that had not received the VM",
-            "dead targets that had received the VM",
             "elections",
             "entries lost with a leader",
             "entries taken over by a leader",
             "failovers",
-            "file operations without space",
-            "handover marks without space",
-            "targets without space",
-            "writes postponed for lack of space",
             "guests that lost pages",
             "handovers",
             "handovers in place",
@@ -316,9 +310,6 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "launches with explicit slots",
             "handovers of unknown fate",
             "moves that failed before the handover",
-            "offline copies",
-            "offline migrations found after a restart",
-            "offline migrations without space",
             "older desired states",
             "pauses for want of a proof",
             "power cuts",
@@ -409,7 +400,6 @@ fn found(broken: Broken) -> String {
         Broken::StaleCopy => 34,
         Broken::NoSourceCheck => 35,
         Broken::SingleReport => 13,
-        Broken::NoHandoverMark => 93,
         Broken::NoSeal => 10,
         _ => 0,
     };
@@ -440,12 +430,8 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::StaleCopy,
         Broken::NoQuorum,
         Broken::NoDisk,
-        Broken::NoHandoverMark,
-        Broken::NoTargetSync,
         Broken::NoAdoptionWait,
         Broken::NoLevelGate,
-        Broken::NoOfflineSync,
-        Broken::RepeatedOfflineCopy,
         Broken::NoSourceCheck,
     ] {
         let what = found(broken);
@@ -457,12 +443,7 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
-            Broken::NoHandoverMark
-            | Broken::NoTargetSync
-            | Broken::NoOfflineSync
-            | Broken::RepeatedOfflineCopy => &["no lost write"],
-            // A second runner also leaves the other copy of a local volume behind.
-            Broken::NoRelinquish => &["one runner", "no lost write"],
+            Broken::NoRelinquish => &["one runner"],
             // The other runner may have stopped by the time that the process continues.
             Broken::LateClock | Broken::FromArrival => &["one runner", "memory fits the disks"],
             _ => &["one runner", "not taken while it runs"],

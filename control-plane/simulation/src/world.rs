@@ -50,12 +50,7 @@ pub(super) enum Message {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Signal {
     /// The source has sent the complete guest.
-    Switch {
-        migration: MigrationId,
-        from: Key,
-        /// The last write in its local volume.
-        write: u64,
-    },
+    Switch { migration: MigrationId, from: Key },
     /// The target has the complete guest.
     Ready { migration: MigrationId },
     /// The source will never run the guest again.

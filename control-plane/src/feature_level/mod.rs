@@ -34,9 +34,12 @@ pub struct Requirement {
     pub feature: Cow<'static, str>,
 }
 
-/// What the migration of a VM with local volumes needs.
+/// The releases below feature level 3, in messages. This version reads their data, but does not support their processes.
+pub const UNSUPPORTED_RELEASES: &str = "an unsupported Godwit release (0126b1b or 249b1025)";
+
+/// What the migration of a VM with local volumes needs: they migrate as replicas.
 pub const LOCAL_VOLUMES: Requirement = Requirement {
-    level: FeatureLevel::IMAGES,
+    level: FeatureLevel::COMMITTED,
     feature: Cow::Borrowed(MIGRATING_VOLUMES),
 };
 
@@ -202,18 +205,48 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     (needed.level > state.feature_level()).then_some(needed)
 }
 
+/// The error for the daemon of `node`, which supports less than feature level 3.
+#[must_use]
+pub fn unsupported_daemon(node: &str) -> CodedError {
+    let text = format!("node {node} runs {UNSUPPORTED_RELEASES}");
+    CodedError::new(ErrorCode::FeatureLevel, text).with_fix(
+        "upgrade the cluster to 0.2.0 first, or stop all VMs and nodes, and start the nodes with this version",
+    )
+}
+
+/// The error for a request that needs a newer process than that of `vm`.
+#[must_use]
+pub fn unsupported_process(vm: &str) -> CodedError {
+    let text = format!("VM {vm} was started by {UNSUPPORTED_RELEASES}");
+    CodedError::new(ErrorCode::WrongState, text).with_fix("stop the VM and start it again")
+}
+
+/// The error for the migration of `vm` before its volumes have been converted (REP-12).
+#[must_use]
+pub fn unconverted_disks(vm: &str) -> CodedError {
+    let text = format!(
+        "VM {vm} cannot migrate: its local disks have not been converted since the upgrade from 0126b1b or 249b1025"
+    );
+    CodedError::new(ErrorCode::WrongState, text).with_fix(
+        "upgrade and start all nodes; if the VM was started before the upgrade, stop it and start it again",
+    )
+}
+
 /// Checks that a host that supports up to `supported` may become a member.
 ///
 /// # Errors
-/// It could not read the cluster's log.
+/// It could not read the cluster's log, or its release is not supported.
 pub fn check_new_node(state: &State, supported: FeatureLevel) -> Result<(), CodedError> {
     let level = state.feature_level();
-    if supported >= level {
+    let text = if supported < FeatureLevel::COMMITTED {
+        format!("this host runs {UNSUPPORTED_RELEASES}, which supports at most level 2")
+    } else if supported < level {
+        format!(
+            "the cluster is at feature level {level}, but this host's version of Godwit supports at most level {supported}"
+        )
+    } else {
         return Ok(());
-    }
-    let text = format!(
-        "the cluster is at feature level {level}, but this host's version of Godwit supports at most level {supported}"
-    );
+    };
     Err(CodedError::new(ErrorCode::FeatureLevel, text)
         .with_fix("install the version that the cluster's nodes run, then try again"))
 }
@@ -275,23 +308,35 @@ impl Reports {
         })
     }
 
+    /// Checks that no member has reported a release below feature level 3.
+    ///
+    /// # Errors
+    /// The error names those that have.
+    pub fn check_supported(&self, state: &State) -> Result<(), CodedError> {
+        let below = self.below(state, FeatureLevel::COMMITTED);
+        let known = below.filter(|node| self.0.contains_key(&node.id));
+        let names: Vec<&str> = known.map(|node| node.meta.name.as_str()).collect();
+        match names.is_empty() {
+            true => Ok(()),
+            false => Err(unsupported_daemon(&list(&names))),
+        }
+    }
+
     /// Checks whether a command that needs more than the committed level may be written.
     ///
-    /// A level below [`FeatureLevel::COMMITTED`] cannot be in the log, so the reports decide. A node that has never reported
-    /// counts as having such a level: otherwise one node that is down would take features from a cluster that has been using
-    /// them.
+    /// Level 2 cannot be in the log. It is assumed, so that a node that is down takes no features from a cluster that has been
+    /// using them.
     ///
     /// # Errors
     /// The error names the nodes to upgrade.
     pub fn check(&self, state: &State, needed: Requirement) -> Result<(), CodedError> {
+        self.check_supported(state)?;
         let Requirement { level, feature } = needed;
-        let must_be_committed = level >= FeatureLevel::COMMITTED;
-        let below = self.below(state, level);
-        let below = below.filter(|node| must_be_committed || self.0.contains_key(&node.id));
-        let names: Vec<&str> = below.map(|node| node.meta.name.as_str()).collect();
-        if names.is_empty() && !must_be_committed {
+        if level < FeatureLevel::COMMITTED {
             return Ok(());
         }
+        let below = self.below(state, level);
+        let names: Vec<&str> = below.map(|node| node.meta.name.as_str()).collect();
         let fix = match names.is_empty() {
             true => "try again in a few seconds, when the leader has raised the level".into(),
             false => format!(

@@ -76,12 +76,14 @@ fn a_command_that_a_member_cannot_read_is_rejected_with_that_members_name() {
     let state = &world.workload.state;
     let needed = requirement(state, &image_command()).unwrap();
     let check = |levels| reports(&world, levels).check(state, needed.clone());
-    let error = check(&[3, 1, 2]).unwrap_err();
-    assert_eq!(error.code(), ErrorCode::FeatureLevel);
-    let fix = error.fix.unwrap();
-    assert!(fix.ends_with(&format!(": {}", name(&world, 1))), "{fix}");
-    check(&[3, 2, 2]).unwrap();
-    check(&[3, 2]).unwrap();
+    for levels in [&[3, 1, 3][..], &[3, 2]] {
+        let error = check(levels).unwrap_err();
+        assert_eq!(error.code(), ErrorCode::FeatureLevel);
+        let start = format!("node {} runs an unsupported", name(&world, 1));
+        assert!(error.message.starts_with(&start), "{error}");
+        assert!(error.fix.unwrap().contains("0.2.0"));
+    }
+    check(&[3, 3]).expect("one node is down");
     let world = raised(world);
     assert_eq!(requirement(&world.workload.state, &image_command()), None);
 }
@@ -104,7 +106,9 @@ fn a_feature_of_a_level_that_can_be_committed_waits_for_the_commit() {
 #[test]
 fn a_host_below_the_level_cannot_join() {
     let world = World::new();
-    check_new_node(&world.workload.state, FeatureLevel::IMAGES).unwrap();
+    check_new_node(&world.workload.state, FeatureLevel::COMMITTED).unwrap();
+    let error = check_new_node(&world.workload.state, FeatureLevel::IMAGES).unwrap_err();
+    assert!(error.message.contains("249b1025"), "{error}");
     let state = raised(world).workload.state;
     let error = check_new_node(&state, FeatureLevel::IMAGES).unwrap_err();
     assert_eq!(error.code(), ErrorCode::FeatureLevel);

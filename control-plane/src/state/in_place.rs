@@ -59,7 +59,7 @@ impl State {
         } else if self.has_unconverted_volumes(guest) {
             Some((
                 "has a volume of a released version",
-                "migrate or restart the VM once",
+                self.conversion_fix("migrate or restart the VM once"),
             ))
         } else {
             None

@@ -132,6 +132,14 @@ impl State {
         Ok(())
     }
 
+    /// How to get a volume converted. Below level 5, a refusal must keep its `released` text, although migrating no longer helps.
+    pub(super) fn conversion_fix(&self, released: &'static str) -> &'static str {
+        match self.has_level_5() {
+            true => "stop its VM and start it again, and check that its node is up",
+            false => released,
+        }
+    }
+
     pub(super) fn has_unconverted_volumes(&self, guest: &Guest) -> bool {
         let mut volumes = guest
             .template

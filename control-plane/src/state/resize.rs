@@ -61,7 +61,7 @@ impl State {
                 format!("cannot be resized until VM {} is stopped", guest.meta.name),
             ));
         }
-        let obstacle = obstacle(volume).or_else(|| fixed_size(guest?, volume.id));
+        let obstacle = obstacle(self, volume).or_else(|| fixed_size(guest?, volume.id));
         obstacle.map_or(Ok(()), |(found, fix)| {
             Err(Refusal::VolumeState {
                 name: volume.meta.name.clone(),
@@ -445,7 +445,7 @@ fn check_size(volume: &Volume, is_rbd: bool, size_bytes: u64) -> Result<(), Refu
 }
 
 /// Why a volume cannot grow, and the fix.
-fn obstacle(volume: &Volume) -> Option<(&'static str, &'static str)> {
+fn obstacle(state: &State, volume: &Volume) -> Option<(&'static str, &'static str)> {
     Some(match volume.holder {
         _ if volume.erasing => ("is being deleted", ""),
         Some(ObjectRef::Job(_)) => ("is being written by a job", "wait for the job to finish"),
@@ -455,7 +455,7 @@ fn obstacle(volume: &Volume) -> Option<(&'static str, &'static str)> {
         ),
         None if volume.node.is_some() && volume.replication.is_none() => (
             "has not been converted since the upgrade",
-            "migrate or restart its VM once, and check that its node is up",
+            state.conversion_fix("migrate or restart its VM once, and check that its node is up"),
         ),
         None if volume.mirrored().is_some_and(Replication::is_moving) => {
             ("is moving to another pool", "wait for the move to finish")

@@ -175,13 +175,6 @@ pub enum FileOp {
         /// Its new length.
         size_bytes: u64,
     },
-    /// Create a hard link.
-    Link {
-        /// The file.
-        name: String,
-        /// The link.
-        to: String,
-    },
     /// Rename a file, and fail if the new name is taken.
     Rename {
         /// The file.

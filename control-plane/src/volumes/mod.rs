@@ -1,6 +1,7 @@
 //! The rules for the files of volumes in local pools: which copy is the volume, and when another may be deleted.
 //!
-//! [`check_replica`] covers replicas, and [`before_growth`] resizing. The rest is for the volumes of released versions, which migrate as pages of memory:
+//! [`check_replica`] covers replicas, and [`before_growth`] resizing. [`reconcile()`] and [`amend`] finish the migrations of
+//! unconverted volumes that an earlier version has begun, and which have left these files:
 //!
 //! ```text
 //! source  VOLUME, and a hard link VOLUME.leaving.MIGRATION.NODE  --> deleted when the log names the target
@@ -11,8 +12,8 @@
 //! over, so once the log names the target, a durable copy exists that is at least as new as the source's. A copy that
 //! the log does not prove outdated is kept and reported.
 //!
-//! Everything here is pure: the cluster's state and a directory listing go in, [`FileOp`]s come out. The daemon and the
-//! simulation carry them out.
+//! Everything here is pure: the cluster's state and a directory listing go in, [`FileOp`]s come out. The daemon carries
+//! them out.
 
 mod erase_gate;
 mod files;
@@ -35,7 +36,7 @@ pub use growth::{GrowthStep, before_growth, growth_canceled, growth_step};
 pub use handover::{
     Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
 };
-pub use prepare::{VolumeError, before_arrival, before_boot, before_departure, check_length};
+pub use prepare::{VolumeError, before_boot, check_length};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_copied_replica, check_replica};
 pub use seeds::{Seed, seeds, shares_blocks};

@@ -1,11 +1,11 @@
-//! Prepares the files of a volume for a start or a migration. The caller [reconciles](super::reconcile()) them first.
+//! Prepares the files of a volume for a start. The caller [reconciles](super::reconcile()) them first.
 
-use godwit_proto::cluster::{Migration, MigrationPhase, Volume, project_name};
+use godwit_proto::cluster::{Volume, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, MigrationId, NodeId};
+use godwit_proto::id::{Epoch, NodeId};
 
-use super::files::{Direction, FileOp, TransitName, VolumeFiles};
-use crate::state::{State, may_be_created_blank};
+use super::files::{FileOp, TransitName, VolumeFiles};
+use crate::state::may_be_created_blank;
 
 /// Why a volume cannot be used on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,12 +18,8 @@ pub enum VolumeError {
     UnexpectedMetadata,
     /// This file competes with another for being the volume.
     Conflict(TransitName),
-    /// The log no longer says that the volume is here, or that it migrates here.
+    /// The log no longer says that the volume is here.
     Outdated,
-    /// A process uses a file of the volume in the directory to which it should migrate.
-    InUse,
-    /// The directory to which a stopped VM should migrate has a file of the volume, which may be the source's own.
-    Occupied,
 }
 
 impl VolumeError {
@@ -67,14 +63,6 @@ impl VolumeError {
             Self::Outdated => (
                 format!("volume {name} is no longer assigned to this node"),
                 "try again".into(),
-            ),
-            Self::Occupied => (
-                format!("volume {name} cannot migrate to this node: {path} already exists"),
-                "if both nodes use the same directory, create a shared pool for it; otherwise move that leftover file away".into(),
-            ),
-            Self::InUse => (
-                format!("volume {name} cannot migrate to this node: {path} exists and is in use"),
-                "if both nodes use the same directory, create a shared pool for it".into(),
             ),
         };
         CodedError::new(ErrorCode::Disk, text).with_fix(fix)
@@ -128,76 +116,4 @@ pub fn check_length(
         return Err(VolumeError::Larger(found_bytes));
     }
     Ok(())
-}
-
-/// Clears the way for the copy that `migration` brings to `me`, and creates its file. Afterwards it is this node's only
-/// arriving copy of the volume, so that an earlier attempt can never be mistaken for it.
-///
-/// `is_main_locked` says whether a process has locked the file that is named after the volume.
-///
-/// # Errors
-/// The migration has ended, or the source uses this very directory.
-pub fn before_arrival(
-    state: &State,
-    me: NodeId,
-    migration: MigrationId,
-    files: &VolumeFiles,
-    is_main_locked: bool,
-) -> Result<Vec<FileOp>, VolumeError> {
-    let is_pending =
-        |found: &&Migration| found.target == me && found.phase == MigrationPhase::Prepared;
-    let pending = state.migration(migration).filter(is_pending);
-    let pending = pending.ok_or(VolumeError::Outdated)?;
-    // Only this makes every copy here outdated.
-    let volume = state.volume(files.volume);
-    let volume = volume.filter(|volume| volume.node == Some(pending.source));
-    let volume = volume.ok_or(VolumeError::Outdated)?;
-
-    let mut ops = Vec::new();
-    let mut links = files.of(Direction::Leaving);
-    if links.any(|(_, link)| files.is_main(link)) {
-        ops.push(FileOp::remove(&volume.id));
-    } else if files.main.is_some() {
-        if is_main_locked {
-            return Err(VolumeError::InUse);
-        }
-        // No process locks the disk of a stopped VM.
-        if pending.offline {
-            return Err(VolumeError::Occupied);
-        }
-        // Nothing says where this file came from, so it is kept for the operator.
-        let aside = format!("{}.stale.{migration}", volume.id);
-        ops.push(FileOp::rename(&volume.id, &aside));
-    }
-    ops.extend(files.transit.iter().map(|(name, _)| FileOp::remove(name)));
-    let copy = TransitName {
-        volume: volume.id,
-        direction: Direction::Arriving,
-        migration,
-        node: me,
-    };
-    ops.push(FileOp::Create {
-        name: copy.to_string(),
-        size_bytes: volume.size_bytes,
-    });
-    Ok(ops)
-}
-
-/// Records that the file of a volume leaves `me` by `migration`, which permits its deletion afterwards.
-#[must_use]
-pub fn before_departure(me: NodeId, migration: MigrationId, files: &VolumeFiles) -> Vec<FileOp> {
-    let link = TransitName {
-        volume: files.volume,
-        direction: Direction::Leaving,
-        migration,
-        node: me,
-    };
-    let is_linked = files.transit.iter().any(|(name, _)| *name == link);
-    // With conflicting copies, the VM may be using another file than the main one.
-    let is_certain = files.main.is_some() && files.of(Direction::Arriving).next().is_none();
-    let op = (is_certain && !is_linked).then(|| FileOp::Link {
-        name: files.volume.to_string(),
-        to: link.to_string(),
-    });
-    op.into_iter().collect()
 }

@@ -1,4 +1,4 @@
-//! What the simulation does not produce: directories left by earlier releases, removed nodes, deleted volumes, and
+//! Directories left by earlier releases, removed nodes, deleted volumes, and
 //! files that an operator has touched.
 
 use godwit_proto::cluster::{
@@ -244,27 +244,7 @@ fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
 }
 
 #[test]
-fn a_leftover_file_is_set_aside_for_an_arriving_volume_unless_it_is_in_use() {
-    let mut world = World::with_volume();
-    world.begin(1);
-    let main = VOLUME.to_string();
-    let files = world.files(1, &[(&main, 1)]);
-    let plan = |is_locked| {
-        before_arrival(
-            &world.workload.state,
-            world.nodes[1],
-            id(1),
-            &files,
-            is_locked,
-        )
-    };
-    assert_eq!(plan(true), Err(VolumeError::InUse));
-    let aside = format!("{VOLUME}.stale.{}", id(1));
-    assert_eq!(plan(false).unwrap()[0], FileOp::rename(&main, &aside));
-}
-
-#[test]
-fn a_target_that_cannot_find_its_copy_reports_nothing() {
+fn a_dead_target_claims_a_marked_copy_and_reports_nothing_while_it_finds_none() {
     let mut world = World::with_volume();
     world.hand_over(1);
     let gone = Command::Migration(MigrationCommand::Abort {
@@ -277,6 +257,21 @@ fn a_target_that_cannot_find_its_copy_reports_nothing() {
     for files in [None, Some(VolumeFiles::none(VOLUME))] {
         assert_eq!(amend(state, gone.clone(), Handover::of([files])), None);
     }
+    let copy = world.name(1, Direction::Arriving, 1);
+    let mut files = world.files(1, &[(&copy, 1)]);
+    let amended =
+        |files: &VolumeFiles| amend(state, gone.clone(), Handover::of([Some(files.clone())]));
+    assert_eq!(amended(&files).as_ref(), Some(&gone));
+
+    files.transit[0].1.size_bytes += 1;
+    let claim = amended(&files).unwrap();
+    world.workload.apply(claim).unwrap();
+    let unmark = FileOp::Truncate {
+        name: VOLUME.to_string(),
+        size_bytes: SIZE,
+    };
+    let plan = reconcile(&world.workload.state, world.nodes[1], POOL, &files);
+    assert_eq!(plan.ops, [FileOp::rename(&copy, &VOLUME), unmark]);
 }
 
 #[test]

@@ -54,12 +54,12 @@ pub trait GuestMemory: Send + Sync {
     /// Whether `count` pages from `first` on have never been touched and so are zero. `false` is a
     /// valid answer for any pages.
     fn is_untouched(&self, first: u64, count: u64) -> bool;
-    /// All pages of RAM, and the other pages that may hold data (MIG-24). A page that is left out was zero at some time
+    /// All pages of RAM, and the other pages that may hold data (MIG-23). A page that is left out was zero at some time
     /// during the call. May block for some seconds.
     fn populated(&self) -> PageSet {
         PageSet::full(self.pages())
     }
-    /// Waits until little of what was written to pages outside RAM remains to be made durable (MIG-25).
+    /// Waits until little of what was written to pages outside RAM remains to be synced (MIG-23).
     ///
     /// # Errors
     /// When the storage fails.

@@ -7,7 +7,6 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
 use godwit_proto::migrate::{PageRun, VERSIONS};
 
-use super::coded;
 use super::sender::bytes_by_kind;
 use crate::page::{CodecChooser, Compression, PageEncoder, SentPages};
 use crate::ports::GuestMemory;
@@ -44,11 +43,11 @@ impl FaultStream {
         self.out.clear();
         self.encoder
             .encode(memory, [(run.first, run.count)], 0, &mut self.out)
-            .map_err(|error| coded(ErrorCode::Memory, &error))?;
+            .map_err(|error| CodedError::from_error(ErrorCode::Memory, &error))?;
         self.stream
             .send(FrameKind::Pages, VERSIONS.newest(), &self.out)
             .await
-            .map_err(|error| coded(ErrorCode::LinkLost, &error))?;
+            .map_err(|error| CodedError::from_error(ErrorCode::LinkLost, &error))?;
         Ok(bytes_by_kind(&self.encoder.stats().since(&before)))
     }
 }

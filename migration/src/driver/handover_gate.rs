@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::task::spawn_blocking;
 
-use super::{Window, coded};
+use super::Window;
 use crate::ports::Pausable;
 
 /// How long the disks may take to become ready. The guest's writes are slowed meanwhile.
@@ -24,7 +24,7 @@ pub(super) async fn pass(
     loop {
         let guest = guest.clone();
         let prepared = spawn_blocking(move || guest.prepare_pause(budget)).await;
-        match prepared.map_err(|error| coded(ErrorCode::Other, &error))? {
+        match prepared.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))? {
             Ok(()) => break,
             Err(error) if began.elapsed() >= DISK_TIMEOUT => return Err(error),
             Err(_) => tokio::time::sleep(DISK_POLL).await,

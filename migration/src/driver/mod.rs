@@ -38,11 +38,9 @@ pub use target::{FirstFrame, Prepared, TargetHost, Watched, receive};
 
 use std::error::Error;
 
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Offer;
 
 use crate::page::DigestSeed;
-use crate::ports::StorageError;
 
 /// The most messages and groups of batches of a peer that wait for the machine. Beyond that, QUIC's flow control
 /// holds the peer back.
@@ -66,35 +64,8 @@ pub(crate) fn digest_seed(offer: &Offer) -> DigestSeed {
     DigestSeed(half(0) ^ half(8))
 }
 
-/// Converts an error of a port, for the peer and for people.
-fn coded(code: ErrorCode, error: &(dyn Error + 'static)) -> CodedError {
-    let mut chain = std::iter::successors(Some(error), |&error| error.source());
-    match chain.find_map(|error| error.downcast_ref::<StorageError>()) {
-        Some(StorageError(error)) => error.clone(),
-        None => CodedError::from_error(code, error),
-    }
-}
-
 /// Grows this thread's heap by what the handover allocates. That takes dozens of page faults out of the downtime, if the
 /// allocator keeps freed memory.
 fn prefault_heap() {
     drop(std::hint::black_box(vec![1_u8; 256 << 10]));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::page::ApplyError;
-
-    #[test]
-    fn a_storage_error_keeps_its_code_and_fix_through_the_decoder() {
-        let full = CodedError::new(ErrorCode::Disk, "the pool is full").with_fix("free space");
-        let error = ApplyError::Memory {
-            verb: "write",
-            first: 0,
-            count: 1,
-            source: StorageError(full.clone()).into(),
-        };
-        assert_eq!(coded(error.code(), &error), full);
-    }
 }

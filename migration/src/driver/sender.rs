@@ -270,7 +270,7 @@ impl Sender {
         encoder.continue_after(stream.batches);
         let encode = || encoder.encode_parts(memory, runs.iter().copied(), round, is_last);
         let parts = run_beside(may_wait, encode);
-        let mut parts = parts.map_err(|error| super::coded(ErrorCode::Memory, &error))?;
+        let mut parts = parts.map_err(|error| CodedError::from_error(ErrorCode::Memory, &error))?;
         stream.batches = encoder.batches();
         // Asking for it is a moment at which the kernel may give the processor to another thread; so it comes first.
         let used = processor_time().saturating_sub(used);
@@ -295,7 +295,7 @@ impl Sender {
 }
 
 fn write_failed(error: &TransportError) -> CodedError {
-    let coded = super::coded(error.code(), error);
+    let coded = CodedError::from_error(error.code(), error);
     match error {
         TransportError::Stalled { .. } => coded.with_fix(
             "check the load on the target, and that no firewall drops large packets or, with --transport tcp, TCP; then \

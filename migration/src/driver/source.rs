@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
-use godwit_proto::migrate::{DigestMode, FromSource, FromTarget, Offer, PageRun, VERSIONS};
+use godwit_proto::migrate::{FromSource, FromTarget, Offer, PageRun, VERSIONS};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
@@ -18,8 +18,7 @@ use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
 use super::untouched::{hole_at, leave_out_untouched, pages_to_sample};
 use super::{
-    MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, handover_gate, prefault_heap,
-    verify,
+    MAX_HEARD, UNHURRIED_ROUND, digest_seed, first_frame, handover_gate, prefault_heap, verify,
 };
 use crate::PageSet;
 use crate::fault::Faults;
@@ -209,8 +208,6 @@ struct Driver {
     shares: Shares,
     pages: u64,
     sent: Arc<SentPages>,
-    /// The pages of all rounds so far; `None` unless both ends compare their pages at the switch.
-    copied: Option<PageSet>,
     /// Finds the pages to copy or sample, once the dirty log is started.
     first_pages: fn(&dyn GuestMemory) -> PageSet,
     codec: CodecChooser,
@@ -245,7 +242,7 @@ impl Driver {
     ) -> Self {
         let (sender, inbox) = mpsc::unbounded_channel();
         let (said, heard) = mpsc::channel(MAX_HEARD);
-        // Digests of disk pages would take 2 GiB for each TiB (MIG-24).
+        // Digests of disk pages would take 2 GiB for each TiB.
         let of_ram = || DigestTable::new(guest.memory.ram_pages(), digest_seed(offer));
         let digests = guest.had.clone().unwrap_or_else(|| Arc::new(of_ram()));
         let sent = Arc::new(SentPages::new(digests, DEFAULT_COPIES_BYTES));
@@ -256,7 +253,6 @@ impl Driver {
             urgent: offer.urgent,
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
-            copied: (offer.digests == DigestMode::Switch).then(|| PageSet::empty(offer.pages)),
             first_pages: |memory| memory.populated(),
             codec: CodecChooser::new(match options.compression {
                 options::Compression::Auto => Compression::Auto,
@@ -520,14 +516,9 @@ impl Driver {
                         }
                     });
                 }
-                Command::DigestMemory(mut pages) => {
-                    let (memory, copied) = (self.guest.memory.clone(), self.copied.take());
+                Command::DigestMemory(pages) => {
+                    let memory = self.guest.memory.clone();
                     self.work(Step::DigestMemory, move || {
-                        if let Some(mut used) = copied {
-                            // A hole that was never sent is zero at both ends.
-                            used.union(&memory.populated());
-                            pages.intersect(&used);
-                        }
                         Ok(Event::Digests(verify::digests(&*memory, &pages)?))
                     });
                 }
@@ -596,9 +587,6 @@ impl Driver {
         within: Option<Duration>,
     ) {
         let Some(live) = &self.live else { return };
-        if let Some(copied) = &mut self.copied {
-            copied.union(&pages);
-        }
         let armed = match kind {
             RoundKind::Copy => self.log.arm(&pages),
             RoundKind::FirstSample => self.log.arm(&PageSet::full(self.pages)),
@@ -671,7 +659,7 @@ impl Driver {
     fn failed(&self, step: Step, error: &(dyn std::error::Error + 'static)) {
         self.tell(Event::Failed {
             step,
-            error: coded(ErrorCode::Other, error),
+            error: CodedError::from_error(ErrorCode::Other, error),
         });
     }
 
@@ -689,6 +677,6 @@ impl Driver {
 fn done(step: Step, result: Result<Event, PortError>) -> Event {
     result.unwrap_or_else(|error| Event::Failed {
         step,
-        error: coded(ErrorCode::Other, &*error),
+        error: CodedError::from_error(ErrorCode::Other, &*error),
     })
 }

@@ -14,7 +14,7 @@ use super::fault_around::FaultAround;
 use super::first_frame::WATCH;
 use super::pages::{Destination, Reader};
 use super::target_inbox::{Events, Happening, Told, await_again, hearing, listen};
-use super::{UNHURRIED_ROUND, coded, digest_seed, prefault_heap, verify};
+use super::{UNHURRIED_ROUND, digest_seed, prefault_heap, verify};
 use crate::PageSet;
 use crate::fault::Faults;
 use crate::page::DigestTable;
@@ -31,8 +31,6 @@ pub struct Prepared {
     pub memory: Arc<dyn GuestMemory>,
     /// Whether the memory was retained from that migration.
     pub retained: bool,
-    /// Whether restoring the state takes no longer than the state needs; `false` if disks must be synced first.
-    pub restores_at_once: bool,
     /// The guest's vCPUs and devices.
     pub guest: Arc<dyn Pausable>,
     /// The guest's memory for post-copy; `None` if this host cannot do post-copy.
@@ -464,8 +462,7 @@ impl Driver {
         send(&mut live.control, &live.events, message).await;
     }
 
-    /// Acknowledges a round once the disks have caught up. Otherwise the source could pause the VM right away, and the
-    /// downtime would include the whole backlog (MIG-25).
+    /// Acknowledges a round. A forecast's samples of disks are synced first, so that it measures the storage too (MIG-23).
     async fn acknowledge(&mut self, round: u32) {
         // The downtime may begin with the next message.
         self.host.threads().let_guests_go_first(false);
@@ -550,7 +547,7 @@ impl Driver {
                     }
                     Arrival::Failed(error) => tell(Event::Failed {
                         step: Step::InstallPages,
-                        error: coded(ErrorCode::PagesLost, &*error),
+                        error: CodedError::from_error(ErrorCode::PagesLost, &*error),
                     }),
                 }
             };
@@ -570,9 +567,7 @@ impl Driver {
         work: impl FnOnce(&Prepared) -> Result<Event, PortError> + Send + 'static,
     ) {
         match &self.prepared {
-            Some((prepared, destination))
-                if prepared.restores_at_once && destination.arriving.get().is_none() =>
-            {
+            Some((prepared, destination)) if destination.arriving.get().is_none() => {
                 self.tell(Happening::Event(done(step, work(prepared))));
             }
             _ => self.with_guest(step, work),
@@ -625,7 +620,7 @@ impl Driver {
 fn done(step: Step, result: Result<Event, PortError>) -> Event {
     result.unwrap_or_else(|error| Event::Failed {
         step,
-        error: coded(ErrorCode::Other, &*error),
+        error: CodedError::from_error(ErrorCode::Other, &*error),
     })
 }
 

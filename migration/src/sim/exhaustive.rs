@@ -131,11 +131,6 @@ fn pre_copy_survives_every_fault_before_every_step() {
 }
 
 #[test]
-fn a_migration_with_a_sparse_disk_survives_every_fault_before_every_step() {
-    inject_everywhere(&Setup::with_disk(16));
-}
-
-#[test]
 fn post_copy_survives_every_fault_before_every_step() {
     let mut setup = Setup::new(Mode::PostCopy, 12);
     setup.write_rate = 60_000;

@@ -113,10 +113,8 @@ impl Guest {
                 "the guest finds page {page} wrong"
             );
             self.writes += 1;
-            let is_discard = page >= memory.ram_pages && self.writes.is_multiple_of(2);
-            let value = if is_discard { 0 } else { self.writes };
-            self.truth[page as usize] = value;
-            memory.write(page, value);
+            self.truth[page as usize] = self.writes;
+            memory.write(page, self.writes);
         }
         None
     }

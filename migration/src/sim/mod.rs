@@ -46,7 +46,7 @@ pub(crate) struct Setup {
     pub(crate) compare_memory: bool,
     /// Pages a second that the guest writes.
     pub(crate) write_rate: u64,
-    /// How many of the guest's pages are those of a sparse local disk, which it writes to and discards.
+    /// How many of the guest's pages are those of a sparse local disk, which a forecast samples.
     pub(crate) disk_pages: u64,
     /// The bandwidth of the link, bytes a second.
     pub(crate) bandwidth: u64,
@@ -115,15 +115,6 @@ impl Setup {
             corrupt: false,
             survey: None,
             fault: None,
-        }
-    }
-
-    /// A guest of which half of the pages are a disk with three quarters of holes.
-    pub(crate) fn with_disk(seed: u64) -> Self {
-        Self {
-            disk_pages: guest::PAGES / 2,
-            post_copy: false,
-            ..Self::new(Mode::PreCopy, seed)
         }
     }
 

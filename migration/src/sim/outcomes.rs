@@ -5,7 +5,6 @@ use std::time::Duration;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::Mode;
 
-use super::guest::PAGES;
 use super::world::World;
 use super::{FaultKind, Setup};
 use crate::options::TimeoutAction;
@@ -33,19 +32,6 @@ fn a_guest_is_moved_in_every_mode_with_every_page_right() {
                 "the guest did something: {setup:?}"
             );
         }
-    }
-}
-
-#[test]
-fn holes_are_not_sent_and_no_write_or_discard_is_missed() {
-    for seed in 0..20 {
-        let mut setup = Setup::with_disk(seed);
-        setup.compare_memory = seed % 2 == 0;
-        let world = setup.run();
-        assert_moved(&world);
-        let first = world.source.as_ref().unwrap().receipt().rounds[0].pages;
-        let holes = PAGES - first;
-        assert!(holes > setup.disk_pages / 2, "{first} pages: {setup:?}");
     }
 }
 

@@ -17,7 +17,7 @@ pub enum Event {
     /// A message of the target, on the control or fault stream.
     Control(FromTarget),
     /// [`Command::StartDirtyLog`] is done: the pages that may hold data. Every other page is zero, or will be reported
-    /// by the log (MIG-24).
+    /// by the log.
     DirtyLogStarted(PageSet),
     /// [`Command::CollectDirty`] is done: pages written since they were last armed.
     Dirty(PageSet),

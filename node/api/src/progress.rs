@@ -104,13 +104,8 @@ impl ProgressWatch {
                     }
                     sleep(AGAIN).await;
                 }
-                self.source = match self.api.cluster.readings(self.migration).await {
-                    Ok(stream) => Some(BufReader::new(stream)),
-                    Err(_) => match self.latest().await {
-                        Some(line) => return Some(line),
-                        None => None,
-                    },
-                };
+                let stream = self.api.cluster.readings(self.migration).await;
+                self.source = stream.ok().map(BufReader::new);
                 continue;
             };
             let mut line = Vec::new();
@@ -127,26 +122,15 @@ impl ProgressWatch {
         }
     }
 
-    /// How far the migration is now, which sources of older builds tell too.
-    async fn latest(&mut self) -> Option<Bytes> {
-        let latest = self.api.cluster.progress(self.migration).await.ok()??;
-        self.news(latest.as_bytes())
-    }
-
     /// The line of a reading that was not sent yet. It comes from another node, so it is checked.
     fn news(&mut self, text: &[u8]) -> Option<Bytes> {
         #[derive(Deserialize)]
         struct Age {
-            at_ms: Option<f64>,
+            at_ms: f64,
         }
-        let age: Age = serde_json::from_slice(text).ok()?;
+        let Age { mut at_ms } = serde_json::from_slice(text).ok()?;
         let mut line = text.trim_ascii().to_vec();
-        let mut at_ms = age.at_ms.unwrap_or_else(|| {
-            let since = now().as_millis().saturating_sub(self.created.as_millis());
-            line.splice(..1, format!("{{\"at_ms\":{since},").into_bytes());
-            since as f64
-        });
-        if let (Some(disks), Some(_)) = (self.disks, age.at_ms) {
+        if let Some(disks) = self.disks {
             at_ms += disks.duration_ms as f64;
             line = after_disks(&line, disks)?.into_bytes();
         }

@@ -7,7 +7,7 @@ import { ago, bytes, dateTime } from './format.js';
 import { consistency, isActive, jobList, queue, startJob } from './jobs.js';
 import { nameBeside } from './projects.js';
 import { db, need, poller } from './store.js';
-import { act, ask, button, byName, fact, icon, say, table, to, unsupported } from './ui.js';
+import { act, ask, button, byName, fact, icon, say, table, to } from './ui.js';
 
 /** @typedef {Record<string, any>} Guest The API's `Guest`. */
 /** @typedef {Record<string, any>} Snapshot The API's `Snapshot`. */
@@ -156,7 +156,6 @@ export function snapshotViews() {
     },
     tab(guest) {
       if (!need('snapshots', 'jobs', 'backup-targets')) return h('p', { class: 'empty' }, 'Loading…');
-      if (db.lacks.has('snapshots')) return unsupported();
       const snapshots = [...db.snapshots.values()].filter((one) => one.guest.id === guest.id).sort((a, b) => Date.parse(b.created) - Date.parse(a.created));
       return h('div', { key: 'snapshots', class: 'columns backups' },
         h('div', {},

@@ -182,20 +182,6 @@ impl Directory {
         }
     }
 
-    /// Creates a hard link.
-    ///
-    /// # Errors
-    /// There is no such file, the name is taken, or the file system has no hard links.
-    pub(crate) fn link(&self, name: &str, second: &str) -> io::Result<()> {
-        Ok(linkat(
-            &self.file,
-            name,
-            &self.file,
-            second,
-            AtFlags::empty(),
-        )?)
-    }
-
     /// Renames a file, unless the new name is taken.
     ///
     /// # Errors

@@ -83,14 +83,6 @@ impl World {
                 }
             }
         }
-        for (number, host) in self.hosts.iter().enumerate() {
-            let is_own = |name: &str| {
-                let volume = name.parse().ok().and_then(|id| state.volume(id));
-                volume.is_some_and(|volume| volume.node == Some(host.id))
-            };
-            let leftovers = host.disk.pool.names.keys().filter(|name| !is_own(name));
-            wrong.extend(leftovers.map(|name| format!("host {number} still has the file {name}")));
-        }
         wanted.sort_unstable();
         if found != wanted {
             wrong.push(format!("processes are {found:?} and not {wanted:?}"));

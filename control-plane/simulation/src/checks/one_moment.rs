@@ -39,7 +39,7 @@ impl World {
     }
 
     /// Returns how many processes have run the VM, and the number of the capture.
-    pub(crate) fn note_capture(&mut self, host: usize, job: &Job, guest: GuestId) -> (usize, u32) {
+    pub(crate) fn note_capture(&mut self, job: &Job, guest: GuestId) -> (usize, u32) {
         self.checks.copies.captures += 1;
         let all = self.hosts.iter().flat_map(|host| &host.processes);
         let running = Vec::from_iter(
@@ -51,29 +51,13 @@ impl World {
             .source
             .as_deref()
             .filter(|_| self.truth.is_source_intact(job))
-        {
-            if running
+            && running
                 .iter()
                 .any(|key| key.0 == guest && !(source.is_running && key.1 == source.epoch))
-            {
-                self.fail(format!(
-                    "one moment: another process runs {guest} while it is captured"
-                ));
-            }
-            if let Some(volume) = self.local_volume(guest).filter(|_| !source.is_running) {
-                let pool = &self.hosts[host].disk.pool;
-                let found = pool
-                    .names
-                    .get(&volume.to_string())
-                    .map(|inode| pool.files[*inode].cached.write);
-                if found.is_some_and(|found| {
-                    found < self.checks.flushed.get(&guest).copied().unwrap_or(0)
-                }) {
-                    self.fail(format!(
-                        "one moment: host {host} reads an old copy of the volume of {guest}"
-                    ));
-                }
-            }
+        {
+            self.fail(format!(
+                "one moment: another process runs {guest} while it is captured"
+            ));
         }
         (self.runners(guest), self.checks.copies.captures)
     }

@@ -36,6 +36,5 @@ impl World {
         if !self.setup.has_standbys {
             self.check_memory(host, key, fresh, memory, hands);
         }
-        self.check_volume_is_current(host, key);
     }
 }

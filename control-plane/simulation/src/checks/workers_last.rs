@@ -48,7 +48,7 @@ impl World {
         let has_choice = before
             .nodes()
             .any(|other| !other.id.is_worker() && before.holds_lease(other.id));
-        if is_stopped && has_choice && self.local_volume(guest).is_none() {
+        if is_stopped && has_choice {
             self.count(what);
             if node.is_worker() {
                 self.fail(format!("workers last: worker {node} begins {task:?}"));

@@ -79,7 +79,9 @@ impl State {
                 return self.adopt_volume(context, volume, *node, *epoch);
             }
             (None, _) => {
-                let fix = "migrate or restart its VM once, and check that its node is up";
+                let fix = self.conversion_fix(
+                    "migrate or restart its VM once, and check that its node is up",
+                );
                 return Err(refuse(
                     &volume,
                     "has not been converted since the upgrade",

@@ -7,11 +7,9 @@ use godwit_proto::cluster::{
 use godwit_proto::id::OperationId;
 use godwit_proto::migrate::Terms;
 
-use super::moved_volumes::VOLUME;
 use super::ownership::{MIGRATION, World};
 use crate::controller::desired;
 use crate::state::Refusal;
-use crate::volumes::{FileFacts, VolumeError, VolumeFiles, before_arrival};
 use crate::{invariants, plan};
 
 const DRAIN: OperationId = OperationId::from_bytes([5; 16]);
@@ -151,27 +149,6 @@ fn a_drain_waits_until_a_stopped_vm_has_migrated_or_is_deleted() {
         }
         assert!(is_done(&world));
     }
-}
-
-#[test]
-fn an_offline_target_leaves_a_file_alone_that_may_be_the_sources() {
-    let mut world = stopped();
-    prepare(&mut world, 1).unwrap();
-    let files = VolumeFiles {
-        main: Some(FileFacts {
-            size_bytes: 4096,
-            inode: 1,
-        }),
-        ..VolumeFiles::none(VOLUME)
-    };
-    let ops = before_arrival(
-        &world.workload.state,
-        world.nodes[1],
-        MIGRATION,
-        &files,
-        false,
-    );
-    assert_eq!(ops, Err(VolumeError::Occupied));
 }
 
 #[test]

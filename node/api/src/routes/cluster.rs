@@ -213,10 +213,6 @@ pub(in super::super) async fn configure(
 }
 
 fn warnings_about_room(state: &Scoped<'_>, survival: &KnownSurvival, kept: bool) -> Vec<String> {
-    if state.keeps_room_for_node_loss() != kept {
-        let text = "the leader runs an older version that does not support reserving failover capacity; upgrade it and retry";
-        return vec![text.into()];
-    }
     let survival = survival.of(state);
     let worst = survival
         .worst

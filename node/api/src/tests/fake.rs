@@ -72,8 +72,6 @@ pub(super) struct Fake {
     pub(super) after_refusal: Mutex<Option<Command>>,
     /// How many proposals were made.
     pub(super) proposed: AtomicU32,
-    /// Whether the sources of migrations keep their readings, as older builds do not.
-    pub(super) keeps_readings: AtomicBool,
     /// How often nodes were asked for their usage.
     pub(super) asked_for_usage: AtomicU32,
     /// The source of an open handover was asked to cancel.
@@ -162,7 +160,6 @@ impl Fake {
             overtaken: AtomicU32::new(0),
             after_refusal: Mutex::default(),
             proposed: AtomicU32::new(0),
-            keeps_readings: AtomicBool::new(true),
             asked_to_cancel: Notify::new(),
             asked_for_usage: AtomicU32::new(0),
             applies: AtomicBool::new(true),
@@ -464,10 +461,6 @@ impl Cluster for Fake {
         let mut changes = self.revision.subscribe();
         let text = "{\"at_ms\":0.5,\"round\":0}\n{\"at_ms\":200,\"round\":1}\n";
         Box::pin(async move {
-            if !self.keeps_readings.load(Ordering::SeqCst) {
-                let text = "the request is not known";
-                return Err(CodedError::new(ErrorCode::PeerProtocol, text));
-            }
             there.write_all(text.as_bytes()).await.expect("it fits");
             let found = self.state().migration(migration).cloned();
             let ended = found.is_none_or(|one| one.phase.is_finished());

@@ -1,10 +1,8 @@
 //! Watches of migrations.
 
-use std::sync::atomic::Ordering;
-
 use godwit_proto::cluster::ObservedState;
 use godwit_proto::id::MigrationId;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::World;
 use super::watching::Watching;
@@ -57,21 +55,4 @@ async fn a_migration_is_watched_from_its_beginning_until_it_ends_also_by_those_w
         .get("/v1/migrations/x/progress?watch=true")
         .await
         .refused(404, 60);
-}
-
-#[tokio::test]
-async fn a_source_of_an_older_build_tells_how_far_the_migration_is_now() {
-    let world = World::new();
-    world.fake.keeps_readings.store(false, Ordering::SeqCst);
-    let (id, path) = moving(&world).await;
-    let mut watching = Watching::of(&world, &path).await;
-    let lines: [Value; 2] = [watching.line().await, watching.line().await];
-    let at = lines.each_ref().map(|line| line["at_ms"].as_u64().unwrap());
-    assert!(at[0] < at[1]);
-    assert_eq!(
-        (&lines[1]["phase"], &lines[1]["round"]),
-        (&json!("copying"), &json!(2))
-    );
-    world.fake.complete(id, "{}");
-    while watching.line_or_end().await.is_some() {}
 }

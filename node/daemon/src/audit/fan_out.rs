@@ -74,7 +74,6 @@ pub(super) async fn merge(
     page
 }
 
-/// An older node rejects the request, which it cannot decode.
 async fn read_remote(
     peers: &Peers,
     peer: &Peer,

@@ -2,7 +2,7 @@
 //! and nodes that would leave a member unable to read the log. [`godwit_control_plane::feature_level`] has the rules.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_control_plane::feature_level::{
     LOCAL_VOLUMES, Reports, Requirement, check_new_node, list, requirement,
@@ -28,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 /// How long a member has to respond. A command may wait for this, within its own three seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a node below level 3 looks for members of an unsupported release.
+const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The most members that are asked concurrently.
 const MAX_CONCURRENT: usize = 64;
 
@@ -107,7 +109,7 @@ impl LevelGate {
         needed.map_or(Ok(()), |needed| self.check_requirement(needed))
     }
 
-    /// Why no VM with local volumes may migrate, if a member is known to be too old for that.
+    /// Why no VM with local volumes may migrate, while the level is too low for that.
     pub(crate) fn volume_blocker(&self) -> Option<CodedError> {
         let error = self.check_requirement(LOCAL_VOLUMES).err();
         error.filter(|error| error.code() == ErrorCode::FeatureLevel)
@@ -129,8 +131,21 @@ impl LevelGate {
 
     /// Raises the level whenever this node leads and all members support a higher one. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut logged = String::new();
+        let (mut logged, mut check_at) = (String::new(), Instant::now());
         while self.replica.with_state(State::feature_level) < FeatureLevel::SUPPORTED {
+            // Not only on the leader, which may be such a member. They keep their leases and votes, so their VMs keep running.
+            if self.replica.with_state(State::feature_level) < FeatureLevel::COMMITTED
+                && Instant::now() >= check_at
+            {
+                check_at = Instant::now() + RELEASE_CHECK_INTERVAL;
+                let reports = self.survey().await;
+                if let Err(error) = self
+                    .replica
+                    .with_state(|state| reports.check_supported(state))
+                {
+                    tracing::error!(%error, fix = error.fix, "cannot upgrade this cluster while it runs");
+                }
+            }
             if self.replica.role().borrow().am_leader {
                 let reports = self.survey().await;
                 let waiting_for = self.replica.with_state(|state| {

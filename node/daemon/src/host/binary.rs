@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The file in a process's directory that names its binary. Released versions do not write it.
+/// The file in a process's directory that names its binary. Releases `0126b1b` and `249b1025` did not write it.
 const FILE: &str = "binary";
 
 /// Identifies the file at `path` until it is replaced or modified.
@@ -27,7 +27,7 @@ pub(crate) fn record(dir: &Path, program: &Path) -> io::Result<()> {
     fs::write(dir.join(FILE), identity(program)?)
 }
 
-/// The identity of the binary of the process in `dir`. `None` if a released version has started it.
+/// The identity of the binary of the process in `dir`. `None` if one of those releases has started it.
 pub(crate) fn recorded(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_api::check_token_creator;
-use godwit_control_plane::feature_level::{check_new_node, check_new_role};
+use godwit_control_plane::feature_level::{UNSUPPORTED_RELEASES, check_new_node, check_new_role};
 use godwit_control_plane::state::State;
 use godwit_proto::api::JoinToken;
 use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
@@ -202,13 +202,10 @@ impl Admission {
             } else if state.admitted().len() >= limits::MAX_ADMITTED {
                 Err(too_many())
             } else {
-                // An older build admits machines without recording them.
-                tracing::warn!(
-                    node = %id,
-                    "admitted a host, but could not record it because the leader runs an older version; the host \
-                     cannot be removed until it joins"
-                );
-                Ok(())
+                let text =
+                    format!("cannot record the admission: the leader runs {UNSUPPORTED_RELEASES}");
+                Err(CodedError::new(ErrorCode::FeatureLevel, text)
+                    .with_fix("upgrade all nodes first"))
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Decides when the files of volumes change: before starts and migrations, and whenever the log has changed.
+//! Decides when the files of volumes change: before starts, and whenever the log has changed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::Launch;
+use godwit_control_plane::feature_level::unconverted_disks;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes as rules;
 use godwit_guest::guest_process::assignment::LocalDisk;
@@ -116,7 +117,7 @@ impl Volumes {
                     None => storage.prepare_boot(log, volume, launch.epoch)?,
                     // Both ends of an in-place migration use the same file.
                     Some(_) if has_replicas || is_in_place => {}
-                    Some(migration) => storage.prepare_arrival(log, volume, migration)?,
+                    Some(_) => return Err(unconverted_disks(&launch.name)),
                 }
                 if !disk.shared {
                     local.insert(
@@ -231,25 +232,6 @@ impl Volumes {
             .volume_file(&pool, &volume, JobAccess::Read, &dir)?;
         attachments.extend(attachment);
         file.open(false).map(Some).map_err(failed)
-    }
-
-    /// Records that the local volumes of a VM leave this node by `migration`. Without that record their files are kept
-    /// and reported afterwards, so a failure does not stop the migration.
-    pub(crate) fn prepare_departure(&self, migration: MigrationId) {
-        let leaving: Vec<VolumeId> = self.log.with_state(|state| {
-            let migration = state.migration(migration);
-            let guest = migration.and_then(|migration| state.guest(migration.guest));
-            let attached = guest.into_iter().flat_map(|guest| &guest.template.volumes);
-            let volumes = attached.filter_map(|attachment| state.volume(attachment.volume));
-            let here = volumes
-                .filter(|volume| volume.node == Some(self.me) && volume.replication.is_none());
-            here.map(|volume| volume.id).collect()
-        });
-        for id in leaving {
-            if let Err(error) = self.storage.prepare_departure(&*self.log, id, migration) {
-                tracing::warn!(%error, volume = %id, "the volume's file will stay on this node after the migration");
-            }
-        }
     }
 
     /// The command to propose for one that the agent decided on at `revision`. `None` if the node must wait.

@@ -363,7 +363,6 @@ impl AgentLoop {
                 ..
             } => match log.with_state(|state| migrations::request(state, migration)) {
                 Some(request) => {
-                    volumes.prepare_departure(migration);
                     let token = self.tokens.resolve(migration, token);
                     guests.send(guest, epoch, migration, token, request);
                 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::scheduler::has_local_volumes;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, MigrationCommand, MigrationReason};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -26,12 +25,6 @@ pub(crate) fn of_guest(state: &State, guest: GuestId) -> Vec<MigrationId> {
 pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRequest> {
     let found = state.migration(migration)?;
     let mut terms = found.terms.clone();
-    if state.guest(found.guest).is_some_and(|guest| {
-        has_local_volumes(state, guest) && state.replicated_volumes(guest).next().is_none()
-    }) {
-        // A migration that copies disks never uses retained memory (MIG-23), so the return would not either.
-        terms.retain_ms = None;
-    }
     if let Some(disks) = state.copied_disks(found) {
         terms.timeout_ms = disk_copy::remaining_timeout_ms(&terms, disks);
     }

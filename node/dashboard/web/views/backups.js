@@ -6,7 +6,7 @@ import { count, dateTime, span } from '../format.js';
 import { jobList, startJob } from '../jobs.js';
 import { lastBackup } from '../snapshots.js';
 import { db, need } from '../store.js';
-import { act, ask, button, byName, icon, labelTags, link, sentence, to, unsupported } from '../ui.js';
+import { act, ask, button, byName, icon, labelTags, link, sentence, to } from '../ui.js';
 
 /** @typedef {Record<string, any>} Target The API's `BackupTarget`. */
 /** @typedef {Record<string, any>} Schedule The API's `BackupSchedule`. */
@@ -86,14 +86,13 @@ export default function backups() {
     title: 'Backups',
     render() {
       const isLoaded = need('backup-targets', 'backup-schedules', 'jobs');
-      const canBackUp = isLoaded && !db.lacks.has('backup-targets');
-      const targets = canBackUp ? byName(db['backup-targets']) : [];
+      const targets = isLoaded ? byName(db['backup-targets']) : [];
       return h('div', { class: 'page backups' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Backups'), h('p', {}, 'A target is an encrypted restic repository in a directory or an S3 bucket.')),
-          canBackUp && may('admin') ? h('div', { class: 'buttons' },
+          isLoaded && may('admin') ? h('div', { class: 'buttons' },
             targets.length ? h('a', { class: 'button', href: '#/new/backup-schedule' }, 'New schedule') : null,
             h('a', { class: 'button primary', href: '#/new/backup-target' }, 'New target')) : null),
-        !isLoaded ? h('p', { class: 'empty' }, 'Loading…') : !canBackUp ? unsupported() : h('div', { class: 'columns even' },
+        !isLoaded ? h('p', { class: 'empty' }, 'Loading…') : h('div', { class: 'columns even' },
           h('div', {}, failures(),
             h('section', { key: 'targets', 'aria-labelledby': 'targets' }, h('h2', { id: 'targets' }, 'Targets'),
               targets.length ? h('ul', { class: 'rows actions' }, targets.map(targetRow)) : h('p', { class: 'empty' }, 'No targets yet.')),

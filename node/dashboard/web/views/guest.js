@@ -9,7 +9,7 @@ import { loadCharts } from '../history.js';
 import { replicas } from '../replicas.js';
 import { openScreen } from '../screen/viewer.js';
 import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../snapshots.js';
-import { changed, db, learn, readUsage } from '../store.js';
+import { changed, db, learn } from '../store.js';
 import { act, assessment, bar, button, datedState, fact, failed, icon, isInPlace, link, stateOf, to } from '../ui.js';
 import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.js';
 import { standbyFacts } from '../vm/standby.js';
@@ -66,7 +66,6 @@ export default function guest([name, tab = 'placement']) {
   // By ID once it is known, so that the page follows a rename.
   const find = () => db.guests.get(view.id) ?? [...db.guests.values()].find(isNamed);
 
-  let asked = false;
   // Asked again when the cluster has changed, at most once a second: never by the clock.
   let asking = false;
   async function explain() {
@@ -187,8 +186,6 @@ export default function guest([name, tab = 'placement']) {
     render() {
       const one = find();
       if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `VM ${name} not found`), h('p', {}, h('a', { href: '#/guests' }, 'All VMs')));
-      if (!asked) readUsage('guests', one.id);
-      asked = true;
       if (tab === 'placement' && isNamed(one)) explain();
       const used = db.usage.guests[one.id];
       const place = one.moving && one.moving.target.id === one.node?.id ? ['in place on ', link('node', one.node)] : one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
@@ -198,7 +195,7 @@ export default function guest([name, tab = 'placement']) {
           used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
-            db.lacks.has('jobs') || !mayOperate(one) ? null : button('Clone', () => clone(one)),
+            !mayOperate(one) ? null : button('Clone', () => clone(one)),
             mayOperate(one) && powerButtons(one))),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,

@@ -6,11 +6,10 @@ import { bytes, count, percent } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { loadCharts } from '../history.js';
 import { roll } from '../roll.js';
-import { db, derived, readUsage } from '../store.js';
+import { db, derived } from '../store.js';
 import { act, ask, assessment, button, datedState, fact, icon, nodeState, sentence, stateOf, to } from '../ui.js';
 
 export default function node([name]) {
-  let asked = false;
   const charts = loadCharts(() => `/v1/nodes/${encodeURIComponent(name)}`);
   const details = derived(`/v1/nodes/${encodeURIComponent(name)}?stale=true`);
   return {
@@ -18,8 +17,6 @@ export default function node([name]) {
     render() {
       const one = [...db.nodes.values()].find((found) => found.name === name || found.id === name);
       if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `Node ${name} not found`), h('p', {}, h('a', { href: '#/' }, 'Overview')));
-      if (!asked) readUsage('nodes', name);
-      asked = true;
       const guests = [...db.guests.values()];
       const all = aboard(one, guests);
       const usage = db.usage.nodes[one.id];

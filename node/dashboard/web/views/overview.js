@@ -153,7 +153,7 @@ export default function overview() {
         h('div', { class: 'columns' },
           h('section', { class: 'nodes', 'aria-labelledby': 'nodes' },
             h('header', {}, h('h2', { id: 'nodes' }, 'Nodes'),
-              h('p', { class: 'key', 'aria-hidden': 'true' }, h('i', { class: 'berth' }), 'allocated to a VM', h('i', { class: 'berth comes' }), 'incoming', h('i', { class: 'berth leaves' }), 'outgoing', db.can('usage') ? [h('i', { class: 'line' }), 'in use'] : null)),
+              h('p', { class: 'key', 'aria-hidden': 'true' }, h('i', { class: 'berth' }), 'allocated to a VM', h('i', { class: 'berth comes' }), 'incoming', h('i', { class: 'berth leaves' }), 'outgoing', h('i', { class: 'line' }), 'in use')),
             nodes.length ? h('ul', {}, nodes.map((node) => nodeRow(node, guests))) : h('p', { class: 'empty' }, 'No nodes have joined yet.'),
             pageButton('#/new/node', 'Add node', { class: 'button', style: { 'margin-top': '12px' } })),
           aside));

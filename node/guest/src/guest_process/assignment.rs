@@ -37,11 +37,8 @@ pub struct Assignment {
     pub lease: Option<PathBuf>,
     /// The MTU of each network in bytes, by the id of the guest's network card.
     pub mtus: BTreeMap<String, u16>,
-    /// Whether the guest arrives by a migration, with the content of the disks that only its source has.
+    /// Whether the process is the target of a migration or a forecast.
     pub disks_arrive: bool,
-    /// Whether to mark those disks at the handover. The daemon of an earlier release does not ask for that, and would
-    /// not remove the mark.
-    pub marks_handover: bool,
     /// The jail that the process enters; `None`: no jail.
     pub jail: Option<Jail>,
     /// The disks in local pools, by disk ID.
@@ -75,7 +72,6 @@ impl Assignment {
             lease,
             mtus: BTreeMap::new(),
             disks_arrive: false,
-            marks_handover: false,
             local_disks: BTreeMap::new(),
         }
     }
@@ -142,8 +138,6 @@ struct Written {
     lease: Option<PathBuf>,
     mtus: BTreeMap<String, u16>,
     disks_arrive: bool,
-    #[serde(default)]
-    marks_handover: bool,
     jail: Option<Jail>,
     #[serde(default)]
     local_disks: BTreeMap<String, LocalDisk>,
@@ -167,7 +161,6 @@ impl Assignment {
             lease: self.lease.clone(),
             mtus: self.mtus.clone(),
             disks_arrive: self.disks_arrive,
-            marks_handover: self.marks_handover,
             jail: self.jail.clone(),
             local_disks: self.local_disks.clone(),
         };
@@ -199,7 +192,6 @@ impl Assignment {
             lease: written.lease,
             mtus: written.mtus,
             disks_arrive: written.disks_arrive,
-            marks_handover: written.marks_handover,
             jail: written.jail,
             local_disks: written.local_disks,
         })

@@ -82,8 +82,6 @@ pub struct GuestSlotOptions {
     pub has_lease: bool,
     /// See [`Attachments::retries_disk_errors`].
     pub retries_disk_errors: bool,
-    /// Whether disks that arrive with the guest get the handover mark.
-    pub marks_handover: bool,
     /// The MTU of each network in bytes, by the id of the guest's network card.
     pub mtus: BTreeMap<String, u16>,
     /// The mirrors of the local disks.

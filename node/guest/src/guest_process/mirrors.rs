@@ -177,7 +177,7 @@ impl Mirrors {
         })
     }
 
-    /// Whether the disks migrate as replicas. Otherwise they follow the memory as pages, as in release `249b1025`.
+    /// Whether the disks have had replicas, as they do once a migration has begun.
     pub(crate) fn are_replicated(&self) -> bool {
         self.disks().iter().any(|disk| disk.mirror.is_replicated())
     }

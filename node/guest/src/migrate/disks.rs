@@ -1,22 +1,21 @@
-//! Copies the local disks of a VM that a released version has started. All others migrate as replicas (REP-08).
-//! Forecasts also sample disks this way, to measure how fast their data crosses the link.
-//!
-//! A guest of a cluster may have disks that only its node has. Their pages follow those of its memory, so that one engine
-//! moves both, in the same rounds (MIG-23). Disks in shared pools stay where they are.
+//! The local disks in a forecast. Their pages follow those of memory, so that the engine samples both, and measures how fast
+//! the disks would be copied (MIG-23). A migration itself sends no disk: they migrate as replicas (REP-08).
 
-use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use godwit_migration::ports::{self, PAGE_BYTES, PortError};
 use godwit_proto::PageSet;
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
 use godwit_vmm::guest::{DiskContent, Guest};
 
-use super::disk_extents::{Extents, SentExtents};
-use super::disk_sync::{DiskSync, storage_error};
+use super::disk_extents::{Extents, SEARCH_TIMEOUT, find_data};
 use super::ports::{LogPort, MemoryPort};
+
+/// The unsynced bytes with which a sample may be acknowledged. If each waited for a sync, the source would take the storage's
+/// latency for the link's.
+const MAX_BACKLOG_BYTES: u64 = 4 << 20;
 
 /// Each disk begins at a multiple of so many pages. Those between the parts do not exist, and read as zeros.
 const ALIGNMENT: u64 = 512;
@@ -40,22 +39,20 @@ pub(super) fn written_bytes(guest: &Guest) -> u64 {
         .sum()
 }
 
-/// The disks that move with a guest.
-pub struct Disks {
+/// A VM's local disks.
+pub(super) struct Disks {
     /// How many pages of memory the guest has.
     ram_pages: u64,
     disks: Vec<Disk>,
-    /// At the source: the pages that may have been sent.
-    sent: Mutex<SentExtents>,
-    /// At the target: what has arrived and is not durable yet.
-    sync: Arc<DiskSync>,
+    /// At the target: what has arrived since the last sync.
+    unsynced_bytes: AtomicU64,
 }
 
 struct Disk {
     /// Its first page, behind those of memory.
     first: u64,
     content: DiskContent,
-    /// Whether a forecast treats it as empty and idle.
+    /// Whether it counts as empty.
     is_omitted: bool,
 }
 
@@ -76,13 +73,9 @@ enum Place<'a> {
 }
 
 impl Disks {
-    /// The disks of `guest` whose content moves with it. `None` if there is none.
-    pub fn of(guest: &Guest) -> Option<Arc<Self>> {
-        Self::without(guest, &[])
-    }
-
-    /// For a forecast. The `omitted` disks keep their page numbers, which the target expects, but are not sampled.
-    pub(super) fn without(guest: &Guest, omitted: &[String]) -> Option<Arc<Self>> {
+    /// `None` if `guest` has no local disk. The `omitted` ones keep their page numbers, which the target expects, but are not
+    /// sampled.
+    pub(super) fn of(guest: &Guest, omitted: &[String]) -> Option<Arc<Self>> {
         let ram_pages = guest.ram().bytes() / PAGE_BYTES as u64;
         let mut end = ram_pages;
         let spec = guest.spec();
@@ -101,12 +94,10 @@ impl Disks {
             })
             .collect();
         (!disks.is_empty()).then(|| {
-            let files: Vec<_> = disks.iter().map(|disk| disk.content.clone()).collect();
             Arc::new(Self {
                 ram_pages,
                 disks,
-                sent: Mutex::new(SentExtents::new(end)),
-                sync: DiskSync::new(move || files.iter().try_for_each(DiskContent::sync)),
+                unsynced_bytes: AtomicU64::new(0),
             })
         })
     }
@@ -150,43 +141,6 @@ impl Disks {
         }
         Ok(())
     }
-
-    /// Syncs what arrives in the background, until these disks are dropped.
-    pub fn keep_synced(&self) -> io::Result<()> {
-        self.sync.run_in_background()
-    }
-
-    /// Gives each file the [handover mark](godwit_control_plane::volumes::FileFacts::has_handover_mark), by which the
-    /// node finds out after a crash that the VM may have written to these copies.
-    pub fn mark_handover(&self) -> Result<(), CodedError> {
-        let mut disks = self.disks.iter();
-        let marked = disks.try_for_each(|disk| disk.content.append_mark());
-        marked.map_err(|error| {
-            let text = format!("cannot write to the disk copy on the target: {error}");
-            CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check the free space in the target's pool")
-        })
-    }
-
-    /// Returns when everything that has arrived is on stable storage: the guest was told so of a part.
-    pub fn settle(&self) -> Result<(), PortError> {
-        self.sync.sync_all()
-    }
-
-    /// Whether a disk visibly has content. The source does not send holes, so a disk that arrives must be blank.
-    pub(super) fn have_content(&self) -> bool {
-        self.disks.iter().any(|disk| {
-            // Some file systems report holes as data.
-            let mut page = [0; PAGE_BYTES];
-            disk.content.next_data(0).is_some_and(|(first, _)| {
-                disk.content.read(first, &mut page).is_ok() && page != [0; PAGE_BYTES]
-            })
-        })
-    }
-
-    fn sent(&self) -> MutexGuard<'_, SentExtents> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Extents for Disks {
@@ -202,7 +156,7 @@ impl Extents for Disks {
     }
 }
 
-/// The memory of a guest, and the content of the disks that move with it.
+/// A VM's memory, followed by its local disks.
 pub(super) struct MemoryAndDisks {
     /// The memory.
     pub(super) memory: MemoryPort,
@@ -250,9 +204,10 @@ impl ports::GuestMemory for MemoryAndDisks {
                 Place::Ram(first) => self.memory.write(first, part)?,
                 Place::Nowhere => {}
                 Place::Disk(content, first) => {
-                    let written = content.write(first, part);
-                    written.map_err(|error| storage_error("write", &error))?;
-                    self.disks.sync.note_written(part.len() as u64)?;
+                    content.write(first, part)?;
+                    self.disks
+                        .unsynced_bytes
+                        .fetch_add(part.len() as u64, Ordering::Relaxed);
                 }
             }
             Ok(())
@@ -264,12 +219,7 @@ impl ports::GuestMemory for MemoryAndDisks {
             match place {
                 Place::Ram(first) => self.memory.write_zeros(first, count)?,
                 Place::Nowhere => {}
-                Place::Disk(content, first) => {
-                    let zeroed = content.write_zeros(first, count);
-                    zeroed.map_err(|error| storage_error("write", &error))?;
-                    // Punching a hole only changes metadata, whatever its size.
-                    self.disks.sync.note_written(PAGE_BYTES as u64)?;
-                }
+                Place::Disk(content, first) => content.write_zeros(first, count)?,
             }
             Ok(())
         })
@@ -290,17 +240,26 @@ impl ports::GuestMemory for MemoryAndDisks {
 
     fn populated(&self) -> PageSet {
         let disks = &*self.disks;
-        let mut pages = disks.sent().find_data(disks, disks.ram_pages);
+        let mut pages = find_data(disks, disks.ram_pages..disks.pages(), SEARCH_TIMEOUT);
         pages.insert_run(0, disks.ram_pages);
         pages
     }
 
     fn flush_backlog(&self) -> Result<(), PortError> {
-        self.disks.sync.flush_backlog()
+        let Disks {
+            disks,
+            unsynced_bytes,
+            ..
+        } = &*self.disks;
+        if unsynced_bytes.load(Ordering::Relaxed) > MAX_BACKLOG_BYTES {
+            unsynced_bytes.store(0, Ordering::Relaxed);
+            disks.iter().try_for_each(|disk| disk.content.sync())?;
+        }
+        Ok(())
     }
 }
 
-/// The log of pages that a guest has written, in memory and on the disks that move with it.
+/// The dirty log of memory, with the page numbers of [`MemoryAndDisks`]. Writes to disks are only counted.
 pub(super) struct LogWithDisks {
     /// The log of memory.
     pub(super) memory: LogPort,
@@ -310,8 +269,6 @@ pub(super) struct LogWithDisks {
 
 impl ports::DirtyLog for LogWithDisks {
     fn start(&self) -> Result<(), PortError> {
-        let disks = self.disks.disks.iter();
-        disks.for_each(|disk| disk.content.start_log());
         self.memory.start()
     }
 
@@ -322,17 +279,9 @@ impl ports::DirtyLog for LogWithDisks {
         for (first, count) in ram.runs() {
             pages.insert_run(first, count);
         }
-        let mut written = PageSet::empty(self.disks.pages());
-        for disk in self.disks.disks.iter().filter(|disk| !disk.is_omitted) {
-            for (first, count) in disk.content.take_written().runs() {
-                written.insert_run(disk.first + first, count);
-            }
-        }
-        pages.union(&self.disks.sent().select(&*self.disks, written));
         collected
     }
 
-    /// Only RAM needs this: the log of a disk reports every write after it was collected.
     fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
         let mut ram = PageSet::empty(self.disks.ram_pages);
         for (first, count) in pages.runs().take_while(|run| run.0 < self.disks.ram_pages) {
@@ -346,8 +295,6 @@ impl ports::DirtyLog for LogWithDisks {
     }
 
     fn stop(&self) -> Result<(), PortError> {
-        let disks = self.disks.disks.iter();
-        disks.for_each(|disk| disk.content.stop_log());
         self.memory.stop()
     }
 }

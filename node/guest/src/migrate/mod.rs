@@ -3,12 +3,10 @@
 mod arrived;
 mod described;
 mod disk_extents;
-mod disk_sync;
 pub(crate) mod disks;
 pub mod fault;
 mod fit;
 mod forecast_identities;
-mod older_target;
 mod ports;
 mod source;
 pub(crate) mod standby;

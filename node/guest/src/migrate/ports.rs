@@ -13,7 +13,6 @@ use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
 use godwit_vmm::memory::untracked::Suspension;
 use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
 
-use super::disks::Disks;
 use crate::guest_process::mandate::Holder;
 use crate::guest_process::mirrors::Mirrors;
 
@@ -132,13 +131,9 @@ pub struct GuestPort {
     guest: Arc<Guest>,
     holder: Arc<Holder>,
     arrives: bool,
-    /// Whether its disks get the handover mark before it runs.
-    marks_handover: bool,
-    /// The disks whose content arrives with the guest.
-    disks: Option<Arc<Disks>>,
     /// The disks that migrate as replicas.
     mirrors: Mirrors,
-    /// At the source: all local disks, however they migrate.
+    /// At the source: all local disks, including those that an in-place migration does not hand over.
     local_disks: Mirrors,
 }
 
@@ -152,42 +147,26 @@ impl GuestPort {
             guest,
             holder,
             arrives: false,
-            marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks,
-            disks: None,
         }
     }
 
-    /// The port for `guest`, which is being moved to this process, with the content of `disks`.
-    pub fn arriving(guest: Arc<Guest>, holder: Arc<Holder>, disks: Option<Arc<Disks>>) -> Self {
+    /// The port for `guest`, which is being moved to this process.
+    pub fn arriving(guest: Arc<Guest>, holder: Arc<Holder>) -> Self {
         Self {
             guest,
             holder,
             arrives: true,
-            marks_handover: false,
             mirrors: Mirrors::default(),
             local_disks: Mirrors::default(),
-            disks,
         }
     }
 
     /// The same port, which hands these replicated disks over with the VM.
     #[must_use]
-    pub fn with_mirrors(self, mirrors: Option<Mirrors>) -> Self {
-        Self {
-            mirrors: mirrors.unwrap_or_default(),
-            ..self
-        }
-    }
-
-    /// The same port, which gives the disks the handover mark if `marks_handover`.
-    #[must_use]
-    pub fn with_handover_mark(self, marks_handover: bool) -> Self {
-        Self {
-            marks_handover,
-            ..self
-        }
+    pub fn with_mirrors(self, mirrors: Mirrors) -> Self {
+        Self { mirrors, ..self }
     }
 }
 
@@ -217,11 +196,9 @@ impl ports::Pausable for GuestPort {
     fn resume(&self) -> Result<(), PortError> {
         let run = || self.guest.resume().map_err(|error| error.coded());
         let runs = match self.arrives {
-            true => self.holder.handed_over(|| {
-                let disks = self.disks.as_deref().filter(|_| self.marks_handover);
-                disks.map_or(Ok(()), Disks::mark_handover)?;
-                run().inspect(|()| self.mirrors.take_over())
-            }),
+            true => self
+                .holder
+                .handed_over(|| run().inspect(|()| self.mirrors.take_over())),
             false => self.holder.goes_on(run),
         };
         Ok(runs?)
@@ -234,9 +211,6 @@ impl ports::Pausable for GuestPort {
     }
 
     fn restore(&self, state: &[u8]) -> Result<(), PortError> {
-        if let Some(disks) = &self.disks {
-            disks.settle()?;
-        }
         self.mirrors.check_ready_to_take_over()?;
         Ok(self.guest.take_state(state)?)
     }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::feature_level::UNSUPPORTED_RELEASES;
 use godwit_migration::driver::{self, Controls, Reconnect, SourceGuest};
 use godwit_migration::fault::Faults;
 use godwit_migration::forecast::Forecast;
@@ -24,7 +25,6 @@ use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
 
 use super::disks::{Disks, LogWithDisks, MemoryAndDisks, written_bytes};
-use super::older_target::explain_multiqueue;
 use super::ports::unit_pages;
 use super::threads::{Threads, processors};
 use super::{Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, run_on};
@@ -34,9 +34,6 @@ use godwit_system::random;
 
 /// How long a guest can be watched for a forecast.
 const WATCH: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
-
-/// How long a move with disks may copy unless its user says otherwise: 1 TiB at 1 Gbit/s takes two and a half hours.
-const WITH_DISKS: Duration = Duration::from_secs(86_400);
 
 /// The most bulk streams of a link.
 const MAX_STREAMS: u16 = 64;
@@ -49,8 +46,8 @@ pub struct Leaver {
     pub id: Option<MigrationId>,
     /// The guest's right to run here.
     pub holder: Arc<Holder>,
-    /// The local disks, if they migrate as replicas.
-    pub mirrors: Option<Mirrors>,
+    /// The local disks that are handed over as replicas.
+    pub mirrors: Mirrors,
     /// All local disks.
     pub local_disks: Mirrors,
 }
@@ -68,9 +65,16 @@ pub fn move_guest(
     controls: Controls,
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Receipt, CodedError> {
-    let is_multiqueue = guest.spec().has_multiqueue_disk();
-    let replicated_bytes = leaver.mirrors.as_ref().map_or(0, Mirrors::migrated_bytes);
-    let (runtime, mut plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
+    let replicated_bytes = leaver.mirrors.migrated_bytes();
+    let (runtime, mut plan) = Plan::of(
+        guest,
+        request,
+        leaver,
+        arrived,
+        None,
+        &controls.faults,
+        known,
+    )?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
         why: request.why.clone(),
@@ -83,18 +87,16 @@ pub fn move_guest(
             ports,
             offer,
             options,
-            disk_bytes,
             memory_bytes,
         } = plan;
         heap::keep_freed();
         let mut receipt =
             driver::migrate(link, reconnect, ports, offer, options, asked, controls).await;
-        if is_multiqueue && let Some(Outcome::Refused(reasons)) = &mut receipt.outcome {
-            explain_multiqueue(reasons);
+        if let Some(Outcome::Refused(reasons)) = &mut receipt.outcome {
+            explain_old_target(reasons);
         }
-        receipt.note_disks(disk_bytes);
         receipt.memory_bytes = memory_bytes;
-        receipt.disk_bytes += replicated_bytes;
+        receipt.disk_bytes = replicated_bytes;
         fault::report_missed(&faults);
         Ok(receipt)
     })
@@ -121,13 +123,17 @@ pub fn forecast(
         let text = "cannot forecast a local migration: it does not copy memory";
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
-    let is_multiqueue = guest.spec().has_multiqueue_disk();
+    let disks = leaver
+        .holder
+        .mandate()
+        .and_then(|_| Disks::of(guest, &request.replicated_disks));
     // The memory that the target has kept of the guest is for the real move.
     let (runtime, mut plan) = Plan::of(
         guest.clone(),
         request,
         leaver,
         None,
+        disks,
         &controls.faults,
         known,
     )?;
@@ -150,12 +156,21 @@ pub fn forecast(
             forecast.add_disk_writes(written as f64 / began.elapsed().as_secs_f64());
         }
         forecast.map_err(|mut reasons| {
-            if is_multiqueue {
-                explain_multiqueue(&mut reasons);
-            }
+            explain_old_target(&mut reasons);
             one_of(&reasons)
         })
     })
+}
+
+/// Replaces the error of a target that knows no required fields. It takes their flag, bit 15, for a part of the version.
+fn explain_old_target(reasons: &mut [CodedError]) {
+    for reason in reasons {
+        if reason.message.starts_with("record ") && reason.message.contains(" has version 327") {
+            let text = format!("the target runs {UNSUPPORTED_RELEASES}, and cannot read this VM");
+            *reason = CodedError::new(ErrorCode::DeviceIncompatible, text)
+                .with_fix("upgrade the target, or choose another one");
+        }
+    }
 }
 
 /// All of `reasons` as one error, with the code of the first.
@@ -174,8 +189,6 @@ struct Plan {
     ports: SourceGuest,
     offer: Offer,
     options: Options,
-    /// The size of the disks whose content moves with the guest.
-    disk_bytes: u64,
     /// The memory that the guest has, without the range in which it could get more.
     memory_bytes: u64,
 }
@@ -187,7 +200,7 @@ impl Plan {
         request: &MigrateRequest,
         leaver: Leaver,
         arrived: Option<Arrived>,
-
+        sampled_disks: Option<Arc<Disks>>,
         faults: &Faults,
         known: &Mutex<ForecastIdentities>,
     ) -> Result<(Runtime, Self), CodedError> {
@@ -209,17 +222,9 @@ impl Plan {
             let text = "a local migration requires the VM process's socket";
             return Err(CodedError::new(ErrorCode::Usage, text));
         }
-        let sends_disks = leaver.holder.mandate().is_some() && leaver.mirrors.is_none();
-        let disks = sends_disks
-            .then(|| Disks::without(&guest, &request.replicated_disks))
-            .flatten();
-        if disks.is_some() && request.terms.timeout_ms.is_none() {
-            options.timeout = WITH_DISKS;
-        }
-        // Memory that the target has kept is without disks.
-        let arrived = arrived.filter(|_| options.mode != Mode::Local && disks.is_none());
+        let arrived = arrived.filter(|_| options.mode != Mode::Local);
         let (memory, log) = (MemoryPort::new(&guest), LogPort::new(&guest));
-        let (memory, log): (Arc<dyn GuestMemory>, Arc<dyn DirtyLog>) = match disks {
+        let (memory, log): (Arc<dyn GuestMemory>, Arc<dyn DirtyLog>) = match sampled_disks {
             None => (Arc::new(memory), Arc::new(log)),
             Some(disks) => {
                 let log = LogWithDisks {
@@ -230,8 +235,8 @@ impl Plan {
             }
         };
         if memory.pages() > MAX_PAGES {
-            let text = "the VM's memory and local disks total 16 TiB or more, which is too large for live migration";
-            let fix = "put its large volumes in a shared pool so that they are not copied";
+            let text = "the VM's memory and local disks total 16 TiB or more, which is too large for a forecast";
+            let fix = "migrate it without a forecast";
             return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
         }
         let offer = Offer {
@@ -254,7 +259,6 @@ impl Plan {
             ..Tuning::default()
         };
         let dialer = ForecastIdentities::dialer(known, token, tuning);
-        let disk_bytes = memory.pages() * 4096 - guest.ram().bytes();
         let memory_bytes = guest.hardware_status().plugged_memory_bytes;
         let throttled = guest.clone();
         let plan = Self {
@@ -279,7 +283,6 @@ impl Plan {
             },
             offer,
             options,
-            disk_bytes,
             memory_bytes,
         };
         Ok((runtime, plan))
@@ -292,7 +295,7 @@ impl Plan {
             .open(self.reconnect.addresses.clone())
             .await;
         let mut link = opened.map_err(|error| unreachable(&error))?;
-        // Released targets grant at most 16.
+        // The target may grant fewer.
         self.offer.streams = link.bulk.len() as u16;
         driver::settle(&mut link.control).await?;
         Ok(link)
@@ -390,4 +393,21 @@ pub(super) fn offer(
         arch_capabilities: guest.arch_capabilities(),
         urgent: false,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_target_that_knows_no_required_fields_is_named_as_unsupported() {
+        let texts = [
+            "record GuestSpec (0x0002) has version 32769, newer than 3",
+            "record GuestSpec (0x0002) has version 4, newer than the supported version 3",
+        ];
+        let mut reasons = texts.map(|text| CodedError::new(ErrorCode::PeerProtocol, text));
+        explain_old_target(&mut reasons);
+        assert!(reasons[0].message.contains("249b1025") && reasons[0].fix.is_some());
+        assert_eq!(reasons[1].message, texts[1]);
+    }
 }

@@ -25,7 +25,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 
-use super::disks::{self, Disks, MemoryAndDisks};
+use super::disks::{Disks, MemoryAndDisks};
 use super::threads::{Threads, processors};
 use super::{Arrived, Described, FollowingPort, GuestPort, MemoryPort, fault, fit, run_on};
 use crate::guest_process::client::Client;
@@ -114,7 +114,7 @@ pub fn receive_guest(
     } = Listening::at(door, &faults, invite)?;
     let described = machine.described().cloned();
     let limits = match &described {
-        // The content of its disks may come too. How much that is, follows from the guest that is built here.
+        // A forecast also counts the pages of the disks, which follow from the VM that is built here.
         Some(_) => Limits {
             max_pages: Limits::new(u64::MAX).max_pages,
             ..limits
@@ -446,13 +446,6 @@ impl Host {
         }
     }
 
-    /// Whether the content of disks comes with the guest.
-    fn takes_disks(&self, mode: Mode) -> bool {
-        let described = self.described.as_ref();
-        described.is_some_and(|guest| guest.spec.disks.iter().any(disks::moves))
-            && self.machine.replicated_disks(Some(mode)).is_none()
-    }
-
     fn take_guest(&self) -> Option<Arc<Guest>> {
         self.guest
             .lock()
@@ -476,38 +469,25 @@ impl TargetHost for Host {
         if !reasons.is_empty() {
             return Err(reasons);
         }
+        let mirrors = self.machine.replicated_disks(&spec, Some(offer.mode));
+        let mirrors = mirrors.map_err(|error| vec![error])?;
         let inherited = self.inherited(offer).map_err(|error| vec![error])?;
         let retained = inherited.is_some() && offer.mode != Mode::Local;
         let guest = self.machine.create_waiting(&spec, inherited);
         let guest = guest.map_err(|error| vec![error])?;
         *self.guest.lock().unwrap_or_else(PoisonError::into_inner) = Some(guest.clone());
-        let takes_disks = self.takes_disks(offer.mode);
-        // The next migration of a VM whose disks came as pages sends everything.
-        *self.by.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(offer.migration).filter(|_| !takes_disks);
+        *self.by.lock().unwrap_or_else(PoisonError::into_inner) = Some(offer.migration);
         let holder = self.machine.holder().clone();
+        // A node gives no mandate to the target of a forecast, whose disks are scratch files.
+        let is_forecast = self.described.is_some() && holder.mandate().is_none();
         let memory = MemoryPort::new(&guest);
-        if let Some(disks) = Disks::of(&guest).filter(|_| takes_disks) {
-            if disks.have_content() {
-                let text = "the target file for one of the VM's disks is not empty";
-                let error = CodedError::new(ErrorCode::Disk, text);
-                return Err(vec![error.with_fix("migrate the VM again")]);
-            }
-            let kept = disks.keep_synced();
-            kept.map_err(|error| vec![CodedError::from_error(ErrorCode::Other, &error)])?;
+        let port = Arc::new(GuestPort::arriving(guest.clone(), holder).with_mirrors(mirrors));
+        if is_forecast && let Some(disks) = Disks::of(&guest, &[]) {
             return Ok(Prepared {
-                memory: Arc::new(MemoryAndDisks {
-                    memory,
-                    disks: disks.clone(),
-                }),
+                memory: Arc::new(MemoryAndDisks { memory, disks }),
                 retained: false,
-                restores_at_once: false,
-                // The guest cannot wait for a part of a disk.
                 following: None,
-                guest: Arc::new(
-                    GuestPort::arriving(guest, holder, Some(disks))
-                        .with_handover_mark(self.machine.marks_handover()),
-                ),
+                guest: port,
             });
         }
         let following = post_copy::check().map(|()| {
@@ -520,12 +500,8 @@ impl TargetHost for Host {
         Ok(Prepared {
             memory: Arc::new(memory),
             retained,
-            restores_at_once: true,
             following: following.ok(),
-            guest: Arc::new(
-                GuestPort::arriving(guest, holder, None)
-                    .with_mirrors(self.machine.replicated_disks(Some(offer.mode))),
-            ),
+            guest: port,
         })
     }
 

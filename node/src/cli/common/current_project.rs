@@ -2,31 +2,20 @@
 
 use godwit_proto::api::WhoAmI;
 use godwit_proto::cluster::project_name;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
 use super::session::Session;
 
 impl Session {
-    /// The caller, or `None` if the daemon is a version without identities and projects.
-    pub(crate) fn caller(&self) -> Result<Option<WhoAmI>, CodedError> {
-        match self.client.who_am_i().wait() {
-            Ok(caller) => Ok(Some(caller)),
-            // A project that does not exist has the same code.
-            Err(error) if error.code() == ErrorCode::NotFound => {
-                match self.client.with_project(None).who_am_i().wait() {
-                    Err(again) if again.code() == ErrorCode::NotFound => Ok(None),
-                    _ => Err(error.into()),
-                }
-            }
-            Err(error) => Err(error.into()),
-        }
+    pub(crate) fn caller(&self) -> Result<WhoAmI, CodedError> {
+        Ok(self.client.who_am_i().wait()?)
     }
 
     /// The project that was chosen, or else the only one in which the caller has roles.
     pub(crate) fn confined_to(&self) -> Result<Option<String>, CodedError> {
         match &self.project {
             Some(project) => Ok(Some(project.clone())),
-            None => Ok(self.caller()?.and_then(|caller| caller.project)),
+            None => Ok(self.caller()?.project),
         }
     }
 

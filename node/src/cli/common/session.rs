@@ -12,6 +12,7 @@ use clap::builder::NonEmptyStringValueParser;
 use godwit_client::{Call, Client, Document, Endpoint, is_transient, parse};
 pub(crate) use godwit_connect::default_socket;
 use godwit_connect::{Connection, Settings};
+use godwit_control_plane::feature_level::unsupported_daemon;
 use godwit_daemon::host::not_running;
 use godwit_proto::api::{Resource, Written};
 use godwit_proto::cluster::{FeatureLevel, project_name};
@@ -88,7 +89,8 @@ pub(crate) struct Session {
 impl Reach {
     /// Runs `act`, and reports its error.
     pub(crate) fn run(&self, act: impl FnOnce(&mut Session) -> Result<(), CodedError>) -> ExitCode {
-        match self.session().and_then(|mut session| act(&mut session)) {
+        let run = |mut session| act(&mut session).map_err(|error| session.explain(error));
+        match self.session().and_then(run) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => self.output().fail(&error),
         }
@@ -137,12 +139,12 @@ impl Reach {
             stale: self.stale,
             project: connection.project.clone(),
         };
-        // A released version would ignore the project and the token, and act on `default` with all rights.
+        // An unsupported release would ignore the project and the token, and act on `default` with all rights.
         let project = session.project.as_deref();
         let is_limited = project.is_some_and(|project| project != project_name::DEFAULT)
             || connection.has_local_token();
-        if is_limited && session.caller()?.is_none() {
-            return Err(without_access_control());
+        if is_limited {
+            session.caller().map_err(|error| session.explain(error))?;
         }
         Ok(session)
     }
@@ -191,13 +193,6 @@ pub(crate) fn local_endpoint(socket: PathBuf) -> Endpoint {
     Endpoint::socket(socket).with_diagnosis(not_running::reason)
 }
 
-/// The error for a daemon of a version without identities and projects.
-pub(crate) fn without_access_control() -> CodedError {
-    let text = "the daemon does not support projects and identities";
-    CodedError::new(ErrorCode::FeatureLevel, text)
-        .with_fix("upgrade the node, or connect without a project and a token")
-}
-
 impl Session {
     /// Sends a read, which may return stale data if the user allows that.
     pub(crate) fn fetch<T: DeserializeOwned>(&self, call: Call<T>) -> Result<T, CodedError> {
@@ -228,13 +223,29 @@ impl Session {
         self.fetch(self.client.show(name))
     }
 
-    /// The cluster's feature level. Released versions do not report one.
+    /// The cluster's feature level.
     pub(crate) fn feature_level(&self) -> Result<FeatureLevel, CodedError> {
-        let level = self.client.cluster_status().wait()?.feature_level;
-        Ok(level.map_or(FeatureLevel::INITIAL, FeatureLevel))
+        let status = self.client.cluster_status().wait()?;
+        let level = status.feature_level.map(FeatureLevel);
+        level.ok_or_else(|| unsupported_daemon(&status.node.name))
     }
 
-    /// Whether to request an urgent migration. Older daemons would reject the option.
+    /// Names the likely cause if a daemon of an unsupported release has rejected a route or a field.
+    fn explain(&self, error: CodedError) -> CodedError {
+        if matches!(
+            error.code(),
+            ErrorCode::NotFound | ErrorCode::RequestInvalid
+        ) && let Ok(status) = self.client.with_project(None).cluster_status().wait()
+            && status.feature_level.is_none()
+        {
+            let mut explained = unsupported_daemon(&status.node.name);
+            explained.causes.push(error.message);
+            return explained;
+        }
+        error
+    }
+
+    /// Whether to request an urgent migration.
     pub(crate) fn urgency(&self, requested: bool) -> Result<bool, CodedError> {
         if requested && self.feature_level()? < FeatureLevel::COMMITTED {
             self.output
@@ -244,7 +255,7 @@ impl Session {
         Ok(requested)
     }
 
-    /// The transport to request for a migration. Older daemons would reject the option.
+    /// The transport to request for a migration.
     pub(crate) fn transport(
         &self,
         requested: Option<Transport>,

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
+use godwit_control_plane::feature_level::unsupported_daemon;
 use godwit_proto::api::{Node, NodeState, NodeUsage, SlowLink, Usage};
 use godwit_proto::codes::ErrorCode;
 use godwit_raft::MAX_ROUND_TRIP;
@@ -99,6 +100,16 @@ fn reached(others: &[&Node], usage: &Usage) -> Finding {
 }
 
 fn versions(nodes: &[Node], usage: &Usage) -> Option<Finding> {
+    let is_unsupported = |node: &&Node| {
+        let usage = usage.nodes.get(&node.id);
+        usage.is_some_and(|usage| usage.feature_level.is_none())
+    };
+    let names = some(nodes.iter().filter(is_unsupported).map(|node| &*node.name));
+    if !names.is_empty() {
+        let error = unsupported_daemon(&names);
+        let finding = Finding::problem("versions", error.code(), error.message);
+        return Some(finding.with_fix(error.fix.unwrap_or_default()));
+    }
     let known = nodes.iter().filter_map(|node| {
         let usage = usage.nodes.get(&node.id)?;
         let version = usage.version.as_deref().unwrap_or("an older version");
@@ -244,7 +255,7 @@ mod tests {
     fn usage(told: &[(&str, &str, u32)]) -> Usage {
         let nodes = told.iter().map(|(name, version, second)| {
             let clock = format!("2026-11-20T14:30:{second:02}.300Z");
-            let usage = json!({"load_permille": 0, "available_bytes": 0, "version": version, "clock": clock});
+            let usage = json!({"load_permille": 0, "available_bytes": 0, "version": version, "clock": clock, "feature_level": 3});
             ((*name).to_owned(), usage)
         });
         let nodes: serde_json::Map<_, _> = nodes.collect();
@@ -286,6 +297,9 @@ mod tests {
         let findings = look("a", &nodes(&["a", "b"]), &usage);
         assert_eq!(found(&findings, "clocks"), (State::Problem, Some(78)));
         assert_eq!(found(&findings, "jail"), (State::Note, None));
+        usage.nodes.get_mut("b").unwrap().feature_level = None;
+        let findings = look("a", &nodes(&["a", "b"]), &usage);
+        assert_eq!(found(&findings, "versions"), (State::Problem, Some(80)));
     }
 
     #[test]

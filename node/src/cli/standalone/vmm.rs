@@ -138,7 +138,6 @@ impl Vmm {
             options.described = Some(assignment.described);
             options.has_lease = assignment.lease.is_some();
             options.retries_disk_errors = true;
-            options.marks_handover = assignment.marks_handover;
             options.mtus = assignment.mtus;
             if let (Some(jail), Some(dir)) = (assignment.jail, self.socket.parent()) {
                 // A missing processor is reported when the guest is built.

@@ -300,14 +300,7 @@ fn import(
     }
     let image = copied?;
     request.size_bytes = image.size();
-    let made = match session.change(session.client.create(&request)) {
-        // The daemon of an earlier release rejects the field.
-        Err(error) if error.to_string().contains("content_follows") => {
-            request.content_follows = false;
-            session.change(session.client.create(&request))
-        }
-        made => made,
-    };
+    let made = session.change(session.client.create(&request));
     let mut made: Written<Value> = parse(made?)?;
     if let Err(error) = image.become_volume(&made.id) {
         // The volume is deleted, because no guest may use it without its image.

@@ -119,11 +119,7 @@ fn check_unprotected(guest: &Guest) -> Result<(), CodedError> {
 }
 
 fn check_no_job(session: &Session, guest: &Guest) -> Result<(), CodedError> {
-    let jobs = match session.client.list::<Job>().wait() {
-        // The daemon of an earlier release has no such route.
-        Err(error) if error.code() == ErrorCode::NotFound => return Ok(()),
-        jobs => jobs?.items.into_iter(),
-    };
+    let jobs = session.client.list::<Job>().wait()?.items.into_iter();
     let mut jobs = jobs.filter(|job| matches!(job.state, JobState::Queued | JobState::Running));
     if let Some(job) = jobs.find(|job| job.guest.as_ref().is_some_and(|found| found.id == guest.id))
     {
@@ -160,21 +156,9 @@ fn delete_snapshots(
 }
 
 fn snapshots_of(session: &Session, guest: &Guest) -> Result<Vec<Snapshot>, CodedError> {
-    match session
-        .client
-        .list::<Snapshot>()
-        .wait()
-        .map_err(CodedError::from)
-    {
-        Ok(page) => Ok(page
-            .items
-            .into_iter()
-            .filter(|snapshot| snapshot.guest.id == guest.id)
-            .collect()),
-        // The daemon of an earlier release has no such route.
-        Err(error) if error.code() == ErrorCode::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let mut snapshots = session.client.list::<Snapshot>().wait()?.items;
+    snapshots.retain(|snapshot| snapshot.guest.id == guest.id);
+    Ok(snapshots)
 }
 
 fn delete_with_volumes(session: &mut Session, guest: &Guest) -> Result<Value, CodedError> {

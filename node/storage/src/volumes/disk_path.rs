@@ -3,11 +3,9 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use godwit_control_plane::volumes::{Direction, TransitName};
 use godwit_image::disk_format::Format;
 use godwit_proto::cluster::MachineDisk;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::MigrationId;
 
 use crate::Storage;
 use crate::allowed_paths::PathError;
@@ -19,15 +17,13 @@ use crate::pools::is_marked;
 pub enum LocalCopy<'a> {
     /// The volume itself.
     Current,
-    /// The copy that arrives by this migration.
-    Incoming(MigrationId),
     /// A new file in this directory, for the samples of a migration forecast. The caller deletes the directory.
     Scratch(&'a Path),
 }
 
 impl Storage {
-    /// The path of a disk's file. The volume must have been prepared with [`Storage::prepare_boot`] or
-    /// [`Storage::prepare_arrival`]: only a scratch file is created here.
+    /// The path of a disk's file. The volume must have been prepared with [`Storage::prepare_boot`], or
+    /// as a replica: only a scratch file is created here.
     ///
     /// # Errors
     /// The pool is unavailable, or the file is missing, unwritable or not a regular file.
@@ -37,15 +33,6 @@ impl Storage {
         copy: LocalCopy<'_>,
     ) -> Result<PathBuf, CodedError> {
         match copy {
-            LocalCopy::Incoming(migration) if !disk.shared => {
-                let name = TransitName {
-                    volume: disk.volume,
-                    direction: Direction::Arriving,
-                    migration,
-                    node: self.node,
-                };
-                self.existing_file(disk, &name.to_string())
-            }
             LocalCopy::Scratch(dir) if !disk.shared => create_scratch_file(disk, dir),
             _ => self.existing_file(disk, &disk.volume.to_string()),
         }

@@ -23,7 +23,7 @@ use godwit_control_plane::volumes::{
 };
 use godwit_proto::cluster::{Object, Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, MigrationId, VolumeId};
+use godwit_proto::id::{Epoch, VolumeId};
 
 pub(crate) use self::clones::Clones;
 pub use self::create::InitialContent;
@@ -92,45 +92,6 @@ impl Storage {
         }
         let ops = rules::before_boot(&volume, self.node, epoch, &files);
         change(&volume, &pool, ops)
-    }
-
-    /// Creates the file for the copy of a local volume that arrives by `migration`. Outdated copies are deleted, and a
-    /// copy of unknown origin is set aside.
-    ///
-    /// # Errors
-    /// The pool is unavailable, the migration has ended, or the source uses the same directory.
-    pub fn prepare_arrival(
-        &self,
-        cluster: &impl StateReader,
-        id: VolumeId,
-        migration: MigrationId,
-    ) -> Result<(), CodedError> {
-        let (volume, pool) = self.find_volume(cluster, id)?;
-        let _changing = self.lock_local_volumes();
-        let files = pool_files::of_local(&pool, self.node, id);
-        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
-        let is_locked = files.main.is_some() && pool_files::is_locked(&pool, id);
-        let plan =
-            |state: &State| rules::before_arrival(state, self.node, migration, &files, is_locked);
-        change(&volume, &pool, cluster.read_state(plan))
-    }
-
-    /// Records that a local volume leaves this node by `migration`, which permits deleting its file afterwards.
-    ///
-    /// # Errors
-    /// The pool is unavailable, or does not support hard links.
-    pub fn prepare_departure(
-        &self,
-        cluster: &impl StateReader,
-        id: VolumeId,
-        migration: MigrationId,
-    ) -> Result<(), CodedError> {
-        let (volume, pool) = self.find_volume(cluster, id)?;
-        let _changing = self.lock_local_volumes();
-        let files = self.reconciled(cluster, &volume, &pool);
-        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
-        let ops = rules::before_departure(self.node, migration, &files);
-        change(&volume, &pool, Ok(ops))
     }
 
     /// Determines from the incoming copies of a VM's `volumes` whether the VM was handed over to this node.

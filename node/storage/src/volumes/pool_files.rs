@@ -67,7 +67,6 @@ pub(super) fn apply(pool: &Directory, ops: &[FileOp]) -> io::Result<()> {
             FileOp::Truncate { name, size_bytes } => {
                 pool.open_existing(name)?.set_len(*size_bytes)?;
             }
-            FileOp::Link { name, to } => pool.link(name, to)?,
             FileOp::Rename { name, to } => pool.rename_no_replace(name, to)?,
             FileOp::Remove { name, .. } => match pool.remove(name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}

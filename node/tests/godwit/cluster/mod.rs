@@ -72,6 +72,7 @@ mod tcp_migration;
 mod teams;
 mod tpm;
 mod two_hosts;
+mod unsupported_releases;
 mod upgrade;
 mod volume_safety;
 mod waiting;
@@ -134,7 +135,7 @@ impl Cluster {
         Self::formed(false, (0..count).map(|_| Site::shared()).collect())
     }
 
-    /// As [`Self::with_long_leases`], below feature level 3: local disks migrate as they do from a released version.
+    /// As [`Self::with_long_leases`], below feature level 3, where volumes are not converted yet.
     fn before_upgrade(count: usize) -> Self {
         let mut cluster = Self::unformed(false, (0..count).map(|_| Site::shared()).collect());
         for index in 0..count {

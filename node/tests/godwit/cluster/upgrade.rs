@@ -171,40 +171,6 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
 
 #[test]
 #[ignore = "needs a released binary in GODWIT_RELEASED"]
-fn an_image_is_imported_in_a_mixed_cluster_only_if_every_node_can_read_it_long_form() {
-    let Some(released) = released_binary() else {
-        return;
-    };
-    let help = Command::new(&released).args(["image", "--help"]).output();
-    let has_images = help.unwrap().status.success();
-    let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
-    let mut cluster = Cluster::at(sites.collect());
-    cluster.upgrade(0);
-    cluster.upgrade(1);
-    // Only an upgraded leader makes the check.
-    cluster.signal(2, Signal::TERM);
-    cluster.ended(2);
-    cluster.until("an upgraded node leads", |cluster| {
-        (cluster.leader(0) != 2).then_some(())
-    });
-    cluster.start(2);
-    cluster.done(2, &["node", "list"]);
-    let file = cluster.lab.dir().join("disk.raw");
-    std::fs::write(&file, [7; 4096]).unwrap();
-    let import = ["image", "import", file.to_str().unwrap()];
-    if !has_images {
-        let error = cluster.refused(0, &import, 80);
-        assert!(error.contains("remove them: c"), "{error}");
-        assert_eq!(cluster.images_on(0), [""; 0]);
-        cluster.done(2, &["node", "cordon", "a"]);
-        cluster.upgrade(2);
-    }
-    cluster.done(0, &import);
-    cluster.done(2, &["image", "show", "disk"]);
-}
-
-#[test]
-#[ignore = "needs a released binary in GODWIT_RELEASED"]
 fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the_upgrade_long_form()
 {
     let Some(released) = released_binary() else {

@@ -7,7 +7,6 @@ use godwit_guest::guest_process::client::Client;
 use godwit_proto::process::Leaving;
 use godwit_proto::replica_file::SAVED_BLOCKS_INFIX;
 use rustix::fs::{FlockOperation, fcntl_lock};
-use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use super::Cluster;
@@ -86,31 +85,6 @@ impl Cluster {
         });
     }
 
-    /// Hands `g` over to the second node while that node's daemon is dead, so that the log does not learn of it. Returns
-    /// the last write that the VM is known to have flushed there.
-    fn hand_over_unreported(&mut self) -> u64 {
-        self.until("the VM writes", |cluster| cluster.last_line(0, "blk "));
-        self.begin_slow_migration("1M");
-        self.kill(1);
-        self.await_phase("g-2", "window-open");
-        // The source's daemon would do this once the target's has seen the open window.
-        Client::connect(&self.sockets(0)[0])
-            .unwrap()
-            .open_window()
-            .unwrap();
-        let durable = |cluster: &Self| Some(field(&cluster.last_line(1, "blk ")?, "durable"));
-        let first = self.until("the VM writes at the target", durable);
-        self.until("the VM flushes more", |cluster| {
-            durable(cluster).filter(|now| *now > first)
-        })
-    }
-
-    fn kill_vms(&self, node: usize) {
-        for process in self.process_ids(node) {
-            kill_process(process, Signal::KILL).unwrap();
-        }
-    }
-
     /// Waits until `g` has booted again on a node. Returns the last write that it found on its disk.
     pub(super) fn found_after_boot(&self, node: usize) -> u64 {
         self.until("the VM boots again", |cluster| {
@@ -146,79 +120,6 @@ impl Cluster {
             (cluster.done(0, &["node", "show", node])["state"] == "lost").then_some(())
         });
     }
-
-    /// Two nodes, and a VM that has flushed writes at the target of an unreported handover: the cluster, the volume's id
-    /// and the last of these writes.
-    fn after_unreported_handover() -> (Self, String, u64) {
-        let mut cluster = Self::before_upgrade(2);
-        let (volume, _) = cluster.import_volume();
-        cluster.run_with_volume(WRITES);
-        let flushed = cluster.hand_over_unreported();
-        (cluster, volume, flushed)
-    }
-}
-
-#[test]
-fn the_partial_copy_of_a_cancelled_migration_never_becomes_the_volume() {
-    let cluster = Cluster::before_upgrade(2);
-    let (volume, content) = cluster.import_volume();
-    cluster.run_with_volume(IDLE);
-    cluster.begin_slow_migration("512K");
-    let partial = cluster.default_pool(1).join(&cluster.copies(1, &volume)[0]);
-    cluster.done(0, &["migration", "cancel", "g-2"]);
-    cluster.await_phase("g-2", "aborted");
-    cluster.begin_slow_migration("1M");
-    // As if the target had not got around to deleting it.
-    fs::write(partial, vec![0; content.len()]).unwrap();
-    cluster.await_phase("g-3", "completed");
-    cluster.await_only_copy(1, &volume);
-    cluster.until("the volume has its content", |cluster| {
-        (fs::read(cluster.default_pool(1).join(&volume)).unwrap() == content).then_some(())
-    });
-}
-
-#[test]
-fn a_vm_whose_target_restarts_before_the_commit_boots_there_with_every_flushed_write() {
-    let (mut cluster, volume, flushed) = Cluster::after_unreported_handover();
-    cluster.kill_vms(1);
-    cluster.start(1);
-    assert!(cluster.found_after_boot(1) >= flushed);
-    cluster.await_only_copy(1, &volume);
-}
-
-#[test]
-fn when_both_ends_of_a_handover_die_both_copies_are_kept_until_the_target_is_back() {
-    let (mut cluster, volume, flushed) = Cluster::after_unreported_handover();
-    cluster.kill(0);
-    cluster.kill_vms(0);
-    cluster.kill_vms(1);
-    cluster.start(0);
-    cluster.await_phase("g-2", "aborted");
-    let doubt = &cluster.volume_v()["in_doubt"];
-    assert_eq!(doubt["node"]["name"], "b", "{doubt}");
-    assert!(cluster.copies(0, &volume).contains(&volume));
-
-    cluster.start(1);
-    assert!(cluster.found_after_boot(1) >= flushed);
-    cluster.await_only_copy(1, &volume);
-}
-
-#[test]
-fn a_vm_boots_afresh_when_the_target_that_ran_it_is_removed_by_force() {
-    let (cluster, _, _) = Cluster::after_unreported_handover();
-    cluster.kill_vms(1);
-    let old_log = File::open(cluster.sockets(0)[0].with_file_name("serial.log")).unwrap();
-    let before = old_log.metadata().unwrap().len();
-    cluster.await_lost("b");
-    let listed = cluster.ask(0, &["volume", "list"]).document;
-    assert_eq!(listed["items"][0]["in_doubt"]["node"]["name"], "b");
-    cluster.done(0, &["node", "remove", "b", "--force"]);
-    cluster.found_after_boot(0);
-    assert_eq!(
-        old_log.metadata().unwrap().len(),
-        before,
-        "the old memory ran again"
-    );
 }
 
 #[test]

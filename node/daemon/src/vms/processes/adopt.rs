@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use godwit_control_plane::agent::End;
+use godwit_control_plane::feature_level::unsupported_process;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_proto::cluster::Standby;
@@ -11,6 +12,7 @@ use godwit_proto::process::Origin;
 
 use super::end;
 use super::supervisor::{GuestSupervisor, Order, Termination};
+use crate::host::binary;
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -27,7 +29,14 @@ impl GuestSupervisor {
         loop {
             let error = match GuestProcess::adopt(&self.dir.join("guest.sock")) {
                 Ok(process) => match self.hold(process.pid()) {
-                    Ok(()) => return Ok((process, is_unwanted)),
+                    Ok(()) => {
+                        // It is supervised like any other: without its lease it would pause, and the VM would fail over.
+                        if binary::recorded(&self.dir).is_none() {
+                            let error = unsupported_process(&self.name());
+                            tracing::error!(%error, fix = error.fix, "the VM keeps running, with few features");
+                        }
+                        return Ok((process, is_unwanted));
+                    }
                     Err(error) => error,
                 },
                 Err(error) if end::is_absent(&error) => {

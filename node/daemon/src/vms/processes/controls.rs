@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::Doing;
 use godwit_control_plane::agent::hardware::Change;
+use godwit_control_plane::feature_level::UNSUPPORTED_RELEASES;
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::cluster::{
     Command, DesiredGuest, DesiredState, GuestCommand, GuestNote, GuestReport, ObservedState, Role,
@@ -336,8 +337,8 @@ impl Guests {
 fn ignored_pause(name: &str, is_wanted: bool, is_running: bool) -> Option<String> {
     (is_wanted && is_running).then(|| {
         format!(
-            "VM {name} keeps running, because its process is of an earlier version; \
-             it pauses at its next migration unless you run `godwit vm resume`"
+            "VM {name} keeps running, because it was started by {UNSUPPORTED_RELEASES}; \
+             run `godwit vm resume`, then stop the VM and start it again"
         )
     })
 }

@@ -5,9 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use godwit_control_plane::agent::Doing;
+use godwit_control_plane::feature_level::unsupported_process;
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::cluster::DiskOwner;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_proto::id::GuestId;
 
 use super::Guests;
@@ -73,11 +74,13 @@ pub(crate) struct Running {
 }
 
 /// Passes the memory of the process in `source_dir` to `target`.
-pub(super) fn share_memory(source_dir: &Path, target: &mut Client) -> Result<(), CodedError> {
+pub(super) fn share_memory(
+    vm: &str,
+    source_dir: &Path,
+    target: &mut Client,
+) -> Result<(), CodedError> {
     if binary::recorded(source_dir).is_none() {
-        let text = "the VM was started by a version that cannot be upgraded in place";
-        return Err(CodedError::new(ErrorCode::WrongState, text)
-            .with_fix("migrate it to another node, or restart it"));
+        return Err(unsupported_process(vm));
     }
     let source = Client::connect(&source_dir.join("guest.sock"));
     source

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::feature_level::UNSUPPORTED_RELEASES;
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::cluster::{DesiredState, ResourceLimits};
 use godwit_proto::id::{Epoch, GuestId};
@@ -189,9 +190,9 @@ impl Guests {
             Some(_) => Client::connect(&dir.join("guest.sock"))
                 .and_then(|mut client| client.set_limits(limits))
                 .map_err(|error| format!("cannot set the disk and network limits: {error}")),
-            None if has_io => {
-                Err("the VM was started by a version without disk and network limits; migrate or restart it".into())
-            }
+            None if has_io => Err(format!(
+                "the VM was started by {UNSUPPORTED_RELEASES}; stop it and start it again"
+            )),
             None => Ok(()),
         };
         cpu.and(io)

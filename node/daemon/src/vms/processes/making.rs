@@ -58,7 +58,6 @@ impl GuestSupervisor {
             attachments: _attachments,
         } = prepare_volumes(launch, &self.dir, &check_wanted)?;
         check_wanted()?;
-        let has_replicas = local_disks.values().any(|disk| disk.has_replicas);
         let lease = launch
             .lease_pool
             .as_ref()
@@ -66,15 +65,9 @@ impl GuestSupervisor {
         let lease = lease.transpose()?;
         let incoming = awaited.map(|(incoming, _)| incoming);
         let source_dir = incoming.and_then(|incoming| incoming.source_dir.as_deref());
-        let copy = match incoming
-            .filter(|incoming| !has_replicas && source_dir.is_none() && incoming.standby.is_none())
-        {
-            Some(incoming) => LocalCopy::Incoming(incoming.migration),
-            None => LocalCopy::Current,
-        };
         let mandate = self.mandate(launch, incoming, lease.clone());
         let described = Described {
-            spec: spec::spec(launch, &self.dir, &self.storage, copy)?,
+            spec: spec::spec(launch, &self.dir, &self.storage, LocalCopy::Current)?,
             moves: incoming
                 .map(|incoming| incoming.moves.clone())
                 .unwrap_or_default(),
@@ -91,7 +84,6 @@ impl GuestSupervisor {
         let assignment = Assignment {
             mtus: net::mtus(&launch.machine.nets),
             disks_arrive: incoming.is_some(),
-            marks_handover: true,
             local_disks,
             ..Assignment::new(launch.guest, described, lease, self.program.jail)
                 .with_tcp(self.program.allows_tcp)
@@ -116,7 +108,7 @@ impl GuestSupervisor {
         }
         net::plug(&mut client, &spec.nets, launch, &self.firewall)?;
         if let Some(source_dir) = source_dir {
-            in_place::share_memory(source_dir, &mut client)?;
+            in_place::share_memory(&launch.name, source_dir, &mut client)?;
         }
         match awaited {
             None => match &memory {

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
 
 use godwit_proto::id::MigrationId;
 use serde::Deserialize;
@@ -22,7 +21,6 @@ pub(super) struct Readings(Mutex<VecDeque<(MigrationId, Arc<watch::Sender<Histor
 
 /// How one migration went.
 struct History {
-    began: Instant,
     readings: Vec<Reading>,
     /// The least time between two readings that are kept, in milliseconds.
     gap_ms: f64,
@@ -88,7 +86,6 @@ impl Readings {
 impl History {
     fn new() -> Self {
         Self {
-            began: Instant::now(),
             readings: Vec::new(),
             gap_ms: 0.0,
             is_over: false,
@@ -99,24 +96,12 @@ impl History {
     fn add(&mut self, text: &str) -> bool {
         #[derive(Deserialize)]
         struct Age {
-            at_ms: Option<f64>,
+            at_ms: f64,
         }
-        let Ok(age) = serde_json::from_str::<Age>(text) else {
+        let Ok(Age { at_ms }) = serde_json::from_str(text) else {
             return false;
         };
         let last = self.readings.last();
-        let (at_ms, text) = match age.at_ms {
-            Some(at_ms) => (at_ms, text.to_owned()),
-            // A guest that was started by an older build tells no time.
-            None => {
-                let fields = text.trim_start().trim_start_matches('{');
-                if last.is_some_and(|last| last.text.ends_with(fields)) {
-                    return false;
-                }
-                let at_ms = self.began.elapsed().as_secs_f64() * 1e3;
-                (at_ms, format!("{{\"at_ms\":{at_ms},{fields}"))
-            }
-        };
         if last.is_some_and(|last| last.at_ms >= at_ms) || text.contains('\n') {
             return false;
         }
@@ -126,6 +111,7 @@ impl History {
         {
             self.readings.pop();
         }
+        let text = text.to_owned();
         self.readings.push(Reading { at_ms, text });
         if self.readings.len() > MAX_READINGS {
             let mut is_kept = false;
@@ -193,21 +179,11 @@ mod tests {
             assert!(history.readings.len() <= MAX_READINGS);
             assert_eq!(history.readings.last().unwrap().text, reading(at * 200));
         }
+        assert!(!history.add("<html>"));
         let times: Vec<_> = history.readings.iter().map(|one| one.at_ms).collect();
         assert!(times.len() > MAX_READINGS / 4, "{}", times.len());
         let longest = times.windows(2).map(|pair| pair[1] - pair[0]);
         let longest = longest.fold(0.0, f64::max);
         assert!(longest < times.last().unwrap() / 60.0, "{longest}");
-    }
-
-    #[test]
-    fn a_guest_of_an_older_build_gets_the_time_at_which_it_told() {
-        let mut history = History::new();
-        assert!(history.add(r#"{"phase":"copying","round":1}"#));
-        assert!(!history.add(r#"{"phase":"copying","round":1}"#));
-        let text = &history.readings[0].text;
-        let read: serde_json::Value = serde_json::from_str(text).unwrap();
-        assert!(read["at_ms"].is_number() && read["round"] == 1, "{text}");
-        assert!(!history.add("<html>"));
     }
 }

@@ -5,12 +5,14 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use godwit_control_plane::feature_level::unconverted_disks;
 use godwit_migration::driver::{Controls, Window};
 use godwit_migration::fault::{Faults, Side};
 use godwit_migration::forecast::Forecast;
 use godwit_migration::report::{Outcome, Progress, Receipt};
 use godwit_migration::transport::{Fingerprint, Token};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::GuestSpec;
 use godwit_proto::id::MigrationId;
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{ExitReason, Mandate, MandateState, MigrateRequest};
@@ -20,7 +22,7 @@ use tokio::sync::watch;
 use super::GuestSlot;
 use crate::guest_process::mirrors::Mirrors;
 use crate::guest_process::retained_memory;
-use crate::migrate::{self, Arrived, Leaver};
+use crate::migrate::{self, Arrived, Leaver, disks};
 
 /// Whether the guest is being moved.
 pub(super) enum Migration {
@@ -101,12 +103,20 @@ impl GuestSlot {
         let lease = self.lease()?;
         let owned = self.holder().mandate().is_some();
         self.options.mirrors.check_write_errors()?;
+        let spec = lease.spec();
+        if owned && id.is_none() && spec.disks.iter().any(disks::moves) {
+            let text = "only the VM's cluster can migrate its local disks";
+            return Err(
+                CodedError::new(ErrorCode::WrongState, text).with_fix("use `godwit vm migrate`")
+            );
+        }
+        let mirrors = self.replicated_disks(&spec, request.terms.mode)?;
         let controls = self.begin_move(request, window)?;
         let guest = lease.present().guest.clone();
         // The memory that the target has kept of the guest is valid until pages have been sent.
         let arrived = self.arrived().clone();
         let dialers = &self.forecast_identities;
-        let leaver = self.leaver(id, request);
+        let leaver = self.leaver(id, mirrors);
         let mut moved =
             migrate::move_guest(guest.clone(), request, leaver, arrived, controls, dialers);
         self.options.mirrors.cancel_handover();
@@ -164,23 +174,30 @@ impl GuestSlot {
         Some(self.lease().ok()?.dirty_log().clone())
     }
 
-    /// The local disks that a migration in `mode` hands over as replicas. `None` if they follow the memory as pages.
-    pub(crate) fn replicated_disks(&self, mode: Option<Mode>) -> Option<Mirrors> {
-        match mode {
-            Some(Mode::Local) => Some(self.options.mirrors.only_replicated()),
-            _ => Some(self.options.mirrors.clone()).filter(Mirrors::are_replicated),
+    /// The local disks that a migration in `mode` hands over as replicas.
+    ///
+    /// # Errors
+    /// A cluster's VM has local disks without replicas, so it would arrive without their content.
+    pub(crate) fn replicated_disks(
+        &self,
+        spec: &GuestSpec,
+        mode: Option<Mode>,
+    ) -> Result<Mirrors, CodedError> {
+        let mirrors = &self.options.mirrors;
+        if mode == Some(Mode::Local) {
+            return Ok(mirrors.only_replicated());
+        }
+        let has_local_disks =
+            self.holder().mandate().is_some() && spec.disks.iter().any(disks::moves);
+        match has_local_disks && !mirrors.are_replicated() {
+            true => Err(unconverted_disks(&spec.name)),
+            false => Ok(mirrors.clone()),
         }
     }
 
     /// The content of one of the VM's disks.
     pub(crate) fn disk_content(&self, id: &str) -> Option<godwit_vmm::guest::DiskContent> {
         self.lease().ok()?.disk_content(id)
-    }
-
-    /// Whether disks that arrive with the VM get the handover mark.
-    #[must_use]
-    pub fn marks_handover(&self) -> bool {
-        self.options.marks_handover
     }
 
     /// Takes a mandate: the first, or a later one that revives the VM.
@@ -228,7 +245,7 @@ impl GuestSlot {
         let controls = self.begin_move(request, None)?;
         let guest = lease.present().guest.clone();
         let dialers = &self.forecast_identities;
-        let leaver = self.leaver(None, request);
+        let leaver = self.leaver(None, Mirrors::default());
         let forecast = migrate::forecast(&guest, request, watch, leaver, controls, dialers);
         *self.migration() = Migration::None;
         forecast
@@ -266,11 +283,11 @@ impl GuestSlot {
         })
     }
 
-    pub(super) fn leaver(&self, id: Option<MigrationId>, request: &MigrateRequest) -> Leaver {
+    pub(super) fn leaver(&self, id: Option<MigrationId>, mirrors: Mirrors) -> Leaver {
         Leaver {
             id,
             holder: self.holder().clone(),
-            mirrors: id.and_then(|_| self.replicated_disks(request.terms.mode)),
+            mirrors,
             local_disks: self.options.mirrors.clone(),
         }
     }

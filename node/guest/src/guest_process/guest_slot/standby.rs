@@ -9,10 +9,11 @@ use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Epoch;
 use godwit_proto::process::{
-    AwaitRequest, ExitReason, GuestStats, MigrateRequest, Response, StandbyPhase, StandbyRequest,
+    AwaitRequest, ExitReason, GuestStats, Response, StandbyPhase, StandbyRequest,
 };
 
 use super::GuestSlot;
+use crate::guest_process::mirrors::Mirrors;
 use crate::guest_process::spawn::UNHELD_OUTPUT;
 use crate::migrate::standby::{FollowerEnd, PrimaryEnd, StatusCell, locked};
 
@@ -191,7 +192,7 @@ impl GuestSlot {
             if !is_changing && self.migration().refuse().is_ok() {
                 return primary.run(
                     &lease.present().guest,
-                    &self.leaver(None, &MigrateRequest::default()),
+                    &self.leaver(None, Mirrors::default()),
                 );
             }
             thread::sleep(POLL_INTERVAL);

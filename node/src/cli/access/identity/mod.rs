@@ -14,7 +14,7 @@ use crate::cli::backup::local_time;
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
-use crate::cli::common::session::{Reach, Session, without_access_control};
+use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::table::Facts;
 use crate::cli::common::text::{age, sign};
 
@@ -79,7 +79,7 @@ struct Name {
 impl WhoAmI {
     pub(crate) fn execute(&self) -> ExitCode {
         self.reach.run(|session| {
-            let caller = session.caller()?.ok_or_else(without_access_control)?;
+            let caller = session.caller()?;
             session.done(&caller, &caller_facts(&caller))
         })
     }

@@ -61,14 +61,6 @@ impl Top {
             let is_watched =
                 !self.once && session.output.is_for_people() && io::stdout().is_terminal();
             let cluster = session.fetch(session.client.cluster_status())?;
-            if !cluster.offers.iter().any(|offer| offer == "usage") {
-                let text = format!(
-                    "node {} runs a version that does not report usage",
-                    cluster.node.name
-                );
-                return Err(CodedError::new(ErrorCode::PeerProtocol, text)
-                    .with_fix("upgrade it, or connect to another node"));
-            }
             match is_watched {
                 true => self.watch(session, &cluster.name),
                 false => self.print(session),

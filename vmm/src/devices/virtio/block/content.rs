@@ -1,14 +1,9 @@
-//! The content of a disk, for a move that takes it along.
-//!
-//! The guest may use the disk at the same time. So the disk logs which pages are written, and a page that is written
-//! after it was read is read again. A write is logged when it has ended and before the guest hears of that: whoever has
-//! read the page in between finds it in the log.
+//! The content of a disk, for the host's own reads and writes. The guest may use the disk at the same time.
 
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use godwit_proto::PageSet;
 use rustix::fs::{SeekFrom, seek};
 
 use super::DiskRoute;
@@ -16,41 +11,21 @@ use super::disk::{AlignedBuffer, Disk};
 use super::history::DiskHistory;
 use super::watched_sync::WatchedSync;
 
-/// The unit of the log, bytes.
+/// The size of a page, in bytes.
 const PAGE: u64 = 4096;
-
-/// The pages of a disk that were written; `None` while writes are not logged.
-#[derive(Debug, Default)]
-pub(super) struct Written(Mutex<Option<PageSet>>);
-
-impl Written {
-    /// Notes that bytes from `offset` on were written, zeroed or discarded, or may have been.
-    pub(super) fn mark(&self, offset: u64, len: u64) {
-        if let Some(pages) = &mut *self.pages() {
-            let (first, end) = (offset / PAGE, offset.saturating_add(len).div_ceil(PAGE));
-            pages.insert_run(first, end - first);
-        }
-    }
-
-    fn pages(&self) -> MutexGuard<'_, Option<PageSet>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// The content of a disk in pages of 4 KiB. What lies behind the end of the disk reads as zeros, and is not written.
 #[derive(Clone, Debug)]
 pub struct DiskContent {
     disk: Arc<Disk>,
-    written: Arc<Written>,
     history: Arc<DiskHistory>,
     mirror: Option<Arc<dyn super::DiskMirror>>,
 }
 
 impl DiskContent {
-    pub(super) fn new(disk: Arc<Disk>, written: Arc<Written>, history: Arc<DiskHistory>) -> Self {
+    pub(super) fn new(disk: Arc<Disk>, history: Arc<DiskHistory>) -> Self {
         Self {
             disk,
-            written,
             history,
             mirror: None,
         }
@@ -189,15 +164,13 @@ impl DiskContent {
         let inside = &bytes[..len as usize];
         self.history
             .before_write(&self.disk, offset..offset + len, None);
-        let written = if self.disk.direct().is_some() {
+        if self.disk.direct().is_some() {
             let mut aligned = AlignedBuffer::new(inside.len());
             aligned.bytes_mut().copy_from_slice(inside);
             self.disk.file().write_all_at(aligned.bytes(), offset)
         } else {
             self.disk.file().write_all_at(inside, offset)
-        };
-        self.written.mark(offset, len);
-        written
+        }
     }
 
     /// Fills `count` pages from `first` on with zeros, which take no space if the file system allows that.
@@ -262,35 +235,6 @@ impl DiskContent {
         result.and(mirror.map_or(Ok(()), super::DiskMirror::end_sync))
     }
 
-    /// Appends a byte to the file, past the end of the disk. The next flush makes the new length durable.
-    ///
-    /// # Errors
-    /// The kernel's error.
-    pub fn append_mark(&self) -> io::Result<()> {
-        self.disk.fit_cache_mode(self.disk.bytes() + 1)?;
-        self.disk.file().write_all_at(&[0], self.disk.bytes())
-    }
-
-    /// Starts to log writes.
-    pub fn start_log(&self) {
-        *self.written.pages() = Some(PageSet::empty(self.pages()));
-    }
-
-    /// Stops logging.
-    pub fn stop_log(&self) {
-        *self.written.pages() = None;
-    }
-
-    /// Returns the pages that were written since the last call, or since the log was started, and clears the log.
-    #[must_use]
-    pub fn take_written(&self) -> PageSet {
-        let mut taken = PageSet::empty(self.pages());
-        if let Some(pages) = &mut *self.written.pages() {
-            std::mem::swap(pages, &mut taken);
-        }
-        taken
-    }
-
     /// The offset of page `first`, and how many of `len` bytes from there on are part of the disk.
     fn within(&self, first: u64, len: u64) -> (u64, u64) {
         let offset = first.saturating_mul(PAGE);
@@ -313,7 +257,7 @@ mod tests {
         let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
         let disk = Arc::new(disk);
         let history = DiskHistory::new(&disk);
-        DiskContent::new(disk, Arc::default(), history)
+        DiskContent::new(disk, history)
     }
 
     #[test]
@@ -337,28 +281,6 @@ mod tests {
             content.disk.file().metadata().unwrap().len(),
             3 * PAGE + 512
         );
-    }
-
-    #[test]
-    fn a_write_is_in_the_log_until_it_is_taken() {
-        let dir = tempfile::tempdir().unwrap();
-        let content = content(&dir, 200 * PAGE);
-        let written = &content.written;
-        let take = || content.take_written().runs().collect::<Vec<_>>();
-        written.mark(0, PAGE);
-        assert!(take().is_empty(), "nobody wants a log");
-        content.start_log();
-        written.mark(PAGE - 1, 2);
-        written.mark(62 * PAGE, 4 * PAGE);
-        written.mark(199 * PAGE, u64::MAX);
-        assert_eq!(take(), [(0, 2), (62, 4), (199, 1)]);
-        written.mark(3 * PAGE, 1);
-        assert_eq!(take(), [(3, 1)]);
-        written.mark(5 * PAGE, 1);
-        content.stop_log();
-        written.mark(8 * PAGE, 1);
-        content.start_log();
-        assert!(take().is_empty());
     }
 
     #[test]

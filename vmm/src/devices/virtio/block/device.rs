@@ -80,7 +80,6 @@ impl Block {
                 counters: Arc::default(),
                 fence: Arc::default(),
                 write_cache: Arc::new(AtomicBool::new(true)),
-                written: Arc::default(),
                 mirror: None,
                 account: Account::default(),
             },
@@ -95,14 +94,10 @@ impl Block {
         DiskClaim(self.shared.disk.clone())
     }
 
-    /// The disk's content, for a move that takes it along.
+    /// The disk's content.
     pub(crate) fn content(&self) -> DiskContent {
-        DiskContent::new(
-            self.shared.disk.clone(),
-            self.shared.written.clone(),
-            self.shared.history.clone(),
-        )
-        .with_mirror(self.shared.mirror.clone())
+        DiskContent::new(self.shared.disk.clone(), self.shared.history.clone())
+            .with_mirror(self.shared.mirror.clone())
     }
 
     /// Access to the disk for a device of another kind, which has its driver.

@@ -233,7 +233,7 @@ impl Disk {
     }
 
     /// Ends optional direct I/O if it could not reach the end of a disk of this size, or would need a copy of all data.
-    pub(super) fn fit_cache_mode(&self, bytes: u64) -> io::Result<()> {
+    fn fit_cache_mode(&self, bytes: u64) -> io::Result<()> {
         if self
             .optional_direct
             .is_some_and(|needed| self.has_checksums || !bytes.is_multiple_of(needed.offset.into()))

@@ -23,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use super::DiskRoute;
 use super::config::QUEUE_SIZE;
-use super::content::Written;
 use super::counters::{BlockCounters, add};
 use super::disk::Disk;
 use super::engine::{Engine, Progress};
@@ -112,8 +111,6 @@ pub(super) struct Shared {
     pub(super) fence: Arc<Fence>,
     /// The driver's choice (`writeback` in the configuration space).
     pub(super) write_cache: Arc<AtomicBool>,
-    /// What was written, while a move wants to know.
-    pub(super) written: Arc<Written>,
     pub(super) history: Arc<super::DiskHistory>,
     pub(super) mirror: Option<Arc<dyn super::DiskMirror>>,
     pub(super) account: Account,
@@ -440,21 +437,17 @@ impl BlockWorker {
             }
             Action::Discard(ranges) => {
                 pending.kind = Kind::Discard;
-                let (disk, written) = (&self.shared.disk, &self.shared.written);
-                let result = ranges.iter().try_for_each(|r| {
-                    let discarded = disk.discard(r.offset, r.len);
-                    written.mark(r.offset, r.len);
-                    discarded
-                });
+                let disk = &self.shared.disk;
+                let result = ranges
+                    .iter()
+                    .try_for_each(|r| disk.discard(r.offset, r.len));
                 Progress::Done(pending, result)
             }
             Action::WriteZeroes(ranges) => {
                 pending.kind = Kind::WriteZeroes;
-                let result = ranges.iter().try_for_each(|r| {
-                    let zeroed = self.engine.write_zeroes(r.offset, r.len, r.unmap);
-                    self.shared.written.mark(r.offset, r.len);
-                    zeroed
-                });
+                let result = ranges
+                    .iter()
+                    .try_for_each(|r| self.engine.write_zeroes(r.offset, r.len, r.unmap));
                 let (disk, durable) = (&self.shared.disk, pending.is_durable);
                 let result = result.and_then(|()| if durable { disk.sync() } else { Ok(()) });
                 Progress::Done(pending, result)

@@ -52,10 +52,6 @@ impl BlockWorker {
         {
             result = Err(io::Error::from_raw_os_error(libc::EIO));
         }
-        if pending.kind == Kind::Write {
-            // A write that failed may have written a part.
-            self.shared.written.mark(pending.offset, pending.bytes);
-        }
         let counters = &self.shared.counters;
         if let Err(error) = result {
             let full = is_full(&error);

@@ -36,7 +36,6 @@ fn worker_with(
         counters: Arc::default(),
         fence: Arc::default(),
         write_cache: Arc::default(),
-        written: Arc::default(),
     };
     let memory = GuestMemory::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
     let queues = vec![
