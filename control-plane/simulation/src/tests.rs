@@ -445,7 +445,12 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
             Broken::NoRelinquish => &["one runner"],
             // The other runner may have stopped by the time that the process continues.
-            Broken::LateClock | Broken::FromArrival => &["one runner", "memory fits the disks"],
+            Broken::LateClock => &["one runner", "memory fits the disks"],
+            Broken::FromArrival => &[
+                "one runner",
+                "memory fits the disks",
+                "not taken while it runs",
+            ],
             _ => &["one runner", "not taken while it runs"],
         };
         assert!(

@@ -165,7 +165,7 @@ fn a_command_that_sets_a_required_field_needs_that_fields_level() {
     );
     new.template.slots = new.template.device_set().request(&[("lan", 9)]).unwrap();
     let needed = requirement(&world.workload.state, &create(new.clone())).unwrap();
-    let error = reports(&world, &[3, 2, 3])
+    let error = reports(&world, &[3, 3])
         .check(&world.workload.state, needed)
         .unwrap_err();
     assert!(

@@ -36,8 +36,6 @@ pub use hello::settle;
 pub use source::{Controls, Reconnect, SourceGuest, Window, forecast, migrate};
 pub use target::{FirstFrame, Prepared, TargetHost, Watched, receive};
 
-use std::error::Error;
-
 use godwit_proto::migrate::Offer;
 
 use crate::page::DigestSeed;

@@ -338,7 +338,7 @@ fn request(
             public_key: KeyPair::generate().unwrap().public().to_vec(),
             program: "0.1.0".into(),
             name: "new".into(),
-            level: None,
+            level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
             witness: false,
         }),
         "raft append" => raft(RaftCall::Append(AppendRequest {
@@ -373,12 +373,12 @@ fn request(
                 reason: String::new(),
                 use_reserve: false,
             })
-            .encode(godwit_proto::cluster::FeatureLevel::INITIAL)
+            .encode_proposal(godwit_proto::cluster::FeatureLevel::INITIAL)
             .unwrap(),
         ),
         "propose join" => PeerRequest::Propose(
             join(who as u8, address)
-                .encode(godwit_proto::cluster::FeatureLevel::INITIAL)
+                .encode_proposal(godwit_proto::cluster::FeatureLevel::INITIAL)
                 .unwrap(),
         ),
         "read-revision" => PeerRequest::ReadRevision,
@@ -607,7 +607,7 @@ fn with_token(one: &TestNode) -> JoinRequest {
         public_key: KeyPair::generate().unwrap().public().to_vec(),
         program: "0.1.0".into(),
         name: "new".into(),
-        level: None,
+        level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
         witness: false,
     }
 }
