@@ -168,7 +168,7 @@ fn an_ha_vm_fails_over_when_its_target_dies_before_it_reports_the_handover() {
 #[test]
 fn a_vm_without_failover_keeps_its_memory_while_the_other_node_is_lost() {
     for death in [Death::Source, Death::Target] {
-        let world = after(death, WITHOUT_FAILOVER, 0);
+        let world = after(death, WITHOUT_FAILOVER, 2);
         let owner = world.truth.guest(WITHOUT_FAILOVER).unwrap().ownership.owner;
         assert!(matches!(owner, Owner::Moving(_)), "{death:?}: {owner:?}");
         assert_eq!(world.copies(WITHOUT_FAILOVER), [false], "{death:?}");
