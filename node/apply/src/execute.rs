@@ -1,19 +1,18 @@
 //! Sends the requests of a plan, and waits for the cluster where the next request depends on it.
 
 use std::collections::HashMap;
-use std::thread;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use godwit_client::{Call, Client, StopMode, is_transient};
+use godwit_client::{Call, Client, StopMode, Subject};
 use godwit_control_plane::grace;
 use godwit_proto::api::{
-    CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, MigrateGuest, Migration,
-    MigrationPhase, Named, Network, PendingStatus, Pool, ResizeVolume, SecurityGroup, SetPolicy,
-    SetSecurityGroup, StartGuest, Written,
+    CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, MigrateGuest, Migration, Named,
+    Network, PendingStatus, Pool, ResizeVolume, SecurityGroup, SetPolicy, SetSecurityGroup,
+    StartGuest, Written,
 };
 use godwit_proto::cluster::released_text;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use serde::de::DeserializeOwned;
 
 use crate::applier::Applier;
 use crate::change::{Change, Placement, Step};
@@ -26,8 +25,6 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often to send a change of a VM that others keep changing.
 const MAX_TRIES: u32 = 32;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a wait tolerates an election, or a restart of the daemon.
-const MAX_INTERRUPTION: Duration = Duration::from_secs(30);
 /// A node may have to fetch a large image for a new volume.
 const LONGEST_COPY: Duration = Duration::from_hours(6);
 
@@ -168,26 +165,12 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Reads the progress of work that continues while the cluster is unavailable.
-    fn poll<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<T, CodedError> {
-        let deadline = Instant::now() + MAX_INTERRUPTION;
-        loop {
-            match call.wait() {
-                Err(error) if is_transient(&error) && Instant::now() < deadline => {
-                    thread::sleep(POLL_INTERVAL);
-                }
-                result => return Ok(result?),
-            }
-        }
-    }
-
     /// What a dry run does not finish instantly, it never does.
-    fn pause(&self) -> Result<(), CodedError> {
+    fn check_can_wait(&self) -> Result<(), CodedError> {
         if self.applier.client.is_dry_run() {
             let text = "the VM is waiting for a node or a replica that is not ready";
             return Err(CodedError::new(ErrorCode::TimedOut, text));
         }
-        thread::sleep(POLL_INTERVAL);
         Ok(())
     }
 
@@ -230,9 +213,9 @@ impl<'a> Executor<'a> {
     /// Waits until a VM is not starting, stopping, migrating or changing.
     fn settle(&self, vm: &str) -> Result<Guest, CodedError> {
         let show = self.applier.client.show::<Guest>(vm);
-        let mut since = Instant::now();
-        loop {
-            let vm = self.poll(&show)?;
+        let (follower, mut since) = (self.applier.client.follower(), Instant::now());
+        follower.until(|_| {
+            let vm = follower.read(&show)?;
             let is_busy = vm.state == GuestState::Starting
                 || vm.rebooting
                 || (vm.intent == Intent::Stopped && vm.node.is_some())
@@ -243,7 +226,7 @@ impl<'a> Executor<'a> {
             if vm.moving.is_some() || vm.memory_from.is_some() {
                 since = Instant::now();
             } else if !is_busy {
-                return Ok(vm);
+                return Ok(Some(vm));
             } else if since.elapsed()
                 > SETTLE_TIMEOUT + grace::of_vm(&released_text::preferences(&vm))
             {
@@ -253,8 +236,8 @@ impl<'a> Executor<'a> {
                 return Err(CodedError::new(ErrorCode::TimedOut, text)
                     .with_fix(format!("see `godwit vm show {name}`")));
             }
-            self.pause()?;
-        }
+            self.check_can_wait().map(|()| None)
+        })
     }
 
     /// The request replaces all labels, so those that the file does not name are sent as the VM has them now.
@@ -295,8 +278,8 @@ impl<'a> Executor<'a> {
             .fetch(self.applier.client.show::<Migration>(vm))
         {
             Ok(latest) if !latest.phase.is_finished() => {
-                let ended = self.await_migration(&latest.id)?;
-                if ended.phase == MigrationPhase::Completed && ended.target.name == node {
+                let result = self.await_migration(&latest.id)?;
+                if result.is_ok() && latest.target.name == node {
                     return self.settle(vm).map(drop);
                 }
             }
@@ -314,26 +297,16 @@ impl<'a> Executor<'a> {
             ..MigrateGuest::default()
         };
         let id = self.applier.client.migrate_guest(vm, &request).wait()?.id;
-        let ended = self.await_migration(&id)?;
-        match (ended.phase, ended.failure) {
-            (MigrationPhase::Completed, _) => self.settle(vm).map(drop),
-            (_, Some(failure)) => Err(CodedError::from(failure).causing("its migration failed")),
-            (_, None) => Err(CodedError::new(
-                ErrorCode::Other,
-                "its migration was aborted",
-            )),
-        }
+        self.await_migration(&id)?
+            .map_err(|error| error.causing("its migration failed"))?;
+        self.settle(vm).map(drop)
     }
 
-    fn await_migration(&self, id: &str) -> Result<Migration, CodedError> {
-        let show = self.applier.client.show::<Migration>(id);
-        loop {
-            let migration = self.poll(&show)?;
-            if migration.phase.is_finished() {
-                return Ok(migration);
-            }
-            self.pause()?;
-        }
+    /// The inner result is the migration's.
+    fn await_migration(&self, id: &str) -> Result<Result<(), CodedError>, CodedError> {
+        let follower = self.applier.client.follower();
+        let wait = |_: &_| self.check_can_wait().map(ControlFlow::Continue);
+        Ok(follower.follow(Subject::Migration(id), wait)?.result())
     }
 
     fn create_volume(

@@ -23,6 +23,8 @@
 //!
 //! Every write has an idempotency key. If the connection breaks, the client resends the write for up to 10 s, and the
 //! cluster applies it only once. [`Error::outcome`] reports whether a failed request may have taken effect.
+//!
+//! A [`Follower`] waits for a migration, a backup or any other operation.
 
 mod access;
 mod backups;
@@ -34,6 +36,7 @@ mod dry_runs;
 mod endpoint;
 mod error;
 mod export;
+mod follow;
 mod guest_changes;
 mod image_pulls;
 mod operations;
@@ -55,6 +58,7 @@ pub use document::{Document, parse};
 pub use endpoint::{Address, Endpoint, Stream};
 pub use error::{Error, Outcome, is_transient};
 pub use export::{Export, Part};
+pub use follow::{Follower, Subject, is_interruption};
 pub use operations::{EventFilter, MigrationProgress, Readiness, StopMode};
 pub use tunnel::Channel;
 pub use upload::NewImage;

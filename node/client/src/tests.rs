@@ -25,12 +25,12 @@ fn head(stream: &mut UnixStream) -> String {
     String::from_utf8(head).unwrap()
 }
 
-fn response(status: u16, body: &str) -> String {
+pub(crate) fn response(status: u16, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
 }
 
-fn failure(status: u16, code: ErrorCode) -> String {
+pub(crate) fn failure(status: u16, code: ErrorCode) -> String {
     let failure = crate::api::Failure::from(&CodedError::new(code, "no"));
     response(status, &json!(failure).to_string())
 }
@@ -46,7 +46,7 @@ fn respond(listener: &UnixListener, responses: &[String]) -> Vec<String> {
     responses.iter().map(exchange).collect()
 }
 
-fn serve(responses: Vec<String>) -> (Client, JoinHandle<Vec<String>>, TempDir) {
+pub(crate) fn serve(responses: Vec<String>) -> (Client, JoinHandle<Vec<String>>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("godwit.sock");
     let listener = UnixListener::bind(&socket).unwrap();

@@ -4,7 +4,7 @@ import { mayOperate } from './access.js';
 import { send } from './api.js';
 import { h } from './dom.js';
 import { ago, bytes, span } from './format.js';
-import { db, need, poller, subscribe } from './store.js';
+import { cancelPath, db, need, operationPath, poller, subscribe } from './store.js';
 import { act, bar, button, icon, say, to } from './ui.js';
 
 /**
@@ -89,7 +89,7 @@ export function jobList(most) {
 
   /** @type {(job: Job) => Array<Node | null>} */
   function progress(job) {
-    if (!pollers.has(job.id)) pollers.set(job.id, poller(`/v1/jobs/${job.id}`, PROGRESS_MS));
+    if (!pollers.has(job.id)) pollers.set(job.id, poller(operationPath('jobs', job.id), PROGRESS_MS));
     const { step, done_bytes: done, total_bytes: total } = pollers.get(job.id)().value?.progress ?? {};
     const amount = total ? `${bytes(done)} of ${bytes(total)}` : done && bytes(done);
     const parts = [`Running on ${job.node?.name}`, job.attempts > 1 && `attempt ${job.attempts}`, step, amount];
@@ -111,7 +111,7 @@ export function jobList(most) {
   function row(job) {
     const isCopy = job.kind === 'clone' || job.kind === 'restore';
     const guest = isCopy ? job.result && [...db.guests.values()].find((one) => one.name === subject(job)) : db.guests.get(job.guest?.id);
-    const cancel = () => act('POST', `/v1/jobs/${job.id}/cancel`, null, `${title(job)} canceled`);
+    const cancel = () => act('POST', cancelPath('jobs', job.id), null, `${title(job)} canceled`);
     return h('li', { key: job.id },
       icon(isCanceled(job) ? 'off' : { queued: 'wait', running: 'move', succeeded: 'ok', failed: 'bad' }[job.state]),
       h('div', {}, guest ? h('a', { href: isCopy ? to.guest(guest) : to.snapshots(guest) }, title(job)) : title(job), status(job)),

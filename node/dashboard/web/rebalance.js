@@ -3,7 +3,7 @@
 import { may } from './access.js';
 import { h } from './dom.js';
 import { ago, bytes, count, cpus, span } from './format.js';
-import { changed, db, learn, poller } from './store.js';
+import { cancelPath, changed, db, learn, poller } from './store.js';
 import { act, bar, button, link, sentence } from './ui.js';
 
 // A plan polls every node, so the interval also holds across visits to the overview.
@@ -43,8 +43,8 @@ function progress(one) {
   const inState = (state) => one.moves.filter((move) => move.state === state).length;
   const failed = inState('failed'), paused = one.state === 'paused';
   const text = `${inState('migrated')} of ${count(one.moves.length, 'VM')} migrated${failed ? `, ${failed} failed` : ''}`;
-  const control = (verb) => button(verb, () => act('POST', `/v1/rebalances/${one.id}/${verb.toLowerCase()}`), { title: 'Migrations in progress continue' });
-  return panel(paused ? 'Rebalancing is paused' : 'Rebalancing in progress', `${text}.${one.automatic ? ' Started automatically.' : ''}`, [control(paused ? 'Resume' : 'Pause'), control('Abort')],
+  const control = (verb, path = `/v1/rebalances/${one.id}/${verb.toLowerCase()}`) => button(verb, () => act('POST', path), { title: 'Migrations in progress continue' });
+  return panel(paused ? 'Rebalancing is paused' : 'Rebalancing in progress', `${text}.${one.automatic ? ' Started automatically.' : ''}`, [control(paused ? 'Resume' : 'Pause'), control('Abort', cancelPath('rebalances', one.id))],
     bar((inState('migrated') + failed) / one.moves.length, text), table('Migrations', one.moves, EXPECTED, stateColumn(one)));
 }
 

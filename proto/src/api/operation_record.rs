@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, JobProgress, Named, Resource, Time};
+use crate::codes::{CodedError, ErrorCode};
 
 /// A long-running operation of any type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +49,45 @@ pub struct OperationRecord {
     pub waits_for: Vec<String>,
     /// Whether its kind, its phase and the caller's roles allow canceling it.
     pub cancelable: bool,
+}
+
+impl OperationRecord {
+    /// Whether it has yet to end.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.state == OperationStatus::Running
+    }
+
+    /// Its phase and how much of that is complete, such as `copying-memory, 40%`.
+    #[must_use]
+    pub fn stage(&self) -> String {
+        let phase = self.phase.clone().unwrap_or_default();
+        match self.percent {
+            Some(percent) => format!("{phase}, {percent}%"),
+            None => phase,
+        }
+    }
+
+    /// Its outcome, for a caller that has stopped waiting.
+    ///
+    /// # Errors
+    /// Its failure, or a timeout if it is still running.
+    pub fn result(&self) -> Result<(), CodedError> {
+        if !self.is_running() {
+            return self
+                .failure
+                .clone()
+                .map_or(Ok(()), |failure| Err(failure.into()));
+        }
+        let text = format!(
+            "operation {} is still running ({})",
+            self.name,
+            self.stage()
+        );
+        let mut error = CodedError::new(ErrorCode::TimedOut, text);
+        error.causes.clone_from(&self.waits_for);
+        Err(error)
+    }
 }
 
 /// Whether an operation has ended, and how.

@@ -4,7 +4,7 @@ import { may } from '../access.js';
 import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
-import { changed, db } from '../store.js';
+import { cancelPath, changed, db } from '../store.js';
 import { act, bar, button, icon, isInPlace, to } from '../ui.js';
 import { drainShare, moving, since, why } from './overview.js';
 
@@ -37,7 +37,7 @@ function tasks() {
         bar(share, `${gone} of ${gone + left} VMs migrated`), may('operator') && button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
     moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} ${isInPlace(move) ? 'on' : 'to'} ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
-      h('span', {}), may('operator') && button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `Canceled the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
+      h('span', {}), may('operator') && button('Cancel', () => act('POST', cancelPath('migrations', move.id), null, `Canceled the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
 }
 
 export default function events() {

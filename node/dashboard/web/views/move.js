@@ -5,7 +5,7 @@ import * as api from '../api.js';
 import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
 import { plot, roundUp } from '../plot.js';
-import { changed, db } from '../store.js';
+import { cancelPath, changed, db } from '../store.js';
 import { act, bar, button, fact, failed, icon, isInPlace } from '../ui.js';
 import { since, why } from './overview.js';
 
@@ -223,7 +223,7 @@ export default function move([id]) {
           h('p', {}, one.phase === 'completed' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
             : one.phase === 'aborted' ? `The migration was aborted after ${span(took)}.` : telling(now, one)),
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
-        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceled the migration of ${one.guest.name}`)))),
+        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', cancelPath('migrations', one.id), null, `Canceled the migration of ${one.guest.name}`)))),
         inPlace ? null : way(one, now),
         one.failure ? failed(one.failure) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)

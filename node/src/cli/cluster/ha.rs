@@ -102,7 +102,7 @@ fn wait(session: &Session, is_final: impl Fn(&HaStatus) -> bool) -> Result<HaSta
     let deadline =
         Instant::now() + Duration::from_millis(settings.lease.duration_ms.into()) + EXTRA_WAIT;
     loop {
-        let status = session.poll(&session.client.ha_status(), || {})?;
+        let status = session.poll(&session.client.ha_status())?;
         if is_final(&status) || Instant::now() >= deadline {
             return Ok(status);
         }

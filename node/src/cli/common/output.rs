@@ -57,6 +57,14 @@ impl Output {
         self.is_for_people() && std::io::stderr().is_terminal()
     }
 
+    /// Replaces the line that shows progress. An empty text erases it.
+    pub(crate) fn progress(self, text: &str) {
+        if self.shows_progress() {
+            let text = text.replace(char::is_control, " ");
+            let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
+        }
+    }
+
     /// Prints an error.
     pub(crate) fn error(self, error: &CodedError) {
         match self.is_for_people() {

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use godwit_client::{Call, Client, Document, Endpoint, is_transient, parse};
+use godwit_client::{Call, Client, Document, Endpoint, Follower, parse};
 pub(crate) use godwit_connect::default_socket;
 use godwit_connect::{Connection, Settings};
 use godwit_daemon::host::not_running;
@@ -26,9 +26,6 @@ use super::output::Output;
 
 /// Time between two checks of the progress.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long a command that watches progress tolerates a cluster without a leader, or a machine
-/// without a daemon.
-const LONGEST_INTERRUPTION: Duration = Duration::from_secs(30);
 
 /// How to reach the daemon, and how to format its responses
 #[derive(Args, Clone, Debug)]
@@ -286,32 +283,22 @@ impl Session {
         }
     }
 
-    /// Reads the progress of an operation. The operation continues during an election or a daemon restart, so for a while
-    /// neither is an error; `interrupted` is called before the first one is reported.
-    pub(crate) fn poll<T: DeserializeOwned>(
-        &self,
-        call: &Call<T>,
-        interrupted: impl FnOnce(),
-    ) -> Result<T, CodedError> {
-        let deadline = Instant::now() + LONGEST_INTERRUPTION;
-        let mut interrupted = Some(interrupted);
-        loop {
-            let error = match self.fetch(call.clone()) {
-                Ok(found) => return Ok(found),
-                Err(error) => error,
-            };
-            if !is_transient(&error) || Instant::now() >= deadline {
-                return Err(error);
-            }
-            if let Some(interrupted) = interrupted.take() {
-                interrupted();
-                self.output.say(&format!(
-                    "{}; the operation continues, and this command keeps trying",
-                    error.message
-                ));
-            }
-            std::thread::sleep(LOOK_EVERY);
-        }
+    /// Waits for the cluster, and reports elections and daemon restarts, which do not stop its work.
+    pub(crate) fn follower(&self) -> Follower {
+        let output = self.output;
+        let follower = self.client.follower().stale(self.stale);
+        follower.on_interruption(move |error| {
+            output.progress("");
+            output.say(&format!(
+                "{}; the operation continues, and this command keeps trying",
+                error.message
+            ));
+        })
+    }
+
+    /// As [`fetch`](Self::fetch), but an election or a daemon restart is no error for a while.
+    pub(crate) fn poll<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<T, CodedError> {
+        self.follower().read(call)
     }
 
     /// Fetches and prints a document.

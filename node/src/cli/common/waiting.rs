@@ -1,13 +1,17 @@
 //! How commands wait for the work that they begin. The work is the cluster's: it never ends with the command.
 
-use std::io::Write;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use godwit_client::{Document, Subject};
+use godwit_proto::api::{JobProgress, OperationRecord};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::interrupt::LastWords;
+use godwit_system::size::bytes;
 
 use super::output::Output;
+use super::session::Session;
 
 /// Whether to wait for the work.
 #[derive(Args, Clone, Copy, Debug)]
@@ -70,6 +74,54 @@ impl Wait {
     }
 }
 
+impl Session {
+    /// Shows an operation's progress until it has ended or `limit` has passed, and returns its last record. After Ctrl-C,
+    /// `hint` says how to follow or cancel it.
+    pub(crate) fn follow(
+        &self,
+        subject: Subject<'_>,
+        limit: Duration,
+        hint: &str,
+    ) -> Result<Document<OperationRecord>, CodedError> {
+        self.follow_with(subject, limit, hint, |record| {
+            let step = record.progress.as_ref().map(describe_step);
+            let stage = step.unwrap_or_else(|| record.stage());
+            self.output.progress(&format!("{}: {stage}", record.name));
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// As [`follow`](Self::follow), for a command that shows more than the record has.
+    pub(crate) fn follow_with(
+        &self,
+        subject: Subject<'_>,
+        limit: Duration,
+        hint: &str,
+        show: impl FnMut(&OperationRecord) -> Result<ControlFlow<()>, CodedError>,
+    ) -> Result<Document<OperationRecord>, CodedError> {
+        let _words = tell_on_interrupt(self.output, hint);
+        let record = self.follower().limit(limit).follow(subject, show);
+        self.output.progress("");
+        record
+    }
+}
+
+/// The outcome of an operation. If it is still running, the error has `hint` as its fix.
+pub(crate) fn outcome(record: &OperationRecord, hint: &str) -> Result<(), CodedError> {
+    record.result().map_err(|error| match record.is_running() {
+        true => error.with_fix(format!("the operation continues; {hint}")),
+        false => error,
+    })
+}
+
+pub(crate) fn describe_step(progress: &JobProgress) -> String {
+    let (step, done) = (&progress.step, bytes(progress.done_bytes));
+    match progress.total_bytes {
+        0 => step.clone(),
+        total => format!("{step}, {done} of {}", bytes(total)),
+    }
+}
+
 /// Has Ctrl-C say how to follow the work and how to cancel it, as long as the result exists.
 pub(crate) fn tell_on_interrupt(output: Output, how_to_go_on: impl Into<String>) -> LastWords {
     let text = format!(
@@ -77,10 +129,8 @@ pub(crate) fn tell_on_interrupt(output: Output, how_to_go_on: impl Into<String>)
         how_to_go_on.into()
     );
     LastWords::new(move || {
-        if output.shows_progress() {
-            // Behind the mark for Ctrl-C, and in place of a line that shows progress.
-            let _ = write!(std::io::stderr(), "\r\x1b[K");
-        }
+        // Also erases the mark for Ctrl-C.
+        output.progress("");
         output.say(&text);
     })
 }

@@ -1,12 +1,14 @@
 //! `godwit node drain` and `godwit node restore`: empty a node for maintenance, and bring its guests back.
 
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_client::{Call, Client, Document};
+use godwit_client::{Call, Client, Document, Subject};
 use godwit_proto::api::{
-    DrainEffect, DrainPlan, DrainStep, Migration, Node, NodeState, Operation, OperationState,
-    Reason, Restore, ReturnState, Scheduling, StartDrain, StartRestore, Survival, Written,
+    DrainEffect, DrainPlan, DrainStep, Failure, Migration, Node, NodeState, Operation,
+    OperationState, OperationStatus, Reason, Restore, ReturnState, Scheduling, StartDrain,
+    StartRestore, Survival, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -96,6 +98,36 @@ pub(crate) struct BringBack {
     node: String,
     #[command(flatten)]
     wait: Wait,
+}
+
+/// Notices that a drain cannot continue by itself.
+pub(super) struct Standstill {
+    last_progress: Instant,
+}
+
+impl Standstill {
+    pub(super) fn new() -> Self {
+        Self {
+            last_progress: Instant::now(),
+        }
+    }
+
+    /// Whether the drain has been blocked for too long. `failures` are the reasons.
+    pub(super) fn has_lasted<'a>(
+        &mut self,
+        is_blocked: bool,
+        mut failures: impl Iterator<Item = &'a Failure>,
+    ) -> bool {
+        if !is_blocked {
+            self.last_progress = Instant::now();
+        }
+        let no_place = ErrorCode::Unschedulable.exit_code();
+        let limit = match failures.all(|failure| failure.code == no_place) {
+            true => STANDSTILL_WITHOUT_PLACE,
+            false => STANDSTILL,
+        };
+        self.last_progress.elapsed() >= limit
+    }
 }
 
 fn time_is_up(begun: Instant, timeout: Option<u64>, what: &str) -> Result<(), CodedError> {
@@ -216,31 +248,25 @@ pub(crate) fn follow(
     wait: bool,
     timeout: Option<u64>,
 ) -> Result<(), CodedError> {
-    let begun = Instant::now();
-    let (mut told, mut moved_at) = (String::new(), begun);
-    let mut followed: Option<String> = None;
-    loop {
-        let mut now: Node = session.poll(&session.client.show(name), || {})?;
-        let Scheduling::Draining { operation } = &now.scheduling else {
-            if let Some(id) = &followed {
-                warn_of_lost_handovers(session, id);
-            }
-            let drain =
-                followed.map(|id| session.poll(&session.client.show::<Operation>(&id), || {}));
-            let is_done = drain
-                .transpose()?
-                .is_none_or(|drain| drain.state == OperationState::Done);
-            if is_done && now.guests == 0 && now.serves == 0 {
-                return Ok(());
-            }
-            let message = format!("node {name} is no longer being drained");
-            return Err(CodedError::new(ErrorCode::Cancelled, message)
-                .with_fix("see `godwit event watch` for the user who ended the drain"));
+    let (begun, mut standstill, mut told) = (Instant::now(), Standstill::new(), String::new());
+    let show_node = session.client.show::<Node>(name);
+    let canceled = || {
+        let message = format!("node {name} is no longer being drained");
+        Err(CodedError::new(ErrorCode::Cancelled, message)
+            .with_fix("see `godwit event watch` for the user who ended the drain"))
+    };
+    let node = session.poll(&show_node)?;
+    let Scheduling::Draining { operation: id } = &node.scheduling else {
+        return match node.guests + node.serves {
+            0 => Ok(()),
+            _ => canceled(),
         };
-        let operation: Operation = session.poll(&session.client.show(operation), || {})?;
-        followed = Some(operation.id.clone());
+    };
+    let record = session.follower().follow(Subject::Drain(id), |_| {
+        let mut now = session.poll(&show_node)?;
+        let operation: Operation = session.poll(&session.client.show(id))?;
         if operation.ended.is_some() {
-            continue;
+            return Ok(ControlFlow::Continue(()));
         }
         // Only the operation counts stopped VMs.
         let running = now.guests;
@@ -260,32 +286,25 @@ pub(crate) fn follow(
         let all_held =
             !will_stop && operation.blockers.len() as u64 >= now.guests && now.guests > 0
                 || drain_volumes::are_all_blocked(&operation, now.guests);
-        if !all_held && !paused {
-            moved_at = Instant::now();
-        }
-        let no_place = ErrorCode::Unschedulable.exit_code();
         let volumes = operation.volume_blockers.iter().map(|one| &one.failure);
-        let mut failures = operation
-            .blockers
-            .iter()
-            .map(|one| &one.failure)
-            .chain(volumes);
-        let patience = match failures.all(|failure| failure.code == no_place) {
-            true => STANDSTILL_WITHOUT_PLACE,
-            false => STANDSTILL,
-        };
+        let failures = operation.blockers.iter().map(|one| &one.failure);
         // First, so that a short --timeout has its exit code also when the answers were slow.
         time_is_up(begun, timeout, &format!("node {name} is not empty"))?;
-        if !wait && moved_at.elapsed() >= patience {
+        if !wait && standstill.has_lasted(all_held || paused, failures.chain(volumes)) {
             return Err(held_up(name, &now, running, &operation));
         }
-        std::thread::sleep(LOOK_EVERY);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    warn_of_lost_handovers(session, id);
+    match record.state {
+        OperationStatus::Succeeded => Ok(()),
+        _ => canceled(),
     }
 }
 
 /// A VM whose target died in the handover has left the node too, but has probably restarted.
 fn warn_of_lost_handovers(session: &Session, drain: &str) {
-    let page = session.poll(&session.client.list::<Migration>().stale(true), || {});
+    let page = session.poll(&session.client.list::<Migration>().stale(true));
     if let Err(error) = &page {
         session.warn(&[format!(
             "cannot tell whether every VM migrated live: {}; check with `godwit migration list`",
@@ -563,8 +582,8 @@ pub(crate) fn follow_restore(
 ) -> Result<Document<Restore>, CodedError> {
     let begun = Instant::now();
     let (mut told, mut moved_at) = (String::new(), begun);
-    loop {
-        let now = session.poll(&session.client.restore_status(name).document(), || {})?;
+    session.follower().until(|_| {
+        let now = session.poll(&session.client.restore_status(name).document())?;
         let count = |state| now.guests.iter().filter(|one| one.state == state).count();
         let home = count(ReturnState::Home);
         let called = now.guests.len() - count(ReturnState::Elsewhere);
@@ -576,7 +595,7 @@ pub(crate) fn follow_restore(
         }
         let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
         if is_over && home == called {
-            return Ok(now);
+            return Ok(Some(now));
         }
         if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
             let text = format!(
@@ -597,8 +616,8 @@ pub(crate) fn follow_restore(
             timeout,
             &format!("not all VMs are back on node {name}"),
         )?;
-        std::thread::sleep(LOOK_EVERY);
-    }
+        Ok(None)
+    })
 }
 
 #[cfg(test)]

@@ -1,24 +1,20 @@
 //! `godwit job`, and how other commands wait for the jobs that they queue.
 
-use std::io::Write;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use godwit_client::{Call, Document, parse};
-use godwit_proto::api::{Consistency, Job, JobProgress, JobResult, JobState, Written};
+use godwit_client::{Call, Document, Subject, parse};
+use godwit_proto::api::{Consistency, Job, JobResult, JobState, Written};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::Value;
 
 use crate::cli::common::find::Purpose;
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
+use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::table::{Facts, Table};
 use crate::cli::common::text::{age, sign};
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
-
-/// Many jobs take only milliseconds, so the first checks come quickly.
-const FIRST_INTERVAL: Duration = Duration::from_millis(5);
+use crate::cli::common::waiting::{Wait, describe_step, outcome};
 
 /// Carry out one job for the daemon
 #[derive(Args, Debug)]
@@ -64,7 +60,7 @@ impl JobArgs {
             ),
             Command::Wait(name) => {
                 let job: Job = session.get(&session.find::<Job>(&name.job, Purpose::Use)?)?;
-                let job = follow(session, &job.id, None)?;
+                let job = follow(session, &job.id, Duration::MAX)?;
                 session.done(&job, &format!("job {} has succeeded", job.name))
             }
             Command::Cancel(name) => {
@@ -105,7 +101,7 @@ pub(crate) fn run_then(
             ),
         );
     }
-    let job = follow(session, &queued.id, Some(wait))?;
+    let job = follow(session, &queued.id, wait.limit(Duration::MAX))?;
     session.done(&job, &finish(&job.result.clone().unwrap_or_default())?)
 }
 
@@ -115,45 +111,19 @@ pub(crate) fn complete(
     call: Call<Written<Job>>,
 ) -> Result<Document<Job>, CodedError> {
     let queued: Written<Value> = parse(session.change(call)?)?;
-    follow(session, &queued.id, None)
+    follow(session, &queued.id, Duration::MAX)
 }
 
-fn follow(session: &Session, id: &str, wait: Option<Wait>) -> Result<Document<Job>, CodedError> {
-    let _words = tell_on_interrupt(
-        session.output,
-        format!("`godwit job wait {id}` follows it, and `godwit job cancel {id}` cancels it"),
-    );
+fn follow(session: &Session, id: &str, limit: Duration) -> Result<Document<Job>, CodedError> {
+    let hint =
+        format!("`godwit job wait {id}` follows it, and `godwit job cancel {id}` cancels it");
+    outcome(&*session.follow(Subject::Job(id), limit, &hint)?, &hint)?;
     // A verification or a prune is a job of `default`, whatever the current project.
-    let show = session.client.with_project(None).show::<Job>(id).document();
-    let show_line = |text: &str| {
-        if session.output.shows_progress() {
-            let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
-        }
-    };
-    let begun = Instant::now();
-    loop {
-        let job = session.poll(&show, || show_line(""))?;
-        show_line("");
-        if let Some(failure) = &job.failure {
-            return Err(failure.clone().into());
-        }
-        if let Some(result) = &job.result {
-            result
-                .notes
-                .iter()
-                .for_each(|note| session.output.say(note));
-            return Ok(job);
-        }
-        wait.map_or(Ok(()), |wait| {
-            wait.check(begun, || format!("job {id} is still {}", sign(&job.state)))
-        })?;
-        show_line(&format!(
-            "{}: {}",
-            job.name,
-            job.progress.as_ref().map_or_else(|| state(&job), progress)
-        ));
-        std::thread::sleep((begun.elapsed() / 10).clamp(FIRST_INTERVAL, LOOK_EVERY));
+    let job = session.poll(&session.client.with_project(None).show::<Job>(id).document())?;
+    for note in job.result.iter().flat_map(|result| &result.notes) {
+        session.output.say(note);
     }
+    Ok(job)
 }
 
 /// How consistent a copy is, and how long its VM was paused.
@@ -176,18 +146,6 @@ fn state(job: &Job) -> String {
         (JobState::Queued, 1..) => "queued again".into(),
         (JobState::Running, attempt @ 2..) => format!("running (attempt {attempt})"),
         (state, _) => sign(&state),
-    }
-}
-
-pub(crate) fn progress(progress: &JobProgress) -> String {
-    match progress.total_bytes {
-        0 => progress.step.clone(),
-        total => format!(
-            "{}, {} of {}",
-            progress.step,
-            bytes(progress.done_bytes),
-            bytes(total)
-        ),
     }
 }
 
@@ -234,7 +192,9 @@ fn facts(job: &Job) -> String {
         .add("node", node(job))
         .add(
             "progress",
-            job.progress.as_ref().map_or_else(String::new, progress),
+            job.progress
+                .as_ref()
+                .map_or_else(String::new, describe_step),
         )
         .add(
             "error",

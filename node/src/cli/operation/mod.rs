@@ -2,13 +2,12 @@
 
 pub(super) mod job;
 
-use std::io::Write;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
-use godwit_client::{Document, parse};
+use godwit_client::{Document, Subject, parse};
 use godwit_proto::api::{
     Guest, Job, Named, Node, OperationRecord, OperationStatus, Resource, Written,
 };
@@ -17,10 +16,10 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::cli::common::find::Purpose;
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
+use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::table::{Facts, Table};
 use crate::cli::common::text::{age, sign};
-use crate::cli::common::waiting::tell_on_interrupt;
+use crate::cli::common::waiting::{describe_step, outcome};
 
 /// How long `cancel` waits for the operation to end.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -125,58 +124,18 @@ impl List {
 
 /// Shows an operation's progress until it has ended or `limit` has passed.
 pub(super) fn follow(session: &Session, name: &str, limit: Duration) -> Result<Record, CodedError> {
-    let show_line = |text: &str| {
-        if session.output.shows_progress() {
-            let _ = write!(
-                std::io::stderr(),
-                "\r\x1b[K{}",
-                text.replace(char::is_control, " ")
-            );
-        }
-    };
-    let read = |name: &str| {
-        session.poll(
-            &session.client.show::<OperationRecord>(name).document(),
-            || show_line(""),
-        )
-    };
-    let begun = Instant::now();
-    let mut record = read(name)?;
-    // The name may pass to a later operation.
-    let id = record.id.clone();
-    let _words = tell_on_interrupt(
-        session.output,
-        format!("`godwit operation wait {id}` follows it"),
-    );
-    while record.ended.is_none() && begun.elapsed() < limit {
-        show_line(&format!("{}: {}", record.name, phase(&record)));
-        std::thread::sleep(LOOK_EVERY);
-        let latest = read(&id);
-        show_line("");
-        record = latest?;
-    }
-    Ok(record)
+    // The hint needs the ID, because the name may pass to a later operation.
+    let found: Named = session.poll(&session.client.show::<OperationRecord>(name).parse_as())?;
+    session.follow(Subject::Record(&found.id), limit, &hint(&found.id))
 }
 
 /// Fails with the operation's error, or with a timeout if it is still running.
 pub(super) fn check_success(record: &OperationRecord) -> Result<(), CodedError> {
-    match (&record.failure, record.ended) {
-        (Some(failure), _) => Err(failure.clone().into()),
-        (None, Some(_)) => Ok(()),
-        (None, None) => {
-            let text = format!(
-                "operation {} is still running ({})",
-                record.name,
-                phase(record)
-            );
-            let mut error = CodedError::new(ErrorCode::TimedOut, text);
-            error.causes.clone_from(&record.waits_for);
-            Err(error.with_fix(format!(
-                "follow it with `godwit operation wait {}`",
-                record.id
-            )))
-        }
-    }
+    outcome(record, &hint(&record.id))
+}
+
+fn hint(id: &str) -> String {
+    format!("`godwit operation wait {id}` follows it")
 }
 
 fn show(session: &Session, name: &str) -> Result<(), CodedError> {
@@ -260,14 +219,6 @@ fn explain_old_daemon(session: &Session, error: CodedError) -> CodedError {
     error
 }
 
-fn phase(record: &OperationRecord) -> String {
-    let phase = record.phase.clone().unwrap_or_default();
-    match record.percent {
-        Some(percent) => format!("{phase}, {percent}%"),
-        None => phase,
-    }
-}
-
 fn table(records: &[Record]) -> String {
     let mut table = Table::new(&[
         "ID",
@@ -284,7 +235,7 @@ fn table(records: &[Record]) -> String {
             record.id.chars().take(8).collect(),
             record.name.clone(),
             sign(&record.state),
-            phase(record),
+            record.stage(),
             age(record.created),
             record.requester.clone(),
             error
@@ -312,14 +263,14 @@ fn facts(record: &OperationRecord) -> String {
         .failure
         .clone()
         .map(|failure| CodedError::from(failure).to_string());
-    let progress = record.progress.as_ref().map(job::progress);
+    let progress = record.progress.as_ref().map(describe_step);
     let ended = record.ended.map(|ended| ended.to_string());
     Facts::default()
         .add("name", &record.name)
         .add("id", &record.id)
         .add("kind", &record.kind)
         .add("state", sign(&record.state))
-        .add("phase", phase(record))
+        .add("phase", record.stage())
         .add("progress", progress.unwrap_or_default())
         .add("waiting", record.waits_for.join("\n"))
         .add("error", error.unwrap_or_default())

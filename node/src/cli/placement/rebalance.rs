@@ -1,22 +1,25 @@
 //! `godwit cluster rebalance`.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use godwit_client::{Document, parse};
+use godwit_client::{Document, Subject, parse};
 use godwit_proto::api::{
-    MoveState, OperationState, Rebalance, RebalancePlan, StartRebalance, Strategy, Written,
+    MoveState, OperationState, OperationStatus, Rebalance, RebalancePlan, StartRebalance, Strategy,
+    Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
 use serde_json::Value;
 
 use crate::cli::common::confirm::Confirm;
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session, print};
+use crate::cli::common::session::{Reach, Session, print};
 use crate::cli::common::table::Table;
 use crate::cli::common::text::{age, sign};
-use crate::cli::common::waiting::{Detach, tell_on_interrupt};
+use crate::cli::common::waiting::Detach;
 
 /// Migrate VMs that wait for CPUs or memory, violate a placement rule, or take failover capacity (N+1)
 ///
@@ -156,17 +159,10 @@ fn current(session: &Session) -> Result<Rebalance, CodedError> {
 
 /// Reports each migration's result, and returns when all have succeeded.
 fn follow(session: &Session, id: &str) -> Result<Document<Rebalance>, CodedError> {
-    let _words = tell_on_interrupt(
-        session.output,
-        "`godwit cluster rebalance --abort` stops it",
-    );
-    let (show, mut reported, mut was_paused) = (
-        session.client.show::<Rebalance>(id).document(),
-        BTreeSet::new(),
-        false,
-    );
-    loop {
-        let rebalance = session.poll(&show, || {})?;
+    let show = session.client.show::<Rebalance>(id).document();
+    let (mut reported, mut was_paused) = (BTreeSet::new(), false);
+    let mut report_moves = || -> Result<Document<Rebalance>, CodedError> {
+        let rebalance = session.poll(&show)?;
         for one in &rebalance.moves {
             let (vm, target) = (&one.guest.name, &one.target.name);
             let text = match (one.state, &one.error) {
@@ -180,34 +176,32 @@ fn follow(session: &Session, id: &str) -> Result<Document<Rebalance>, CodedError
                 session.output.say(&text);
             }
         }
-        let (name, all) = (&rebalance.name, rebalance.moves.len());
-        let left = rebalance
-            .moves
-            .iter()
-            .filter(|one| one.state != MoveState::Migrated)
-            .count();
-        match rebalance.state {
-            OperationState::Done if left == 0 => return Ok(rebalance),
-            OperationState::Done => {
-                let error = CodedError::new(
-                    ErrorCode::Other,
-                    format!("{left} of the {all} migrations of {name} failed"),
-                );
-                return Err(error.with_fix("see `godwit cluster rebalance --history`"));
-            }
-            OperationState::Aborted => {
-                return Err(CodedError::new(
-                    ErrorCode::Cancelled,
-                    format!("{name} was aborted"),
-                ));
-            }
-            OperationState::Paused if !was_paused => session
-                .output
-                .say(&format!("{name} is paused; continue it with --resume")),
-            OperationState::Paused | OperationState::Running => {}
+        Ok(rebalance)
+    };
+    let hint = "`godwit cluster rebalance --abort` stops it";
+    let record = session.follow_with(Subject::Rebalance(id), Duration::MAX, hint, |record| {
+        let is_paused = report_moves()?.state == OperationState::Paused;
+        if !std::mem::replace(&mut was_paused, is_paused) && is_paused {
+            let text = format!("{} is paused; continue it with --resume", record.name);
+            session.output.say(&text);
         }
-        was_paused = rebalance.state == OperationState::Paused;
-        std::thread::sleep(LOOK_EVERY);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let rebalance = report_moves()?;
+    let (name, moves) = (&rebalance.name, &rebalance.moves);
+    let left = moves.iter().filter(|one| one.state != MoveState::Migrated);
+    match record.state {
+        OperationStatus::Succeeded => Ok(rebalance),
+        OperationStatus::Canceled => Err(CodedError::new(
+            ErrorCode::Cancelled,
+            format!("{name} was aborted"),
+        )),
+        OperationStatus::Failed | OperationStatus::Running => {
+            let (left, all) = (left.count(), moves.len());
+            let text = format!("{left} of the {all} migrations of {name} failed");
+            Err(CodedError::new(ErrorCode::Other, text)
+                .with_fix("see `godwit cluster rebalance --history`"))
+        }
     }
 }
 

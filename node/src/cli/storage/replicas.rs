@@ -1,11 +1,13 @@
 //! The `godwit volume` commands about replicas.
 
-use std::io::Write;
-use std::time::{Duration, Instant};
+use std::ops::ControlFlow;
+use std::time::Duration;
 
 use clap::Subcommand;
-use godwit_client::Document;
-use godwit_proto::api::{Node, Pool, PoolKind, RecoverVolume, Replication, Volume};
+use godwit_client::{Document, Subject};
+use godwit_proto::api::{
+    Node, OperationStatus, Pool, PoolKind, RecoverVolume, Replication, Volume,
+};
 use godwit_proto::cluster::{self, FeatureLevel};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
@@ -14,7 +16,7 @@ use super::replica_text::{damage, damage_fix, describe, facts, summary};
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session};
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::common::waiting::{Wait, outcome};
 
 /// How long an operation may be blocked in total before a command gives up waiting. The cluster retries after errors.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -193,19 +195,16 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
         "`godwit volume show {name}` shows the progress, and `godwit volume move {name} --pool {}` cancels the move",
         volume.pool.name
     );
-    let moved = follow(session, name, wait, &how, |found| {
-        if !is_moving(found) {
-            return Step::Done;
-        }
-        let failed = found.replicas.iter().find(|replica| {
-            (replica.primary || replica.pool.id == pool.id) && replica.message.is_some()
-        });
-        failed.map_or(Step::Running, |replica| Step::Blocked(describe(replica)))
+    let subject = Subject::VolumeMove(volume, &pool.id);
+    let (status, moved) = follow(session, subject, volume, wait, &how, |found| {
+        let mut failed = found.replicas.iter().filter(|one| one.message.is_some());
+        let failed = failed.find(|one| one.primary || one.pool.id == pool.id);
+        failed.map(describe)
     })?;
     if wait.is_detached() {
         return session.done(&moved, &format!("moving volume {name} to pool {target}"));
     }
-    if moved.pool.id != pool.id {
+    if status == OperationStatus::Canceled {
         let text = format!("another request canceled the move of volume {name} to pool {target}");
         return Err(CodedError::new(ErrorCode::Cancelled, text));
     }
@@ -213,23 +212,19 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
 }
 
 fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
-    let before = session
-        .get::<Volume>(name)?
-        .replication
-        .as_ref()
-        .map(|found| found.scrubs);
+    let before = &session.get::<Volume>(name)?;
     session.change(session.client.scrub_volume(name))?;
     let how = format!("`godwit volume show {name}` shows the result");
-    let volume = follow(session, name, wait, &how, |found| match found.scrubbing {
-        false => Step::Done,
-        true if found.in_sync_nodes() == 0 => Step::Blocked("no replica is available".into()),
-        true if found.in_sync_nodes() < 2 && found.replicas.len() > 1 => {
-            Step::Blocked("a scrub needs two replicas in sync".into())
+    let subject = Subject::Scrub(before);
+    let (status, volume) = follow(session, subject, before, wait, &how, |found| {
+        match found.in_sync_nodes() {
+            0 => Some("no replica is available".into()),
+            1 if found.replicas.len() > 1 => Some("a scrub needs two replicas in sync".into()),
+            _ => None,
         }
-        true => Step::Running,
     })?;
     let finished = volume.replication.as_ref().filter(|found| !found.scrubbing);
-    if finished.is_some_and(|found| Some(found.scrubs) == before) {
+    if status == OperationStatus::Canceled {
         let text = format!("the scrub of volume {name} was canceled");
         return Err(CodedError::new(ErrorCode::WrongState, text)
             .with_fix("run the command again, which reports the cause"));
@@ -277,56 +272,45 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     session.done(&volume, &line)
 }
 
-enum Step {
-    Running,
-    Blocked(String),
-    Done,
-}
-
-/// Shows the progress of an operation until it is done. `how` explains how to follow it without this command.
+/// Shows an operation on a volume until it has ended, unless the user has detached. Returns its state and the volume.
+/// `blocker` finds what keeps it from making progress.
 fn follow(
     session: &Session,
-    name: &str,
+    subject: Subject<'_>,
+    volume: &Volume,
     wait: Wait,
-    how: &str,
-    step: impl Fn(&Replication) -> Step,
-) -> Result<Document<Volume>, CodedError> {
-    let show = |line: &str| {
-        if session.output.shows_progress() {
-            let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
-        }
+    hint: &str,
+    blocker: impl Fn(&Replication) -> Option<String>,
+) -> Result<(OperationStatus, Document<Volume>), CodedError> {
+    let (name, mut blocked) = (&volume.name, Duration::ZERO);
+    let show = session.client.show::<Volume>(&volume.id).document();
+    let limit = match wait.is_detached() {
+        true => Duration::ZERO,
+        false => wait.limit(Duration::MAX),
     };
-    let _words = tell_on_interrupt(session.output, how);
-    let call = session.client.show::<Volume>(name).document();
-    let (started, mut blocked) = (Instant::now(), Duration::ZERO);
-    loop {
-        let volume = session.poll(&call, || show(""));
-        show("");
-        let volume = volume?;
-        let Some(found) = &volume.replication else {
-            return Err(CodedError::new(
-                ErrorCode::WrongState,
-                format!("volume {name} is being deleted"),
-            ));
-        };
-        match step(found) {
-            _ if wait.is_detached() => return Ok(volume),
-            Step::Done => return Ok(volume),
-            Step::Blocked(reason) if blocked >= BLOCKED_TIMEOUT => {
-                return Err(CodedError::new(
-                    ErrorCode::Disk,
-                    format!("volume {name} is not making progress: {reason}"),
-                )
-                .with_fix(format!(
-                    "the operation continues when that is resolved; {how}"
-                )));
+    let record = session.follow_with(subject, limit, hint, |_| {
+        if let Some(found) = &session.poll(&show)?.replication {
+            match blocker(found) {
+                Some(reason) if blocked >= BLOCKED_TIMEOUT => {
+                    let text = format!("volume {name} is not making progress: {reason}");
+                    let fix = format!("the operation continues when that is resolved; {hint}");
+                    return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
+                }
+                Some(_) => blocked += LOOK_EVERY,
+                None => {}
             }
-            Step::Blocked(_) => blocked += LOOK_EVERY,
-            Step::Running => {}
+            let line = format!("volume {name}: {}", summary(found));
+            session.output.progress(&line);
         }
-        let line = format!("volume {name}: {}", summary(found));
-        wait.check(started, || line.clone())?;
-        show(&line);
-        std::thread::sleep(LOOK_EVERY);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let volume = session.poll(&show)?;
+    if volume.replication.is_none() {
+        let text = format!("volume {name} is being deleted");
+        return Err(CodedError::new(ErrorCode::WrongState, text));
     }
+    if record.is_running() && !wait.is_detached() {
+        outcome(&record, hint)?;
+    }
+    Ok((record.state, volume))
 }

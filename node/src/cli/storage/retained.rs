@@ -1,6 +1,6 @@
 //! `godwit volume retained`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Subcommand;
 use godwit_client::parse;
@@ -11,7 +11,7 @@ use godwit_system::size::bytes;
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
-use crate::cli::common::session::{LOOK_EVERY, Session};
+use crate::cli::common::session::Session;
 use crate::cli::common::text::{age, sign};
 use crate::cli::common::waiting::Wait;
 
@@ -93,11 +93,11 @@ impl Listed for RetainedCopy {
 }
 
 fn await_restore(session: &mut Session, id: &str, limit: Duration) -> Result<Volume, CodedError> {
-    let (show, began) = (session.client.show::<Volume>(id), Instant::now());
-    loop {
-        match session.poll(&show, || {}) {
+    let show = session.client.show::<Volume>(id);
+    session.follower().until(|elapsed| {
+        match session.poll(&show) {
             Ok(volume) if volume.holder.is_some() => {}
-            Ok(volume) if !volume.deleting => return Ok(volume),
+            Ok(volume) if !volume.deleting => return Ok(Some(volume)),
             Err(error) if error.code() != ErrorCode::NotFound => return Err(error),
             _ => {
                 return Err(CodedError::new(
@@ -107,13 +107,13 @@ fn await_restore(session: &mut Session, id: &str, limit: Duration) -> Result<Vol
                 .with_fix("look for another copy with `godwit volume retained list`"));
             }
         }
-        if began.elapsed() >= limit {
+        if elapsed >= limit {
             return Err(CodedError::new(
                 ErrorCode::TimedOut,
                 "the copy's node has not restored it yet",
             )
             .with_fix("the restore continues; check that node's pool and log"));
         }
-        std::thread::sleep(LOOK_EVERY);
-    }
+        Ok(None)
+    })
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use godwit_client::parse;
@@ -26,7 +26,7 @@ use super::replicas::{ReplicaCommand, check_count};
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
+use crate::cli::common::session::{Reach, Session};
 use crate::cli::common::text::age;
 use crate::cli::common::waiting::{Wait, tell_on_interrupt};
 
@@ -386,28 +386,28 @@ fn await_removal(
     let how =
         "`godwit volume list` shows the volume until it is gone; the deletion cannot be undone";
     let _words = tell_on_interrupt(session.output, how);
-    let (began, mut told) = (Instant::now(), false);
-    loop {
-        let left = match session.poll(&volume, || {}) {
+    let mut told = false;
+    session.follower().until(|elapsed| {
+        let left = match session.poll(&volume) {
             Ok(left) => left,
-            Err(error) if error.code() == ErrorCode::NotFound => return Ok(()),
+            Err(error) if error.code() == ErrorCode::NotFound => return Ok(Some(())),
             Err(error) => return Err(error),
         };
         let by = match left.node {
             Some(node) => format!("node {}", node.name),
             None => format!("a node with access to pool {}", left.pool.name),
         };
-        if began.elapsed() >= longest {
+        if elapsed >= longest {
             let text = format!("{by} has not yet removed the image file of volume {name}");
             let fix = "the removal continues; see the node's log for the reason, or use --keep-image to delete only the volume";
             return Err(CodedError::new(ErrorCode::Busy, text).with_fix(fix));
         }
-        if !told && began.elapsed() >= PATIENCE && session.output.is_for_people() {
+        if !told && elapsed >= PATIENCE && session.output.is_for_people() {
             told = true;
             session
                 .output
                 .say(&format!("waiting until {by} has removed the image file"));
         }
-        std::thread::sleep(LOOK_EVERY);
-    }
+        Ok(None)
+    })
 }

@@ -100,7 +100,7 @@ fn next_part(
             Err(error) if error.code() == ErrorCode::Console => return Err(error.into()),
             // This fails too if the VM is deleted, or the cluster stays unavailable.
             Err(_) => {
-                let guest = session.poll(&session.client.show::<Guest>(id), || {})?;
+                let guest = session.poll(&session.client.show::<Guest>(id))?;
                 if guest.intent == Intent::Stopped && guest.node.is_none() {
                     return Ok(None);
                 }

@@ -1,9 +1,10 @@
 //! `godwit vm migrate`, `godwit vm forecast`.
 
-use std::io::Write;
-use std::time::{Duration, Instant};
+use std::ops::ControlFlow;
+use std::time::Duration;
 
 use clap::Args;
+use godwit_client::Subject;
 use godwit_proto::api::{MigrateGuest, Migration, MigrationPhase, Node, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -14,10 +15,10 @@ use super::receipt::{progress, receipt};
 use super::selection::Selection;
 use super::{Name, explained as explain};
 use crate::cli::common::find::Purpose;
-use crate::cli::common::session::{LOOK_EVERY, Session, print};
+use crate::cli::common::session::{Session, print};
 use crate::cli::common::table::Facts;
 use crate::cli::common::terms::{Terms, mode_between_hosts};
-use crate::cli::common::waiting::{Detach, tell_on_interrupt};
+use crate::cli::common::waiting::Detach;
 use crate::cli::standalone::migrate::{number, text};
 
 /// Migrate VMs to another node and show the progress
@@ -97,39 +98,26 @@ fn show_plan(session: &mut Session, guest: &str, target: Option<&str>) -> Result
     }
 }
 
-/// Shows a migration until it ends, and then its receipt.
-pub(in super::super) fn follow(session: &mut Session, name: &str) -> Result<(), CodedError> {
-    let mut stderr = std::io::stderr();
-    let shows = session.output.shows_progress();
-    let call = session.client.migration_progress(name).document();
-    let how = format!(
-        "`godwit migration watch {name}` follows it, and `godwit migration cancel {name}` cancels it"
+/// Shows a migration until the handover or its failure, and then its receipt.
+pub(in super::super) fn follow(session: &mut Session, id: &str) -> Result<(), CodedError> {
+    let details = session.client.migration_progress(id).document();
+    let hint = format!(
+        "`godwit migration watch {id}` follows it, and `godwit migration cancel {id}` cancels it"
     );
-    let words = tell_on_interrupt(session.output, how);
-    let ended = loop {
-        let interrupted = || {
-            if shows {
-                let _ = writeln!(std::io::stderr());
-            }
-        };
-        let now = session.poll(&call, interrupted)?;
-        if now.migration.phase.is_finished() {
-            break now;
+    session.follow_with(Subject::Migration(id), Duration::MAX, &hint, |record| {
+        if matches!(record.phase.as_deref(), Some("post-copy" | "resizing")) {
+            return Ok(ControlFlow::Break(()));
         }
-        if shows {
-            let line = match &now.progress {
-                Some(document) => progress(document),
-                None => now.migration.phase.name().into(),
-            };
-            let _ = write!(stderr, "\r\x1b[K{}: {line}", now.migration.guest.name);
-            let _ = stderr.flush();
+        // Only the source has the rates and the remaining time, and the migration does not depend on its answer.
+        if session.output.shows_progress() {
+            let sample = session.fetch(details.clone()).ok();
+            let line = sample.and_then(|now| now.progress.as_ref().map(progress));
+            let line = line.unwrap_or_else(|| record.stage());
+            session.output.progress(&format!("{}: {line}", record.name));
         }
-        std::thread::sleep(LOOK_EVERY);
-    };
-    drop(words);
-    if shows {
-        let _ = write!(stderr, "\r\x1b[K");
-    }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let ended = session.poll(&details)?;
     tell_ended(session, &ended.migration, &ended.raw()["migration"])
 }
 
@@ -139,18 +127,14 @@ const RECEIPT_TIME: Duration = Duration::from_secs(3);
 /// The receipt of a migration that has ended. There is none if the source was lost, or never began.
 fn receipt_of(session: &mut Session, id: &str) -> Result<Option<Value>, CodedError> {
     let show = session.client.show::<Migration>(id);
-    let deadline = Instant::now() + RECEIPT_TIME;
-    while Instant::now() < deadline {
-        let migration = session.poll(&show, || {})?;
-        if migration.has_receipt {
-            return session.fetch(session.client.migration_report(id)).map(Some);
-        }
-        if migration.phase != MigrationPhase::Completed || migration.offline {
-            break;
-        }
-        std::thread::sleep(LOOK_EVERY);
-    }
-    Ok(None)
+    let has_receipt = session.follower().until(|elapsed| {
+        let now = session.poll(&show)?;
+        let is_due = now.phase == MigrationPhase::Completed && !now.offline;
+        let is_known = now.has_receipt || !is_due || elapsed >= RECEIPT_TIME;
+        Ok::<_, CodedError>(is_known.then_some(now.has_receipt))
+    })?;
+    let report = || session.fetch(session.client.migration_report(id));
+    has_receipt.then(report).transpose()
 }
 
 fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Result<(), CodedError> {

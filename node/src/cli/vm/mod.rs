@@ -619,7 +619,7 @@ fn wait_for(
     let _words = tell_on_interrupt(session.output, how);
     let show = session.client.show::<Guest>(id).document();
     loop {
-        let guest = session.poll(&show, || {})?;
+        let guest = session.poll(&show)?;
         if wanted(&guest) {
             return Ok(guest);
         }

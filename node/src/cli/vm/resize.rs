@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
-use godwit_proto::api::{
-    Guest, MigrateAndResize, MigrateGuest, Migration, MigrationPhase, SetSize,
-};
+use godwit_client::Subject;
+use godwit_proto::api::{Guest, MigrateAndResize, MigrateGuest, SetSize};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
 
-use super::watch;
 use crate::cli::common::confirm::agrees;
 use crate::cli::common::session::Session;
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::common::waiting::{Wait, outcome};
 use crate::cli::operation;
 
 /// What to do if there is no capacity for a new size.
@@ -130,24 +128,10 @@ fn migrate(
         ..MigrateGuest::default()
     };
     let id = session.client.migrate_guest(guest, &request).wait()?.id;
-    let how =
+    let hint =
         format!("`godwit migration watch {id}` follows the migration; resize the VM after it");
-    let _words = tell_on_interrupt(session.output, how.clone());
-    let has_ended =
-        |migration: &Migration| migration.phase.is_finished() && !migration.memory_follows;
-    let ended =
-        watch::until::<Migration>(session, &id, limit, |found| found.is_none_or(has_ended))?;
-    let Some(migration) = ended.as_deref().filter(|migration| has_ended(migration)) else {
-        return Err(
-            CodedError::new(ErrorCode::TimedOut, "its migration has not finished").with_fix(how),
-        );
-    };
-    match (migration.phase, &migration.failure) {
-        (MigrationPhase::Completed, _) => Ok(()),
-        (_, Some(failure)) => Err(failure.clone().into()),
-        (_, None) => Err(CodedError::new(
-            ErrorCode::Other,
-            "its migration was aborted",
-        )),
-    }
+    outcome(
+        &*session.follow(Subject::Migration(&id), limit, &hint)?,
+        &hint,
+    )
 }

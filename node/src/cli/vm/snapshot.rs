@@ -184,7 +184,7 @@ fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), Cod
     // With shared blocks, the usual pause between two checks would be a large part of a rollback.
     let (began, show) = (Instant::now(), session.client.show::<Guest>(id).document());
     while began.elapsed() < limit.min(LOOK_EVERY * 2)
-        && session.poll(&show, || {})?.state == GuestState::Starting
+        && session.poll(&show)?.state == GuestState::Starting
     {
         std::thread::sleep(LOOK_EVERY / 20);
     }

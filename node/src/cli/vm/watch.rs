@@ -80,7 +80,7 @@ fn read<T: Resource>(
     is_watched: bool,
 ) -> Result<Option<Document<T>>, CodedError> {
     let show = session.client.show::<T>(id).stale(is_watched).raw();
-    let mut raw = match session.poll(&show, || {}) {
+    let mut raw = match session.poll(&show) {
         Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
         found => found?,
     };

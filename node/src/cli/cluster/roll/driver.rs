@@ -1,17 +1,19 @@
 //! The CLI's part of a roll: it runs the commands that the cluster grants, and reports their results.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
+use godwit_client::Follower;
 use godwit_control_plane::plan::roll::DOWN_AFTER;
 use godwit_proto::api::{ReportRoll, RollNode, RollReport};
 use godwit_proto::cluster::RollStep;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::command::{self, Commands, wait_for_done};
-use super::follow::{Follower, retry};
-use crate::cli::common::session::{LOOK_EVERY, Session};
+use super::follow::follow;
+use crate::cli::common::session::Session;
 
 /// A grant that may be older than this is requested again: this machine may have been suspended since the safety check.
 const GRANT_LIFETIME: Duration = Duration::from_secs(10);
@@ -31,36 +33,31 @@ impl Driver<'_> {
     }
 
     fn drive<'s>(&'s self, scope: &'s Scope<'s, '_>) -> Result<(), CodedError> {
-        let mut follower = Follower::new(self.session, self.roll, self.timeout);
         let mut running = BTreeMap::<String, ScopedJoinHandle<'s, Result<(), CodedError>>>::new();
         let join = |thread: ScopedJoinHandle<'s, Result<(), CodedError>>| {
             thread.join().expect("running a command does not panic")
         };
-        // The monotonic clock is stalled during a suspend.
-        let mut polled = SystemTime::now();
-        loop {
-            // Before the poll, which then shows what these threads have reported.
-            running
-                .extract_if(.., |_, thread| thread.is_finished())
-                .try_for_each(|(_, thread)| join(thread))?;
-            let previous = std::mem::replace(&mut polled, SystemTime::now());
-            let roll = follower.poll()?;
+        // Two times that precede the last reading and the next one. The monotonic clock is stalled during a suspend.
+        let mut read_after = [SystemTime::now(); 2];
+        follow(self.session, self.roll, self.timeout, |roll| {
             if roll.driver != self.id || roll.ended.is_some() && roll.failure.is_some() {
                 return Err(super::taken_over());
             }
-            if let Some(failure) = roll.failure {
+            if let Some(failure) = roll.failure.clone() {
                 // A command's own error has more details.
-                running.into_values().try_for_each(join)?;
+                std::mem::take(&mut running)
+                    .into_values()
+                    .try_for_each(join)?;
                 return Err(failure.into());
             }
             let unfinished = roll.nodes.iter().filter(|node| node.step != RollStep::Done);
             let Some(first) = unfinished.clone().map(|node| node.batch).min() else {
-                return self.report(RollReport::Acknowledge);
+                return self.report(RollReport::Acknowledge).map(ControlFlow::Break);
             };
             let batch: Vec<_> = unfinished
                 .filter(|node| node.batch == first && !running.contains_key(&node.node.id))
                 .collect();
-            let granted = self.request(&batch, previous)?;
+            let granted = self.request(&batch, read_after[0])?;
             if !self.commands.0.is_empty() {
                 for node in granted {
                     running.insert(
@@ -77,8 +74,13 @@ impl Driver<'_> {
             {
                 self.wait_for_operator(&granted)?;
             }
-            thread::sleep(LOOK_EVERY);
-        }
+            // Before the next reading, which then shows what these threads have reported.
+            running
+                .extract_if(.., |_, thread| thread.is_finished())
+                .try_for_each(|(_, thread)| join(thread))?;
+            read_after = [read_after[1], SystemTime::now()];
+            Ok(ControlFlow::Continue(()))
+        })
     }
 
     /// Requests each node's next step, and returns the nodes with a fresh grant. No new grant is older than `since`.
@@ -125,7 +127,7 @@ impl Driver<'_> {
         })?;
         // If the node serves this process and is down already, the leader hears of the command only after the outage.
         let (ended, mut went_down) = (Instant::now(), false);
-        retry(self.timeout, || {
+        self.follower().retry(|| {
             let serving = self.session.client.cluster_status().wait()?.node;
             went_down |= serving.id == node.node.id && ended.elapsed() >= DOWN_AFTER;
             self.send(succeeded(node, went_down))
@@ -144,6 +146,10 @@ impl Driver<'_> {
             .try_for_each(|node| self.report(succeeded(node, false)))
     }
 
+    fn follower(&self) -> Follower {
+        self.session.client.follower().tolerating(self.timeout)
+    }
+
     fn stop(&self, code: ErrorCode, reason: &str) {
         let failure = (&CodedError::new(code, reason)).into();
         if let Err(error) = self.send(RollReport::Failed { failure }) {
@@ -160,7 +166,7 @@ impl Driver<'_> {
                 report,
             },
         );
-        retry(self.timeout, || Ok(call.clone().wait().map(drop)?))
+        self.follower().retry(|| Ok(call.clone().wait().map(drop)?))
     }
 
     fn send(&self, report: RollReport) -> Result<(), CodedError> {

@@ -216,9 +216,11 @@ impl Roll {
         } else {
             let request = self.request(&plan, commands, driver);
             let roll = &match unfinished.roll {
-                Some(roll) => follow::retry(timeout, || {
-                    Ok(session.client.resume_roll(&roll.id, &request).wait()?.id)
-                })?,
+                Some(roll) => session
+                    .client
+                    .follower()
+                    .tolerating(timeout)
+                    .retry(|| Ok(session.client.resume_roll(&roll.id, &request).wait()?.id))?,
                 None => follow::start(&session.client, &request)?,
             };
             session.output.say(IF_INTERRUPTED);

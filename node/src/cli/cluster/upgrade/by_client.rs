@@ -1,11 +1,12 @@
-//! Upgrades that begin below feature level 4 or without an administrator, in which this process takes every step.
+//! Upgrades that begin below feature level 4 or, for an operator, below level 5, in which this process takes every step.
 //!
 //! It keeps no progress: nodes and VMs report whether they are outdated, so running it again continues.
 
+use std::ops::ControlFlow;
 use std::thread;
 use std::time::Instant;
 
-use godwit_client::is_transient;
+use godwit_client::{Subject, is_transient};
 use godwit_control_plane::plan::roll::{
     SERVER_TIME, TRIAL_TIME, VM_TIMEOUT, upgrade_result, vm_harmed,
 };
@@ -116,23 +117,26 @@ impl Run<'_> {
             thread::sleep(LOOK_EVERY);
         };
         let show = client.show::<Migration>(&started.id);
-        self.wait(
-            &format!("the upgrade of VM {} has not finished", guest.name),
-            || {
-                let phase = show.clone().wait()?.phase;
-                Ok((!phase.is_finished()).then(|| format!("its migration is {}", phase.name())))
-            },
-        )?;
-        let (mut migration, finished) = (session.poll(&show, || {})?, Instant::now());
+        let follower = client
+            .follower()
+            .tolerating(self.timeout)
+            .limit(self.timeout);
+        let subject = Subject::Migration(&started.id);
+        let record = follower.follow(subject, |_| Ok(ControlFlow::Continue(())))?;
+        if record.is_running() {
+            let text = format!("the upgrade of VM {} has not finished", guest.name);
+            record.result().map_err(|error| error.causing(text))?;
+        }
+        let (mut migration, finished) = (session.poll(&show)?, Instant::now());
         let has_moved = migration.phase == MigrationPhase::Completed;
         while has_moved && !migration.has_receipt && finished.elapsed() < VM_TIMEOUT {
             thread::sleep(LOOK_EVERY / 5);
-            migration = session.poll(&show, || {})?;
+            migration = session.poll(&show)?;
         }
         if is_first || !has_moved {
             thread::sleep(TRIAL_TIME);
         }
-        let now = session.poll(&client.show::<Guest>(&guest.id), || {})?;
+        let now = session.poll(&client.show::<Guest>(&guest.id))?;
         let epoch = if has_moved {
             migration.successor
         } else {

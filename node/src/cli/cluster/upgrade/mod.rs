@@ -4,9 +4,9 @@
 
 mod by_client;
 
+use std::ops::ControlFlow;
 use std::process::ExitCode;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use godwit_control_plane::feature_level::list;
@@ -16,9 +16,9 @@ use godwit_proto::api::{Guest, GuestState, Named, Node, StartRoll};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 
-use super::roll::follow::{self, Follower};
+use super::roll::follow;
 use crate::cli::common::confirm::Confirm;
-use crate::cli::common::session::{LOOK_EVERY, Reach, Session, print};
+use crate::cli::common::session::{Reach, Session, print};
 
 /// Make daemons and running VMs use the binary that is installed on their nodes
 ///
@@ -168,7 +168,7 @@ impl Run<'_> {
     ) -> Result<Option<U>, CodedError> {
         let read = || {
             self.session
-                .poll(&self.session.client.show::<T>(id), || {})
+                .poll(&self.session.client.show::<T>(id))
                 .map(usage)
         };
         read()?.map_or_else(read, |usage| Ok(Some(usage)))
@@ -188,10 +188,11 @@ impl Run<'_> {
 
     fn upgrade(&self, outdated: Outdated, timeout_seconds: u32) -> Result<Report, CodedError> {
         let client = &self.session.client;
-        if !follow::retry(self.timeout, || follow::is_supported(client))? {
+        let follower = client.follower().tolerating(self.timeout);
+        if !follower.retry(|| follow::is_supported(client))? {
             return self.upgrade_by_client(outdated);
         }
-        let unfinished = follow::retry(self.timeout, || follow::unfinished(client))?;
+        let unfinished = follower.retry(|| follow::unfinished(client))?;
         let id = match unfinished.filter(|roll| roll.upgrade) {
             Some(upgrade) => upgrade.id,
             None if outdated.nodes.is_empty() && outdated.guests.is_empty() => {
@@ -212,7 +213,7 @@ impl Run<'_> {
                     ..StartRoll::default()
                 };
                 match follow::start(client, &request) {
-                    // An operator may upgrade VMs, but only an administrator may start a roll.
+                    // An operator may upgrade VMs, but below feature level 5 only one at a time.
                     Err(error)
                         if error.code() == ErrorCode::Denied && outdated.nodes.is_empty() =>
                     {
@@ -229,11 +230,9 @@ impl Run<'_> {
     }
 
     fn follow(&self, id: &str) -> Result<Report, CodedError> {
-        let mut follower = Follower::new(self.session, id, self.timeout);
         let (mut report, mut shown) = (Report::default(), 0);
-        loop {
-            let upgrade = follower.poll()?;
-            for one in upgrade.guests.into_iter().skip(shown) {
+        follow::follow(self.session, id, self.timeout, |upgrade| {
+            for one in upgrade.guests.iter().skip(shown).cloned() {
                 shown += 1;
                 match one.skipped {
                     Some(reason) => self.skipped(&one.guest, &reason),
@@ -242,18 +241,12 @@ impl Run<'_> {
                         .push(self.upgraded(one.guest, one.downtime_ms)),
                 }
             }
-            if let Some(failure) = upgrade.failure {
-                return Err(failure.into());
-            }
-            if upgrade.ended.is_some() {
-                self.await_level(false)?;
-                report
-                    .nodes
-                    .extend(upgrade.nodes.into_iter().map(|one| one.node));
-                return Ok(report);
-            }
-            thread::sleep(LOOK_EVERY);
-        }
+            report.nodes = upgrade.nodes.iter().map(|one| one.node.clone()).collect();
+            let failure = upgrade.failure.clone();
+            failure.map_or(Ok(ControlFlow::Continue(())), |failure| Err(failure.into()))
+        })?;
+        self.await_level(false)?;
+        Ok(report)
     }
 
     fn upgraded(&self, guest: Named, downtime_ms: Option<f64>) -> Upgraded {
@@ -271,23 +264,18 @@ impl Run<'_> {
     }
 
     fn await_level(&self, can_rise: bool) -> Result<(), CodedError> {
-        let deadline = Instant::now() + LEVEL_TIMEOUT;
-        loop {
-            let status = self
-                .session
-                .poll(&self.session.client.cluster_status(), || {})?;
-            if status.feature_level >= status.supported_feature_level {
-                return Ok(());
-            }
-            if !can_rise || Instant::now() >= deadline {
-                self.session.warn(&[
-                    "the feature level has not risen; `godwit doctor` shows what holds it back"
-                        .into(),
-                ]);
-                return Ok(());
-            }
-            thread::sleep(LOOK_EVERY);
+        let session = self.session;
+        let has_risen = session.follower().until(|elapsed| {
+            let status = session.poll(&session.client.cluster_status())?;
+            let has_risen = status.feature_level >= status.supported_feature_level;
+            let is_final = has_risen || !can_rise || elapsed >= LEVEL_TIMEOUT;
+            Ok::<_, CodedError>(is_final.then_some(has_risen))
+        })?;
+        if !has_risen {
+            let text = "the feature level has not risen; `godwit doctor` shows what holds it back";
+            session.warn(&[text.into()]);
         }
+        Ok(())
     }
 }
 

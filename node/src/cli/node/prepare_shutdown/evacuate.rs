@@ -1,9 +1,9 @@
 //! The part of a host shutdown that needs a quorum: cordon the node, and drain it if its policy says so.
 
-use std::thread;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use godwit_client::Client;
+use godwit_client::{Client, Subject};
 use godwit_proto::api::{Cordon, Guest, Node, Operation, OperationState, Scheduling, StartDrain};
 use godwit_proto::cluster::{CordonCause, FeatureLevel, released_text};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -11,13 +11,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_daemon::vms::host_shutdown::{Policy, Settings, Step};
 
 use crate::cli::common::output::Output;
-use crate::cli::common::session::LOOK_EVERY;
-use crate::cli::node::drain::held_up_by;
-
-/// How long all remaining VMs may be blocked before the drain is given up. It is enough for one retry of a failed migration.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
-/// The same if no node can take any of them, which only a node that returns could change.
-const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::cli::node::drain::{Standstill, held_up_by};
 
 /// Cordons the node, and drains it as far as possible if `settings` say so. Calls `record` before each step that the next
 /// daemon must undo.
@@ -52,8 +46,8 @@ pub(super) fn run(
         node.name,
         timeout.as_secs()
     ));
-    if let Scheduling::Draining { .. } = node.scheduling {
-        return follow(client, output, &node.id, timeout).map(drop);
+    if let Scheduling::Draining { operation } = &node.scheduling {
+        return follow(client, output, &node.id, operation, timeout).map(drop);
     }
     if is_ours {
         record(Step::Drain)?;
@@ -66,9 +60,9 @@ pub(super) fn run(
         .usage
         .as_ref()
         .is_none_or(|usage| usage.supported_level() >= FeatureLevel::OPERATIONS);
-    client.drain_node(&node.id, &request).force(true).wait()?;
-    if let Some(unfinished) = follow(client, output, &node.id, timeout)? {
-        client.abort_operation(&unfinished).wait()?;
+    let drain = client.drain_node(&node.id, &request).force(true).wait()?.id;
+    if follow(client, output, &node.id, &drain, timeout)? {
+        client.abort_operation(&drain).wait()?;
     }
     Ok(())
 }
@@ -96,25 +90,24 @@ fn cordon(client: &Client, node: &str) -> Result<(), CodedError> {
     }
 }
 
-/// Waits until the drain of a node is over, is blocked or times out. Returns the ID of its operation unless it is over.
+/// Waits until the drain of a node is over, is blocked or times out. Returns whether it has given up on running VMs.
 fn follow(
     client: &Client,
     output: Output,
     node: &str,
+    id: &str,
     timeout: Duration,
-) -> Result<Option<String>, CodedError> {
-    let began = Instant::now();
-    let mut unblocked_at = began;
-    loop {
+) -> Result<bool, CodedError> {
+    let (began, mut standstill, mut has_given_up) = (Instant::now(), Standstill::new(), false);
+    // The host has limited time, which its VMs need for their shutdown if the cluster is unavailable.
+    let follower = client.follower().tolerating(Duration::ZERO);
+    follower.follow(Subject::Drain(id), |_| {
         let node: Node = client.show(node).wait()?;
-        let Scheduling::Draining { operation } = &node.scheduling else {
-            return Ok(None);
-        };
         // An operator's drain continues with the stopped VMs after the reboot.
         if node.guests + node.serves == 0 {
-            return Ok(None);
+            return Ok(ControlFlow::Break(()));
         }
-        let mut drain: Operation = client.show(operation).wait()?;
+        let mut drain: Operation = client.show(id).wait()?;
         if !drain.blockers.is_empty() {
             // A stopped VM without a target is no reason to give up on the running ones.
             let running = client.list::<Guest>().on_node(Some(&node.id)).wait()?.items;
@@ -123,22 +116,17 @@ fn follow(
                 .retain(|blocker| running.iter().any(|vm| vm.id == blocker.guest.id));
         }
         let is_blocked = node.guests > 0 && drain.blockers.len() as u64 >= node.guests;
-        if !is_blocked {
-            unblocked_at = Instant::now();
+        let failures = drain.blockers.iter().map(|vm| &vm.failure);
+        has_given_up = drain.ended.is_none()
+            && (standstill.has_lasted(is_blocked, failures)
+                || drain.state == OperationState::Paused
+                || began.elapsed() >= timeout);
+        if !has_given_up {
+            return Ok(ControlFlow::Continue(()));
         }
-        let no_target = ErrorCode::Unschedulable.exit_code();
-        let blocked_timeout = match drain.blockers.iter().all(|vm| vm.failure.code == no_target) {
-            true => NO_TARGET_TIMEOUT,
-            false => BLOCKED_TIMEOUT,
-        };
-        if unblocked_at.elapsed() >= blocked_timeout
-            || drain.state == OperationState::Paused
-            || began.elapsed() >= timeout
-        {
-            output.say(&format!("VMs that did not migrate: {}", node.guests));
-            held_up_by(Some(&drain)).for_each(|reason| output.say(&reason));
-            return Ok(Some(drain.id));
-        }
-        thread::sleep(LOOK_EVERY);
-    }
+        output.say(&format!("VMs that did not migrate: {}", node.guests));
+        held_up_by(Some(&drain)).for_each(|reason| output.say(&reason));
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(has_given_up)
 }

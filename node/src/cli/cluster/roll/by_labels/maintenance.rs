@@ -12,7 +12,6 @@ use godwit_proto::migrate::Terms;
 use super::progress::{CommandStep, Progress, Step};
 use crate::cli::cluster::roll::checks::{Snapshot, ids, is_up, parse_id};
 use crate::cli::cluster::roll::command::{self, Commands, wait_for_done};
-use crate::cli::cluster::roll::follow::is_temporary;
 use crate::cli::cluster::roll::plan;
 use crate::cli::common::host_command::Outcome;
 use crate::cli::common::session::Session;
@@ -298,7 +297,7 @@ impl Maintenance<'_> {
         let (deadline, mut shown) = (Instant::now() + timeout, None);
         loop {
             let reasons = match check() {
-                Err(error) if is_temporary(&error) => vec![error.message],
+                Err(error) if godwit_client::is_interruption(&error) => vec![error.message],
                 reasons => reasons?,
             };
             let Some(first) = reasons.first() else {

@@ -10,7 +10,7 @@ use godwit_client::Client;
 use godwit_proto::api::{Node, ReplaceLabels};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use crate::cli::cluster::roll::{follow, in_use, taken_over};
+use crate::cli::cluster::roll::{in_use, taken_over};
 
 /// Its value is `DRIVER.STEP`.
 const LABEL: &str = godwit_control_plane::plan::rebalance::ROLL_LABEL;
@@ -145,7 +145,7 @@ impl Progress {
         &self,
         call: impl FnMut() -> Result<T, CodedError>,
     ) -> Result<T, CodedError> {
-        follow::retry(self.timeout, call)
+        self.client.follower().tolerating(self.timeout).retry(call)
     }
 
     fn is_mine(&self, value: Option<&str>) -> bool {
