@@ -16,6 +16,7 @@ use super::openapi::{
     self, About, Forecast, Progress, Receipt, Routes, answers, changes, commits, creates, lists,
     shows,
 };
+use super::routes::operation_records::{CANCEL, LIST};
 use super::routes::{
     cluster, console, drains, events, guests, ha_pause, health, migrations, nodes, of_resources,
     usage,
@@ -178,6 +179,7 @@ fn of_migrations(routes: Routes) -> Routes {
     routes
         .list_objects::<stored::Migration>("Lists migrations.")
         .note("The cluster keeps the last 1000 finished migrations.")
+        .replaced_by(LIST)
         .show_object::<stored::Migration>("Shows a migration.")
         .note(
             "In every migration path, the name or ID of a VM selects that VM's latest migration. A \
@@ -215,7 +217,9 @@ fn of_migrations(routes: Routes) -> Routes {
                 .reads()
                 .fails(&[WrongState, TimedOut]),
         )
+        .replaced_by(CANCEL)
         .list_objects::<stored::Operation>("Lists operations (node drains).")
+        .replaced_by(LIST)
         .show_object::<stored::Operation>("Shows an operation.")
         .post(
             "/v1/operations/{operation}/pause",
@@ -240,6 +244,7 @@ fn of_migrations(routes: Routes) -> Routes {
                 )
                 .fails(&[WrongState]),
         )
+        .replaced_by(CANCEL)
         .get(
             "/v1/events",
             events::list,

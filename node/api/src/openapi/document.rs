@@ -112,6 +112,14 @@ impl Operation {
         if !about.description.is_empty() {
             operation["description"] = about.description.into();
         }
+        if let Some(successor) = self.successor {
+            let text = format!(
+                "{} Deprecated: from feature level 4, use `{successor}`.",
+                about.description
+            );
+            operation["description"] = text.trim_start().into();
+            operation["deprecated"] = true.into();
+        }
         if !parameters.is_empty() {
             operation["parameters"] = parameters.into();
         }

@@ -45,6 +45,8 @@ struct Operation {
     path: String,
     takes: fn(&mut Request, &mut Schemas),
     about: About,
+    /// The route that replaces this deprecated one.
+    successor: Option<&'static str>,
 }
 
 type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
@@ -93,6 +95,7 @@ impl Routes {
             path: path.into(),
             takes,
             about,
+            successor: None,
         });
         self
     }
@@ -105,6 +108,14 @@ impl Routes {
     /// As [`About::fails`], for the route that was added last.
     pub(super) fn fails(self, codes: &[ErrorCode]) -> Self {
         self.describe_last(|about| about.fails(codes))
+    }
+
+    /// Marks the route that was added last as deprecated. It keeps working.
+    pub(super) fn replaced_by(mut self, successor: &'static str) -> Self {
+        if let Some(last) = self.operations.last_mut() {
+            last.successor = Some(successor);
+        }
+        self
     }
 
     fn describe_last(mut self, describe: impl FnOnce(About) -> About) -> Self {

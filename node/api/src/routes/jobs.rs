@@ -15,6 +15,7 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::openapi::{About, Routes, changes, commits, shows};
 use super::super::service::{Api, Decision, ReadQuery, shown};
 use super::super::view::{named_guest, named_node};
+use super::operation_records::{CANCEL, LIST};
 use crate::access::Scoped;
 
 impl Collection for Job {
@@ -54,6 +55,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .list_objects::<Job>("Lists jobs.")
         .note("The cluster keeps the last 1000 finished jobs.")
+        .replaced_by(LIST)
         .get(
             "/v1/jobs/{job}",
             show,
@@ -68,6 +70,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             ),
         )
         .fails(&[ErrorCode::WrongState, ErrorCode::FeatureLevel])
+        .replaced_by(CANCEL)
 }
 
 /// Describes a route that queues a job.

@@ -24,7 +24,7 @@ mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
 mod notifications;
-mod operation_records;
+pub(super) mod operation_records;
 mod pool_options;
 mod projects;
 mod rbd;

@@ -22,6 +22,10 @@ use crate::list::ListQuery;
 use crate::openapi::{Routes, commits, lists, shows};
 use crate::service::{Api, Decision, ReadQuery, shown};
 
+/// The routes that replace those for one kind of operation.
+pub(crate) const LIST: &str = "GET /v1/operation-records";
+pub(crate) const CANCEL: &str = "POST /v1/operation-records/{operation-record}/cancel";
+
 /// An operation must stay readable while its node does not respond.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_BYTES: u64 = 4096;

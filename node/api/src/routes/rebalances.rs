@@ -22,6 +22,7 @@ use super::super::openapi::{Routes, changes, creates, shows};
 use super::super::rebalancer::Figures;
 use super::super::service::{Api, Decision, ReadQuery, now, shown};
 use super::super::{find, view};
+use super::operation_records::{CANCEL, LIST};
 use crate::access::Scoped;
 
 impl Collection for Rebalance {
@@ -45,6 +46,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[ErrorCode::NotFound, ErrorCode::WrongState])
         .list_objects::<Rebalance>("Lists rebalances.")
         .note("The cluster keeps the last 64, and the automatic ones of the last hour.")
+        .replaced_by(LIST)
         .show_object::<Rebalance>("Shows a rebalance.")
         .post(
             "/v1/rebalances",
@@ -78,6 +80,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .note(
             "Migrations in progress continue, and VMs that have migrated stay on their new nodes.",
         )
+        .replaced_by(CANCEL)
         .fails(FAILS)
 }
 

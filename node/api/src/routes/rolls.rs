@@ -19,6 +19,7 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::openapi::{Routes, changes, creates};
 use super::super::service::{Api, Decision};
 use super::super::{find, view};
+use super::operation_records::{CANCEL, LIST};
 use crate::access::Scoped;
 
 impl Collection for Roll {
@@ -62,13 +63,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .list_objects::<Roll>("Lists rolls and upgrades.")
         .note("The cluster keeps the last 8.")
+        .replaced_by(LIST)
         .show_object::<Roll>("Shows a roll or an upgrade.")
         .post(
             "/v1/rolls",
             start,
             creates::<api::Roll>("startRoll", "Starts a roll or an upgrade."),
         )
-        .note("Only one can be unfinished at a time. A roll needs the reports of its driver; an upgrade runs by itself.")
+        .note("Only one can be unfinished at a time. A roll needs the reports of its driver; an upgrade runs by itself. From feature level 5, an operator may start an upgrade without batches.")
         .fails(&[NotFound, InUse, FeatureLevel])
         .post(
             "/v1/rolls/{roll}/resume",
@@ -92,6 +94,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             changes::<api::Roll>("abortRoll", "Aborts a roll or an upgrade."),
         )
         .note("Drains and migrations in progress continue, and drained nodes stay drained.")
+        .replaced_by(CANCEL)
         .fails(&[WrongState, FeatureLevel])
 }
 
