@@ -38,8 +38,8 @@ pub(super) struct Index {
     pub(super) jobs: BTreeSet<(GuestId, JobId)>,
     /// The records of the operations in progress, by subject.
     pub(super) open_records: BTreeMap<(ObjectRef, OperationType), OperationId>,
-    /// The other records, the oldest first.
-    pub(super) ended_records: BTreeSet<(Revision, OperationId)>,
+    /// The other records, the oldest first. The second set has the routine ones.
+    pub(super) ended_records: [BTreeSet<(Revision, OperationId)>; 2],
     /// The retained copies, by the public ID of their volume.
     pub(super) retained: BTreeSet<(VolumeId, RetainedCopyId)>,
     pub(super) identities: BTreeMap<Credential, IdentityId>,
@@ -97,7 +97,7 @@ impl Index {
             finished_operations: BTreeSet::new(),
             jobs: BTreeSet::new(),
             open_records: BTreeMap::new(),
-            ended_records: BTreeSet::new(),
+            ended_records: Default::default(),
             retained: BTreeSet::new(),
             identities: BTreeMap::new(),
         }
@@ -133,7 +133,8 @@ impl Index {
 
     pub(super) fn add_record(&mut self, record: &OperationRecord) {
         if record.ended.is_some() {
-            self.ended_records.insert((record.meta.revision, record.id));
+            self.ended_records[usize::from(record.kind.is_routine())]
+                .insert((record.meta.revision, record.id));
         } else {
             self.open_records
                 .insert((record.subject, record.kind), record.id);

@@ -108,6 +108,7 @@ pub use image::check_image_name;
 pub use journal::Watch;
 pub use migration::truncate_error;
 pub use node::check_identity;
+pub(crate) use operations::resyncing;
 pub use operations::{Activity, Cancellation, Conflict, Progress, VmAction};
 pub(crate) use ownership::as_restarted;
 pub(crate) use pending_change::controls_violation;

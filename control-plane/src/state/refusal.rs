@@ -220,6 +220,8 @@ pub enum Refusal {
     Irreversible {
         /// The operation's name.
         name: String,
+        /// What else ends it.
+        fix: &'static str,
     },
     /// The operation has ended already.
     #[error("the operation has already finished")]
@@ -380,9 +382,7 @@ impl Refusal {
             }
             Self::Access { fix, .. } => (*fix).into(),
             Self::Busy { fix, .. } => fix.clone(),
-            Self::Irreversible { .. } => {
-                "wait for it to finish, or stop its VM with `godwit vm stop --force`".into()
-            }
+            Self::Irreversible { fix, .. } => (*fix).into(),
             Self::NoProject { .. } => "`godwit project list` shows the projects".into(),
             Self::Unauthenticated(_) => {
                 "ask an administrator for a new one (`godwit identity create`)".into()

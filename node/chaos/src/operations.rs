@@ -68,6 +68,7 @@ impl Workload {
             let mut open = Vec::new();
             for record in api.list::<OperationRecord>().wait()?.items {
                 match record.state {
+                    OperationStatus::Running if may_outlast_check(&record) => {}
                     OperationStatus::Running => open.push(describe(&record)),
                     _ => self.count(record),
                 }
@@ -113,6 +114,14 @@ impl Workload {
             }
         }
     }
+}
+
+/// Replicas and standbys have their own checks, and a CA replacement waits for `finish-ca`.
+fn may_outlast_check(record: &OperationRecord) -> bool {
+    let mut kinds = OperationType::ALL
+        .iter()
+        .filter(|kind| kind.name() == record.kind);
+    kinds.any(|kind| kind.is_routine() || *kind == OperationType::CaReplacement)
 }
 
 fn describe(record: &OperationRecord) -> String {

@@ -27,8 +27,10 @@ pub const MAX_INBOUND_RULES: usize = 200;
 pub const MAX_BASELINES: usize = 64;
 /// Finished migrations that are remembered.
 pub const MAX_FINISHED_MIGRATIONS: usize = 1_000;
-/// Finished operations of all types that are remembered.
+/// Finished operations that are remembered, besides the routine ones.
 pub const MAX_FINISHED_RECORDS: usize = 2_000;
+/// Finished [routine](super::OperationType::is_routine) operations that are remembered.
+pub const MAX_FINISHED_ROUTINE_RECORDS: usize = 200;
 /// Finished drains that are remembered.
 pub const MAX_FINISHED_OPERATIONS: usize = 256;
 /// Drains in progress.

@@ -43,7 +43,7 @@ macro_rules! types {
         }
 
         impl OperationType {
-            /// Every type. The simulation and `godwit chaos` draw from these.
+            /// Every type.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
             /// Its name in the API.
@@ -102,6 +102,20 @@ types! {
     Upgrade = "upgrade",
     /// The files of a backup target are rebuilt.
     Repair = "repair",
+    /// New or stale replicas of a volume catch up. From feature level 5.
+    Resync = "resync",
+    /// A new standby receives a VM's memory. From feature level 5.
+    StandbySeeding = "standby-seeding",
+    /// The cluster's CA is replaced. From feature level 5.
+    CaReplacement = "ca-replacement",
+}
+
+impl OperationType {
+    /// Whether the cluster begins it by itself, for many objects at once, whenever a node restarts.
+    #[must_use]
+    pub const fn is_routine(self) -> bool {
+        matches!(self, Self::Resync | Self::StandbySeeding)
+    }
 }
 
 impl From<&Task> for OperationType {
@@ -128,7 +142,7 @@ impl Object for OperationRecord {
     const PLURAL: &str = "operations";
     const IN_PROJECT: bool = true;
     /// The limits of the subjects keep the number below this.
-    const MAX: usize = 4 * (limits::MAX_GUESTS + limits::MAX_VOLUMES);
+    const MAX: usize = 5 * (limits::MAX_GUESTS + limits::MAX_VOLUMES);
     const REQUIRES: Option<(FeatureLevel, &str)> =
         Some((FeatureLevel::OPERATIONS, "listing all operations"));
     const UNIQUE_NAMES: bool = false;

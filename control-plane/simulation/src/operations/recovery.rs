@@ -116,10 +116,12 @@ impl World {
 
     fn unmet_goals(&self) -> Vec<(Violation, ObjectRef)> {
         let state = &*self.state;
+        // A resync that never ends is `ReplicasNeverRestored`, which some runs expect.
+        let records = state.open_records().filter(|one| one.kind != Type::Resync);
         let subjects = unfinished(state)
             .into_iter()
             .map(|(subject, _)| subject)
-            .chain(state.open_records().map(|record| record.subject));
+            .chain(records.map(|record| record.subject));
         let mut unmet =
             Vec::from_iter(subjects.map(|subject| (Violation::OperationNeverEnds, subject)));
         for vm in VMS.into_iter().filter_map(|id| state.guest(id)) {

@@ -20,6 +20,12 @@ const MAX_DISKS: usize = 3;
 /// Long enough for a lease to expire.
 const FAILOVER_OUTAGE_S: u64 = 8;
 
+/// The types that this simulation models. It has neither standbys nor certificates.
+pub(super) fn modeled_types() -> impl Iterator<Item = Type> {
+    let all = Type::ALL.iter().copied();
+    all.filter(|kind| !matches!(kind, Type::StandbySeeding | Type::CaReplacement))
+}
+
 pub(super) const fn start(guest: GuestId, node: NodeId) -> Command {
     Command::Guest(GuestCommand::Start {
         guest,
@@ -210,6 +216,12 @@ impl World {
                 id: volume.id,
                 size_bytes: volume.size_bytes + DISK_BYTES,
             }),
+            Type::Resync => {
+                let mut replicas = replication(&volume).replicas.iter();
+                let secondary = replicas.find(|replica| replica.node != node)?;
+                replica_command(volume.id, ReplicaChange::Discard(secondary.id))
+            }
+            Type::StandbySeeding | Type::CaReplacement => return None,
             Type::Roll | Type::Upgrade => {
                 return self.start_roll(
                     &[node, other][..=usize::from(option)],
@@ -260,7 +272,11 @@ impl World {
         let disks = self.state.guest(guest)?.template.volumes.clone();
         let disk = self.random.below(disks.len() as u64) as usize;
         let volume = disks[disk].volume;
-        let open = self.pick(Vec::from_iter(self.state.open_records().cloned()));
+        let open = self
+            .state
+            .open_records()
+            .filter(|one| !one.kind.is_routine());
+        let open = self.pick(Vec::from_iter(open.cloned()));
         match self.random.below(28) {
             0 => self.ask(stop(guest)),
             1..=3 => self.start(guest),
@@ -289,7 +305,9 @@ impl World {
             // Other work rejects most rollbacks.
             12 => self.request(Type::Rollback, guest, disk),
             _ => {
-                let kind = self.random.one_of(Type::ALL);
+                // Faults and the requests above cause enough resyncs.
+                let kinds = Vec::from_iter(modeled_types().filter(|kind| !kind.is_routine()));
+                let kind = self.random.one_of(&kinds);
                 self.request(kind, guest, disk)
             }
         }

@@ -6,6 +6,7 @@ use godwit_proto::cluster::{FeatureLevel, OperationRecord, OperationType as Type
 use godwit_proto::id::GuestId;
 
 use super::checks::Violation;
+use super::requests::modeled_types;
 use super::setup::{NODES, VMS, index, raise};
 use super::world::World;
 use crate::tests::variable;
@@ -150,7 +151,7 @@ fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
     let (mut failures, mut successes) = (Vec::new(), BTreeMap::<Type, u32>::new());
     for seed in first..first + 10 * count {
         // A rare kind may need a few more seeds.
-        if seed >= first + count && (count < SEEDS || successes.len() == Type::ALL.len()) {
+        if seed >= first + count && (count < SEEDS || successes.len() == modeled_types().count()) {
             break;
         }
         let (world, start) = run(seed, FeatureLevel::SUPPORTED);
@@ -167,7 +168,7 @@ fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
     println!("{count} seeds; operations that succeeded: {successes:?}");
     assert_none(&failures);
     assert!(
-        count < SEEDS || successes.keys().eq(Type::ALL),
+        count < SEEDS || successes.into_keys().eq(modeled_types()),
         "a kind has never succeeded"
     );
 }
@@ -215,7 +216,7 @@ fn steps(base: &World, kind: Type) -> Vec<World> {
 fn every_operation_can_be_requested_during_every_other() {
     let (base, mut failures) = (World::with_vm(FeatureLevel::SUPPORTED, 0, 2), Vec::new());
     let is_long = variable("GODWIT_OPERATION_SEEDS").is_some();
-    for &first in Type::ALL {
+    for first in modeled_types() {
         let mut steps = steps(&base, first);
         steps.retain(|world| world.state.open_records().any(|one| one.kind == first));
         for (step, begun) in steps
@@ -224,7 +225,7 @@ fn every_operation_can_be_requested_during_every_other() {
             .filter(|(step, _)| is_long || *step == 1.min(steps.len() - 1))
         {
             let mut has_rejected = false;
-            for &second in Type::ALL {
+            for second in modeled_types() {
                 let (mut world, case) = (
                     begun.clone(),
                     format!("{second:?} at step {step} of {first:?}"),
@@ -290,7 +291,7 @@ fn every_operation_survives_each_disturbance_at_each_step() {
         ("a leader change", |world, _| world.leader.take().map(drop)),
     ];
     let (base, mut failures) = (World::with_vm(FeatureLevel::SUPPORTED, 0, 2), Vec::new());
-    for &kind in Type::ALL {
+    for kind in modeled_types() {
         for (step, begun) in steps(&base, kind).iter().enumerate() {
             for (name, disturb) in disturbances {
                 let (mut world, case) =
@@ -309,7 +310,7 @@ fn every_operation_survives_each_disturbance_at_each_step() {
 #[test]
 fn every_operation_survives_a_clock_that_is_ahead_and_then_corrected() {
     let (base, mut failures) = (World::with_vm(FeatureLevel::SUPPORTED, 0, 2), Vec::new());
-    for &kind in Type::ALL {
+    for kind in modeled_types() {
         for (step, mut world) in steps(&base, kind).into_iter().enumerate() {
             world.jump_clock();
             world.check_state();

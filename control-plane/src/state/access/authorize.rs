@@ -6,7 +6,8 @@ use godwit_proto::cluster::{
     GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
     MigrationCommand, Network, NetworkAttachment, NewGuest, NicFilter, NodeCommand, ObjectRef,
     PublishedPort, RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits,
-    RetentionChange, RuleKind, SecurityGroupCommand, Task, project_name,
+    RetentionChange, Roll, RollChange, RollCommand, RuleKind, SecurityGroupCommand, Task,
+    project_name,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::Kernel;
@@ -126,7 +127,21 @@ impl State {
                 | RebalanceCommand::Resume(_)
                 | RebalanceCommand::Abort(_),
             ) => author.needs(THIS, Operator, None),
+            Command::Roll(command) if self.has_level_5() && self.upgrades_only_vms(command) => {
+                author.needs(THIS, Operator, None)
+            }
             _ => author.needs(THIS, Admin, None),
+        }
+    }
+
+    /// Whether a command starts or aborts an upgrade that restarts no daemon. An operator may upgrade each VM anyway.
+    fn upgrades_only_vms(&self, command: &RollCommand) -> bool {
+        match &command.change {
+            RollChange::Start(options, batches) => options.is_upgrade && batches.is_empty(),
+            RollChange::Abort => self
+                .object::<Roll>(command.roll)
+                .is_some_and(|roll| roll.options.is_upgrade && roll.nodes.is_empty()),
+            _ => false,
         }
     }
 }

@@ -4,7 +4,7 @@ use godwit_proto::cluster::{
     ChangeStatus, EventKind, GrowthPhase, Guest, Job, JobPhase, Meta, Migration, MigrationPhase,
     MigrationReason, MigrationResize, MoveOutcome, Object, ObjectRef, ObservedState, Operation,
     OperationKind, OperationRecord, OperationState, OperationType as Type, Rebalance, Roll,
-    RollStep, RunIntent, Volume,
+    RollStep, RunIntent, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{OperationId, Timestamp};
@@ -66,6 +66,15 @@ impl State {
             ObjectRef::Volume(id) => self
                 .volume(id)
                 .map(|volume| begun_on_volume(context, volume)),
+            ObjectRef::Settings => self.settings.ca.replacement.as_ref().map(|_| {
+                vec![Beginning {
+                    kind: Type::CaReplacement,
+                    own: None,
+                    name: Type::CaReplacement.name().into(),
+                    objects: Vec::new(),
+                    parent: None,
+                }]
+            }),
             ObjectRef::Migration(id) => self
                 .migration(id)
                 .map(|found| vec![self.begun_migration(found)]),
@@ -114,7 +123,16 @@ impl State {
             }),
             _ => None,
         };
-        found.unwrap_or_default()
+        let mut found = found.unwrap_or_default();
+        // Release 0.2.0 cannot read these.
+        found.retain(|one| {
+            let is_new = matches!(
+                one.kind,
+                Type::Resync | Type::StandbySeeding | Type::CaReplacement
+            );
+            !is_new || self.has_level_5()
+        });
+        found
     }
 
     pub(crate) fn outcome(&self, record: &OperationRecord) -> Outcome {
@@ -144,6 +162,13 @@ impl State {
                 .map(|drain: &Operation| state_outcome(&drain.state)),
             Type::Rebalance => self.subject(record).map(rebalance_outcome),
             Type::Roll | Type::Upgrade => self.subject(record).map(roll_outcome),
+            Type::Resync => self
+                .subject(record)
+                .map(|volume| resync_outcome(volume, record)),
+            Type::StandbySeeding => self
+                .subject(record)
+                .map(|guest| seeding_outcome(guest, record)),
+            Type::CaReplacement => Some(self.settings.ca.replacement.is_none().then_some(Ok(()))),
         };
         found.unwrap_or_else(|| Some(canceled("the object of the operation was deleted")))
     }
@@ -156,6 +181,13 @@ impl State {
         let fails_over = self.last_start(guest.id).is_some_and(|event| {
             (event.kind, event.revision) == (EventKind::FailedOver, context.revision)
         });
+        let seeding = guest
+            .standby()
+            .filter(|standby| !standby.is_armed)
+            .map(|standby| {
+                let nodes = [standby.primary, standby.node].map(ObjectRef::Node);
+                Beginning::on(Type::StandbySeeding, guest, nodes)
+            });
         [
             (Type::Failover, fails_over),
             (Type::Reboot, guest.controls.is_rebooting),
@@ -170,6 +202,7 @@ impl State {
                 .map(|(operation, _)| operation),
             ..Beginning::on(kind, guest, guest.ownership.hosts().map(ObjectRef::Node))
         })
+        .chain(seeding)
         .collect()
     }
 
@@ -240,7 +273,25 @@ fn begun_on_volume(context: &Context<'_>, volume: &Volume) -> Vec<Beginning> {
             begun.push(Beginning::on(Type::Scrub, volume, vm));
         }
     }
+    if resyncing(volume).next().is_some() {
+        let nodes = resyncing(volume).map(|replica| ObjectRef::Node(replica.node));
+        begun.push(Beginning::on(Type::Resync, volume, nodes.chain(vm)));
+    }
     begun
+}
+
+/// The replicas that have to catch up. Those that a migration, a move or a job copies belong to that operation.
+pub(crate) fn resyncing(volume: &Volume) -> impl Iterator<Item = &VolumeReplica> {
+    let found = volume
+        .mirrored()
+        .filter(|found| !volume.erasing && volume.holder.is_none() && !found.is_moving());
+    found
+        .into_iter()
+        .flat_map(|found| &found.replicas)
+        .filter(|replica| {
+            let is_leaving = replica.is_retiring || replica.is_discarded;
+            !replica.is_in_sync() && !is_leaving && replica.replaces.is_none()
+        })
 }
 
 /// The pools from and to which a volume moves.
@@ -356,6 +407,40 @@ fn scrub_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
     } else {
         Some(Ok(()))
     }
+}
+
+fn resync_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
+    if resyncing(volume).next().is_some() {
+        return None;
+    }
+    let Some(found) = volume.replication.as_deref().filter(|_| !volume.erasing) else {
+        return Some(canceled("the volume was deleted"));
+    };
+    let has_caught_up = |object: &ObjectRef| match object {
+        ObjectRef::Node(node) => found.on(*node).is_some_and(VolumeReplica::is_in_sync),
+        _ => true,
+    };
+    // A replica on another node may have taken the place of one of those in the record.
+    let is_complete = found.in_sync().count() >= usize::from(found.wanted);
+    Some(
+        match is_complete || record.objects.iter().all(has_caught_up) {
+            true => Ok(()),
+            false => canceled(
+                "a replica was removed, or the volume began to move, before it was in sync",
+            ),
+        },
+    )
+}
+
+fn seeding_outcome(guest: &Guest, record: &OperationRecord) -> Outcome {
+    if let Some(standby) = guest.standby() {
+        return standby.is_armed.then_some(Ok(()));
+    }
+    let loss = guest.controls.standby.last_loss.as_deref();
+    let error = loss
+        .filter(|loss| loss.at >= record.meta.created)
+        .and_then(|loss| loss.error.clone());
+    Some(error.map_or_else(|| canceled("the standby was removed"), Err))
 }
 
 fn state_outcome(state: &OperationState) -> Outcome {

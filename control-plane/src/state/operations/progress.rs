@@ -54,12 +54,14 @@ impl State {
             | Type::Repair
             | Type::Prune => self.job_progress(self.subject(record)?),
             Type::Resize => self.resize_progress(self.subject(record)?)?,
-            Type::VolumeMove | Type::Scrub => {
+            Type::VolumeMove | Type::Scrub | Type::Resync => {
                 self.volume_progress(record.kind, self.subject(record)?)?
             }
             Type::Drain => self.drain_progress(self.subject(record)?),
             Type::Rebalance => self.rebalance_progress(self.subject(record)?),
             Type::Roll | Type::Upgrade => roll_progress(self.subject(record)?),
+            Type::StandbySeeding => self.seeding_progress(self.subject(record)?)?,
+            Type::CaReplacement => self.ca_progress()?,
         };
         progress.waits_for.dedup();
         progress.waits_for.truncate(limits::MAX_BLOCKERS);
@@ -115,6 +117,16 @@ impl State {
             _ => {
                 return Err(Refusal::Irreversible {
                     name: record.meta.name.clone(),
+                    fix: match record.kind {
+                        Type::Resync => {
+                            "wait for it to finish, or remove the replica with `godwit volume discard-replica`"
+                        }
+                        Type::StandbySeeding => {
+                            "wait for it to finish, or change the VM's failover policy"
+                        }
+                        Type::CaReplacement => "complete it with `godwit cluster ca finish`",
+                        _ => "wait for it to finish, or stop its VM with `godwit vm stop --force`",
+                    },
                 });
             }
         };
@@ -254,6 +266,40 @@ impl State {
         Some(Progress {
             phase,
             percent,
+            waits_for,
+        })
+    }
+
+    fn seeding_progress(&self, guest: &Guest) -> Option<Progress> {
+        let standby = guest.standby()?;
+        Some(Progress {
+            phase: match standby.token {
+                None => "preparing",
+                Some(_) => "copying-memory",
+            },
+            percent: None,
+            waits_for: self.down([standby.primary, standby.node]),
+        })
+    }
+
+    fn ca_progress(&self) -> Option<Progress> {
+        let is_issuing = self.settings.ca.replacement.as_ref()?.is_issuing;
+        let awaited = self.awaited_by_ca_replacement().into_iter();
+        let mut waits_for =
+            Vec::from_iter(awaited.map(|name| format!("node {name} does not use the new CA yet")));
+        let phase = match (is_issuing, waits_for.is_empty()) {
+            (false, _) => "distributing",
+            (true, false) => "renewing",
+            (true, true) => {
+                waits_for.push(
+                    "create new client credentials, then run `godwit cluster ca finish`".into(),
+                );
+                "ready"
+            }
+        };
+        Some(Progress {
+            phase,
+            percent: None,
             waits_for,
         })
     }

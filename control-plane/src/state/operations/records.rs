@@ -39,7 +39,7 @@ impl State {
         }
     }
 
-    /// Creates the records of the operations that are in progress when the cluster reaches level 4.
+    /// Creates the records of the operations that are in progress when the feature level rises.
     pub(in crate::state) fn adopt_operations(&mut self, context: &Context<'_>) {
         fn all<T: Object>(state: &State) -> Vec<ObjectRef> {
             state
@@ -64,6 +64,7 @@ impl State {
                 self.track(&context, subject);
             }
         }
+        self.track(&context, ObjectRef::Settings);
     }
 
     fn track(&mut self, context: &Context<'_>, subject: ObjectRef) {
@@ -156,9 +157,16 @@ impl State {
             .remove(&(record.subject, record.kind));
         self.index.add_record(&record);
         self.changed(context, ObjectRef::OperationRecord(record.id));
+        // Each restart of a node causes many routine operations, which must not displace the others.
+        let is_routine = record.kind.is_routine();
+        let limit = match is_routine {
+            true => limits::MAX_FINISHED_ROUTINE_RECORDS,
+            false => limits::MAX_FINISHED_RECORDS,
+        };
         self.table_mut().put(record);
-        if self.index.ended_records.len() > limits::MAX_FINISHED_RECORDS
-            && let Some((_, oldest)) = self.index.ended_records.pop_first()
+        let ended = &mut self.index.ended_records[usize::from(is_routine)];
+        if ended.len() > limit
+            && let Some((_, oldest)) = ended.pop_first()
         {
             self.table_mut::<OperationRecord>().remove(oldest);
             self.deleted(context, ObjectRef::OperationRecord(oldest));

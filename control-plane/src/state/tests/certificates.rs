@@ -3,7 +3,9 @@
 use godwit_proto::cluster::CertificateCommand::{
     self, AddCa, FinishCa, ReplaceCa, Report, Rotate, SwitchCa,
 };
-use godwit_proto::cluster::{CertificateReport, Command, FeatureLevel, NodeCertificate};
+use godwit_proto::cluster::{
+    CertificateReport, Command, FeatureLevel, NodeCertificate, OperationRecord,
+};
 use godwit_proto::codes::ErrorCode;
 
 use super::replicated::node;
@@ -93,8 +95,20 @@ fn each_stage_of_a_ca_replacement_waits_for_every_node() {
     let renew = |report: &mut CertificateReport| (report.generation, report.issuer) = (1, Some(2));
     cluster.report_certificate(1, renew).unwrap();
     names_second(cluster.certify(FinishCa));
+    let progress = |cluster: &Teams| {
+        let record = cluster.named::<OperationRecord>("ca-replacement");
+        assert_eq!(record.error, None);
+        cluster.state().progress(record)
+    };
+    let waits_for = progress(&cluster).unwrap().waits_for;
+    assert_eq!(
+        waits_for,
+        [format!("node {second} does not use the new CA yet")]
+    );
     cluster.report_certificate(2, renew).unwrap();
+    assert_eq!(progress(&cluster).unwrap().phase, "ready");
     cluster.certify(FinishCa).unwrap();
+    assert_eq!(progress(&cluster), None);
     let ca = &cluster.state().settings().ca;
     assert_eq!((ca.number, ca.issuer()), (2, Some(&[2][..])));
     assert_eq!(ca.replacement, None);

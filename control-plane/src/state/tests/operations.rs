@@ -1,11 +1,12 @@
 //! The records of operations, and the conflict table.
 
 use godwit_proto::cluster::{
-    BackupCommand, Command, FeatureLevel, GuestCommand, GuestControl, MigrationCommand,
-    MigrationReason, ObjectRef, ObservedState, OperationRecord, OperationType as Type, RaiseLevel,
-    ReplicaChange, Task, limits,
+    AccessRole, BackupCommand, CertificateCommand, Command, FeatureLevel, Grant, GuestCommand,
+    GuestControl, MigrationCommand, MigrationReason, ObjectRef, ObservedState, OperationRecord,
+    OperationType as Type, RaiseLevel, ReplicaChange, RollChange, RollCommand, RollOptions,
+    StandbyChange, Task, limits,
 };
-use godwit_proto::codes::ErrorCode;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{JobId, MigrationId, OperationId};
 use godwit_proto::migrate::Terms;
 
@@ -165,6 +166,146 @@ fn only_finished_records_are_forgotten() {
         limits::MAX_FINISHED_RECORDS + 1
     );
     assert_eq!(outcome(&cluster, Type::Snapshot), None);
+}
+
+#[test]
+fn a_resync_lasts_until_the_replica_is_in_sync_or_removed() {
+    let mut cluster = Cluster::running(3);
+    cluster.drop_replica(1, 2).unwrap();
+    cluster.lapse(2).unwrap();
+    let record = latest(&cluster, Type::Resync);
+    assert_eq!(
+        record.objects[1..],
+        [ObjectRef::Node(node(2)), ObjectRef::Guest(VM)]
+    );
+    let waits_for = cluster.state().progress(record).unwrap().waits_for;
+    assert_eq!(waits_for[0], "node n2 is down");
+    assert!(cluster.state().cancellation(record).is_err());
+    cluster.grant(2).unwrap();
+    cluster.sync();
+    assert_eq!(outcome(&cluster, Type::Resync), Some(Ok(())));
+
+    cluster.drop_replica(1, 2).unwrap();
+    assert_eq!(outcome(&cluster, Type::Resync), None);
+    cluster
+        .change(1, ReplicaChange::Discard(cluster.id(1, 2)))
+        .unwrap();
+    assert_eq!(
+        outcome(&cluster, Type::Resync),
+        Some(Err(ErrorCode::Cancelled))
+    );
+}
+
+#[test]
+fn the_disk_copy_of_a_migration_is_no_resync() {
+    let mut cluster = Cluster::running(3);
+    cluster.migrate(3).unwrap();
+    let open = cluster.state().open_records().map(|record| record.kind);
+    assert_eq!(Vec::from_iter(open), [Type::Migration]);
+}
+
+#[test]
+fn routine_operations_do_not_displace_the_others() {
+    let mut cluster = Cluster::running(3);
+    cluster.drain(3, false).unwrap();
+    for _ in 0..=limits::MAX_FINISHED_ROUTINE_RECORDS {
+        cluster.drop_replica(1, 2).unwrap();
+        cluster.admit(1, cluster.id(1, 2)).unwrap();
+    }
+    assert_eq!(outcome(&cluster, Type::Drain), Some(Ok(())));
+    assert_eq!(
+        restored(cluster.state()).objects::<OperationRecord>().len(),
+        limits::MAX_FINISHED_ROUTINE_RECORDS + 1
+    );
+}
+
+#[test]
+fn seeding_ends_when_the_standby_is_armed_or_dropped() {
+    let mut cluster = Cluster::running(3);
+    cluster.want_standby();
+    let lost = CodedError::new(ErrorCode::TimedOut, "no answer");
+    for (error, code) in [
+        (Some(lost), ErrorCode::TimedOut),
+        (None, ErrorCode::Cancelled),
+    ] {
+        cluster.standby(2, StandbyChange::Assign).unwrap();
+        assert_eq!(outcome(&cluster, Type::StandbySeeding), None);
+        cluster.standby(2, StandbyChange::Drop(error)).unwrap();
+        assert_eq!(outcome(&cluster, Type::StandbySeeding), Some(Err(code)));
+    }
+    cluster.arm(2).unwrap();
+    assert_eq!(outcome(&cluster, Type::StandbySeeding), Some(Ok(())));
+}
+
+#[test]
+fn resyncs_seedings_and_ca_replacements_get_records_only_at_level_5() {
+    let mut cluster = Cluster::at_level(3, FeatureLevel::OPERATIONS);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_vm(&[1]);
+    cluster.start(1).unwrap();
+    cluster.sync();
+    cluster.want_standby();
+    cluster.standby(2, StandbyChange::Assign).unwrap();
+    cluster.create_volume(2, &[1, 2]);
+    cluster.change(2, ReplicaChange::SetWanted(3)).unwrap();
+    cluster.change(2, ReplicaChange::Add(node(3))).unwrap();
+    cluster
+        .apply(Command::Certificate(CertificateCommand::ReplaceCa))
+        .unwrap();
+    assert_eq!(cluster.state().objects::<OperationRecord>().len(), 0);
+    let raise = RaiseLevel {
+        level: FeatureLevel::HEALTH,
+        supporters: (1..=3).map(node).collect(),
+    };
+    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    for (kind, phase) in [
+        (Type::Resync, "copying"),
+        (Type::StandbySeeding, "preparing"),
+        (Type::CaReplacement, "distributing"),
+    ] {
+        let progress = cluster.state().progress(latest(&cluster, kind));
+        assert_eq!(progress.unwrap().phase, phase);
+    }
+}
+
+#[test]
+fn from_level_5_an_operator_may_start_and_cancel_an_upgrade_of_only_vms() {
+    let operator = [Grant {
+        role: AccessRole::Operator,
+        project: None,
+    }];
+    let roll = OperationId::from_bytes([7; 16]);
+    let command = |change| Command::Roll(RollCommand { roll, change });
+    let start = |is_upgrade, batches| {
+        let options = RollOptions {
+            is_upgrade,
+            driver: 0,
+            commands: Vec::new(),
+            timeout_s: 1,
+            settle_s: 0,
+            force: false,
+            stop_blocked_s: None,
+        };
+        command(RollChange::Start(options, batches))
+    };
+    for (level, is_upgrade, batches, is_allowed) in [
+        (FeatureLevel::HEALTH, true, Vec::new(), true),
+        (FeatureLevel::HEALTH, true, vec![vec![node(1)]], false),
+        (FeatureLevel::HEALTH, false, vec![vec![node(1)]], false),
+        (FeatureLevel::OPERATIONS, true, Vec::new(), false),
+    ] {
+        let (mut cluster, start) = (Cluster::at_level(3, level), start(is_upgrade, batches));
+        assert_eq!(
+            cluster.state().authorize(&operator, &start).is_ok(),
+            is_allowed
+        );
+        cluster.apply(start).unwrap();
+        let abort = command(RollChange::Abort);
+        assert_eq!(
+            cluster.state().authorize(&operator, &abort).is_ok(),
+            is_allowed
+        );
+    }
 }
 
 #[test]

@@ -210,6 +210,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/backup-targets/{backup-target}/verify"
             | "/v1/backup-targets/{backup-target}/prune",
         ) => Cluster(Operator),
+        // All but an upgrade of only VMs need the administrator, which the command checks.
+        ("POST", "/v1/rolls") => Cluster(Operator),
         ("PUT", "/v1/guests/{guest}/tuning") => Cluster(Operator),
         ("DELETE", "/v1/rules/{rule}") => Cluster(Operator),
         _ => Cluster(Admin),

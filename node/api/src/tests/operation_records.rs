@@ -106,3 +106,42 @@ async fn a_migration_is_rejected_if_its_new_size_is_invalid_too_large_or_over_qu
     assert!(over.contains("quota"), "{over}");
     migrate(json!({"vcpus": 2})).await.ok();
 }
+
+#[tokio::test]
+async fn a_ca_replacement_is_an_operation_that_only_its_finish_ends() {
+    let world = World::with_teams().await;
+    world
+        .with_body("POST", "/v1/cluster/ca/replace", "", None)
+        .await
+        .ok();
+    let shown = show(&world, "ca-replacement").await;
+    assert_eq!(shown["phase"], "distributing");
+    assert_eq!(shown["cancelable"], false);
+    cancel(&world, "ca-replacement", None)
+        .await
+        .refused(409, 24);
+    let member = world.member("admin").await;
+    assert!(
+        !member
+            .names("operation-records")
+            .await
+            .contains(&"ca-replacement".into())
+    );
+}
+
+#[test]
+fn the_routes_that_records_replace_are_deprecated() {
+    let document = crate::openapi::document();
+    let paths = document["paths"].as_object().unwrap();
+    let routes = paths
+        .values()
+        .flat_map(|path| path.as_object().unwrap().values());
+    let deprecated = routes.filter(|route| route["deprecated"] == true);
+    let mut ids = Vec::from_iter(deprecated.map(|route| route["operationId"].as_str().unwrap()));
+    ids.sort_unstable();
+    assert_eq!(
+        ids.join(" "),
+        "abortOperation abortRebalance abortRoll cancelJob cancelMigration listJobs listMigrations listOperations \
+         listRebalances listRolls"
+    );
+}

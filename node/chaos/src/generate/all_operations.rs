@@ -18,6 +18,12 @@ const BUSES: [&str; 3] = ["virtio", "scsi", "nvme"];
 /// Long enough for the node's lease to expire.
 const FAILOVER_TIME: &str = "6s";
 
+/// The types that a scenario requests. Its faults cause resyncs; standbys and CA replacements have their own scenarios.
+fn requested_types() -> Vec<OperationType> {
+    let all = OperationType::ALL.iter().copied();
+    Vec::from_iter(all.filter(|kind| !kind.is_routine() && *kind != OperationType::CaReplacement))
+}
+
 /// An endless scenario of HA VMs with several replicated disks.
 pub(crate) struct AllOperations {
     base: Generator,
@@ -121,6 +127,11 @@ impl AllOperations {
             OperationType::Rebalance => (format!("rebalance-vm {any}"), 1),
             OperationType::Roll => ("roll".into(), 32),
             OperationType::Upgrade => ("upgrade-cluster".into(), 16),
+            OperationType::Resync
+            | OperationType::StandbySeeding
+            | OperationType::CaReplacement => {
+                unreachable!("{kind:?} is not among the requested types")
+            }
         }
     }
 
@@ -138,7 +149,7 @@ impl AllOperations {
     fn burst(&mut self) {
         let end = self.drawn.len() + BURST;
         while self.drawn.len() < end {
-            let kind = self.base.random.one_of(OperationType::ALL);
+            let kind = self.base.random.one_of(&requested_types());
             let (step, rarity) = self.step(kind);
             if self.allows(kind) && self.base.random.one_in(rarity) {
                 self.drawn.push(kind);
@@ -216,7 +227,7 @@ mod tests {
     #[test]
     fn each_type_has_a_step_that_attempts_it() {
         let mut generator = generator(&[]);
-        for &kind in OperationType::ALL.iter().cycle().take(500) {
+        for &kind in requested_types().iter().cycle().take(500) {
             let step = Step::generated(&generator.step(kind).0);
             assert_eq!(step.operation_type(), Some(kind), "{step}");
         }
@@ -227,7 +238,7 @@ mod tests {
         let draw = || generator(&[FaultKind::PowerCut]).take(10_000);
         assert!(draw().eq(draw()));
         let kinds: BTreeSet<_> = draw().filter_map(|step| step.operation_type()).collect();
-        assert!(kinds.iter().eq(OperationType::ALL));
+        assert!(kinds.into_iter().eq(requested_types()));
         let text = Scenario {
             nodes: 3,
             workers: 0,
