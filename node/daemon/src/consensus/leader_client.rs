@@ -22,6 +22,9 @@ pub(super) const HEARTBEAT_TIME: Duration = Duration::from_millis(900);
 const PAUSE: Duration = Duration::from_millis(30);
 /// How often the leader that Raft names is asked again, before the other nodes are.
 const NEW_LEADER_RETRIES: u32 = 5;
+/// How long a leader may still answer after its successor is known. A dead one's connection would time out only when
+/// the request has too.
+const REPLACED_GRACE: Duration = Duration::from_millis(400);
 /// How long the leader may take to answer a heartbeat before it is also sent through a voter.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
 /// The same if the last heartbeat was relayed. The direct link gets a head start, so that it is used again once it works.
@@ -118,11 +121,23 @@ impl LeaderClient {
                 return Err(reason);
             }
             let within = deadline - now + overtime;
+            let next_leader = self.next_leader();
+            let is_replaced = async {
+                next_leader.await;
+                tokio::time::sleep(REPLACED_GRACE).await;
+                Instant::now() < deadline
+            };
             let response = match (self.candidate(&mut next), relay.take()) {
                 (Some(Leader::Me), _) => Ok(answer_here().await),
                 (_, Some(voter)) => self.ask_through(&voter, request, within).await,
                 (Some(Leader::Other(peer)), None) => {
-                    let asked = self.peers.call(&peer, &direct, within).await;
+                    let asked = tokio::select! {
+                        asked = self.peers.call(&peer, &direct, within) => asked,
+                        true = is_replaced, if !once => {
+                            next = 0;
+                            continue;
+                        }
+                    };
                     asked.inspect_err(|_| self.forget(&peer))
                 }
                 (None, None) => Ok(PeerResponse::NotLeader(None)),
