@@ -9,14 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use godwit_lab::{Lab, Options};
+use godwit_testkit::until;
 
 const MISBEHAVING: &str = env!("CARGO_BIN_EXE_misbehaving");
-/// How long anything may take on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-
 /// A cluster of nodes that are started by the misbehaving program. It ends with this, and its guests with it.
 struct Cluster {
     lab: Lab,
@@ -92,17 +89,6 @@ impl Drop for Cluster {
             let log = fs::read_to_string(self.lab.log(node)).unwrap_or_default();
             eprintln!("the log of node {node}:\n{log}");
         }
-    }
-}
-
-fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(began.elapsed() < PATIENCE, "{what}: not after {PATIENCE:?}");
-        thread::sleep(Duration::from_millis(20));
     }
 }
 

@@ -6,8 +6,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use godwit_proto::codes::ErrorCode;
-
 use super::host::{Host, HostError, Output};
 use super::image::{GUEST_INITRD, GUEST_KERNEL, LOADED_GUEST_INITRD};
 use super::process::Process;
@@ -19,7 +17,7 @@ const QUIT_KEYS: &str = "\u{1}x";
 const SETUP: Duration = Duration::from_secs(20);
 const SNAPSHOT: Duration = Duration::from_secs(60);
 const MIGRATION: Duration = Duration::from_secs(120);
-const MIGRATION_ATTEMPTS: u32 = 4;
+
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
 /// What runs a guest.
@@ -287,60 +285,44 @@ impl<'host> Guest<'host> {
     /// `godwit migrate`: to the other tap on its bridge, or with its tap in the mode `local`. Returns the
     /// guest as the process had it that gave it away, as the new one has it, and the receipt.
     ///
-    /// A peer that is silent for three seconds counts as dead, and a machine that is emulated on a busy
-    /// one may be silent for so long. That leaves the guest where it was, so it is tried again.
-    ///
     /// # Errors
     /// When it is not moved.
     pub fn migrate(mut self, mode: &str, options: &str) -> Result<(Self, Self, String), HostError> {
         assert_eq!(self.vmm, Vmm::Godwit, "only Godwit's guests are moved here");
         let options = format!("--mode {mode} {options}");
         let on_other_tap = self.on_other_tap ^ (mode != "local");
-        let mut attempt = 1;
-        loop {
-            let (mut console, answer) = self.try_to_migrate(&options, on_other_tap, attempt)?;
-            let receipt = answer.text();
-            if answer.status == 0 {
-                self.console.wait(SNAPSHOT)?;
-                let moved = Self {
-                    console,
-                    host: self.host,
-                    vmm: Vmm::Godwit,
-                    spec: self.spec.clone(),
-                    moves: self.moves + 1,
-                    on_other_tap,
-                };
-                return Ok((self, moved, receipt));
-            }
-            let link_lost = answer.status == i32::from(ErrorCode::LinkLost.exit_code());
-            let silent = link_lost || receipt.contains("peer is dead or unreachable");
-            if !silent || attempt == MIGRATION_ATTEMPTS {
-                self.host.fail();
-                let output = format!(
-                    "{receipt}\n--- the source {}\n--- the target {}",
-                    last_words(&mut self.console),
-                    last_words(&mut console)
-                );
-                return Err(HostError::Command {
-                    command: format!("godwit migrate {options}"),
-                    status: answer.status,
-                    output,
-                });
-            }
-            eprintln!(
-                "nested: the peer did not respond; retrying the migration of {}",
-                self.spec.name
+        let (mut console, answer) = self.run_migration(&options, on_other_tap)?;
+        let receipt = answer.text();
+        if answer.status != 0 {
+            self.host.fail();
+            let output = format!(
+                "{receipt}\n--- the source {}\n--- the target {}",
+                last_words(&mut self.console),
+                last_words(&mut console)
             );
-            attempt += 1;
+            return Err(HostError::Command {
+                command: format!("godwit migrate {options}"),
+                status: answer.status,
+                output,
+            });
         }
+        self.console.wait(SNAPSHOT)?;
+        let moved = Self {
+            console,
+            host: self.host,
+            vmm: Vmm::Godwit,
+            spec: self.spec.clone(),
+            moves: self.moves + 1,
+            on_other_tap,
+        };
+        Ok((self, moved, receipt))
     }
 
     /// Returns the process that may have the guest now, and how the command ended.
-    fn try_to_migrate(
+    fn run_migration(
         &self,
         options: &str,
         on_other_tap: bool,
-        attempt: u32,
     ) -> Result<(Process<'host>, Output), HostError> {
         let (host, spec, moves) = (self.host, &self.spec, self.moves + 1);
         let token = format!("/run/{}-{moves}.token", spec.name);
@@ -354,7 +336,7 @@ impl<'host> Guest<'host> {
         let receive = format!(
             "{GODWIT} receive --listen 127.0.0.1:0 --token-file {token} {net} --socket {to}"
         );
-        let name = format!("{}-{moves}-{attempt}", spec.name);
+        let name = format!("{}-{moves}", spec.name);
         let console = Process::start(host, &name, &receive)?;
         let migrate = format!(
             "for i in $(seq 200); do test -f {token} && break; sleep 0.1; done; \

@@ -15,10 +15,12 @@ use std::time::{Duration, Instant};
 pub struct Load(usize);
 
 impl Load {
+    /// One VM that mostly sleeps, and a migration now and then.
+    pub const IDLE_VM: Self = Self(20);
     /// One VM whose vCPU spins. Less than a core, because the test also passes if the VM gets less.
-    pub const VM: Self = Self(65);
+    pub const VM: Self = Self(50);
     /// A VM with several busy vCPUs, or a cluster with several busy VMs.
-    pub const BUSY: Self = Self(100);
+    pub const BUSY: Self = Self(80);
     /// About a dozen VMs or daemons that mostly wait.
     pub const CROWD: Self = Self(130);
     /// All of a machine with two cores.
@@ -27,7 +29,7 @@ impl Load {
     /// A cluster with a few mostly idle VMs, and the commands that poll it.
     #[must_use]
     pub const fn cluster(nodes: usize) -> Self {
-        Self(12 + 7 * nodes)
+        Self(8 + 5 * nodes)
     }
 }
 

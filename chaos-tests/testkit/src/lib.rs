@@ -1,15 +1,17 @@
-//! Helpers that keep parallel tests from disturbing each other, and the one way to report a skipped test.
+//! Helpers that keep parallel tests from disturbing each other, and the one way to wait and to report a skipped test.
 //!
 //! Any crate may have this one as a dev-dependency. It needs only the standard library.
 
 mod budget;
 mod isolation;
+mod wait;
 
 use std::fs::File;
 use std::io::Write;
 
 pub use budget::{Load, claim};
 pub use isolation::{in_own_process, in_own_process_under};
+pub use wait::{Observation, TIMEOUT, observed, stays_true, until, until_within};
 
 /// Starts every line that `.ci/run` lists as a skip.
 const SKIPPED: &str = "SKIPPED";

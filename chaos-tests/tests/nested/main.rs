@@ -52,8 +52,7 @@ const STEP: Duration = Duration::from_secs(90);
 const QUERY: Duration = Duration::from_secs(20);
 /// How often the emulator may be at fault before it counts as a failure.
 const MAX_HOSTS: u32 = 9;
-/// How often a step that failed for a reason that is not known is tried again.
-const MAX_AGAIN: usize = 3;
+
 const BUILD: Duration = Duration::from_secs(1800);
 
 /// What is wrong is an error and no panic, so that the other steps still run.
@@ -75,8 +74,7 @@ const STEPS: [(&str, Step, u32); 5] = [
 /// A step of the host alone.
 const CLOCKS: &str = "has clocks that go on together";
 const VHOST: &str = "passes the vhost-net tests";
-/// What `godwit` says of a guest that the emulator may have put elsewhere.
-const CRASHED: &str = "triple fault";
+
 /// Where the host has the unit tests of the VMM.
 const VMM_TESTS: &str = "/opt/godwit/vmm-tests";
 
@@ -160,11 +158,8 @@ fn run_guests_with(cpus: u32) {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Every step runs, whatever became of the others; returns what failed. A step
-/// whose host was lost is tried again on a new one. So is, three times, one whose guest
-/// crashed or stood still, since the emulator does that to guests (see
-/// `nested::host`); it is told with all that can be known of it. A step in
-/// which something was wrong is not.
+/// Every step runs, whatever became of the others; returns what failed. A step is repeated only if QEMU has lost
+/// the emulated host itself (see `nested::host`).
 fn run_steps(
     cpus: u32,
     mut steps: VecDeque<(&'static str, Step)>,
@@ -173,7 +168,7 @@ fn run_steps(
     vmm: Vmm,
 ) -> Vec<String> {
     let mut failures = Vec::new();
-    let mut again = Vec::new();
+
     for host_number in 1..=MAX_HOSTS {
         let host = match boot(assets, spec) {
             Ok(host) => host,
@@ -190,12 +185,7 @@ fn run_steps(
             if let Err(error) = result {
                 let text = chain(&*error);
                 let host_lost = error.downcast_ref().is_some_and(HostError::is_host_lost);
-                let stood_still = matches!(error.downcast_ref(), Some(HostError::NotSeen { .. }));
-                let unexplained = stood_still || text.contains(CRASHED);
-                let tried = again.iter().filter(|step| **step == name);
-                let may_repeat = unexplained && tried.count() < MAX_AGAIN;
-                if (host_lost || may_repeat) && host_number < MAX_HOSTS {
-                    again.push(name);
+                if host_lost && spec.place == Place::Emulated && host_number < MAX_HOSTS {
                     say(&format!("nested: trying again on another host: {text}"));
                     break;
                 }

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use crate::files::Files;
     use crate::rules::Medium;
-    use crate::tests::{eventually, files, server};
+    use crate::tests::{files, server};
     use crate::{Mirror, Start, control};
 
     thread_local! {
@@ -156,7 +156,7 @@ mod tests {
         let listener = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
         control::serve(listener, move |order, files| served.handle(order, files)).unwrap();
         let mut subscription = None;
-        eventually("the writer is idle", || {
+        godwit_testkit::until("the writer is idle", || {
             subscription = subscribe(dir.path()).ok();
             let status = control::call(dir.path(), &order, None).unwrap_or_default();
             for (_, report) in &status.reports {
@@ -174,7 +174,7 @@ mod tests {
         assert!(HAS_NOTIFIED.get());
         assert!(!mirror.handle(order, None).is_idle);
         let mut subscription = subscription.unwrap();
-        eventually("the daemon is woken", || {
+        godwit_testkit::until("the daemon is woken", || {
             subscription.read(&mut [0]).is_ok()
         });
     }

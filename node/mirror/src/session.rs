@@ -299,7 +299,7 @@ mod tests {
                 .start(|| Err(io::Error::other("lost")))
                 .unwrap();
             disk.writeback.note_write(&(0..1 << 30));
-            crate::tests::eventually("the sync fails", || disk.writeback.has_error());
+            godwit_testkit::until("the sync fails", || disk.writeback.has_error());
             assert_eq!(
                 disk.apply(&mut replica, &request).unwrap_err().to_string(),
                 "lost"

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use godwit_migration::transport::{Fingerprint, Identity, pinned};
 use godwit_proto::cluster::{ReplicaServer, Replication, SyncState, VolumeReplica, WriterReport};
 use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
 use godwit_proto::replica_file::ReplicaHeader;
+use godwit_testkit::{stays_true, until};
 
 use crate::control::{Order, ReplicaFiles, Stall};
 use crate::link::Network;
@@ -83,14 +84,6 @@ pub(crate) fn server() -> (ReplicaProcess, File, Order) {
     )
 }
 
-pub(crate) fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
     let (_server, copy, order) = server();
@@ -101,7 +94,7 @@ fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
     let mirror = Mirror::new(Start::Boot, None).unwrap();
     mirror.handle(order.clone(), Some(files));
     let mut count = 0;
-    eventually("the admission is proposed", || {
+    until("the admission is proposed", || {
         count += 1;
         let offset = SIZE - (count % 50 + 1) * 100_352;
         for change in [
@@ -117,7 +110,7 @@ fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
             .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
     });
     let ticket = mirror.flush(&|| false).unwrap();
-    eventually("the flush completes", || mirror.flushed() >= ticket);
+    until("the flush completes", || mirror.flushed() >= ticket);
     let [primary, copy] = [primary, copy].map(|file| {
         let mut content = vec![0; SIZE as usize];
         file.read_exact_at(&mut content, 0).unwrap();
@@ -176,7 +169,7 @@ fn read(file: &File, offset: u64) -> [u8; 4] {
 }
 
 fn await_admission(mirror: &Mirror, order: &Order) {
-    eventually("the admission is proposed", || {
+    until("the admission is proposed", || {
         let reports = mirror.handle(order.clone(), None).reports;
         reports
             .iter()
@@ -209,19 +202,19 @@ fn a_hang_is_reported_without_the_lock_and_the_disk_continues_on_the_other_repli
     std::thread::scope(|scope| {
         let hang = files.hang_writes();
         let stuck = scope.spawn(|| write(0, "late"));
-        eventually("the hang is reported", || {
+        until("the hang is reported", || {
             let stall = mirror.handle(order.clone(), None).stall;
             stall.is_some_and(|stall| stall.has_spare && stall.time >= Stall::HANG_TIME)
         });
         assert!(!stuck.is_finished(), "only the log ends the wait");
         set(&mut order, 0, SyncState::Stale);
-        eventually("the primary is left", || {
+        until("the primary is left", || {
             mirror.handle(order.clone(), None);
             mirror.route() == Route::Remote
         });
         write(0, "next");
         let ticket = mirror.flush(&|| false).unwrap();
-        eventually("the flush completes", || mirror.flushed() >= ticket);
+        until("the flush completes", || mirror.flushed() >= ticket);
         assert_eq!(mirror.reread(0..4, &|| false).unwrap().unwrap(), b"next");
         assert_eq!((read(&primary, 0), &read(&copy, 0)), ([0; 4], b"next"));
         drop(hang);
@@ -317,11 +310,14 @@ fn replicas_grow_in_the_stream_and_a_flush_waits_for_the_slowest() {
     mirror.wait_size(GROWN).unwrap();
     mirror.write(&end, &|| false).unwrap().unwrap();
     let ticket = mirror.flush(&|| false).unwrap();
-    std::thread::sleep(Duration::from_millis(100));
-    assert!(mirror.flushed() < ticket, "the copy is still too short");
+    stays_true(
+        Duration::from_millis(100),
+        "the flush waits for the short copy",
+        || mirror.flushed() < ticket,
+    );
 
     copy.set_len(GROWN).unwrap();
-    eventually("the flush completes", || mirror.flushed() >= ticket);
+    until("the flush completes", || mirror.flushed() >= ticket);
     assert_eq!(&read(&copy, GROWN - 4), b"tail");
     let reports = mirror.handle(order, None).reports;
     let is_drop = |(_, report): &_| matches!(report, WriterReport::Drop { .. });
@@ -385,7 +381,7 @@ fn a_term_on_a_lost_replica_fails_instead_of_waiting() {
     let mirror = Mirror::new(Start::Incoming, None).unwrap();
     mirror.handle(order.clone(), Some(files(1).0));
     mirror.take_over();
-    eventually("the mirror fails", || mirror.is_blocked());
+    until("the mirror fails", || mirror.is_blocked());
     assert_eq!(mirror.handle(order, None).failed_replica, Some(1));
 }
 
@@ -404,7 +400,7 @@ fn a_target_that_dies_in_the_handover_window_does_not_keep_a_vcpu_waiting() {
     let mirror = Mirror::new(Start::Boot, None).unwrap();
     mirror.handle(order, Some(files(1).0));
     let ticket = mirror.flush(&|| false).unwrap();
-    eventually("the wait ends", || mirror.is_blocked());
+    until("the wait ends", || mirror.is_blocked());
     assert!(mirror.flushed() < ticket);
 }
 

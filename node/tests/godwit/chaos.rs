@@ -6,18 +6,18 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread::{self, sleep};
-use std::time::{Duration, Instant};
+use std::thread::{self};
+use std::time::Duration;
 
 use godwit_chaos::scenario::Scenario;
 use godwit_lab::{Lab, Options};
 use godwit_proto::api::{Guest, GuestState, Intent, Migration, Resource, StartGuest, Volume};
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::demo::{Left, processes_in};
-use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, names, say_skipped};
+use crate::support::{Ended, GODWIT, Running, godwit, names, say_skipped};
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
 /// Longer than a run waits for one step, so that it can say which one failed.
@@ -37,18 +37,6 @@ fn replay(dir: &Path, scenario: &str, args: &[&str]) -> Running {
 
 fn report(ended: &Ended) -> Value {
     serde_json::from_str(&ended.stdout.join("\n")).unwrap_or_else(|_| panic!("{ended:?}"))
-}
-
-fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE * 2;
-    while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        sleep(Duration::from_millis(20));
-    }
-}
-
-fn until_said(run: &Running, text: &str) {
-    until(text, || run.said().contains(text));
 }
 
 fn may_trace() -> bool {
@@ -165,7 +153,7 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
         "--report", "r.html", "--report", "r.xml", "--report", "r.json",
     ];
     let run = replay(dir.path(), scenario, &reports);
-    until_said(&run, "stop web");
+    run.until_said("stop web");
     let lab = only_lab(dir.path());
     // With root, the nodes' directories are mounted only in the run's namespace.
     let socket = format!("/proc/{}/root{}/a/api.sock", run.pid(), lab.display());
@@ -200,7 +188,7 @@ fn a_replica_that_differs_by_one_byte_fails_the_run() {
     let _left = Left(dir.path());
     let scenario = "nodes 2\ncreate db disk=replicated node=a\nrepeat 100\ncheck\nend";
     let run = replay(dir.path(), scenario, &[]);
-    until_said(&run, "compare replicas");
+    run.until_said("compare replicas");
     let lab = only_lab(dir.path());
     let pool = PathBuf::from(format!(
         "/proc/{}/root{}/b/guest-volumes",
@@ -261,7 +249,7 @@ fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
         let scenario =
             "nodes 2\ncreate web disk=replicated node=a\nslow-disk a\nfreeze-node a\nwait 1h";
         let run = replay(dir.path(), scenario, &[]);
-        until_said(&run, "freeze-node a");
+        run.until_said("freeze-node a");
         kill_process(Pid::from_raw(run.pid()).unwrap(), signal).unwrap();
         assert_ne!(run.end().code, Some(0));
         until("all is removed", || is_clean(dir.path()));
@@ -358,7 +346,8 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
         "node set b --label chaos=allow",
         "vm create web --memory 32M --node a",
     ] {
-        until(line, || matches!(ask(line).0, Some(0 | 61)));
+        let (code, ended) = ask(line);
+        assert_eq!(code, Some(0), "{line}: {ended:?}");
     }
     until("web runs", || {
         list::<Guest>(&lab)[0].state == GuestState::Running

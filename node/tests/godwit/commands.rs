@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::support::{GODWIT, PATIENCE, Running};
+use crate::support::{GODWIT, PATIENCE, Running, until_exit};
 use fake::Fake;
 
 mod doctor;
@@ -593,14 +593,7 @@ fn a_console_carries_bytes_both_ways() {
         assert_eq!(std::io::read_to_string(stdout).unwrap(), "");
         stdin
     });
-    let waited = std::time::Instant::now();
-    while child.try_wait().unwrap().is_none() {
-        if waited.elapsed() > PATIENCE {
-            let _ = child.kill();
-            panic!("the console does not end");
-        }
-        thread::sleep(Duration::from_millis(20));
-    }
+    until_exit(&mut child);
     drop(quits.join().unwrap());
     let ran = Ran::of(child.wait_with_output().unwrap());
     assert_eq!(ran.code, 0, "{}", ran.stderr);
@@ -672,17 +665,7 @@ fn a_console_on_a_terminal_is_left_by_keys_or_a_signal_and_leaves_it_as_it_was()
             true => control.write_all(b"\x01x").unwrap(),
             false => kill_process(Pid::from_child(&child), Signal::TERM).unwrap(),
         }
-        let waited = std::time::Instant::now();
-        let status = loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                break status;
-            }
-            if waited.elapsed() > PATIENCE {
-                child.kill().unwrap();
-                panic!("it does not end, by keys: {by_keys}");
-            }
-            thread::sleep(Duration::from_millis(5));
-        };
+        let status = until_exit(&mut child);
         assert_eq!(status.code(), Some(0), "by keys: {by_keys}");
         assert_eq!(tcgetattr(&terminal).unwrap().local_modes, before);
     }

@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Lab, Options};
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until_within};
 use serde_json::Value;
 
 use crate::support::{GODWIT, say_skipped};
@@ -81,18 +81,12 @@ fn run(command: &mut Command) -> Result<String, String> {
         .ok_or_else(|| text(&output.stderr))
 }
 
-fn until<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+/// Waits, and prints for how long.
+fn timed<T>(what: &str, poll: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
-    loop {
-        match poll() {
-            Ok(found) => {
-                eprintln!("{what}: after {:.1?}", started.elapsed());
-                return found;
-            }
-            Err(why) => assert!(started.elapsed() < TIMEOUT, "not in time: {what}: {why}"),
-        }
-        sleep(Duration::from_millis(500));
-    }
+    let found = until_within(TIMEOUT, what, poll);
+    eprintln!("{what}: after {:.1?}", started.elapsed());
+    found
 }
 
 fn show(lab: &Lab, node: usize, line: &str) -> Result<Value, String> {
@@ -139,10 +133,10 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
         let is_in_sync = all.all(|volume| volume["replication"]["state"] == "in-sync");
         is_in_sync.then_some(()).ok_or_else(|| volumes.to_string())
     };
-    until("the replicas are in sync", || in_sync(&lab, 0));
+    timed("the replicas are in sync", || in_sync(&lab, 0));
     // The first boot's SSH keys must be on the disk too.
     let booted = "test -e /var/lib/cloud/instance/boot-finished && sync";
-    until("the guest has booted", || run(&mut ssh(&lab, 0, booted)));
+    timed("the guest has booted", || run(&mut ssh(&lab, 0, booted)));
     let name = show(&lab, 0, "vm show db").unwrap()["node"]["name"].take();
     let host = lab.names().iter().position(|one| name == *one).unwrap();
     let other = (host + 1) % 3;
@@ -155,7 +149,7 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
             .unwrap(),
     );
     let committed = || fs::read_to_string(&log).unwrap().lines().count() as u64;
-    until("the database has committed transactions", || {
+    timed("the database has committed transactions", || {
         assert_eq!(writer.0.try_wait().unwrap(), None, "the writer has exited");
         (committed() >= TRANSACTIONS)
             .then_some(())
@@ -163,14 +157,14 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
         in_sync(&lab, other)
     });
     lab.cut_power(host).unwrap();
-    until("the VM runs on another node", || {
+    timed("the VM runs on another node", || {
         let vm = show(&lab, other, "vm show db")?;
         (vm["state"] == "running" && vm["node"]["name"] != name)
             .then_some(())
             .ok_or_else(|| vm.to_string())
     });
     drop(writer);
-    until("the guest has booted again", || {
+    timed("the guest has booted again", || {
         run(&mut ssh(&lab, other, "true"))
     });
     let found: u64 = run(&mut ssh(&lab, other, VERIFY)).unwrap().parse().unwrap();
@@ -182,7 +176,7 @@ fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
 
     lab.disk(host).unwrap().restore_power().unwrap();
     lab.start(host).unwrap();
-    until("the old primary has resynced", || in_sync(&lab, other));
+    timed("the old primary has resynced", || in_sync(&lab, other));
 }
 
 /// Increments a counter over one connection, and sends the time of each reply until nobody listens.
@@ -218,13 +212,13 @@ fn redis_keeps_its_memory_and_a_connection_through_ten_power_cuts_long_form() {
         run(&mut godwit(&lab, CLIENT, line)).unwrap();
     }
     let booted = "test -e /var/lib/cloud/instance/boot-finished";
-    until("the guest has booted", || {
+    timed("the guest has booted", || {
         run(&mut ssh(&lab, CLIENT, booted))
     });
     run(ssh(&lab, CLIENT, START_REDIS).stdin(File::open(redis).unwrap())).unwrap();
     let vm = show(&lab, CLIENT, "vm show db").unwrap();
     let address = (vm["networks"][0]["address"].as_str().unwrap(), REDIS_PORT);
-    let connection = until("Redis listens", || {
+    let connection = timed("Redis listens", || {
         lab.in_network_of(CLIENT, || TcpStream::connect(address))
             .map_err(|error| error.to_string())
     });
@@ -233,7 +227,7 @@ fn redis_keeps_its_memory_and_a_connection_through_ten_power_cuts_long_form() {
     let next_reply = || replies.recv().expect("the client has failed");
     run(&mut godwit(&lab, CLIENT, "vm set db --failover standby")).unwrap();
     for cut in 1..=10 {
-        let (host, mut last) = until("the standby is armed", || {
+        let (host, mut last) = timed("the standby is armed", || {
             let last = replies.try_iter().last().unwrap_or_else(next_reply);
             let vm = show(&lab, CLIENT, "vm show db")?;
             let host = lab

@@ -4,11 +4,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_lab::SyncGate;
-use godwit_testkit::{Load, claim, skipped};
+use godwit_testkit::{Load, claim, observed, skipped, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{PATIENCE, Running, godwit};
@@ -64,16 +63,11 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     let mut socket = told.filter_map(|line| line.trim().strip_prefix("export GODWIT_SOCKET="));
     let socket = socket.next().expect("how to go on");
     // On a busy machine a guest may pause for a moment, until its node is heard again.
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    until("all VMs run", || {
         let shown = godwit(dir.path(), &["vm", "list", "--socket", socket]);
         let running = shown.stdout.iter().filter(|line| line.contains("running"));
-        if running.count() == 4 {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{:?}", shown.stdout);
-        sleep(Duration::from_millis(100));
-    }
+        observed(running.count() == 4, &shown.stdout)
+    });
 }
 
 fn check_disk_hang(document: &serde_json::Value) {

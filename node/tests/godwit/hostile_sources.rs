@@ -370,7 +370,11 @@ fn real_offer() -> Offer {
 /// Lies to one target; what was not as it has to be.
 fn lie_to_a_target(lie: Lie, expected: ErrorCode, offer: Offer) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
-    let (target, to, token) = receive(dir.path(), "token", &["--patience", "30"]);
+    let patience = match lie {
+        Lie::SaysNothing => "10",
+        _ => "30",
+    };
+    let (target, to, token) = receive(dir.path(), "token", &["--patience", patience]);
     let watched = watch_peak(target.pid());
     let runtime = runtime();
     let reasons = runtime.block_on(within(2 * PATIENCE, async {

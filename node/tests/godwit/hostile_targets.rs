@@ -12,7 +12,9 @@ use godwit_proto::migrate::{Accept, FromSource, FromTarget, PageRun, ResumeTimes
 use godwit_proto::version::VersionRange;
 use tokio::time::timeout;
 
-use crate::moving::{assert_healthy, migrate, move_slowly, receive, run};
+use crate::moving::{
+    assert_healthy, assert_memory_intact, migrate, move_slowly, receive, run, run_idle,
+};
 use crate::peer::{
     FakeTarget, answer, drain_bulk, greet, hear_out, hear_source, peak_bytes, runtime, send, within,
 };
@@ -182,8 +184,7 @@ async fn say(link: &mut TargetLink, message: FromTarget) {
 fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_later() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", GUEST);
-    assert_healthy(&mut source);
+    let mut source = run_idle(dir, "a.sock", 16);
     let runtime = runtime();
     let mut wrong = Vec::new();
     for &(lie, expected) in Lie::ALL {
@@ -208,14 +209,14 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
             let more = peak.saturating_sub(before);
             assert!(more < MOST_BY_FLOOD_BYTES, "{more} bytes by a flood");
         }
-        assert_healthy(&mut source);
+        assert_memory_intact(&mut source);
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
     let (mut target, to, token) = receive(dir, "token", &[]);
     let moved = migrate(dir, "a.sock", &to, &token);
     assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-    assert_healthy(&mut target);
+    assert_memory_intact(&mut target);
 }
 
 /// Takes a guest by the book, up to the relinquish; its epoch.

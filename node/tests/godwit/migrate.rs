@@ -7,8 +7,8 @@ use godwit_proto::state::pci::PciDeviceState;
 use rustix::process::{Pid, Signal};
 
 use crate::moving::{
-    CHECK, SMALL_CHECK, assert_healthy, migrate, move_slowly, receive, report, request, run,
-    wait_for, with_disk,
+    CHECK, SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, receive,
+    report, request, run, run_idle, until_progress, wait_for, with_disk,
 };
 use crate::support::{Running, field, godwit, names};
 
@@ -228,12 +228,12 @@ fn a_wrong_token_moves_nothing() {
 fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
+    let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", &[]);
     drop(target);
     let failed = migrate(dir, "a.sock", &to, &token);
     assert!(!matches!(failed.code, Some(0) | None), "{}", failed.stderr);
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 }
 
 #[test]
@@ -268,35 +268,25 @@ fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
 fn a_target_that_is_killed_while_memory_is_copied_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", &[]);
     let mover = move_slowly(dir, "a.sock", &to, &token);
     // Dropping kills it with SIGKILL.
     drop(target);
     let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
     assert!(!moved, "{receipt}");
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 }
 
 #[test]
 fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", &[]);
     let mover = move_slowly(dir, "a.sock", &to, &token);
     // Before the first round, the target may still be in its handshake, which has other errors.
-    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
-    loop {
-        let progress = client.migration_progress().unwrap();
-        let progress = progress.expect("the migration is running");
-        if serde_json::from_str::<serde_json::Value>(&progress).unwrap()["round"] != 0 {
-            break;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
+    until_progress(dir, "a.sock", |now| now["round"] != 0);
     let pid = Pid::from_raw(source.pid()).unwrap();
     rustix::process::kill_process(pid, Signal::STOP).unwrap();
     let ended = target.end();
@@ -307,7 +297,7 @@ fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
     assert!(ended.stderr.contains(cause), "{}", ended.stderr);
     let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
     assert!(!moved, "{receipt}");
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 }
 
 fn terminate(process: &Running) {

@@ -5,14 +5,14 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
 
 use crate::migrate_modes::{has_post_copy, migrate, phases};
 use crate::moving::{assert_healthy, receive, wait_for};
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{PATIENCE, Running, field};
+use crate::support::{Running, field};
 
 const MAC: &str = "02:00:00:00:00:67";
 /// Bytes of a datagram.
@@ -46,11 +46,8 @@ impl Flood {
 
     /// Waits until the guest has answered many more.
     fn await_answers(&self) {
-        let (start, deadline) = (self.answered(), Instant::now() + PATIENCE);
-        while self.answered() < start + 200 {
-            assert!(Instant::now() < deadline, "the guest does not answer");
-            thread::sleep(Duration::from_millis(5));
-        }
+        let start = self.answered();
+        until("the guest answers", || self.answered() >= start + 200);
         assert_eq!(self.shared.wrong.load(Ordering::SeqCst), 0);
     }
 

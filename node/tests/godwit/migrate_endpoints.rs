@@ -2,20 +2,21 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
 
-use godwit_guest::guest_process::client::{Client, Moved};
+use godwit_guest::guest_process::client::Moved;
 use godwit_migration::transport::{CloseCode, Dialer, Token, TransportError, Tuning};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::VERSIONS;
 use serde_json::Value;
 
-use crate::migrate_modes::{await_post_copy, has_post_copy, migrate, mover, slow_post_copy};
-use crate::moving::{CHECK, assert_healthy, move_slowly, receive, request, run};
+use crate::migrate_modes::{await_post_copy, has_post_copy, migrate, slow_post_copy};
+use crate::moving::{
+    CHECK, assert_healthy, assert_memory_intact, move_slowly, mover, receive, request, run,
+    run_idle, until_progress,
+};
 use crate::peer::{dial, runtime};
 use crate::relay::Relay;
-use crate::support::{PATIENCE, Running, godwit};
+use crate::support::{Running, godwit};
 
 /// A process that waits for a guest at two addresses, which are these.
 fn receive_at_two(dir: &Path, name: &str, more: &[&str]) -> (Running, [String; 2], String) {
@@ -136,13 +137,12 @@ fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands
 fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_other() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run_idle(dir, "a.sock", 48);
     let (target, [one, other], token) = receive_at_two(dir, "token", &[]);
     let relay = Relay::start(&other);
     let to = format!("{one},{}", relay.address());
     let moving = move_slowly(dir, "a.sock", &to, &token);
-    thread::sleep(Duration::from_millis(500));
+    until_progress(dir, "a.sock", |now| now["round"] != 0);
     relay.cut();
     let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
     assert!(!moved, "{receipt}");
@@ -154,7 +154,7 @@ fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_o
     let code = u64::from(ErrorCode::LinkLost.exit_code());
     assert_eq!(receipt["outcome"]["codes"][0], code, "{receipt}");
     assert_ne!(target.end().code, Some(0));
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 
     let (mut target, to, token) = receive_at_two(dir, "again", &[]);
     let cut = format!("{},{}", relay.address(), to[0]);
@@ -162,7 +162,7 @@ fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_o
     assert_eq!(moved.code, Some(0), "{}", moved.stderr);
     assert_eq!(warnings(&receipt).len(), 1, "{receipt}");
     assert_eq!(source.end().code, Some(0));
-    assert_healthy(&mut target);
+    assert_memory_intact(&mut target);
 }
 
 #[test]
@@ -240,12 +240,7 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
     let mut slow = request(&to.join(","), &token);
     slow.terms.bandwidth_cap = Some(12 << 20);
     let moving = mover(dir, "a.sock", slow);
-    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    while client.migration_progress().unwrap().is_none() {
-        assert!(Instant::now() < deadline, "it does not begin");
-        thread::sleep(Duration::from_millis(10));
-    }
+    until_progress(dir, "a.sock", |now| now["round"] != 0);
     let known: Token = token.parse().unwrap();
     let forged = Token::generate(known.target, &[]).unwrap();
     runtime().block_on(async {

@@ -10,15 +10,15 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use godwit_migration::fault::{Fault, OnError, Side, Step};
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, observed, until};
 use tempfile::TempDir;
 
 use crate::moving::{receive, wait_for};
-use crate::support::{PATIENCE, Running, field, godwit, say_skipped};
+use crate::support::{Running, field, godwit, say_skipped};
 
 /// Cases that run at once. Most of their time they wait until a dead peer is taken for dead.
 const LANES: usize = 12;
@@ -102,7 +102,7 @@ fn taken(step: Step) -> Taken {
         Step::SendPushDone => Taken::FollowingAfter("target:send-complete=delay:1500ms"),
         // Longer than a dead peer goes unnoticed, and shorter than the window.
         Step::Redial | Step::SendRecover | Step::SendReceived => {
-            Taken::FollowingAfter("source:send-relinquish=cut:4s")
+            Taken::FollowingAfter("source:send-relinquish=cut:5s")
         }
         Step::SendStale | Step::GiveUp | Step::SendGaveUp => Taken::Outrun,
         Step::SetThrottle | Step::Untaken(..) => Taken::Elsewhere,
@@ -249,14 +249,22 @@ impl Beats {
 
     /// Waits until the guest in `process` has gone on for some beats.
     fn await_in(&mut self, process: &mut Running) {
-        let deadline = Instant::now() + PATIENCE;
+        let beats = self.await_or_exit(process, 3);
+        assert!(
+            beats >= 3 && !process.is_over(),
+            "the guest does not go on: {}",
+            process.said()
+        );
+    }
+
+    /// Waits for `count` heartbeats or the exit of `process`, and returns how many came.
+    fn await_or_exit(&mut self, process: &mut Running, count: usize) -> usize {
         let mut beats = 0;
-        while beats < 3 {
+        until("the guest runs or its process exits", || {
             beats += self.take(process);
-            let late = Instant::now() >= deadline || process.is_over();
-            assert!(!late, "the guest does not go on: {}", process.said());
-            thread::sleep(Duration::from_millis(5));
-        }
+            observed(beats >= count || process.is_over(), process.said())
+        });
+        beats
     }
 }
 
@@ -326,7 +334,8 @@ impl Lane {
             Side::Source => &guest.process,
             Side::Target => &target,
         };
-        await_struck(side, &fault);
+        let said = side.until_said(&fault);
+        assert!(said.contains("injecting a fault"), "{said}");
         truthful(code, &moved.stdout);
 
         if case.kills(Side::Source) {
@@ -371,12 +380,11 @@ impl Lane {
                 assert!(!matches!(target.end().code, Some(0) | None));
             }
             guest.beats.await_in(&mut guest.process);
-            self.retry(guest);
+            self.migrate_without_fault(guest);
         }
     }
 
-    /// The same guest is moved without a fault.
-    fn retry(&mut self, mut guest: Guest) {
+    fn migrate_without_fault(&mut self, mut guest: Guest) {
         let at = format!("{}r", self.made);
         let (mut target, socket, to, token) = Guest::receiver(guest.dir.path(), &at, &[]);
         let moved = godwit(
@@ -395,7 +403,7 @@ impl Lane {
         assert_eq!(
             moved.code,
             Some(0),
-            "the retry: {}source: {at_source}target: {at_target}",
+            "without a fault: {}source: {at_source}target: {at_target}",
             moved.stderr
         );
         // What it said before the end is counted too: nobody says the same again.
@@ -409,14 +417,7 @@ impl Lane {
     /// The guest is at the target, or it is lost and nobody pretends otherwise.
     fn judge_after_source_died(&mut self, case: &Case, mut guest: Guest, mut target: Running) {
         assert_eq!(guest.process.end().code, None, "killed");
-        let deadline = Instant::now() + PATIENCE;
-        let mut beats = 0;
-        while beats < 3 && !target.is_over() {
-            assert!(Instant::now() < deadline, "neither runs nor ends");
-            beats += guest.beats.take(&mut target);
-            thread::sleep(Duration::from_millis(5));
-        }
-        if beats == 0 {
+        if guest.beats.await_or_exit(&mut target, 3) == 0 {
             assert!(!matches!(target.end().code, Some(0) | None));
         } else {
             assert!(case.after, "nobody gave the guest up");
@@ -426,13 +427,7 @@ impl Lane {
     /// The source gave the guest up: it never runs there again, whether or not it runs at the target.
     fn judge_unconfirmed(&mut self, mut guest: Guest, mut target: Running) {
         guest.beats.take(&mut guest.process);
-        let deadline = Instant::now() + PATIENCE;
-        let mut beats = 0;
-        while beats < 10 && !target.is_over() {
-            assert!(Instant::now() < deadline, "neither runs nor ends");
-            beats += guest.beats.take(&mut target);
-            thread::sleep(Duration::from_millis(5));
-        }
+        guest.beats.await_or_exit(&mut target, 10);
         if target.is_over() {
             assert_ne!(target.end().code, Some(0));
         }
@@ -456,21 +451,6 @@ impl Lane {
     }
 }
 
-/// Waits until it is read that the process injected the fault.
-fn await_struck(process: &Running, fault: &str) {
-    let struck = format!("injecting a fault {fault}");
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let said = process.said();
-        if said.contains(&struck) {
-            return;
-        }
-        let missed = said.contains(&format!("did not reach that step {fault}"));
-        assert!(!missed && Instant::now() < deadline, "no {struck}: {said}");
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// The receipt says what the exit code says.
 fn truthful(code: i32, stdout: &[String]) {
     let Some(receipt) = stdout.first() else {
@@ -486,9 +466,6 @@ fn truthful(code: i32, stdout: &[String]) {
     let unconfirmed = i32::from(ErrorCode::Unconfirmed.exit_code());
     assert_eq!(result == "unconfirmed", code == unconfirmed, "{outcome}");
 }
-
-/// How often a case is tried whose step does not come.
-const MAX_TRIES: u32 = 3;
 
 impl Lane {
     /// Runs a case; why it failed, if it did.
@@ -516,16 +493,9 @@ fn run(mut cases: Vec<Case>) {
             scope.spawn(|| {
                 let mut lane = Lane::default();
                 while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let mut tries = 1;
-                    while let Err(text) = lane.try_case(case) {
+                    if let Err(text) = lane.try_case(case) {
                         lane = Lane::default();
-                        // What the target says may overtake what the source was about to do.
-                        let came = !text.contains("the migration did not reach that step");
-                        if came || tries == MAX_TRIES {
-                            failures.lock().unwrap().insert(format!("{case:?}"), text);
-                            break;
-                        }
-                        tries += 1;
+                        failures.lock().unwrap().insert(format!("{case:?}"), text);
                     }
                 }
             });

@@ -10,7 +10,9 @@ use godwit_proto::process::Request;
 use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
-use crate::moving::{CHECK, SMALL_CHECK, assert_healthy, receive, report, request, run, with_disk};
+use crate::moving::{
+    CHECK, SMALL_CHECK, assert_healthy, receive, report, request, run, until_progress, with_disk,
+};
 use crate::support::{Ended, PATIENCE, godwit};
 
 fn migrate(dir: &Path, to: &str, token: &str, more: &[&str]) -> Ended {
@@ -232,17 +234,7 @@ fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
             client.forecast(request, Duration::from_secs(600))
         })
     };
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(progress) = client.migration_progress().unwrap() {
-            let progress: Value = serde_json::from_str(&progress).unwrap();
-            if progress["phase"] == "forecasting" {
-                break;
-            }
-        }
-        assert!(Instant::now() < deadline, "the forecast does not begin");
-        thread::sleep(Duration::from_millis(5));
-    }
+    until_progress(dir, "a.sock", |now| now["phase"] == "forecasting");
     let second = client.forecast(request(&to, &token), Duration::from_secs(1));
     let code = second.unwrap_err().coded().code();
     assert_eq!(code, ErrorCode::AlreadyMigrating);

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{observed, until};
 
 use crate::moving::{
-    SMALL_CHECK, assert_healthy, migrate, receive, receive_by, report, run, wait_for,
+    SMALL_CHECK, assert_healthy, migrate, receive, receive_by, report, run, start,
 };
-use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, say_skipped};
+use crate::support::{Ended, GODWIT, Running, godwit, say_skipped};
 
 fn assert_code(ended: &Ended, code: ErrorCode) {
     let expected = Some(i32::from(code.exit_code()));
@@ -21,11 +21,7 @@ fn assert_code(ended: &Ended, code: ErrorCode) {
 
 /// A guest that takes faults.
 fn chaotic(dir: &Path, cmdline: &str) -> Running {
-    claim(Load::VM);
-    let words = ["run", "--chaos", "--socket", "a.sock", "--memory", "64M"];
-    let guest = Running::start(dir, &[&words[..], &["--cmdline", cmdline]].concat());
-    wait_for(&dir.join("a.sock"));
-    guest
+    start(dir, "a.sock", &["--chaos", "--memory", "64M"], cmdline)
 }
 
 fn migrate_with(dir: &Path, to: &str, token: &str, more: &[&str]) -> Ended {
@@ -132,16 +128,10 @@ fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
             said.contains(&fault.replace('=', "@1=").replace("@2@1", "@2")),
             "{said}"
         );
-        // It may take a while on a busy machine, but not for ever.
-        let deadline = Instant::now() + PATIENCE;
-        loop {
+        until(&format!("the guest is fast again after {fault}"), || {
             let rate = steady_rate(&mut source);
-            if rate * 2 > undisturbed {
-                break;
-            }
-            let late = Instant::now() >= deadline;
-            assert!(!late, "{fault}: {rate} of {undisturbed} pages a second");
-        }
+            observed(rate * 2 > undisturbed, (rate, undisturbed))
+        });
     }
 }
 
@@ -154,20 +144,9 @@ fn steady_rate(guest: &mut Running) -> u64 {
 
 #[test]
 fn a_target_that_may_not_map_the_guest_refuses_it() {
-    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let words = [
-        "run",
-        "--socket",
-        "a.sock",
-        "--memory",
-        "4G",
-        "--cmdline",
-        SMALL_CHECK,
-    ];
-    let mut source = Running::start(dir, &words);
-    wait_for(&dir.join("a.sock"));
+    let mut source = start(dir, "a.sock", &["--memory", "4G"], SMALL_CHECK);
     let mut limited = Command::new("sh");
     // Address space, in KiB: enough for the program, not for the guest.
     limited.args(["-c", "ulimit -v 3000000; exec \"$@\"", "sh", GODWIT]);

@@ -2,8 +2,8 @@
 //! link or the source is lost.
 
 use std::path::Path;
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::thread::{self};
+use std::time::Duration;
 
 use godwit_guest::guest_process::client::{Client, ClientError, Moved};
 use godwit_proto::codes::ErrorCode;
@@ -12,9 +12,11 @@ use godwit_proto::process::{ExitReason, MigrateRequest};
 use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
-use crate::moving::{CHECK, assert_healthy, receive, report, request, run, wait_for, with_disk};
+use crate::moving::{
+    CHECK, assert_healthy, mover, receive, report, request, run, until_progress, with_disk,
+};
 use crate::relay::Relay;
-use crate::support::{Ended, PATIENCE, Running, field, godwit, say_skipped};
+use crate::support::{Ended, Running, field, godwit, say_skipped};
 
 /// Whether memory can follow a guest here. Says so loudly when not.
 pub(crate) fn has_post_copy() -> bool {
@@ -48,11 +50,7 @@ pub(crate) fn migrate(
 /// A guest with everything that can be said about it.
 fn start(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
     claim(Load::BUSY);
-    let mut args = vec!["run", "--socket", socket, "--cmdline", cmdline];
-    args.extend(options);
-    let guest = Running::start(dir, &args);
-    wait_for(&dir.join(socket));
-    guest
+    crate::moving::start(dir, socket, options, cmdline)
 }
 
 pub(crate) fn phases(receipt: &Value) -> Vec<&str> {
@@ -63,30 +61,10 @@ pub(crate) fn phases(receipt: &Value) -> Vec<&str> {
         .collect()
 }
 
-/// Moves a guest, in the background.
-pub(crate) fn mover(
-    dir: &Path,
-    socket: &str,
-    request: MigrateRequest,
-) -> JoinHandle<Result<Moved, ClientError>> {
-    let socket = dir.join(socket);
-    thread::spawn(move || Client::connect(&socket).unwrap().migrate(request))
-}
-
 /// Waits until the migration is in post-copy, with memory still to come.
 pub(crate) fn await_post_copy(dir: &Path, socket: &str) {
-    let mut client = Client::connect(&dir.join(socket)).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        assert!(Instant::now() < deadline, "no post-copy");
-        let progress = client.migration_progress().unwrap().unwrap_or_default();
-        let progress: Value = serde_json::from_str(&progress).unwrap_or_default();
-        if progress["phase"] == "post-copy" {
-            assert!(progress["remaining_pages"].as_u64().unwrap() > 0);
-            return;
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
+    let progress = until_progress(dir, socket, |now| now["phase"] == "post-copy");
+    assert!(progress["remaining_pages"].as_u64().unwrap() > 0);
 }
 
 /// Post-copy at so many bytes a second.
@@ -366,18 +344,8 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     relay.cut();
-    // Longer than a dead peer takes to be noticed.
-    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let progress = client.migration_progress().unwrap().unwrap();
-        let progress: Value = serde_json::from_str(&progress).unwrap();
-        if progress["phase"] == "recovering" {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{progress}");
-        thread::sleep(Duration::from_millis(20));
-    }
+    until_progress(dir, "a.sock", |now| now["phase"] == "recovering");
+    // The outage outlasts the first attempts to reconnect.
     thread::sleep(Duration::from_millis(500));
     relay.mend();
     let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
@@ -456,7 +424,7 @@ fn when_time_is_up_the_round_under_way_is_cut_short_and_memory_follows_the_guest
     let mut source = run(dir, "a.sock", "1", "heartbeat=20 every=50 check=40M regs");
     source.line("check ");
     let (mut target, to, token) = receive(dir, "token", &[]);
-    // To send all that it writes would take ten seconds.
+    // To send all that it writes would take ten seconds. The source gives up if the shortened round takes another five.
     let options = [
         "--mode",
         "pre-copy",
@@ -465,7 +433,7 @@ fn when_time_is_up_the_round_under_way_is_cut_short_and_memory_follows_the_guest
         "--compression",
         "off",
         "--timeout",
-        "2",
+        "5",
         "--timeout-action",
         "post-copy",
     ];

@@ -6,14 +6,13 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::retained_memory;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
 use serde_json::Value;
 
 use crate::moving::{assert_healthy, receive, run, wait_for};
-use crate::support::{GODWIT, PATIENCE, Running, godwit};
+use crate::support::{GODWIT, Running, godwit};
 
 /// A guest that writes little of its memory, and finds every wrong page. Rewriting half of it takes a minute.
 const CALM: &str = "heartbeat=20 every=50 check=48M,rate:100,verify:100000 regs";
@@ -121,11 +120,7 @@ fn keepers(receipt: &Value) -> Vec<String> {
 }
 
 fn await_no_keeper(receipt: &Value) {
-    let deadline = Instant::now() + PATIENCE;
-    while !keepers(receipt).is_empty() {
-        assert!(Instant::now() < deadline, "the keeper does not exit");
-        thread::sleep(Duration::from_millis(5));
-    }
+    until("the keeper exits", || keepers(receipt).is_empty());
 }
 
 fn kill_keeper(receipt: &Value) {

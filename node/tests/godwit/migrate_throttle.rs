@@ -1,14 +1,13 @@
 //! Which vCPU is slowed when a guest writes too much.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::migrate::{Mode, Terms};
 use godwit_testkit::{Load, claim};
-use serde_json::Value;
 
-use crate::moving::{receive, report, request, wait_for};
-use crate::support::{PATIENCE, Running, field};
+use crate::moving::{receive, report, request, until_progress, wait_for};
+use crate::support::{Running, field};
 
 /// Starts a guest whose second vCPU writes more than the link takes, moves it until it is slowed by 95 %,
 /// and returns the median of the gaps that its first vCPU, which writes next to nothing, sees in its clock.
@@ -41,16 +40,7 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
         std::thread::spawn(move || Client::connect(&socket).unwrap().migrate(slow))
     };
     let mut client = Client::connect(&socket).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let progress = client.migration_progress().unwrap().unwrap_or_default();
-        let progress: Value = serde_json::from_str(&progress).unwrap_or_default();
-        if progress["throttle_percent"] == 95 {
-            break;
-        }
-        assert!(Instant::now() < deadline, "it is not throttled: {progress}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    until_progress(dir, "a.sock", |now| now["throttle_percent"] == 95);
     source.lines_so_far();
     source.line("heartbeat ");
     let gaps = (0..7).map(|_| field(&source.line("heartbeat "), "gap_max_ns"));

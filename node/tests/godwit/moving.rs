@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::{Client, ClientError, Moved};
 use godwit_proto::process::MigrateRequest;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
+use serde_json::Value;
 
-use crate::support::{Ended, GODWIT, PATIENCE, Running, field, godwit};
+use crate::support::{Ended, GODWIT, Running, field, godwit};
 
 /// A guest that finds every wrong page and register.
 pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verify:100000 regs";
@@ -28,21 +28,27 @@ pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
 
 /// A guest of 128 MiB that can be moved.
 pub(crate) fn run(dir: &Path, socket: &str, cpus: &str, cmdline: &str) -> Running {
+    start(dir, socket, &["--memory", "128M", "--cpus", cpus], cmdline)
+}
+
+/// A guest whose vCPU mostly sleeps, for tests that wait for a timeout. It checks `mib` of its 128 MiB, and no registers.
+pub(crate) fn run_idle(dir: &Path, socket: &str, mib: u32) -> Running {
+    claim(Load::IDLE_VM);
+    let cmdline = format!("heartbeat=20 tick=10000 every=50 check={mib}M,rate:500,verify:30000");
+    let mut guest = launch(dir, socket, &["--memory", "128M"], &cmdline);
+    report(&mut guest, "check id=", "wrong");
+    guest
+}
+
+/// A guest with these options of `godwit run`.
+pub(crate) fn start(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
     claim(Load::VM);
-    let guest = Running::start(
-        dir,
-        &[
-            "run",
-            "--socket",
-            socket,
-            "--memory",
-            "128M",
-            "--cpus",
-            cpus,
-            "--cmdline",
-            cmdline,
-        ],
-    );
+    launch(dir, socket, options, cmdline)
+}
+
+fn launch(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
+    let run = ["run", "--socket", socket, "--cmdline", cmdline];
+    let guest = Running::start(dir, &[&run, options].concat());
     wait_for(&dir.join(socket));
     guest
 }
@@ -68,15 +74,7 @@ pub(crate) fn receive_by(
 }
 
 pub(crate) fn wait_for(path: &Path) {
-    let deadline = Instant::now() + PATIENCE;
-    while !path.exists() {
-        assert!(
-            Instant::now() < deadline,
-            "{} does not appear",
-            path.display()
-        );
-        thread::sleep(Duration::from_millis(5));
-    }
+    until(&format!("{} exists", path.display()), || path.exists());
 }
 
 /// `godwit migrate`, to its end.
@@ -108,31 +106,22 @@ pub(crate) fn assert_healthy(guest: &mut Running) {
     }
 }
 
+/// The guest goes on, and finds no wrong page among the next 5,000 that it checks.
+pub(crate) fn assert_memory_intact(guest: &mut Running) {
+    guest.lines_so_far();
+    let end = report(guest, "check id=", "checked") + 5_000;
+    while report(guest, "check id=", "checked") < end {}
+    assert_eq!(report(guest, "check id=", "wrong"), 0);
+}
+
 /// A guest of 64 MiB with the disk `disk`.
 pub(crate) fn with_disk(dir: &Path, socket: &str, cmdline: &str) -> Running {
-    claim(Load::VM);
     std::fs::File::create(dir.join("disk"))
         .unwrap()
         .set_len(64 << 20)
         .unwrap();
-    let guest = Running::start(
-        dir,
-        &[
-            "run",
-            "--socket",
-            socket,
-            "--memory",
-            "64M",
-            "--cpus",
-            "2",
-            "--disk",
-            "disk",
-            "--cmdline",
-            cmdline,
-        ],
-    );
-    wait_for(&dir.join(socket));
-    guest
+    let options = ["--memory", "64M", "--cpus", "2", "--disk", "disk"];
+    start(dir, socket, &options, cmdline)
 }
 
 /// A move so slow that it is under way until something is done about it.
@@ -144,16 +133,32 @@ pub(crate) fn move_slowly(
 ) -> JoinHandle<Result<Moved, ClientError>> {
     let mut slow = request(to, token);
     slow.terms.bandwidth_cap = Some(4 << 20);
-    let socket = dir.join(socket);
-    let mover = {
-        let socket = socket.clone();
-        thread::spawn(move || Client::connect(&socket).unwrap().migrate(slow))
-    };
-    let mut client = Client::connect(&socket).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    while client.migration_progress().unwrap().is_none() {
-        assert!(Instant::now() < deadline, "the migration does not begin");
-        thread::sleep(Duration::from_millis(10));
-    }
+    let mover = mover(dir, socket, slow);
+    until_progress(dir, socket, |_| true);
     mover
+}
+
+/// Moves a guest, in the background.
+pub(crate) fn mover(
+    dir: &Path,
+    socket: &str,
+    request: MigrateRequest,
+) -> JoinHandle<Result<Moved, ClientError>> {
+    let socket = dir.join(socket);
+    thread::spawn(move || Client::connect(&socket).unwrap().migrate(request))
+}
+
+/// Waits until a migration reports progress that `is_reached` accepts, and returns that report.
+#[track_caller]
+pub(crate) fn until_progress(
+    dir: &Path,
+    socket: &str,
+    is_reached: impl Fn(&Value) -> bool,
+) -> Value {
+    let mut client = Client::connect(&dir.join(socket)).unwrap();
+    until("the migration reaches the step", || {
+        let progress = client.migration_progress().unwrap().ok_or("no migration")?;
+        let report = serde_json::from_str(&progress).unwrap();
+        is_reached(&report).then_some(report).ok_or(progress)
+    })
 }

@@ -2,12 +2,12 @@
 
 use std::net::UdpSocket;
 use std::path::Path;
-use std::time::Instant;
 
 use godwit_proto::codes::ErrorCode;
+use godwit_testkit::{observed, until};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{Ended, PATIENCE, Running, godwit};
+use crate::support::{Ended, Running, godwit};
 
 pub const NODE: [&str; 5] = ["node", "--data-dir", "data", "--socket", "socket"];
 
@@ -22,10 +22,9 @@ fn ask(dir: &Path) -> Ended {
 }
 
 pub fn until_it_answers(dir: &Path, daemon: &Running) {
-    let deadline = Instant::now() + PATIENCE;
-    while ask(dir).code != Some(0) {
-        assert!(Instant::now() < deadline, "{}", daemon.said());
-    }
+    until("the daemon answers", || {
+        observed(ask(dir).code == Some(0), daemon.said())
+    });
 }
 
 #[test]
@@ -54,13 +53,13 @@ fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() 
     // RFC 5737: for documentation, on no machine.
     make_node(dir, "192.0.2.1:7400");
     let daemon = Running::start(dir, &NODE);
-    let deadline = Instant::now() + PATIENCE;
-    while !ask(dir)
-        .stderr
-        .contains("address 192.0.2.1 is not configured on this host")
-    {
-        assert!(Instant::now() < deadline, "{}", daemon.said());
-    }
+    until("commands name the missing address", || {
+        let said = ask(dir).stderr;
+        observed(
+            said.contains("address 192.0.2.1 is not configured on this host"),
+            said,
+        )
+    });
     kill_process(Pid::from_raw(daemon.pid()).unwrap(), Signal::TERM).unwrap();
     let ended = daemon.end();
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);

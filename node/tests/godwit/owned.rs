@@ -4,8 +4,7 @@ mod jailed;
 mod on_disk;
 
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::{Client, ClientError};
@@ -20,6 +19,7 @@ use godwit_proto::process::{
     AwaitRequest, ExitReason, GuestState, Leaving, Mandate, MandateState, Origin, Overrides,
     Parting, Proof,
 };
+use godwit_testkit::{observed, stays_true};
 
 use godwit_vmm::processor::ProcessorChoice;
 
@@ -95,12 +95,11 @@ fn state(client: &mut Client) -> GuestState {
     client.stats().unwrap().state
 }
 
+#[track_caller]
 fn until(client: &mut Client, mut holds: impl FnMut(&mut Client) -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds(client) {
-        assert!(Instant::now() < deadline, "{:?}", client.standing());
-        thread::sleep(Duration::from_millis(5));
-    }
+    godwit_testkit::until("the VM process reaches the state", || {
+        observed(holds(client), client.standing())
+    });
 }
 
 fn leaving(client: &mut Client) -> Option<Leaving> {
@@ -251,8 +250,9 @@ fn a_guest_is_handed_over_when_the_window_is_open_and_not_before() {
     until(&mut source, |source| {
         leaving(source) == Some(Leaving::AwaitsWindow)
     });
-    thread::sleep(Duration::from_millis(300));
-    assert_eq!(leaving(&mut source), Some(Leaving::AwaitsWindow));
+    stays_true(Duration::from_millis(300), "the source waits", || {
+        leaving(&mut source) == Some(Leaving::AwaitsWindow)
+    });
     assert_eq!(state(&mut source), GuestState::Running);
     source.open_window().unwrap();
     until(&mut source, |source| {

@@ -12,6 +12,7 @@ use godwit_proto::frame::{self, FrameKind};
 use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
 use godwit_proto::process::{ConsoleKind, ExitReason, GuestState, Overrides, Request, VERSIONS};
 use godwit_proto::version::VersionRange;
+use godwit_testkit::until;
 
 use crate::support::{GODWIT, PATIENCE, field, godwit, names};
 
@@ -275,17 +276,12 @@ fn a_bounded_number_of_clients_is_served() {
         "{refusal}"
     );
     clients.pop();
-    let deadline = std::time::Instant::now() + PATIENCE;
-    while !matches!(
+    until("a connection is accepted again", || {
+        matches!(
         process.client().and_then(|mut client| client.stats()),
         Err(ClientError::Refused(error)) if error.code() == ErrorCode::WrongState
-    ) {
-        assert!(
-            std::time::Instant::now() < deadline,
-            "a place is free again"
-        );
-        std::thread::sleep(Duration::from_millis(5));
-    }
+        )
+    });
 }
 
 #[test]

@@ -3,16 +3,14 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use godwit_lab::Ceph;
 use godwit_proto::codes::CodedError;
 use godwit_rbd::{AttachOptions, Client, Conf, Connection, HelperWatch, Keyring};
-use godwit_testkit::{Load, claim, skipped};
+use godwit_testkit::{Load, claim, skipped, until};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::support::{GODWIT, PATIENCE};
+use crate::support::GODWIT;
 
 const SIZE: u64 = 2 << 30;
 
@@ -58,11 +56,8 @@ impl Disk {
 
     fn assert_fenced(&self, reason: &str) {
         assert!(self.file.write_all_at(b"late", 0).is_err());
-        let (watch, start) = (HelperWatch::new(self.dir.path()), Instant::now());
-        while watch.failure().is_none() && start.elapsed() < PATIENCE {
-            thread::sleep(Duration::from_millis(10));
-        }
-        let error = watch.failure().unwrap();
+        let watch = HelperWatch::new(self.dir.path());
+        let error = until("the helper reports its failure", || watch.failure());
         assert!(error.message.contains(reason), "{error}");
     }
 }

@@ -3,11 +3,11 @@
 use std::net::UdpSocket;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use godwit_testkit::{Load, claim, in_own_process_under};
+use godwit_testkit::{Load, claim, in_own_process_under, until};
 
-use crate::support::{PATIENCE, Running, field, godwit, say_skipped};
+use crate::support::{Running, field, godwit, say_skipped};
 
 const MAC: &str = "02:00:00:00:00:66";
 
@@ -33,14 +33,6 @@ pub(crate) fn shell(script: &str) -> String {
     String::from_utf8(ended.stdout).unwrap()
 }
 
-fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "never: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// The bridge's port where the guest is.
 fn port_of_guest() -> Option<String> {
     let known = shell("bridge fdb show br br0");
@@ -60,7 +52,7 @@ fn move_to(
     args.extend(["--token-file", &token, "--socket", &next]);
     args.extend(net.iter().flat_map(|net| ["--net", *net]));
     let target = Running::start(dir, &args);
-    wait_until("a token", || dir.join(&token).exists());
+    until("a token", || dir.join(&token).exists());
     let text = std::fs::read_to_string(dir.join(&token)).unwrap();
     let (to, token) = text.trim().split_once('\n').unwrap();
     let moved = godwit(
@@ -75,7 +67,7 @@ fn move_to(
 
 /// Sends `text` to the guest until it comes back.
 fn echo(socket: &UdpSocket, text: &str) {
-    wait_until("an answer", || {
+    until("an answer", || {
         // Refused or unreachable is no answer either.
         let _ = socket.send_to(text.as_bytes(), "10.66.0.2:7");
         let mut answer = [0; 64];
@@ -134,7 +126,7 @@ fn a_moved_guest_is_reached_where_it_is_and_the_receipt_tells_when_it_was_heard(
             outside.as_f64().unwrap() >= total.as_f64().unwrap(),
             "{receipt}"
         );
-        wait_until("the bridge knows where the guest is", || {
+        until("the bridge knows where the guest is", || {
             port_of_guest().as_deref() == Some(tap)
         });
         let counts = guest.line("net received=");

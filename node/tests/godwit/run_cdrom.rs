@@ -3,10 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
 
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, observed, until};
 
 use crate::support::{PATIENCE, Running, say_skipped};
 
@@ -110,25 +108,12 @@ fn a_system_on_a_cd_is_seen_and_typed_at() {
     let said = guest.said();
     let port = said.trim_end().rsplit(':').next().unwrap();
     // Firmware's own picture is larger.
-    let deadline = Instant::now() + PATIENCE;
-    let mut viewer = loop {
+    let mut viewer = until("the system sets its video mode", || {
         let viewer = Viewer::connect(port);
-        if (viewer.width, viewer.height) == (640, 480) {
-            break viewer;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "{} x {}",
-            viewer.width,
-            viewer.height
-        );
-        thread::sleep(Duration::from_millis(200));
-    };
-    let deadline = Instant::now() + PATIENCE;
-    while viewer.count([0xaa; 3]) < 1000 {
-        assert!(Instant::now() < deadline, "it writes nothing");
-        thread::sleep(Duration::from_millis(200));
-    }
+        let size = (viewer.width, viewer.height);
+        observed(size == (640, 480), size).map(|()| viewer)
+    });
+    until("it shows text", || viewer.count([0xaa; 3]) >= 1000);
     // The key with which its user leaves it, and it restarts the machine.
     viewer.press(ESCAPE);
     let end = guest.end();

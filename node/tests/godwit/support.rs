@@ -1,8 +1,9 @@
 //! Starting the program and reading what it says. Nothing outlives its test.
 
 use std::io::{BufRead, BufReader, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -10,9 +11,10 @@ use std::time::{Duration, Instant};
 
 use godwit_lab::ReservedPort;
 pub use godwit_testkit::say_skipped;
+use godwit_testkit::{until, until_within};
 
 /// Longer than anything here takes, even on a loaded machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = godwit_testkit::TIMEOUT;
 /// The program under test.
 pub const GODWIT: &str = env!("CARGO_BIN_EXE_godwit");
 
@@ -150,6 +152,19 @@ impl Running {
         self.stderr.lock().unwrap().clone()
     }
 
+    /// Waits for a line with `text` on stderr.
+    #[track_caller]
+    pub fn until_said(&self, text: &str) -> String {
+        until_within(2 * PATIENCE, &format!("stderr has {text:?}"), || {
+            let said = self.said();
+            let line = said
+                .lines()
+                .find(|line| line.contains(text))
+                .map(str::to_owned);
+            line.ok_or(said)
+        })
+    }
+
     /// Whether it has ended.
     pub fn is_over(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
@@ -166,24 +181,15 @@ impl Running {
     }
 
     pub fn end_within(mut self, limit: Duration) -> Ended {
-        let deadline = Instant::now() + limit;
-        let code = loop {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                break status.code();
-            }
-            assert!(
-                Instant::now() < deadline,
-                "it does not end: {:#?}\n{}",
-                self.seen,
-                self.said()
-            );
-            thread::sleep(Duration::from_millis(5));
-        };
+        let status = until_within(limit, "the program exits", || {
+            let status = self.child.try_wait().unwrap();
+            status.ok_or_else(|| format!("{:?}\n{}", self.seen.last(), self.said()))
+        });
         self.stderr_reader.take().unwrap().join().unwrap();
         let stderr = self.said();
         self.seen.extend(self.lines.iter());
         Ended {
-            code,
+            code: status.code(),
             stdout: std::mem::take(&mut self.seen),
             stderr,
         }
@@ -195,6 +201,15 @@ impl Drop for Running {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Waits for the exit of a process whose streams the test handles itself, and kills one that does not exit.
+pub fn until_exit(child: &mut Child) -> ExitStatus {
+    let wait = AssertUnwindSafe(|| until("the program exits", || child.try_wait().unwrap()));
+    catch_unwind(wait).unwrap_or_else(|panic| {
+        let _ = child.kill();
+        resume_unwind(panic)
+    })
 }
 
 /// Runs the program to its end, without input.

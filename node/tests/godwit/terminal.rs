@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use godwit_system::wait::{self, Watched};
 use rustix::fs::{Mode, OFlags};
@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, OutputModes, tcgetattr};
 
-use crate::support::{GODWIT, PATIENCE};
+use crate::support::{GODWIT, PATIENCE, until_exit};
 
 /// How the guest is ended.
 #[derive(Clone, Copy, Debug)]
@@ -65,17 +65,7 @@ fn the_terminal_is_raw_for_the_guest_and_as_before_afterwards() {
             How::Keys => control.write_all(b"\x03\x01x").unwrap(),
             How::Signal(signal) => kill_process(Pid::from_child(&child), signal).unwrap(),
         }
-        let deadline = Instant::now() + PATIENCE;
-        let status = loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                break status;
-            }
-            if Instant::now() > deadline {
-                child.kill().unwrap();
-                panic!("{how:?} did not end it");
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        };
+        let status = until_exit(&mut child);
         assert_eq!(status.code(), Some(0), "{how:?}");
         let after = tcgetattr(&terminal).unwrap();
         assert_eq!(after.local_modes, before.local_modes, "{how:?}");

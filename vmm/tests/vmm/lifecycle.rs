@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, stays_true};
 use godwit_vmm::guest::{Attachments, Guest, GuestEvent};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
@@ -40,8 +40,9 @@ fn a_paused_guest_is_silent_and_goes_on_where_it_was() {
     let before = guest.line("heartbeat ");
     guest.guest.pause().unwrap();
     guest.drain();
-    std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(guest.drain(), Vec::<String>::new());
+    stays_true(Duration::from_millis(300), "the guest is silent", || {
+        guest.drain().is_empty()
+    });
     guest.guest.resume().unwrap();
     let after = guest.line("heartbeat ");
     assert!(field(&after, "seq") > field(&before, "seq"));
@@ -60,13 +61,15 @@ fn a_guest_behind_its_fence_does_nothing_until_it_is_set_anew() {
     // Output that the guest started before the fence was closed.
     std::thread::sleep(Duration::from_millis(200));
     guest.drain();
-    std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(guest.drain(), Vec::<String>::new());
+    stays_true(Duration::from_millis(300), "the guest is silent", || {
+        guest.drain().is_empty()
+    });
     // The guest can be paused behind the fence, and resuming it has no effect.
     guest.guest.pause().unwrap();
     guest.guest.resume().unwrap();
-    std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(guest.drain(), Vec::<String>::new());
+    stays_true(Duration::from_millis(200), "the guest is silent", || {
+        guest.drain().is_empty()
+    });
     guest.guest.fence().set(None);
     let after = guest.line("heartbeat ");
     assert!(field(&after, "seq") > field(&before, "seq"));

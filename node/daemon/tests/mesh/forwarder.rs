@@ -3,9 +3,10 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_network::forwarder::{Files, Forwarder, Relay, Tunnel};
+use godwit_testkit::until;
 
 use crate::world::{Host, World, host_address};
 
@@ -26,15 +27,12 @@ pub(crate) fn connect(hosts: &mut [Host]) {
             hosts[from].forwarder.open(tunnel).unwrap();
         }
     }
-    let start = Instant::now();
-    while !hosts
-        .iter()
-        .flat_map(|host| host.forwarder.status().unwrap())
-        .all(|tunnel| tunnel.is_up)
-    {
-        assert!(start.elapsed() < TIMEOUT, "a tunnel does not work");
-        thread::sleep(Duration::from_millis(5));
-    }
+    until("all tunnels are up", || {
+        hosts
+            .iter()
+            .flat_map(|host| host.forwarder.status().unwrap())
+            .all(|tunnel| tunnel.is_up)
+    });
 }
 
 fn hand_over(host: &mut Host) {

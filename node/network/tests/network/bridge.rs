@@ -4,6 +4,7 @@ use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::time::Duration;
 
 use godwit_network::{FirewallWatch, NatNetwork, NetworkError, Protocol, Publish};
+use godwit_testkit::until;
 use socket2::{Domain, Socket, Type};
 
 use crate::world::{GUEST, HOST, Known, OUTSIDE, World, guest_address};
@@ -65,13 +66,12 @@ fn the_host_keeps_a_default_route_from_a_router_advertisement() {
         let routes = world.host.sh("ip -6 route show default");
         routes.contains("proto ra")
     };
-    let learned = (0..300).any(|_| {
+    until("the host accepts router advertisements", || {
         // Sending fails until the link is up.
         let _ = router.send_to(&advertisement, &all_nodes.into());
-        std::thread::sleep(Duration::from_millis(100));
+
         has_route()
     });
-    assert!(learned, "the host ignores router advertisements");
 
     world.host.run(|| NatNetwork::open(world.config()).unwrap());
     assert!(has_route());
@@ -203,11 +203,7 @@ fn servers_are_right_until_the_host_changes() {
         let _in_runtime = runtime.enter();
         // The runtime closes the sockets of what was dropped a moment later.
         let bind = || std::net::UdpSocket::bind("0.0.0.0:53");
-        let pause = std::time::Duration::from_millis(20);
-        let mut tries = (0..100)
-            .inspect(|_| std::thread::sleep(pause))
-            .map(|_| bind());
-        let _other = tries.find_map(Result::ok).unwrap();
+        let _other = until("the port is free", bind);
         again().serve(Known::web())
     });
     let [failure] = servers.failures() else {

@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::panic::{catch_unwind, resume_unwind};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use godwit_testkit::{in_own_process_under, skipped};
+use godwit_testkit::{in_own_process_under, skipped, until_within};
 
 use super::*;
 use crate::test_node;
@@ -101,11 +101,9 @@ impl Host {
         self.shell(&format!(
             "mountpoint $DIR/node; xfs_io -xc 'shutdown {option}' $DIR/node; umount -l $DIR/node"
         ));
-        let deadline = Instant::now() + Duration::from_secs(120);
-        while !self.shell("losetup -j $DIR/disk").is_empty() {
-            assert!(Instant::now() < deadline, "the disk is still in use");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        until_within(Duration::from_secs(120), "the disk is released", || {
+            self.shell("losetup -j $DIR/disk").is_empty()
+        });
         self.boot();
     }
 

@@ -41,7 +41,7 @@ const SECOND_HALF: &str = "
 ";
 
 fn cluster(nodes: usize) -> Cluster {
-    let cluster = Cluster::with_default_pool(nodes);
+    let cluster = Cluster::of(nodes);
     cluster.until("the cluster has projects and hot plug", |cluster| {
         cluster.has_current_level(0).then_some(())
     });

@@ -193,7 +193,7 @@ fn a_plan_that_passes_applies_in_any_order_and_leaves_nothing_to_do() {
         setting("GODWIT_APPLY_ROUNDS", 4),
         setting("GODWIT_APPLY_SEED", 1),
     );
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     cluster.until("the cluster has the current level", |cluster| {
         cluster.has_current_level(0).then_some(())

@@ -71,7 +71,7 @@ fn restic(repository: &str, arguments: &str) -> Option<Vec<u8>> {
 #[test]
 fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_cluster() {
     let target = tempfile::tempdir().unwrap();
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     cluster.create_target(target.path());
     let (volume, _) = cluster.import_volume();
@@ -122,7 +122,7 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
         );
         assert!(dumped.unwrap() == content);
     }
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let wrong = cluster.lab.dir().join("wrong");
     fs::write(&wrong, "incorrect horse").unwrap();
     cluster.fails(
@@ -154,7 +154,7 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
 
 #[test]
 fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let [target, earlier, empty] =
         ["backups", "earlier", "empty"].map(|name| cluster.lab.dir().join(name));
     let copy_to = |copy| {
@@ -268,7 +268,7 @@ fn files_are_listed_and_extracted_from_a_backup() {
         return;
     };
     assert!(made.status.success(), "{made:?}");
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.run(0, &format!("volume create v --from {}", path("image")));
     cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
@@ -287,7 +287,7 @@ fn files_are_listed_and_extracted_from_a_backup() {
 
 #[test]
 fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_killed() {
-    let mut cluster = Cluster::with_default_pool(1);
+    let mut cluster = Cluster::of(1);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
     cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
@@ -334,7 +334,7 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     if !S3Server::is_installed() {
         return skipped!("SeaweedFS (weed) is not installed");
     }
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let server = S3Server::start(&cluster.lab.dir().join("s3")).unwrap();
     let location = format!("s3://{}/a b/vms", S3Server::BUCKET);
     let create = |secret: &str| {
@@ -479,7 +479,7 @@ fn a_full_or_missing_target_and_a_small_pool_fail_with_their_cause() {
 #[test]
 #[ignore = "waits for the clock for three minutes"]
 fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retention() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::of(3);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
     cluster.create_with(

@@ -47,7 +47,7 @@ impl Cluster {
 
 #[test]
 fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
-    let mut cluster = Cluster::with_long_leases(3);
+    let mut cluster = Cluster::of(3);
     let address = free_address();
     serve_api(&mut cluster, 1, &address);
     let api = format!("https://{address}");

@@ -8,13 +8,14 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use godwit_testkit::until_within;
 use rustix::process::{Signal, kill_process};
 
 use super::networks::make_bridge;
 use super::sites::Site;
-use super::{Cluster, NAMES};
+use super::{Cluster, Leases, NAMES};
 use crate::reach::in_own_namespaces;
 use crate::support::{GODWIT, say_skipped};
 
@@ -52,20 +53,16 @@ impl Guest<'_> {
 
     /// Repeats a command until it succeeds and `is_so`.
     fn until(&self, command: &str, is_so: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + BOOT;
-        loop {
+        until_within(BOOT, command, || {
             let output = self.ssh("60", command).output().unwrap();
             let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
             if output.status.success() && is_so(&text) {
-                return text;
+                return Ok(text);
             }
-            if Instant::now() >= deadline {
-                let log = self.cluster.ask(self.ask, &["vm", "logs", "web"]);
-                let console = log.document["text"].as_str().unwrap_or(&log.stderr);
-                panic!("`{command}` timed out; the last attempt: {output:?}\nconsole:\n{console}");
-            }
-            thread::sleep(Duration::from_secs(1));
-        }
+            let log = self.cluster.ask(self.ask, &["vm", "logs", "web"]);
+            let console = log.document["text"].as_str().unwrap_or(&log.stderr);
+            Err(format!("{output:?}\nconsole:\n{console}"))
+        })
     }
 }
 
@@ -98,7 +95,7 @@ fn lives_through_everything(options: &[&str]) {
         return;
     }
     make_bridge();
-    let mut cluster = Cluster::at(Site::apart(3));
+    let mut cluster = Cluster::formed(Leases::Short, Site::apart(3));
     cluster.use_accelerator_for_linux();
     let dir = cluster.lab.dir().to_owned();
     create_key(&dir);
@@ -222,7 +219,7 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
     let kept = tempfile::tempdir().unwrap();
     create_key(kept.path());
     let new_cluster = || {
-        let mut cluster = Cluster::formed(false, Site::apart(2));
+        let mut cluster = Cluster::formed(Leases::Default, Site::apart(2));
         cluster.use_accelerator_for_linux();
         cluster.reached_by("default", 2);
         cluster.create_target(&kept.path().join("backups"));

@@ -124,7 +124,7 @@ fn a_dashboard_session_has_only_the_rights_of_its_token_and_ends_with_them() {
     let stranger = Browser::with_certificate(dir.path(), &address);
     let [cert, key] =
         ["cert.pem", "key.pem"].map(|file| dir.path().join(file).display().to_string());
-    let mut cluster = Cluster::with_long_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.kill(0);
     cluster.start_as(
         0,

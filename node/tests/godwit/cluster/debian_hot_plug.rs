@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::Cluster;
 use super::networks::{create_network, has_network, make_bridge};
 use super::sites::Site;
+use super::{Cluster, Leases};
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{GODWIT, PATIENCE, say_skipped};
 
@@ -253,7 +253,7 @@ pub(super) fn two_nodes() -> Cluster {
     for site in &sites {
         site.shell(&format!("test ! -e {setting} || echo 0 > {setting}"));
     }
-    let mut cluster = Cluster::formed(false, sites);
+    let mut cluster = Cluster::formed(Leases::Default, sites);
     cluster.use_accelerator_for_linux();
     cluster.reached_by("default", 2);
     create_network(&cluster, "lan", "br0", 2);

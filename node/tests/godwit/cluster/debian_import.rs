@@ -6,7 +6,9 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use godwit_testkit::until_within;
 
 use super::Cluster;
 use super::debian_hot_plug::two_nodes;
@@ -57,19 +59,14 @@ fn screenshot() -> io::Result<Vec<u8>> {
 }
 
 fn check_guest(cluster: &Cluster, names: &str, (color, background): (u8, [bool; 3])) {
-    let deadline = Instant::now() + BOOT_TIMEOUT;
-    let found = loop {
-        match ask_guest(color) {
-            Ok(found) => break found,
-            Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_secs(1)),
-            Err(error) => {
-                let sockets = (0..2).flat_map(|node| cluster.sockets(node));
-                let logs = sockets.flat_map(|socket| fs::read(socket.with_file_name("serial.log")));
-                let log = Vec::from_iter(logs.flatten());
-                panic!("{error}\n{}", String::from_utf8_lossy(&log));
-            }
-        }
-    };
+    let found = until_within(BOOT_TIMEOUT, "the guest answers", || {
+        ask_guest(color).map_err(|error| {
+            let sockets = (0..2).flat_map(|node| cluster.sockets(node));
+            let logs = sockets.flat_map(|socket| fs::read(socket.with_file_name("serial.log")));
+            let log = Vec::from_iter(logs.flatten());
+            format!("{error}\n{}", String::from_utf8_lossy(&log))
+        })
+    });
     assert_eq!(found, names);
     cluster.until("the screen shows white text on the new background", |_| {
         let pixels = screenshot().ok()?;

@@ -37,7 +37,7 @@ impl Cluster {
 
 #[test]
 fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
-    let mut cluster = Cluster::with_default_pool(5);
+    let mut cluster = Cluster::with_short_leases(5);
     cluster.create_with(0, "kept", "never", CHECKS_MEMORY, &["--node", "a"]);
     cluster.create_with(0, "ha", "restart", CHECKS_MEMORY, &["--node", "c"]);
     cluster.create_with(0, "zombie", "never", CHECKS_MEMORY, &["--node", "d"]);
@@ -96,7 +96,7 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
 
 #[test]
 fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
-    let mut cluster = Cluster::with_default_pool(2);
+    let mut cluster = Cluster::with_short_leases(2);
     let repository = cluster.repository(&cluster.lab.dir().join("state"));
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
@@ -134,9 +134,8 @@ fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
             assert!(!dir.join("restore.partial").exists());
         }
         cluster.start(0);
-        cluster.until("the VM starts", |cluster| {
-            (cluster.ask(0, &["vm", "start", "g"]).code == Some(0)).then_some(())
-        });
+        cluster.until_ready(0);
+        cluster.run(0, "vm start g");
         assert!(cluster.found_after_boot(0) >= flushed);
         let now = cluster.run(0, "vm show g")["epoch"].as_u64().unwrap();
         assert!(std::mem::replace(&mut epoch, now) < now);

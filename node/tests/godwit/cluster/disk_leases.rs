@@ -1,10 +1,10 @@
 //! Guests with disks that all nodes reach: their leases lie there, too.
 
 use std::path::PathBuf;
-use std::thread;
 use std::time::Duration;
 
 use godwit_proto::process::GuestState;
+use godwit_testkit::stays_true;
 use rustix::process::{Signal, kill_process};
 
 use super::{CHECKS_MEMORY, Cluster, NAMES};
@@ -21,12 +21,7 @@ impl Cluster {
                 "pool", "create", "shared", "--kind", "shared", "--path", path,
             ],
         );
-        self.done(
-            0,
-            &[
-                "volume", "create", "root", "--pool", "shared", "--size", "16M",
-            ],
-        );
+        self.run(0, "volume create root --pool shared --size 16M");
         self.reached_by("shared", self.nodes.len());
         self.create_with(0, name, "restart", cmdline, &["--disk", "root"]);
         pool
@@ -35,28 +30,25 @@ impl Cluster {
 
 #[test]
 fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let pool = cluster.create_on_shared_disk("db", CHECKS_MEMORY);
     let home = cluster.until_running(0, "db");
     assert_eq!(std::fs::read_dir(pool.join("leases")).unwrap().count(), 1);
     for other in [(home + 1) % 3, (home + 2) % 3] {
         cluster.kill(other);
     }
+    let runs = |cluster: &Cluster| cluster.processes(home) == [GuestState::Running];
     // Three times the node's lease.
-    for _ in 0..9 {
-        thread::sleep(Duration::from_secs(1));
-        assert_eq!(cluster.processes(home), [GuestState::Running]);
-    }
+    stays_true(Duration::from_secs(9), "the VM runs", || runs(&cluster));
     assert_eq!(cluster.ask(home, &["node", "cordon", "a"]).code, Some(71));
     // Its own daemon is not needed either.
     cluster.kill(home);
-    thread::sleep(Duration::from_secs(4));
-    assert_eq!(cluster.processes(home), [GuestState::Running]);
+    stays_true(Duration::from_secs(4), "the VM runs", || runs(&cluster));
 }
 
 #[test]
 fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_there_is_over() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.create_on_shared_disk("db", CHECKS_MEMORY);
     let first = cluster.until_running(0, "db");
     let second = (first + 1) % 3;
@@ -67,14 +59,7 @@ fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_ther
     let victims = cluster.process_ids(second);
     cluster.kill(second);
     let other = (second + 1) % 3;
-    cluster.until("its node is given up", |cluster| {
-        let node = cluster
-            .ask(other, &["node", "show", NAMES[second]])
-            .document;
-        (node["state"] == "lost").then_some(())
-    });
-    thread::sleep(Duration::from_secs(8));
-    assert_eq!(cluster.processes(second), [GuestState::Running]);
+    cluster.until_lost(other, second);
     let elsewhere = |cluster: &Cluster| {
         let others = (0..3).filter(|index| *index != second);
         others
@@ -82,7 +67,9 @@ fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_ther
             .filter(|state| *state == GuestState::Running)
             .count()
     };
-    assert_eq!(elsewhere(&cluster), 0);
+    stays_true(Duration::from_secs(8), "only the old VM runs", || {
+        cluster.processes(second) == [GuestState::Running] && elsewhere(&cluster) == 0
+    });
     for victim in victims {
         kill_process(victim, Signal::KILL).unwrap();
     }

@@ -84,7 +84,7 @@ fn a_drain_of_twenty_busy_guests_long_form() {
 
 fn drains(guests: usize) {
     claim(Load::TWO_CORES);
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let only_here = cluster.lab.dir().join("only-here");
     std::fs::create_dir(&only_here).unwrap();
     // The nodes share a machine. This is as if b and c did not have the directory.
@@ -120,9 +120,7 @@ fn drains(guests: usize) {
     });
     for guest in STAYING.into_iter().chain(moving.iter().map(String::as_str)) {
         let start = ["vm", "start", guest, "--node", "a", "--no-wait"];
-        let code = cluster.answered(0, &start).code;
-        // A start that is tried again may have been accepted before.
-        assert!(matches!(code, Some(0 | 24)), "{guest}: {code:?}");
+        cluster.done(0, &start);
     }
     let writes = cluster.all_write(&BTreeMap::new());
     assert_eq!(writes.len(), guests);

@@ -1,13 +1,11 @@
 //! The everyday commands for VMs, and the changes that need no help from the guest.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
 
 use godwit_proto::process::GuestState;
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::GODWIT;
 
 /// How the first line of the built-in guest begins.
 const BOOT: &str = "godwit-payload version=";
@@ -33,7 +31,7 @@ fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
 
 #[test]
 fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::of(2);
     create(&cluster, "web", "");
     let await_boots = |count: usize| {
         cluster.until("the guest boots", |cluster| {
@@ -56,12 +54,7 @@ fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
     assert_eq!(cluster.run(0, "vm resume www")["state"], "running");
     assert_eq!(cluster.processes(1), [GuestState::Running]);
 
-    let mut follower = Command::new(GODWIT)
-        .args(["vm", "logs", "-f", "www", "--socket"])
-        .arg(cluster.socket(0))
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut follower = cluster.command(0, "vm logs -f www").spawn().unwrap();
     let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     let mut shows = |text: &str| lines.any(|line| line.unwrap().contains(text));
     assert!(shows("heartbeat"));
@@ -78,7 +71,7 @@ fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
 
 #[test]
 fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     create(&cluster, "one", "--label tier=web --protect on");
     create(&cluster, "two", "--label tier=web");
     create(&cluster, "db", "--label tier=db");
@@ -127,7 +120,7 @@ fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
 
 #[test]
 fn a_stopped_vm_takes_every_change() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     cluster.run(
         0,
         "vm create web --memory 64M --cmdline heartbeat=200 --no-start",
@@ -178,7 +171,7 @@ fn a_stopped_vm_takes_every_change() {
 
 #[test]
 fn a_change_beyond_the_maxima_is_pending_until_a_reboot() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     create(&cluster, "web", "--max-vcpus 1");
     let changed = cluster.run(0, "vm set web --vcpus 2 --balloon off");
     let pending = &changed["object"]["pending"];

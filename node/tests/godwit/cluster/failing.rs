@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use godwit_client::{Client, Endpoint};
 use godwit_proto::process::GuestState;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, observed, stays_true};
 use rustix::process::Signal;
 
 use super::{Cluster, NAMES};
@@ -47,7 +47,7 @@ fn a_daemon_that_is_asked_without_pause_answers_while_leaders_change() {
 
 #[test]
 fn a_node_whose_daemon_stands_still_stops_its_guest_before_another_one_starts_it() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_short_leases(3);
     cluster.create(0, "ha", "restart");
     let old = cluster.until_running(0, "ha");
     let ask = (old + 1) % 3;
@@ -90,7 +90,7 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
 
 #[test]
 fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_elsewhere_stop() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.create(0, "stays", "never");
     let home = cluster.until_running(0, "stays");
     let others = [(home + 1) % 3, (home + 2) % 3];
@@ -133,8 +133,9 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
         "the one that could be started elsewhere stands still",
         stopped,
     );
-    thread::sleep(Duration::from_secs(2));
-    stopped(&cluster).expect("the other one runs on");
+    stays_true(Duration::from_secs(2), "the other one runs", || {
+        stopped(&cluster)
+    });
     for other in others {
         cluster.start(other);
     }
@@ -147,18 +148,12 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
 fn writes_go_on_when_the_leader_is_killed() {
     let mut cluster = Cluster::of(3);
     for _ in 0..3 {
-        let leader = cluster.until("somebody leads", |cluster| {
-            let status = cluster.ask(0, &["cluster", "status"]).document;
-            NAMES
-                .iter()
-                .position(|name| status["leader"]["name"] == *name)
-        });
+        let leader = cluster.leader(0);
         let ask = (leader + 1) % 3;
         cluster.kill(leader);
-        cluster.until("a write is committed", |cluster| {
-            let said = cluster.ask(ask, &["node", "cordon", NAMES[ask]]);
-            (said.code == Some(0)).then_some(())
-        });
+        // Sent before the election, which must not fail it.
+        let said = cluster.ask(ask, &["node", "cordon", NAMES[ask]]);
+        assert_eq!(said.code, Some(0), "{}", said.stderr);
         cluster.start(leader);
         cluster.until("what was written is seen by who was away", |cluster| {
             let node = cluster.ask(leader, &["node", "show", NAMES[ask]]).document;
@@ -176,11 +171,9 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
     let home = cluster.until_running(0, "web");
     cluster.until_filled(home, "check");
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
-    let command = Command::new(GODWIT)
-        .args(["vm", "migrate", "web", "--target", NAMES[target]])
-        .args(["--mode", "pre-copy", "--bandwidth", "4M", "--socket"])
-        .arg(cluster.socket(ask))
-        .stdout(Stdio::piped())
+    let command = cluster
+        .command(ask, "vm migrate web --mode pre-copy --bandwidth 4M")
+        .args(["--target", NAMES[target]])
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
@@ -199,7 +192,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
 
 #[test]
 fn a_cluster_of_one_keeps_its_lease_and_a_token_admits_once() {
-    let cluster = Cluster::of(1);
+    let cluster = Cluster::with_short_leases(1);
     let token = cluster.token();
     let join = |dir: &str| {
         let listen = free_address();
@@ -214,8 +207,11 @@ fn a_cluster_of_one_keeps_its_lease_and_a_token_admits_once() {
     let again = join("two");
     assert_eq!(again.status.code(), Some(72), "{again:?}");
     // Longer than a lease.
-    thread::sleep(Duration::from_secs(5));
-    let node = cluster.answered(0, &["node", "show", NAMES[0]]).document;
-    assert_eq!(node["lease"]["incarnation"], 1, "{node:#}");
-    assert_eq!(node["state"], "ready");
+    stays_true(Duration::from_secs(5), "the node keeps its lease", || {
+        let node = cluster.run(0, "node show a");
+        observed(
+            node["lease"]["incarnation"] == 1 && node["state"] == "ready",
+            node,
+        )
+    });
 }

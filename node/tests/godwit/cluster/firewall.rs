@@ -83,7 +83,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
         return say_skipped("nftables is not installed");
     }
     shell("ip link set lo up");
-    let mut cluster = Cluster::of(2);
+    let mut cluster = Cluster::with_short_leases(2);
     cluster.until("every node has the network", |cluster| {
         (0..2)
             .all(|node| has_network(cluster, node, "default"))
@@ -139,11 +139,8 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     };
     cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
     becomes(true);
-    // After the restart, a node may not be ready yet.
-    cluster.until("the VM migrates back", |cluster| {
-        cluster.ask(0, &["vm", "migrate", "red/web", "--target", NAMES[at]]);
-        (cluster.runs_on(0, "red/web") == Some(at)).then_some(())
-    });
+    cluster.until_ready(1 - at);
+    cluster.done(0, &["vm", "migrate", "red/web", "--target", NAMES[at]]);
     becomes(true);
     cluster.run(0, "security-group set red/web --remove udp:7,from=nodes");
     becomes(false);
@@ -252,7 +249,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
         return;
     }
     make_bridge();
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.fails(0, "network create bad --bridge br0 --vlan 4095", "4094");
     let created = cluster
         .run(0, "network create lan --bridge br0 --vlan 20")

@@ -3,11 +3,11 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
 
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::process::GuestState;
+use godwit_testkit::stays_true;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Cluster, NAMES};
@@ -63,7 +63,7 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
         return;
     }
     shell("ip link set lo up");
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.create(0, "ha", "restart");
     let home = cluster.until_running(0, "ha");
     let (ask, other) = ((home + 1) % 3, NAMES[(home + 2) % 3]);
@@ -79,12 +79,13 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     let filler = cluster.nodes[home].dir.join("filler");
     fill(&filler);
     // Others decide, also if it led.
-    let fault = cluster.until("it cannot write what was decided", |cluster| {
+    let fault = (0..1000).find_map(|_| {
         for change in ["uncordon", "cordon"] {
             cluster.done(ask, &["node", change, other]);
         }
         cluster.fault(home)
     });
+    let fault = fault.expect("the log fills the disk");
     assert!(fault.contains("No space left on device"), "{fault}");
     let refused = cluster.ask(home, &["vm", "list"]);
     let store = i32::from(ErrorCode::Store.exit_code());
@@ -92,12 +93,10 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     assert!(refused.stderr.contains("free space"), "{}", refused.stderr);
 
     // For more than two leases.
-    for _ in 0..7 {
-        thread::sleep(Duration::from_secs(1));
+    stays_true(Duration::from_secs(7), "the VM runs where it was", || {
         cluster.done(ask, &["node", "uncordon", NAMES[ask]]);
-        assert_eq!(cluster.processes(home), [GuestState::Running]);
-        assert_eq!(cluster.runs_on(ask, "ha"), Some(home));
-    }
+        cluster.processes(home) == [GuestState::Running] && cluster.runs_on(ask, "ha") == Some(home)
+    });
     let refused = cluster.ask(home, &["node", "uncordon", other]);
     assert_eq!(refused.code, Some(store), "{}", refused.stderr);
 

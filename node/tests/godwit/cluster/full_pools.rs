@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use godwit_client::EventFilter;
 use godwit_proto::api::{Migration, MigrationPhase};
+use godwit_testkit::stays_true;
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::Value;
 
@@ -190,8 +191,11 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     assert_eq!(cluster.metric(0, metric), Some(1.0));
     let heartbeat = cluster.last_line(0, "heartbeat ");
     // Ten heartbeats, if its vCPU ran.
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    assert_eq!(cluster.last_line(0, "heartbeat "), heartbeat);
+    stays_true(
+        std::time::Duration::from_millis(200),
+        "the guest is silent",
+        || cluster.last_line(0, "heartbeat ") == heartbeat,
+    );
 
     let writes_on = |node: usize, more_than: u64| {
         cluster.until("the VM writes", |cluster| {

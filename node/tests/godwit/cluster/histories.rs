@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use self::client::{Clients, Line, PLACES, Place, Seen};
 use super::networks::make_bridge;
 use super::sites::Site;
-use super::{Cluster, NAMES};
+use super::{Cluster, Leases, NAMES};
 use crate::reach::in_own_namespaces;
 
 const CLIENTS: usize = 6;
@@ -156,7 +156,7 @@ fn seed() -> u64 {
 
 #[test]
 fn what_clients_see_while_daemons_die_and_stand_still_is_linearizable() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let seed = seed();
     let seen = run(&mut cluster, &[Fault::Kill, Fault::Stop], seed);
     assert_linearizable(seed, &seen);
@@ -168,7 +168,7 @@ fn what_clients_see_while_nodes_are_cut_off_is_linearizable() {
         return;
     }
     make_bridge();
-    let mut cluster = Cluster::at(Site::apart(3));
+    let mut cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let seed = seed();
     let seen = run(&mut cluster, &[Fault::Cut, Fault::Kill], seed);
     let refused = assert_linearizable(seed, &seen);

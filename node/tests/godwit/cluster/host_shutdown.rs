@@ -109,7 +109,7 @@ impl Cluster {
 
 #[test]
 fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
-    let mut cluster = Cluster::of(1);
+    let mut cluster = Cluster::with_short_leases(1);
     cluster.create_stubborn("stubborn", "restart", &[]);
     cluster.create_stubborn("stopped", "never", &[]);
     cluster.done(0, &["vm", "stop", "stopped"]);
@@ -155,7 +155,7 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
 
 #[test]
 fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let config = std::fs::read(cluster.config_of(2)).unwrap();
     let mut config: Value = serde_json::from_slice(&config).unwrap();
     config["host_shutdown"] = json!({"policy": "migrate"});
@@ -188,7 +188,7 @@ fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
 
 #[test]
 fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failover() {
-    let cluster = Cluster::with_long_leases(3);
+    let cluster = Cluster::of(3);
     let options = ["--stop-grace", "600", "--node", "a"];
     cluster.create_with(0, "ha", "restart", IDLE, &options);
     let prepare = |node: usize| {
@@ -206,6 +206,7 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
         is_cordoned("a");
         let voter = scope.spawn(|| prepare(1));
         is_cordoned("b");
+        // Not `stays_true`: a panic here would wait for the grace period.
         std::thread::sleep(std::time::Duration::from_secs(2));
         let has_waited = !voter.is_finished();
         cluster.done(2, &["vm", "stop", "ha", "--force"]);
@@ -216,7 +217,7 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
 
 #[test]
 fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
-    let mut cluster = Cluster::with_long_leases(3);
+    let mut cluster = Cluster::of(3);
     let options = ["--stop-grace", "0", "--node", "b"];
     cluster.create_with(0, "db", "standby", IDLE, &options);
     let show = |cluster: &Cluster, node| {

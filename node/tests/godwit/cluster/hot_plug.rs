@@ -142,7 +142,7 @@ impl<'a> Vm<'a> {
 
 #[test]
 fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     let pool = cluster.lab.dir().join("shared");
     fs::create_dir(&pool).unwrap();
     cluster.run(
@@ -211,7 +211,7 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
 
 #[test]
 fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::with_short_leases(3);
     // The guest ignores its power button.
     let vm = Vm::create(&cluster, "default", ADOPTS, &["--stop-grace", "1"]);
     vm.run("vm set g --failover restart");
@@ -279,7 +279,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
 #[test]
 fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
     let target = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::with_long_leases(1);
+    let mut cluster = Cluster::of(1);
     cluster.reached_by("default", 1);
     cluster.create_target(target.path());
     let vm = Vm::create(&cluster, "default", ADOPTS, &[]);
@@ -333,9 +333,8 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
         cluster: &cluster,
         via: 0,
     };
-    cluster.until("the VM can be resumed", |cluster| {
-        (cluster.ask(0, &["vm", "resume", "g"]).code == Some(0)).then_some(())
-    });
+    cluster.until_ready(0);
+    vm.run("vm resume g");
     vm.run("vm wait g --for applied --timeout 60");
     assert!(vm.disks().len() == 1 && !vm.is_open(0, "data"));
     assert_eq!(cluster.process_ids(0).len(), 1);
@@ -345,7 +344,7 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
 
 #[test]
 fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let vm = Vm::create(
         &cluster,
@@ -395,7 +394,7 @@ fn nics_come_and_go_until_no_slot_is_free() {
         return;
     }
     make_bridge();
-    let cluster = Cluster::with_long_leases(1);
+    let cluster = Cluster::of(1);
     cluster.reached_by("default", 1);
     create_network(&cluster, "lan", "br0", 1);
     // A VM has at most 16 NICs and 16 disks, so it takes both to fill its slots.

@@ -25,7 +25,7 @@ fn memory_is_in_huge_pages_after_canceled_pre_copy_and_post_copy_migrations() {
     if !is_allowed || HugePageSupport::detect() != HugePageSupport::Immediate {
         return say_skipped("this host or user cannot allocate transparent huge pages directly");
     }
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.create_with(0, "web", "never", CHECKS_MEMORY, &["--node", "a"]);
     await_huge_pages(&cluster, "a", "the boot");
     let migrate = |mode: &str, more: &[&str]| {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::sites::Site;
 use super::upgrade::released_binary;
 use super::volume_safety::WRITES;
-use super::{CHECKS_MEMORY, Cluster, NAMES};
+use super::{CHECKS_MEMORY, Cluster, Leases, NAMES};
 use crate::support::{GODWIT, field};
 
 /// Replaces `path` as a package manager does.
@@ -35,7 +35,10 @@ impl Cluster {
     fn installed(binary: &str, count: usize, dir: &Path) -> (Self, PathBuf) {
         let program = dir.join("godwit");
         install(binary, &program);
-        let mut cluster = Self::unformed(false, (0..count).map(|_| Site::shared()).collect());
+        let mut cluster = Self::unformed(
+            Leases::Default,
+            (0..count).map(|_| Site::shared()).collect(),
+        );
         (0..count).for_each(|node| cluster.lab.set_command(node, vec![program.clone().into()]));
         cluster.lab.form().unwrap();
         cluster.reached_by("default", count);

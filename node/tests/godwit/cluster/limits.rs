@@ -20,7 +20,7 @@ fn rate(read: impl Fn() -> Option<f64>) -> Option<f64> {
 
 #[test]
 fn a_disk_limit_applies_at_once_follows_the_vm_and_can_be_lifted() {
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::of(2);
     cluster.import_volume();
     cluster.run_with_volume("every=200 blk=rate:200,size:1M");
     let await_rate = |node, what, is_right: fn(f64) -> bool| {
@@ -70,18 +70,8 @@ fn a_cpu_limit_applies_and_can_be_lifted() {
 
 #[test]
 fn after_a_cold_start_vms_start_by_priority() {
-    let mut cluster = Cluster::of(1);
-    cluster.done(
-        0,
-        &[
-            "cluster",
-            "settings",
-            "--boots-per-node",
-            "1",
-            "--boot-time",
-            "1",
-        ],
-    );
+    let mut cluster = Cluster::with_short_leases(1);
+    cluster.run(0, "cluster settings --boots-per-node 1 --boot-time 1");
     let vms = [("web", "10"), ("db", "200"), ("cache", "50")];
     for (name, priority) in vms {
         cluster.create_with(

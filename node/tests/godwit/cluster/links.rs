@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use godwit_lab::links::Link;
 use godwit_lab::{Lab, Options};
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, stays_true};
 
 use super::networks::make_bridge;
 use super::sites::Site;
-use super::{Cluster, NAMES, Node};
+use super::{Cluster, Leases, NAMES, Node};
 use crate::reach::in_own_namespaces;
 use crate::support::GODWIT;
 
 impl Cluster {
     /// Three nodes whose links can be impaired.
-    fn with_faults(fast_leases: bool) -> Self {
+    fn with_faults(leases: Leases) -> Self {
         claim(Load::cluster(3));
         let options = Options {
-            fast_leases,
+            fast_leases: leases == Leases::Short,
             faults: true,
             ..Options::new(GODWIT, "godwit", &NAMES[..3])
         };
@@ -48,7 +48,7 @@ impl Cluster {
 
 #[test]
 fn a_cluster_commits_and_replaces_its_leader_with_round_trips_of_250_ms() {
-    let mut cluster = Cluster::with_faults(false);
+    let mut cluster = Cluster::with_faults(Leases::Default);
     let link = Link {
         loss_percent: 0,
         delay: Duration::from_millis(125),
@@ -73,7 +73,7 @@ fn a_cluster_commits_and_replaces_its_leader_with_round_trips_of_250_ms() {
 
 #[test]
 fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
-    let cluster = Cluster::with_faults(false);
+    let cluster = Cluster::with_faults(Leases::Default);
     let leader = cluster.leader(0);
     let cut_off = (leader + 1) % 3;
     cluster.create_with(
@@ -93,7 +93,9 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
         .lab
         .set_links([((leader, cut_off), broken), ((cut_off, leader), broken)].into());
     // Longer than a lease.
-    std::thread::sleep(Duration::from_secs(12));
+    stays_true(Duration::from_secs(12), "the VM runs", || {
+        cluster.runs_on(leader, "web") == Some(cut_off)
+    });
     cluster.write_through(cut_off, "relayed");
     let vm = cluster.done(leader, &["vm", "show", "web"]);
     assert!(vm["state"] == "running" && vm["epoch"] == 1, "{vm:#}");
@@ -111,20 +113,7 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
     make_bridge();
     let mut cluster = Cluster::at(Site::apart(3));
     cluster.reached_by("default", 3);
-    cluster.done(
-        0,
-        &[
-            "volume",
-            "create",
-            "v",
-            "--size",
-            "1M",
-            "--replicas",
-            "2",
-            "--node",
-            "a",
-        ],
-    );
+    cluster.run(0, "volume create v --size 1M --replicas 2 --node a");
     cluster.await_in_sync(0, 2);
     let renumber = |cluster: &mut Cluster, changes: &[(usize, &str, &str)]| {
         for (node, _, new) in changes {
@@ -171,10 +160,7 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
 fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
     let mut cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
-    cluster.done(
-        0,
-        &["volume", "create", "data", "--size", "1M", "--node", "a"],
-    );
+    cluster.run(0, "volume create data --size 1M --node a");
     cluster.done(0, &["vm", "create", "db", "--disk", "data", "--no-start"]);
     let plan = cluster.until("b replicates the log and can take the vote", |cluster| {
         let plan = cluster.done(0, &["node", "drain", "a", "--plan"]);
@@ -197,7 +183,7 @@ fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
 
 #[test]
 fn a_drain_plan_warns_of_a_dead_node_and_of_losing_the_quorum() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let warnings = |cluster: &Cluster, node| {
         cluster.done(0, &["node", "drain", node, "--plan"])["warnings"].to_string()
     };
@@ -215,9 +201,8 @@ fn a_console_follows_its_vm_and_ends_when_it_stops() {
     let cluster = Cluster::of(2);
     cluster.create_with(0, "web", "never", "heartbeat=100", &["--node", "a"]);
     cluster.until_running(0, "web");
-    let mut console = Command::new(GODWIT)
-        .args(["vm", "console", "web", "--socket"])
-        .arg(cluster.socket(0))
+    let mut console = cluster
+        .command(0, "vm console web")
         // With piped input, the command does not reconnect by itself.
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

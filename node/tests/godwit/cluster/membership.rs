@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
 
 use godwit_client::EventFilter;
@@ -23,6 +22,7 @@ use godwit_proto::raft::{
     RaftRequest, Vote, VoteRequest,
 };
 use godwit_proto::record::{Record, RecordWriter};
+use godwit_testkit::{observed, stays_true};
 use rustix::process::Signal;
 
 use super::{CHECKS_MEMORY, Cluster, NAMES};
@@ -59,23 +59,19 @@ impl Cluster {
 
     fn remove(&self, ask: usize, index: usize, how: &[&str]) {
         let arguments = [&["node", "remove", NAMES[index]], how].concat();
-        self.until("the node is removed", |cluster| {
-            let said = cluster.ask(ask, &arguments);
-            // Its lease has to lapse first.
-            assert!(matches!(said.code, Some(0 | 69 | 71)), "{}", said.stderr);
-            (said.code == Some(0)).then_some(())
-        });
+        self.done(ask, &arguments);
     }
 }
 
 #[test]
 fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not_come_back() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     // Nothing but its node's word ends it.
     cluster.create(0, "stays", "never");
     let old = cluster.until_running(0, "stays");
     let ask = (old + 1) % 3;
     cluster.signal(old, Signal::STOP);
+    cluster.until_lost(ask, old);
     cluster.remove(ask, old, &["--force"]);
     cluster.until_running_on(ask, "stays", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Running]);
@@ -98,8 +94,9 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
                 .count()
         };
         cluster.until("it says so", |cluster| (told(cluster) > 0).then_some(()));
-        thread::sleep(Duration::from_secs(3));
-        assert_eq!(told(&cluster), 1, "{}", cluster.log(old));
+        stays_true(Duration::from_secs(3), "it says so once", || {
+            observed(told(&cluster) == 1, cluster.log(old))
+        });
         let nodes = cluster.answered(ask, &["node", "list"]).document;
         assert_eq!(nodes["items"].as_array().unwrap().len(), 2, "{nodes:#}");
         cluster.kill(old);
@@ -225,7 +222,7 @@ fn propose(command: Command) -> PeerRequest {
 
 #[test]
 fn the_place_of_a_voter_that_is_lost_is_taken_by_a_node_that_is_there() {
-    let mut cluster = Cluster::of(4);
+    let mut cluster = Cluster::with_short_leases(4);
     // An even number never votes.
     let voters = cluster.voters(0);
     assert_eq!(voters.len(), 3, "{voters:?}");
@@ -586,7 +583,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
 #[test]
 fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_is_removed() {
     use std::os::unix::fs::PermissionsExt;
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let key = |cluster: &Cluster, index: usize| {
         let dir = cluster.nodes[index].dir.join("identity");
         std::fs::metadata(dir.join("authority.key")).ok()

@@ -79,20 +79,20 @@ mod witness;
 mod workers;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_lab::{Host, Lab, Options};
 use godwit_proto::process::GuestState;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use self::sites::Site;
-use crate::support::{GODWIT, PATIENCE};
+use self::waiting::LAST_SEEN;
+use crate::support::GODWIT;
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 /// What a guest does that has nothing but memory.
@@ -112,7 +112,16 @@ struct Node {
     site: Site,
 }
 
-/// Nodes with short leases. Their processes and files are removed with this.
+/// How long the nodes' leases last.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leases {
+    /// 10 s.
+    Default,
+    /// 3 s, which a busy machine can miss. Only for tests in which a lease expires, or would without the behavior under test.
+    Short,
+}
+
+/// Real nodes. Their processes and files are removed with this.
 struct Cluster {
     lab: Lab,
     nodes: Vec<Node>,
@@ -126,17 +135,20 @@ impl Cluster {
 
     /// One with a node at each site, of which as many vote as can.
     fn at(sites: Vec<Site>) -> Self {
-        Self::formed(true, sites)
+        Self::formed(Leases::Default, sites)
     }
 
-    /// As [`Self::of`], with leases of the default length, for tests that must act before one expires.
-    fn with_long_leases(count: usize) -> Self {
-        Self::formed(false, (0..count).map(|_| Site::shared()).collect())
+    /// As [`Self::of`], with [`Leases::Short`].
+    fn with_short_leases(count: usize) -> Self {
+        Self::formed(Leases::Short, (0..count).map(|_| Site::shared()).collect())
     }
 
-    /// As [`Self::with_long_leases`], below feature level 3: local disks migrate as they do from a released version.
+    /// As [`Self::of`], below feature level 3: local disks migrate as they do from a released version.
     fn before_upgrade(count: usize) -> Self {
-        let mut cluster = Self::unformed(false, (0..count).map(|_| Site::shared()).collect());
+        let mut cluster = Self::unformed(
+            Leases::Default,
+            (0..count).map(|_| Site::shared()).collect(),
+        );
         for index in 0..count {
             cluster.lab.set_command(
                 index,
@@ -152,17 +164,17 @@ impl Cluster {
         cluster
     }
 
-    fn formed(fast_leases: bool, sites: Vec<Site>) -> Self {
-        let mut cluster = Self::unformed(fast_leases, sites);
+    fn formed(leases: Leases, sites: Vec<Site>) -> Self {
+        let mut cluster = Self::unformed(leases, sites);
         cluster.lab.form().unwrap();
         cluster
     }
 
     /// One whose nodes have yet to be created.
-    fn unformed(fast_leases: bool, sites: Vec<Site>) -> Self {
+    fn unformed(leases: Leases, sites: Vec<Site>) -> Self {
         claim(Load::cluster(sites.len()));
         let options = Options {
-            fast_leases,
+            fast_leases: leases == Leases::Short,
             ..Options::new(GODWIT, "godwit", &[])
         };
         let (lab, nodes) = (Lab::new(options).unwrap(), Vec::new());
@@ -221,17 +233,17 @@ impl Cluster {
 
     /// Waits until a daemon exits by itself, and returns its exit code.
     fn ended(&mut self, index: usize) -> Option<i32> {
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            if let Some(status) = self.lab.exited(index) {
-                return status.code();
-            }
-            assert!(Instant::now() < deadline, "not in time: the daemon exits");
-            thread::sleep(Duration::from_millis(20));
-        }
+        until("the daemon exits", || self.lab.exited(index)).code()
     }
 
-    /// A command to the daemon of a node.
+    /// A command to the daemon of a node, for a test that reads its output while it runs. The arguments have no spaces.
+    fn command(&self, index: usize, line: &str) -> Command {
+        let mut command = self.lab.operator_command(index);
+        command.args(line.split(' ')).stdout(Stdio::piped());
+        command
+    }
+
+    /// Runs a command at a node, which need not have a quorum.
     fn ask(&self, index: usize, arguments: &[&str]) -> Said {
         let said = Command::new(GODWIT)
             .args(arguments)
@@ -239,6 +251,7 @@ impl Cluster {
             .arg(self.socket(index))
             .output()
             .unwrap();
+        LAST_SEEN.set(format!("{arguments:?}: {said:?}"));
         Said {
             code: said.status.code(),
             document: serde_json::from_slice(&said.stdout).unwrap_or_default(),
@@ -259,21 +272,15 @@ impl Cluster {
         self.done(index, &arguments);
     }
 
-    /// What a command is told that has a quorum. On a busy machine leaders change by themselves, and a link counts as
-    /// dead after three seconds of silence, which leaves a guest where it was: it is asked for again then.
+    /// Waits until the node has a quorum, and then runs a command once.
+    #[track_caller]
     fn answered(&self, index: usize, arguments: &[&str]) -> Said {
-        self.until("a quorum", |cluster| {
-            let said = cluster.ask(index, arguments);
-            let was_silent = said.stderr.contains("peer is dead or unreachable");
-            let again = matches!(said.code, Some(23 | 71)) || said.code == Some(45) && was_silent;
-            if again {
-                eprintln!("{arguments:?} is tried again: {}", said.stderr);
-            }
-            (!again).then_some(said)
-        })
+        self.until_quorum(index);
+        self.ask(index, arguments)
     }
 
     /// What a command answers that succeeds.
+    #[track_caller]
     fn done(&self, index: usize, arguments: &[&str]) -> Value {
         let said = self.answered(index, arguments);
         assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.stderr);
@@ -281,11 +288,13 @@ impl Cluster {
     }
 
     /// As [`Self::done`], for a command whose arguments have no spaces.
+    #[track_caller]
     fn run(&self, node: usize, command: &str) -> Value {
         self.done(node, &command.split(' ').collect::<Vec<_>>())
     }
 
     /// Runs a command that must fail, and checks its message.
+    #[track_caller]
     fn fails(&self, node: usize, command: &str, reason: &str) {
         let said = self.answered(node, &command.split(' ').collect::<Vec<_>>());
         assert!(
@@ -297,6 +306,7 @@ impl Cluster {
     }
 
     /// What is said of a command that is refused with `code`.
+    #[track_caller]
     fn refused(&self, index: usize, arguments: &[&str], code: i32) -> String {
         let said = self.answered(index, arguments);
         assert_eq!(said.code, Some(code), "{arguments:?}: {}", said.stderr);

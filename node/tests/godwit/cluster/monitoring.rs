@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Instant;
 
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, observed, until};
 use serde_json::Value;
 
+use super::Cluster;
 use super::remote::{ask, client};
-use super::{Cluster, PATIENCE};
 use crate::support::free_port;
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
@@ -130,7 +129,7 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     let dashboard: Value = serde_json::from_str(&read("grafana/godwit.json")).unwrap();
     let queries = [rules, texts(&dashboard).join("\n")].join("\n");
 
-    let mut cluster = Cluster::of(2);
+    let mut cluster = Cluster::with_short_leases(2);
     let (api, monitoring) = (free_port(), free_port());
     let data = cluster.nodes[0].dir.clone();
     let config = data.join("config.json");
@@ -182,19 +181,14 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     }
 
     let mut samples = Samples::new();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    until("no metric is missing", || {
         let told = scrape(monitoring)
             .into_iter()
             .chain(cluster.api(1).metrics().wait());
         told.for_each(|text| add(&mut samples, &text));
         let missing = missing(&queries, &samples);
-        if missing.is_empty() {
-            break;
-        }
-        assert!(Instant::now() < deadline, "no node tells {missing:?}");
-        std::thread::sleep(std::time::Duration::from_millis(100));
-    }
+        observed(missing.is_empty(), missing)
+    });
 }
 
 #[test]

@@ -78,7 +78,7 @@ fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
 
 #[test]
 fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
-    let mut cluster = Cluster::of(1);
+    let mut cluster = Cluster::with_short_leases(1);
     cluster.create(0, "still", "never");
     cluster.until_running(0, "still");
     let epoch = cluster.epoch("still");

@@ -3,19 +3,20 @@
 use std::net::UdpSocket;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{
     BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, NetSpec, SerialSpec,
 };
+use godwit_testkit::{stays_true, until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::sites::Site;
 use super::{Cluster, NAMES, SLOW_TICK};
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{GODWIT, PATIENCE, say_skipped};
+use crate::support::{GODWIT, say_skipped};
 
 const GUEST: &str = "10.66.0.2:7";
 
@@ -55,16 +56,12 @@ pub(super) fn reach_at(from: &str, guest: &str, text: &str) {
 fn reach_by(socket: &UdpSocket, guest: &str, text: &str) {
     let wait = Some(Duration::from_millis(100));
     socket.set_read_timeout(wait).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        assert!(Instant::now() < deadline, "no answer: {text}");
+    until(&format!("the guest answers {text:?}"), || {
         // Refused or unreachable is no answer either.
         let _ = socket.send_to(text.as_bytes(), guest);
         let mut answer = [0; 64];
-        if matches!(socket.recv(&mut answer), Ok(len) if &answer[..len] == text.as_bytes()) {
-            return;
-        }
-    }
+        matches!(socket.recv(&mut answer), Ok(len) if &answer[..len] == text.as_bytes())
+    });
 }
 
 #[test]
@@ -257,7 +254,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
         return;
     }
     make_bridge();
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
     let first = cluster.until_running(0, "web");
@@ -433,7 +430,9 @@ fn a_node_that_may_not_make_taps_has_no_network() {
     let cluster = Cluster::at(vec![Site::powerless()]);
     cluster.done(0, &["network", "create", "lan", "--bridge", "br0"]);
     // As long as it takes a node that may.
-    std::thread::sleep(Duration::from_secs(5));
+    stays_true(Duration::from_secs(5), "the node lacks the network", || {
+        !has_network(&cluster, 0, "lan")
+    });
     let refused = cluster.refused(0, &["vm", "create", "web", "--net", "lan"], 63);
     for part in [
         "it does not have network lan",

@@ -47,10 +47,7 @@ fn another_node_delivers_what_the_leader_cannot() {
     let cluster = Cluster::of(2);
     let leader = cluster.leader(0);
     let (url, messages) = webhook(NAMES[leader]);
-    cluster.until("the receiver is added", |cluster| {
-        let added = cluster.ask(0, &["notify", "add", "hook", "--webhook", &url]);
-        (added.code == Some(0)).then_some(())
-    });
+    cluster.done(0, &["notify", "add", "hook", "--webhook", &url]);
     cluster.run(0, "identity create ci --role viewer --valid 1d");
     let message = messages.recv_timeout(MESSAGE_TIMEOUT).unwrap();
     assert_eq!(message["node"], NAMES[1 - leader]);
@@ -74,9 +71,9 @@ fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
         }
     };
 
-    let mut cluster = Cluster::of(3);
-    cluster.until("the receiver is added", |cluster| {
-        cluster.ask(0, &["notify", "add", "hook", "--webhook", &url]);
+    let mut cluster = Cluster::with_short_leases(3);
+    cluster.done(0, &["notify", "add", "hook", "--webhook", &url]);
+    cluster.until("all nodes have the receiver's secret", |cluster| {
         (0..3)
             .all(|node| cluster.ask(node, &["notify", "test"]).code == Some(0))
             .then_some(())

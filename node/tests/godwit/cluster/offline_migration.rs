@@ -85,10 +85,7 @@ impl StoppedVm {
 
 /// Starts a migration to node b that would take minutes, and returns its ID once data flows.
 fn begin_slowly(cluster: &Cluster) -> String {
-    let begun = cluster.done(
-        0,
-        &["vm", "migrate", "db", "--bandwidth", "64K", "--detach"],
-    );
+    let begun = cluster.run(0, "vm migrate db --bandwidth 64K --detach");
     let id = begun["id"].as_str().unwrap().to_owned();
     cluster.until("data is sent", |cluster| {
         let progress = cluster
@@ -114,7 +111,7 @@ fn failure_code(cluster: &Cluster, id: &str) -> u64 {
 
 #[test]
 fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
-    let mut cluster = Cluster::with_long_leases(2);
+    let mut cluster = Cluster::of(2);
     let vm = StoppedVm::create(&cluster);
 
     let id = begin_slowly(&cluster);
@@ -154,7 +151,7 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
         return;
     }
     shell("ip link set lo up");
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 1, 32);
     let vm = StoppedVm::create(&cluster);
 
@@ -180,7 +177,7 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
 
 #[test]
 fn a_leftover_file_on_the_target_is_kept_and_does_not_block_a_drain() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     let vm = StoppedVm::create(&cluster);
     let file = cluster.nodes[1].dir.join("guest-volumes").join(&vm.ids[0]);
     fs::write(&file, "left over").unwrap();

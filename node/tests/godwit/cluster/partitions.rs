@@ -7,7 +7,7 @@ use godwit_proto::process::GuestState;
 use super::networks::{create_guest, create_network, make_bridge, reach};
 use super::sites::Site;
 use super::witness::{Witness, assert_one_after_the_other};
-use super::{Cluster, NAMES};
+use super::{Cluster, Leases, NAMES};
 use crate::reach::in_own_namespaces;
 
 /// The longest time in which a node that cannot write says so. Far more than it takes.
@@ -40,10 +40,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
             leader(cluster, other).filter(|leader| *leader != old)
         });
     }
-    cluster.until("a write is committed", |cluster| {
-        let said = cluster.ask(others[0], &["node", "cordon", NAMES[others[1]]]);
-        (said.code == Some(0)).then_some(())
-    });
+    cluster.done(others[0], &["node", "cordon", NAMES[others[1]]]);
     for command in [&["node", "cordon", NAMES[old]][..], &["vm", "list"]] {
         let asked = Instant::now();
         let refused = cluster.ask(old, command);
@@ -74,7 +71,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
         return;
     }
     make_bridge();
-    let cluster = Cluster::at(Site::apart(3));
+    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
     let old = cluster.until_running(0, "web");
@@ -109,7 +106,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
         return;
     }
     make_bridge();
-    let cluster = Cluster::at(Site::apart(3));
+    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
     let home = cluster.until_running(0, "web");
@@ -137,23 +134,18 @@ fn on_its_way(cluster: &Cluster) -> (usize, usize) {
         node.site.slow_down();
     }
     let target = (source + 1) % 3;
-    let begun = cluster.answered(
+    cluster.run(
         source,
-        &[
-            "vm",
-            "migrate",
-            "web",
-            "--target",
-            NAMES[target],
-            "--no-wait",
-        ],
+        &format!("vm migrate web --target {} --no-wait", NAMES[target]),
     );
-    assert_eq!(begun.code, Some(0), "{}", begun.stderr);
-    cluster.until("the target is built", |cluster| {
-        (!cluster.processes(target).is_empty()).then_some(())
-    });
     // Memory takes ten seconds.
-    std::thread::sleep(Duration::from_secs(1));
+    let migration = cluster.run(source, "migration list")["items"][0]["id"].take();
+    let progress = cluster
+        .api(source)
+        .migration_progress(migration.as_str().unwrap());
+    cluster.until("memory is being copied", |_| {
+        (progress.wait().ok()?.progress?["sent_bytes"].as_u64()? > 1 << 20).then_some(())
+    });
     assert!(is_moving(cluster, source));
     (source, target)
 }
@@ -202,7 +194,7 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
         return;
     }
     make_bridge();
-    let cluster = Cluster::at(Site::apart(3));
+    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
     let witness = Witness::of(dirs.collect());
     let (source, target) = on_its_way(&cluster);
@@ -228,7 +220,7 @@ fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
         return;
     }
     make_bridge();
-    let cluster = Cluster::at(Site::apart(3));
+    let cluster = Cluster::formed(Leases::Short, Site::apart(3));
     let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
     let witness = Witness::of(dirs.collect());
     let (source, target) = on_its_way(&cluster);

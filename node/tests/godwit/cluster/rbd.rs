@@ -23,7 +23,7 @@ struct World {
 impl World {
     fn new(nodes: usize) -> Option<Self> {
         has_ceph().then(|| {
-            let cluster = Cluster::of(nodes);
+            let cluster = Cluster::with_short_leases(nodes);
             let ceph = Ceph::start(&cluster.lab.dir().join("ceph")).unwrap();
             Self { ceph, cluster }
         })

@@ -31,7 +31,7 @@ impl Cluster {
 #[ignore = "slow"]
 fn slow_busy_vms_on_a_crowded_node_get_more_work_done_after_a_rebalance() {
     claim(Load::TWO_CORES);
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     if cluster.lab.confine_to_one_cpu_each() < 2 {
         return say_skipped("this needs two CPUs");
     }

@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::time::Duration;
 
 use godwit_guest::guest_process::disk_lease;
 use godwit_proto::api::Node;
+use godwit_testkit::stays_true;
 
 use super::{Cluster, NAMES};
 
@@ -28,15 +30,12 @@ fn a_new_node_has_the_default_pool_as_soon_as_it_is_ready() {
 
 #[test]
 fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let pool = cluster.create_on_shared_disk("db", "heartbeat=500");
     let home = cluster.until_running(0, "db");
     let (other, processes) = ((home + 1) % 3, cluster.process_ids(home));
     cluster.kill(home);
-    cluster.until("the node is lost", |cluster| {
-        let node = cluster.ask(other, &["node", "show", NAMES[home]]).document;
-        (node["state"] == "lost").then_some(())
-    });
+    cluster.until_lost(other, home);
     let lease = fs::read_dir(pool.join("leases"))
         .unwrap()
         .next()
@@ -61,7 +60,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
 
 #[test]
 fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
-    let mut cluster = Cluster::of(1);
+    let mut cluster = Cluster::with_short_leases(1);
     cluster.create_with(0, "web", "never", "heartbeat=500", &[]);
     let processes = cluster.process_ids(0);
     cluster.kill(0);
@@ -84,21 +83,18 @@ fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
 
 #[test]
 fn a_quorum_outage_is_logged_once() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     // The VM pauses without a lease, which the agent tries to report again and again.
     cluster.create_with(0, "web", "restart", "heartbeat=500", &["--node", "a"]);
     let from = log(&cluster, 0).len();
     cluster.kill(1);
     cluster.kill(2);
     await_log(&cluster, 0, from, "lease is not being renewed");
-    // The absence of messages takes time to observe. Commands are repeated every second.
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    let outage = log(&cluster, 0).split_off(from);
-    assert_eq!(
-        outage.matches("lease is not being renewed").count(),
-        1,
-        "{outage}"
-    );
+    // Commands are repeated every second.
+    let outage = || log(&cluster, 0).split_off(from);
+    let is_logged_once = || outage().matches("lease is not being renewed").count() == 1;
+    stays_true(Duration::from_secs(3), "it is logged once", is_logged_once);
+    let outage = outage();
     assert!(outage.lines().count() < 15, "{outage}");
     cluster.start(1);
     await_log(&cluster, 0, from, "lease is renewed again");

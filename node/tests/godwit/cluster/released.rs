@@ -8,7 +8,7 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 use super::sites::Site;
-use super::{Cluster, Node};
+use super::{Cluster, Leases, Node};
 
 fn sample(release: &str, file: &str) -> PathBuf {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
@@ -17,7 +17,7 @@ fn sample(release: &str, file: &str) -> PathBuf {
 
 /// Starts the only node of a cluster that `release` created.
 fn started(release: &str) -> Cluster {
-    let mut cluster = Cluster::unformed(true, vec![Site::shared()]);
+    let mut cluster = Cluster::unformed(Leases::Short, vec![Site::shared()]);
     let unpacked = Command::new("tar")
         .arg("xzf")
         .arg(sample(release, "node.tgz"))

@@ -8,7 +8,7 @@ use super::Cluster;
 
 #[test]
 fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
-    let cluster = Cluster::with_long_leases(3);
+    let cluster = Cluster::of(3);
     cluster.reached_by("default", 3);
     let run = |line: &str| cluster.done(0, &line.split(' ').collect::<Vec<_>>());
     let (volume, content) = cluster.import_volume();

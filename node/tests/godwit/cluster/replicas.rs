@@ -83,7 +83,7 @@ impl Cluster {
 
 #[test]
 fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
     super::firewall::enable_failover(&cluster, "g");
@@ -130,7 +130,7 @@ fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
 
 #[test]
 fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations() {
-    let mut cluster = Cluster::with_long_leases(2);
+    let mut cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
@@ -180,7 +180,7 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
 
 #[test]
 fn a_volume_moves_to_another_pool_while_its_vm_writes() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let (volume, content) = cluster.import_volume();
     let fast = cluster.lab.dir().join("fast");
     fs::create_dir(&fast).unwrap();
@@ -229,7 +229,7 @@ fn a_volume_moves_to_another_pool_while_its_vm_writes() {
 
 #[test]
 fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
-    let mut cluster = Cluster::with_long_leases(2);
+    let mut cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run(0, "volume set v --replicas 2");
@@ -284,7 +284,7 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
 
 #[test]
 fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
-    let mut cluster = Cluster::with_long_leases(2);
+    let mut cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
@@ -314,9 +314,9 @@ fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
         );
     }
     (0..2).for_each(|node| cluster.start(node));
-    cluster.until("both copies pass a scrub", |cluster| {
-        (cluster.ask(0, &["volume", "scrub", "v"]).code? == 0).then_some(())
-    });
+    (0..2).for_each(|node| cluster.until_ready(node));
+    cluster.await_in_sync(0, 2);
+    cluster.run(0, "volume scrub v");
     assert_eq!(
         [0, 1].map(|node| cluster.copies(node, &volume).len()),
         [2, 2],
@@ -330,7 +330,7 @@ fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
 
 #[test]
 fn a_stale_replica_is_used_only_by_force() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.import_volume();
     cluster.create_with(0, "g", "restart", WRITES, &["--disk", "v", "--node", "a"]);
     let other = cluster.await_in_sync(0, 2)[1];
@@ -373,13 +373,11 @@ fn a_volume_from_before_the_upgrade_gets_replicas_afterwards() {
     cluster.kill(0);
     cluster.lab.set_command(0, vec![super::GODWIT.into()]);
     cluster.start(0);
-    cluster.until("the volume is converted", |cluster| {
-        (cluster
-            .ask(0, &["volume", "set", "v", "--replicas", "2"])
-            .code?
-            == 0)
-            .then_some(())
+    cluster.until_ready(0);
+    cluster.until("the feature level rises", |cluster| {
+        cluster.has_current_level(0).then_some(())
     });
+    cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
     cluster.run(0, "vm migrate g --to b");
     cluster.await_flush(1);

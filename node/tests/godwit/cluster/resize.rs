@@ -24,7 +24,7 @@ fn open(file: &Path) -> File {
 
 #[test]
 fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let (volume, content) = cluster.import_volume();
     let file = cluster.default_pool(0).join(&volume);
     let inode = fs::metadata(&file).unwrap().ino();
@@ -54,7 +54,7 @@ fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
 
 #[test]
 fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let (volume, mut content) = cluster.import_volume();
     let files = [0, 1, 2].map(|node| cluster.default_pool(node).join(&volume));
     // The volume takes over what an operator has appended.
@@ -113,7 +113,7 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
 
 #[test]
 fn the_disk_of_a_stopped_vm_grows_after_a_migration_and_migrates_again() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(WRITES);

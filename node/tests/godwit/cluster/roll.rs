@@ -58,26 +58,13 @@ impl Cluster {
 
 #[test]
 fn a_roll_reboots_every_node_and_restarts_no_vm() {
-    let mut cluster = Cluster::with_default_pool(3);
+    let mut cluster = Cluster::with_short_leases(3);
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
     cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
     cluster.await_in_sync(0, 2);
     // No VM writes to this one.
-    cluster.done(
-        0,
-        &[
-            "volume",
-            "create",
-            "w",
-            "--size",
-            "4M",
-            "--node",
-            "b",
-            "--replicas",
-            "2",
-        ],
-    );
+    cluster.run(0, "volume create w --size 4M --node b --replicas 2");
     cluster.until("w is in sync", |cluster| {
         (cluster.done(0, &["volume", "show", "w"])["replication"]["state"] == "in-sync")
             .then_some(())
@@ -157,7 +144,7 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
 
 #[test]
 fn a_roll_stops_at_a_failure_and_resumes_there() {
-    let cluster = Cluster::with_long_leases(3);
+    let cluster = Cluster::of(3);
     cluster.create_with(0, "g", "never", CHECKS_MEMORY, &["--node", "b"]);
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
@@ -200,7 +187,7 @@ fn a_roll_stops_at_a_failure_and_resumes_there() {
 
 #[test]
 fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
-    let mut cluster = Cluster::with_long_leases(3);
+    let mut cluster = Cluster::of(3);
     let dir = tempfile::tempdir().unwrap();
     let mut first = cluster.start_roll(dir.path(), &["--node", "b"]);
     cluster.until("b is drained", |cluster| {
@@ -222,9 +209,7 @@ fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
     assert_eq!(status.code(), Some(62));
 
     cluster.lab.kill_node(1);
-    cluster.until("b is lost", |cluster| {
-        (cluster.done(0, &["node", "show", "b"])["state"] == "lost").then_some(())
-    });
+    cluster.until_lost(0, 1);
     let error = cluster.failed_roll(&["--resume", "--run", "true", "--timeout", "6"], 44);
     assert!(error.contains("node b is not back"), "{error}");
 
@@ -243,7 +228,7 @@ fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
 
 #[test]
 fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
-    let mut cluster = Cluster::with_long_leases(5);
+    let mut cluster = Cluster::of(5);
     let set_domain = |cluster: &mut Cluster, node: usize| {
         cluster.kill(node);
         let file = cluster.nodes[node].dir.join("config.json");
@@ -289,7 +274,7 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
 
 #[test]
 fn a_roll_that_began_below_level_4_excludes_a_new_one_and_is_resumed_or_aborted() {
-    let cluster = Cluster::with_long_leases(3);
+    let cluster = Cluster::of(3);
     let request = ReplaceLabels {
         labels: [("godwit.roll".into(), "0badcafe.draining".into())].into(),
         revision: None,

@@ -13,7 +13,7 @@ const IDLES: &str = "heartbeat=1000 tick=100000";
 
 #[test]
 fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_loss() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let node = cluster.done(0, &["node", "show", "a"]);
     let permille = (VCPUS * 1000).div_ceil(node["cpus"].as_u64().unwrap());
     let ratio = (permille as f64 / 1e3).to_string();

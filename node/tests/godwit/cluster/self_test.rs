@@ -51,7 +51,7 @@ fn assert_steps(doctor: Child, expected: &[(&str, &str)]) {
 
 #[test]
 fn the_self_test_visits_each_node_and_deletes_its_vm_also_when_interrupted() {
-    let cluster = Cluster::with_long_leases(3);
+    let cluster = Cluster::of(3);
     let doctor = || start(&cluster.nodes[1].dir, &cluster.socket(1));
     let api = cluster.lab.api(1).with_retries(crate::support::PATIENCE);
     let vms = || api.list::<Guest>().wait().unwrap().items.len();

@@ -3,15 +3,16 @@
 
 use std::io::ErrorKind;
 use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use godwit_proto::process::GuestState;
+use godwit_testkit::stays_true;
 use rustix::process::{Signal, kill_process};
-use serde_json::Value;
 
-use super::{Cluster, NAMES};
-use crate::support::{GODWIT, PATIENCE, field, free_address};
+use super::sites::Site;
+use super::{Cluster, Leases, NAMES};
+use crate::support::{PATIENCE, field};
 
 impl Cluster {
     /// What the guest of the only process of a node said last, of lines that begin so.
@@ -47,13 +48,8 @@ fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
     cluster.kill(0);
     cluster.start_with(0, &[("NOTIFY_SOCKET", &path)]);
     told("READY=1");
-    cluster.until("it takes guests again", |cluster| {
-        let said = cluster.ask(
-            1,
-            &["vm", "create", "stays", "--memory", "64M", "--node", "a"],
-        );
-        (said.code == Some(0)).then_some(())
-    });
+    cluster.until_ready(0);
+    cluster.run(1, "vm create stays --memory 64M --node a");
     cluster.until_running(1, "stays");
 
     cluster.signal(0, Signal::TERM);
@@ -68,7 +64,7 @@ fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
 #[test]
 fn a_guest_does_not_notice_that_its_daemon_is_away() {
     const AWAY: Duration = Duration::from_secs(6);
-    let mut cluster = Cluster::of(1);
+    let mut cluster = Cluster::with_short_leases(1);
     cluster.create(0, "steady", "never");
     cluster.until_running(0, "steady");
     cluster.kill(0);
@@ -77,7 +73,9 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
         line.map(|line| field(&line, "seq"))
     };
     let before = cluster.until("its heart beats", count);
-    std::thread::sleep(AWAY);
+    stays_true(AWAY, "the VM runs", || {
+        cluster.processes(0) == [GuestState::Running]
+    });
     cluster.start(0);
     cluster.until_running(0, "steady");
     let after = cluster.until("its heart beats on", |cluster| {
@@ -113,11 +111,9 @@ fn a_guest_is_heard_on_its_console_at_every_node() {
     cluster.create(0, "talks", "never");
     cluster.until_running(0, "talks");
     for ask in 0..2 {
-        let mut console = Command::new(GODWIT)
-            .args(["vm", "console", "talks", "--socket"])
-            .arg(cluster.socket(ask))
+        let mut console = cluster
+            .command(ask, "vm console talks")
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let mut said = std::io::BufReader::new(console.stdout.take().unwrap());
@@ -134,39 +130,12 @@ fn a_guest_is_heard_on_its_console_at_every_node() {
 
 #[test]
 fn leases_are_as_long_as_the_cluster_was_made_with() {
-    for (how, duration, renewal) in [(&["--fast-leases"][..], 3_000, 1_000), (&[], 10_000, 2_000)] {
-        let dir = tempfile::tempdir().unwrap();
-        let (data, socket) = (dir.path().join("data"), dir.path().join("socket"));
-        let made = Command::new(GODWIT)
-            .args(["cluster", "init", "--listen", &free_address(), "--data-dir"])
-            .arg(&data)
-            .args(how)
-            .output()
-            .unwrap();
-        assert!(made.status.success(), "{made:?}");
-        let mut daemon = Command::new(GODWIT)
-            .args(["node", "--log", "error", "--data-dir"])
-            .arg(&data)
-            .arg("--socket")
-            .arg(&socket)
-            .spawn()
-            .unwrap();
-        let deadline = std::time::Instant::now() + PATIENCE;
-        let lease = loop {
-            let shown = Command::new(GODWIT)
-                .args(["node", "list", "-o", "json", "--socket"])
-                .arg(&socket)
-                .output()
-                .unwrap();
-            let nodes: Value = serde_json::from_slice(&shown.stdout).unwrap_or_default();
-            let node = &nodes["items"][0];
-            if node["state"] == "ready" || std::time::Instant::now() > deadline {
-                break node["lease"].clone();
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        };
-        daemon.kill().unwrap();
-        daemon.wait().unwrap();
+    for (leases, duration, renewal) in [
+        (Leases::Short, 3_000, 1_000),
+        (Leases::Default, 10_000, 2_000),
+    ] {
+        let cluster = Cluster::formed(leases, vec![Site::shared()]);
+        let lease = &cluster.run(0, "node show a")["lease"];
         assert_eq!(lease["duration_ms"], duration, "{lease}");
         assert_eq!(lease["renew_ms"], renewal, "{lease}");
     }

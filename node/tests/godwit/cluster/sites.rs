@@ -7,13 +7,13 @@ use std::net::UdpSocket;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use godwit_lab::ReservedPort;
+use godwit_testkit::until;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::reach::shell;
-use crate::support::{GODWIT, PATIENCE};
+use crate::support::GODWIT;
 
 /// How long a namespace lasts when a test is killed and nobody ends it.
 const LIFETIME: &str = "900";
@@ -88,12 +88,11 @@ impl Site {
             powerless: false,
             wire: format!("wire{number}"),
         };
-        let deadline = Instant::now() + PATIENCE;
+
         let namespace = |pid: &str| std::fs::read_link(format!("/proc/{pid}/ns/net")).unwrap();
-        while namespace(&pid.to_string()) == namespace("self") {
-            assert!(Instant::now() < deadline, "no namespace");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until("the namespace exists", || {
+            namespace(&pid.to_string()) != namespace("self")
+        });
         // The kernel removes the namespace of an earlier cluster's node, and with it that wire, only after a while.
         shell(&format!(
             "ip link delete {wire} 2>/dev/null || true

@@ -61,7 +61,7 @@ impl Cluster {
 
 #[test]
 fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     cluster.run(0, "volume create v --size 32M");
     cluster.run_with_volume(FAST_WRITES);
@@ -137,7 +137,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
         return;
     }
     shell("ip link set lo up");
-    let cluster = Cluster::with_long_leases(1);
+    let cluster = Cluster::of(1);
     let [pool, image] = ["small", "image"].map(|name| cluster.lab.dir().join(name));
     let path = pool.display();
     shell(&format!("mkdir {path}"));
@@ -185,7 +185,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
 
 #[test]
 fn clones_images_and_exports_have_the_content_of_their_vm() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let (_, original) = cluster.import_volume();
     cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
     assert_eq!(
@@ -238,7 +238,7 @@ fn a_template_is_not_copied_into_the_reserve_of_another_node() {
         return;
     }
     shell("ip link set lo up");
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::of(2);
     let store = cluster.nodes[1].dir.join("disk-images");
     shell(&format!(
         "mount -t tmpfs -o size=64m none {}",
@@ -261,7 +261,7 @@ fn on_xfs_a_snapshot_of_a_busy_vm_shares_its_extents() {
     if !godwit_testkit::in_own_process_under(&["unshare", "--mount"]) {
         return;
     }
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let script =
         "truncate -s 1G xfs.img && mkfs.xfs -q xfs.img && mkdir xfs && mount -o loop xfs.img xfs";
     if !Command::new("sh")

@@ -79,10 +79,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     assert!(content_pages < 1 << 16, "{forecast:#}");
 
     // With `--verify` both ends also compare what the guest wrote meanwhile.
-    cluster.done(
-        0,
-        &["vm", "migrate", "db", "--target", NAMES[1], "--verify"],
-    );
+    cluster.run(0, &format!("vm migrate db --target {} --verify", NAMES[1]));
     assert_eq!(cluster.runs_on(1, "db"), Some(1));
     cluster.disk_writes_beyond(1, written);
     let receipt = cluster.until("there is a report", |cluster| {
@@ -125,7 +122,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
 
 #[test]
 fn a_forecast_omits_a_disk_that_is_in_sync_on_the_target() {
-    let cluster = Cluster::with_long_leases(2);
+    let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let (_, data) = cluster.import_volume();
     cluster.run_with_volume("heartbeat=20");

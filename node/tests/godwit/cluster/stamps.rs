@@ -182,7 +182,7 @@ fn volume_in(pool: &Path) -> PathBuf {
 
 #[test]
 fn a_shared_disk_is_never_written_by_two_whatever_fails() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Cluster::with_short_leases(3);
     let pool = cluster.create_on_shared_disk("db", STAMPS);
     let mut home = cluster.until_running(0, "db");
     let reader = Reader::of(&pool);

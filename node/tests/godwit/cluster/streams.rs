@@ -20,7 +20,7 @@ impl Cluster {
 
 #[test]
 fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_waiting() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_short_leases(3);
     for name in NAMES[..3].iter() {
         let there = ["--node", *name];
         cluster.create_with(0, &format!("on-{name}"), "never", "heartbeat=20", &there);

@@ -20,7 +20,7 @@ fn migrate(cluster: &Cluster, to: &str, options: &[&str], transport: &str) -> St
 
 #[test]
 fn jailed_vms_migrate_over_tcp_only_where_the_daemon_allows_it() {
-    let mut cluster = Cluster::with_long_leases(3);
+    let mut cluster = Cluster::of(3);
     for node in [1, 2] {
         cluster.kill(node);
         cluster.start_as(node, &["--allow-tcp-migration"], &[]);

@@ -77,15 +77,10 @@ impl User {
 impl Cluster {
     /// A cluster with the projects red and blue, and the address at which its last node serves the API.
     fn with_teams(count: usize) -> (Self, String) {
-        let mut cluster = Self::with_long_leases(count);
+        let mut cluster = Self::of(count);
         let (last, address) = (count - 1, free_address());
         serve_api(&mut cluster, last, &address);
-        cluster.until("feature level 3", |cluster| {
-            (0..count)
-                .all(|node| cluster.has_current_level(node))
-                .then_some(())
-        });
-        cluster.reached_by("default", count);
+
         cluster.run(last, "project create red");
         cluster.run(last, "project create blue");
         (cluster, format!("https://{address}"))

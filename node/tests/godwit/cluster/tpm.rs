@@ -1,8 +1,9 @@
 //! Linux with a TPM. `chaos-tests/nested/tpm-image.sh` builds its CD.
 
-use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::time::Duration;
+use std::{env, fs};
 
+use godwit_testkit::until_within;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Cluster, NAMES};
@@ -12,22 +13,14 @@ use crate::support::field;
 /// Waits until the VM on `node` unseals once more. Returns the secret, and a number that identifies the boot.
 fn unsealed(cluster: &Cluster, node: usize) -> (u64, u64) {
     let before = cluster.last_line(node, "unsealed ");
-    let deadline = Instant::now() + Duration::from_secs(400);
-    loop {
-        if let Some(line) = cluster
+    let line = until_within(Duration::from_secs(400), "the guest unseals", || {
+        let line = cluster
             .last_line(node, "unsealed ")
-            .filter(|line| Some(line) != before.as_ref())
-        {
-            eprintln!("node {}: {line}", NAMES[node]);
-            return (field(&line, "secret"), field(&line, "boot"));
-        }
-        assert!(
-            Instant::now() < deadline,
-            "nothing is unsealed: {:?}",
-            cluster.last_line(node, "")
-        );
-        thread::sleep(Duration::from_millis(100));
-    }
+            .filter(|line| Some(line) != before.as_ref());
+        line.ok_or_else(|| cluster.last_line(node, "").unwrap_or_default())
+    });
+    eprintln!("node {}: {line}", NAMES[node]);
+    (field(&line, "secret"), field(&line, "boot"))
 }
 
 fn swtpm(cluster: &Cluster, node: usize) -> Pid {
@@ -50,7 +43,7 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     let image = env::var("GODWIT_TPM_IMAGE").unwrap();
     let firmware = env::var("GODWIT_TPM_FIRMWARE").unwrap();
     let repository = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::with_long_leases(3);
+    let mut cluster = Cluster::of(3);
     cluster.use_accelerator_for_linux();
     cluster.reached_by("default", 3);
     cluster.create_target(repository.path());

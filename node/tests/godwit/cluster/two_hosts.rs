@@ -8,7 +8,7 @@ use crate::support::GODWIT;
 
 #[test]
 fn a_vm_fails_over_between_two_hosts_with_a_witness() {
-    let mut cluster = Cluster::of(2);
+    let mut cluster = Cluster::with_short_leases(2);
     let witness = cluster.add(Site::shared());
     let joined = Command::new(GODWIT)
         .args(["cluster", "join", &cluster.token(), "--witness"])

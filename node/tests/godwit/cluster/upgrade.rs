@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use super::networks::{has_network, reach_at};
 use super::sites::Site;
-use super::{CHECKS_MEMORY, Cluster, NAMES};
+use super::{CHECKS_MEMORY, Cluster, Leases, NAMES};
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{field, say_skipped};
 
@@ -60,7 +60,7 @@ fn a_cluster_is_upgraded_node_by_node_while_guests_move_long_form() {
         return;
     };
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
-    let mut cluster = Cluster::at(sites.collect());
+    let mut cluster = Cluster::formed(Leases::Short, sites.collect());
     cluster.create(0, "web", "restart");
     let was_current = cluster.has_current_level(0);
     for (upgraded, its_name) in NAMES.iter().enumerate().take(NODES) {
@@ -98,7 +98,7 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
         return;
     };
     let old = || Site::of_build(released.clone());
-    let mut cluster = Cluster::at((0..NODES).map(|_| old()).collect());
+    let mut cluster = Cluster::formed(Leases::Short, (0..NODES).map(|_| old()).collect());
     if cluster.has_current_level(0) {
         return say_skipped("GODWIT_RELEASED already has this version's feature level");
     }
@@ -178,7 +178,7 @@ fn an_image_is_imported_in_a_mixed_cluster_only_if_every_node_can_read_it_long_f
     let help = Command::new(&released).args(["image", "--help"]).output();
     let has_images = help.unwrap().status.success();
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
-    let mut cluster = Cluster::at(sites.collect());
+    let mut cluster = Cluster::formed(Leases::Short, sites.collect());
     cluster.upgrade(0);
     cluster.upgrade(1);
     // Only an upgraded leader makes the check.
@@ -219,7 +219,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     }
     shell("ip link set lo up");
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
-    let mut cluster = Cluster::at(sites.collect());
+    let mut cluster = Cluster::formed(Leases::Short, sites.collect());
     cluster.reached_by("default", NODES);
     cluster.until("every node has the network", |cluster| {
         (0..NODES)

@@ -20,12 +20,6 @@ const MIGRATE: &str =
     "vm migrate g --to b --detach --mode pre-copy --compression off --downtime-limit 60000";
 
 impl Cluster {
-    pub(super) fn with_default_pool(count: usize) -> Self {
-        let cluster = Self::of(count);
-        cluster.reached_by("default", count);
-        cluster
-    }
-
     pub(super) fn default_pool(&self, node: usize) -> PathBuf {
         self.nodes[node].dir.join("guest-volumes")
     }
@@ -141,12 +135,6 @@ impl Cluster {
         });
     }
 
-    fn await_lost(&self, node: &str) {
-        self.until("the node is lost", |cluster| {
-            (cluster.done(0, &["node", "show", node])["state"] == "lost").then_some(())
-        });
-    }
-
     /// Two nodes, and a VM that has flushed writes at the target of an unreported handover: the cluster, the volume's id
     /// and the last of these writes.
     fn after_unreported_handover() -> (Self, String, u64) {
@@ -209,7 +197,7 @@ fn a_vm_boots_afresh_when_the_target_that_ran_it_is_removed_by_force() {
     cluster.kill_vms(1);
     let old_log = File::open(cluster.sockets(0)[0].with_file_name("serial.log")).unwrap();
     let before = old_log.metadata().unwrap().len();
-    cluster.await_lost("b");
+    cluster.until_lost(0, 1);
     let listed = cluster.ask(0, &["volume", "list"]).document;
     assert_eq!(listed["items"][0]["in_doubt"]["node"]["name"], "b");
     cluster.done(0, &["node", "remove", "b", "--force"]);
@@ -223,7 +211,7 @@ fn a_vm_boots_afresh_when_the_target_that_ran_it_is_removed_by_force() {
 
 #[test]
 fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::of(2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume("heartbeat=20 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
     let process = cluster.process_ids(0);
@@ -240,7 +228,7 @@ fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
 
 #[test]
 fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
-    let cluster = Cluster::with_default_pool(1);
+    let cluster = Cluster::of(1);
     let (imported, _) = cluster.import_volume();
     let blank = cluster.done(0, &["volume", "create", "w", "--size", "1M"]);
     cluster.create_with(0, "used", "never", IDLE, &["--disk", "w"]);
@@ -265,7 +253,7 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
 
 #[test]
 fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::of(2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(IDLE);
     fs::write(cluster.default_pool(1).join(&volume), "left over").unwrap();
@@ -285,10 +273,10 @@ fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
 
 #[test]
 fn a_volume_of_a_removed_node_can_be_deleted() {
-    let mut cluster = Cluster::with_default_pool(2);
+    let mut cluster = Cluster::with_short_leases(2);
     cluster.done(0, &["volume", "create", "v", "--size", "1M", "--node", "b"]);
     cluster.kill(1);
-    cluster.await_lost("b");
+    cluster.until_lost(0, 1);
     cluster.done(0, &["node", "remove", "b", "--force"]);
     cluster.done(0, &["volume", "delete", "v"]);
     assert_eq!(cluster.volume_v(), Value::Null);

@@ -1,34 +1,77 @@
 //! Waits for the state of a cluster. Prefer the client to a command here: starting a process costs 10 ms of CPU time.
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::cell::RefCell;
 
-use godwit_proto::api::{Guest, GuestState};
+use godwit_proto::api::{Guest, GuestState, Network, Node, NodeState};
 use godwit_proto::codes::ErrorCode;
+use godwit_testkit::{observed, until};
 
 use super::{Cluster, NAMES};
-use crate::support::PATIENCE;
 
-/// A watch reports neither a change from before it connected, nor anything that is not in the log.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+thread_local! {
+    /// What this thread last got from a cluster, which a wait shows when it fails.
+    pub(super) static LAST_SEEN: RefCell<String> = RefCell::default();
+}
 
 impl Cluster {
+    /// Polls until `look` returns a value.
+    #[track_caller]
+    pub(super) fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
+        LAST_SEEN.take();
+        until(what, || look(self).ok_or_else(|| LAST_SEEN.take()))
+    }
+
+    /// Waits until `node` can read through a leader, unless it has another reason to refuse.
+    #[track_caller]
+    pub(super) fn until_quorum(&self, node: usize) {
+        let read = self.api(node).list::<Network>();
+        until("the node has a quorum", || match read.wait() {
+            Err(error) if error.code() == ErrorCode::NoQuorum => Err(error),
+            _ => Ok(()),
+        });
+    }
+
+    /// Waits until a daemon that was started again holds its node's lease.
+    #[track_caller]
+    pub(super) fn until_ready(&self, node: usize) {
+        let readiness = self.api(node).readiness();
+        until("the daemon is ready", || {
+            let readiness = readiness.wait();
+            observed(readiness.as_ref().is_ok_and(|it| it.ready), &readiness)
+        });
+        self.until_state(node, node, NodeState::Ready);
+    }
+
+    /// Waits until the lease of `node` has expired, according to node `via`.
+    #[track_caller]
+    pub(super) fn until_lost(&self, via: usize, node: usize) {
+        self.until_state(via, node, NodeState::Lost);
+    }
+
+    #[track_caller]
+    fn until_state(&self, via: usize, node: usize, expected: NodeState) {
+        let show = self.api(via).show::<Node>(NAMES[node]);
+        until(&format!("node {} is {expected:?}", NAMES[node]), || {
+            let state = show.wait().map(|node| node.state);
+            observed(state.as_ref().ok() == Some(&expected), &state)
+        });
+    }
+
     /// Waits until the only VM on `node` has filled the memory of `workload`. Until then, even a slow migration is short.
     pub(super) fn until_filled(&self, node: usize, workload: &str) {
-        self.until("the VM has filled its memory", |cluster| {
-            cluster.last_line(node, &format!("{workload} id="))
+        until("the VM has filled its memory", || {
+            self.last_line(node, &format!("{workload} id="))
         });
     }
 
     /// The node on which a VM runs, according to node `via`.
     pub(super) fn runs_on(&self, via: usize, name: &str) -> Option<usize> {
         let show = self.api(via).show::<Guest>(name);
-        let vm = self.until("a quorum", |_| match show.wait() {
-            Err(error) if matches!(error.code(), ErrorCode::NoQuorum | ErrorCode::PeerProtocol) => {
-                None
-            }
-            result => Some(result.ok()),
+        let vm = until("the node has a quorum", || match show.wait() {
+            Err(error) if error.code() == ErrorCode::NoQuorum => Err(error),
+            result => Ok(result.ok()),
         })?;
+        LAST_SEEN.set(format!("VM {name} is {:?} on {:?}", vm.state, vm.node));
         let node = vm.node.filter(|_| vm.state == GuestState::Running)?;
         NAMES.iter().position(|name| node.name == *name)
     }
@@ -47,37 +90,8 @@ impl Cluster {
         name: &str,
         is_expected: impl Fn(usize) -> bool,
     ) -> usize {
-        let deadline = Instant::now() + PATIENCE;
-        let watch = || self.api(via).watch_events(None, true).stale(true);
-        let mut changes = watch();
-        loop {
-            match self.runs_on(via, name) {
-                Some(node) if is_expected(node) => return node,
-                other => assert!(
-                    Instant::now() < deadline,
-                    "not in time: VM {name} runs on {other:?}"
-                ),
-            }
-            if changes.next_within(RECHECK_INTERVAL).is_err() {
-                // The daemon may be restarting.
-                thread::sleep(RECHECK_INTERVAL);
-                changes = watch();
-            }
-        }
-    }
-
-    /// Polls until `look` returns a value.
-    #[track_caller]
-    pub(super) fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        let start = Instant::now();
-        loop {
-            if let Some(found) = look(self) {
-                return found;
-            }
-            assert!(start.elapsed() < PATIENCE, "not in time: {what}");
-            // Most checks start a process. Polling quickly for a whole lease would take half a core.
-            let pause = start.elapsed() / 4;
-            thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(150)));
-        }
+        self.until(&format!("VM {name} runs where it should"), |cluster| {
+            cluster.runs_on(via, name).filter(|node| is_expected(*node))
+        })
     }
 }

@@ -9,7 +9,7 @@ use crate::support::GODWIT;
 #[test]
 fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     // A third node that is not a worker would make all three vote.
-    let mut cluster = Cluster::with_long_leases(2);
+    let mut cluster = Cluster::of(2);
     let worker = cluster.add(Site::shared());
     let token = Command::new(GODWIT)
         .args(["cluster", "token", "--worker", "--data-dir"])

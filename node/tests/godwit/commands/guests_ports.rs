@@ -3,24 +3,9 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use super::Daemon;
-use crate::support::{PATIENCE, Running};
-
-/// The line with `text` that a command writes to stderr.
-fn said(command: &Running, text: &str) -> String {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let said = command.said();
-        if let Some(line) = said.lines().find(|line| line.contains(text)) {
-            return line.into();
-        }
-        assert!(Instant::now() < deadline, "no {text:?}: {said}");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
+use crate::support::Running;
 
 #[test]
 fn a_port_of_a_guest_carries_bytes_both_ways() {
@@ -48,7 +33,7 @@ fn a_local_port_leads_each_connection_to_the_guest() {
     daemon.ok(&["vm", "create", "web"]);
     let mut command = daemon.command(&["vm", "forward", "web", "0:22"]);
     let forward = Running::spawn(daemon.dir.path(), &mut command);
-    let line = said(&forward, "to port 22 of VM web");
+    let line = forward.until_said("to port 22 of VM web");
     let address = line.split(' ').nth(2).unwrap();
     assert!(address.starts_with("127.0.0.1:"), "{line}");
     // Two at a time, and one after another.
@@ -69,9 +54,9 @@ fn a_local_port_leads_each_connection_to_the_guest() {
     // A port that the guest does not serve: the connection ends, and the command says why.
     let mut command = daemon.command(&["vm", "forward", "web", "0:80"]);
     let forward = Running::spawn(daemon.dir.path(), &mut command);
-    let line = said(&forward, "to port 80 of VM web");
+    let line = forward.until_said("to port 80 of VM web");
     let mut refused = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
     assert_eq!(refused.read(&mut [0]).unwrap_or(0), 0);
-    said(&forward, "a connection was closed: ");
+    forward.until_said("a connection was closed: ");
     daemon.fails(60, &["vm", "forward", "nobody", "0:80"]);
 }

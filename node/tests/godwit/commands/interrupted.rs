@@ -4,13 +4,12 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::{Duration, Instant};
 
+use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Daemon, Ran};
-use crate::support::PATIENCE;
+use crate::support::until_exit;
 
 /// Whether SIGINT waits for a process to take it (`SigBlk` of proc(5)), or the process has ended.
 fn holds_back_interrupts(pid: u32) -> bool {
@@ -49,16 +48,9 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         .spawn()
         .unwrap();
     // From then on it has something to say.
-    let deadline = Instant::now() + PATIENCE;
-    while !holds_back_interrupts(child.id()) {
-        assert!(Instant::now() < deadline, "it does not wait");
-        thread::sleep(Duration::from_millis(1));
-    }
+    until("the command waits", || holds_back_interrupts(child.id()));
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    while child.try_wait().unwrap().is_none() {
-        assert!(Instant::now() < deadline, "the command ignores the signal");
-        thread::sleep(Duration::from_millis(5));
-    }
+    until_exit(&mut child);
     daemon.hold.store(false, Ordering::SeqCst);
     let ended = child.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();

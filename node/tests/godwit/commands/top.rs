@@ -2,13 +2,12 @@
 
 use std::io::{Read, Write};
 use std::process::Stdio;
-use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::termios::tcgetattr;
 
 use super::{Daemon, terminal};
-use crate::support::PATIENCE;
+use crate::support::until_exit;
 
 #[test]
 fn what_is_used_is_a_table_or_a_document_without_a_terminal() {
@@ -89,17 +88,7 @@ fn a_terminal_follows_the_cluster_and_is_left_as_it_was() {
                 74
             }
         };
-        let waited = Instant::now();
-        let status = loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                break status;
-            }
-            if waited.elapsed() > PATIENCE {
-                child.kill().unwrap();
-                panic!("{end:?} does not end it");
-            }
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        };
+        let status = until_exit(&mut child);
         assert_eq!(status.code(), Some(code), "{end:?}");
         let after = tcgetattr(&terminal).unwrap();
         assert_eq!(after.local_modes, before.local_modes, "{end:?}");

@@ -1,7 +1,6 @@
 //! The same with a lease on a disk that several nodes reach.
 
 use std::path::Path;
-use std::thread;
 use std::time::Duration;
 
 use godwit_proto::cluster::{DiskLease, DiskOwner, LeaseProfile};
@@ -10,12 +9,14 @@ use godwit_proto::process::{
     DiskTerms, ExitReason, GuestState, Leaving, Mandate, MandateState, Origin,
 };
 use godwit_proto::record::Record;
+use godwit_testkit::stays_true;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{MOVE, awaiting_with, leaving, mandate, process, proof, spec, state, until};
 use crate::moving::request;
 use crate::support::PATIENCE;
 
+const TWO_LEASES: Duration = Duration::from_millis(2 * LEASE.duration_ms as u64);
 const LEASE: LeaseProfile = LeaseProfile {
     duration_ms: 2_000,
     renew_ms: 300,
@@ -60,8 +61,9 @@ fn a_guest_whose_lease_on_the_disk_is_renewed_runs_on_without_its_node() {
     until(&mut client, |client| state(client) == GuestState::Running);
     let first = found(dir.path());
     assert_eq!((first.owner.epoch, first.released), (Epoch::new(5), false));
-    thread::sleep(Duration::from_millis(2 * u64::from(LEASE.duration_ms)));
-    assert_eq!(state(&mut client), GuestState::Running);
+    stays_true(TWO_LEASES, "the VM runs", || {
+        state(&mut client) == GuestState::Running
+    });
     assert!(found(dir.path()).counter > first.counter);
     assert_eq!(client.stop().unwrap(), ExitReason::Stopped);
     assert!(found(dir.path()).released, "the next one need not wait");
@@ -81,9 +83,9 @@ fn who_takes_over_waits_for_the_lease_on_the_disk_and_the_one_before_never_runs_
     new.create(&spec()).unwrap();
     // Whatever its node says: the old one is alive.
     new.prove(proof(6, PATIENCE)).unwrap();
-    thread::sleep(Duration::from_millis(2 * u64::from(LEASE.duration_ms)));
-    assert_eq!(state(&mut new), GuestState::Created);
-    assert_eq!(state(&mut old), GuestState::Running);
+    stays_true(TWO_LEASES, "only the old VM runs", || {
+        (state(&mut new), state(&mut old)) == (GuestState::Created, GuestState::Running)
+    });
     let pid = Pid::from_raw(old_process.pid()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     until(&mut new, |new| state(new) == GuestState::Running);

@@ -1,4 +1,5 @@
 use super::*;
+use godwit_testkit::stays_true;
 use std::sync::mpsc;
 use std::time::Duration;
 use vm_memory::{Bytes, GuestAddress};
@@ -73,8 +74,9 @@ fn who_touches_an_absent_page_waits_for_it() {
     thread::scope(|scope| {
         let reader = scope.spawn(|| word(&ram, 120));
         assert_eq!(faults.recv_timeout(Duration::from_secs(60)), Ok(120));
-        thread::sleep(Duration::from_millis(20));
-        assert!(!reader.is_finished());
+        stays_true(Duration::from_millis(20), "the reader waits", || {
+            !reader.is_finished()
+        });
         assert_eq!(install(&post_copy, 118, 4, 7), [(118, 4)]);
         assert_eq!(reader.join().expect("reads"), u64::from_le_bytes([7; 8]));
     });

@@ -1,9 +1,8 @@
 //! Tests of the controller, as a driver uses it.
 
-use std::time::{Duration, Instant};
-
 use godwit_proto::record::Record;
 use godwit_proto::state::ahci::AhciState;
+use godwit_testkit::until;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
 
@@ -113,11 +112,9 @@ impl Host {
     }
 
     fn wait(&self) -> u32 {
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while self.get(EVENTS) == 0 && self.get(ISSUED) != 0 {
-            assert!(Instant::now() < deadline, "the command never ended");
-            std::thread::sleep(Duration::from_micros(100));
-        }
+        until("the command ends", || {
+            self.get(EVENTS) != 0 || self.get(ISSUED) == 0
+        });
         self.get(EVENTS)
     }
 

@@ -1,9 +1,10 @@
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use godwit_proto::state::tpm::CrbPhase;
+use godwit_testkit::until;
 
 use super::*;
 use crate::devices::state_disk::testing::open;
@@ -75,14 +76,6 @@ fn submit(tpm: &Tpm, command: &[u8]) {
     }
 }
 
-fn until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_micros(200));
-    }
-}
-
 fn peek<const N: usize>(tpm: &Tpm, offset: u64) -> [u8; N] {
     let mut data = [0; N];
     tpm.registers().read(offset, &mut data);
@@ -90,7 +83,7 @@ fn peek<const N: usize>(tpm: &Tpm, offset: u64) -> [u8; N] {
 }
 
 fn response_code(tpm: &Tpm) -> u32 {
-    until(|| peek(tpm, crb::CTRL_START) == [0]);
+    until("the command ends", || peek(tpm, crb::CTRL_START) == [0]);
     u32::from_be_bytes(peek(tpm, crb::BUFFER + 6))
 }
 
@@ -116,7 +109,7 @@ fn a_tpm_response_waits_until_the_state_is_on_the_disk() {
     let before = fs::read(&path).unwrap();
     fence.set(Some(Duration::ZERO));
     submit(&tpm, &encode(WRITE));
-    until(|| fence.is_stalled());
+    until("the VM stalls", || fence.is_stalled());
     assert_eq!(
         (peek(&tpm, crb::CTRL_START), peek(&tpm, crb::BUFFER)),
         ([1], [0; 10])
@@ -229,7 +222,9 @@ fn swtpm_exits_when_its_sockets_are_closed() {
         .start(None, None)
         .unwrap();
     let child = std::cell::RefCell::new(child);
-    until(|| child.borrow_mut().try_wait().unwrap().is_some());
+    until("the process exits", || {
+        child.borrow_mut().try_wait().unwrap().is_some()
+    });
 }
 
 #[test]

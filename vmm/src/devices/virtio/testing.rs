@@ -3,8 +3,9 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use godwit_testkit::until;
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
@@ -19,15 +20,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) const NEXT: u16 = 1;
 pub(crate) const WRITE: u16 = 2;
 pub(crate) const INDIRECT: u16 = 4;
-
-/// Waits until `condition` holds; panics with `what` after [`PATIENCE`].
-pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < PATIENCE, "never happened: {what}");
-        std::thread::sleep(Duration::from_micros(100));
-    }
-}
 
 /// Counts the device's notifications to the driver.
 #[derive(Debug, Default)]
@@ -238,7 +230,7 @@ impl TestRing {
     /// Waits for the next used chain.
     pub(crate) fn wait_used(&mut self) -> (u16, u32) {
         let mut found = None;
-        eventually("a used buffer", || {
+        until("a used buffer", || {
             found = self.pop_used();
             found.is_some()
         });

@@ -6,12 +6,13 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use godwit_proto::cluster::{SyncState, VolumeWriter};
 use godwit_proto::id::Epoch;
+use godwit_testkit::until;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 use super::*;
 use crate::control::{Order, ReplicaFiles};
 use crate::rules::{Change, Medium, Request, UndoRequest};
-use crate::tests::{eventually, files, server};
+use crate::tests::{files, server};
 use crate::{ReplicaProcess, Start};
 
 const STANDBY: NodeId = NodeId::from_bytes([9; 16]);
@@ -68,7 +69,7 @@ impl Volume {
             copy,
             order,
         };
-        eventually("the replica is connected", || {
+        until("the replica is connected", || {
             volume.primary.end_barriers();
             !volume
                 .checkpoint(1)
@@ -128,7 +129,7 @@ fn a_discard_beyond_the_bound_continues_after_a_checkpoint_and_is_undone() {
     volume.fill(18, 7);
     volume.checkpoint(2).unwrap();
     let discard = Change::Zero(512..20 * MIB);
-    eventually("the undo log is full", || {
+    until("the undo log is full", || {
         assert!(volume.primary.write(&discard, &|| true).is_none());
         volume.primary.bytes_since_barrier() >= 14 * MIB
     });
@@ -187,7 +188,7 @@ fn a_barrier_fails_without_space_for_the_undo_log_and_replication_continues() {
         volume.fill(1, checkpoint);
         let reason = volume.checkpoint(checkpoint.into()).unwrap_err();
         assert!(reason.contains("free space"), "{reason}");
-        eventually("the write is replicated", || volume.has(1, checkpoint));
+        until("the write is replicated", || volume.has(1, checkpoint));
     }
 }
 

@@ -3,6 +3,8 @@
 use std::os::fd::AsRawFd;
 use std::sync::mpsc;
 
+use godwit_testkit::{observed, until};
+
 use super::*;
 use crate::layout::Platform;
 use crate::post_copy::{self, Arrival, PostCopy, PostCopyError};
@@ -44,11 +46,9 @@ fn huge_blocks(ram: &GuestRam) -> u64 {
 }
 
 fn await_huge_blocks(ram: &GuestRam, count: u64) {
-    let deadline = Instant::now() + PATIENCE;
-    while huge_blocks(ram) != count {
-        assert!(Instant::now() < deadline, "{} huge pages", huge_blocks(ram));
-        thread::sleep(Duration::from_millis(20));
-    }
+    until(&format!("{count} pages are huge"), || {
+        observed(huge_blocks(ram) == count, huge_blocks(ram))
+    });
     assert_eq!(ram.resident_bytes(), count * HUGE_2M);
 }
 

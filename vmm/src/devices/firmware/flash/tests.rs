@@ -4,9 +4,10 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_proto::process::DeviceStats;
+use godwit_testkit::until;
 
 use super::*;
 use crate::devices::state_disk::testing::config;
@@ -259,12 +260,8 @@ fn a_guest_does_not_continue_past_a_change_that_the_handover_window_blocks() {
     assert!(is_stalled(&source) && is_stalled(&target));
     target.resume().unwrap();
     mirror.0.store(false, Ordering::SeqCst);
-    let deadline = Instant::now() + Duration::from_secs(120);
     for (flash, path) in [source, target].iter().zip(&paths) {
-        while is_stalled(flash) {
-            assert!(Instant::now() < deadline, "the change was never saved");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        until("the change is saved", || !is_stalled(flash));
         assert_eq!(stored(path, 0x5000), 7);
         flash.end();
     }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use godwit_testkit::until;
 use virtio_bindings::bindings::virtio_net::*;
 use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
@@ -181,7 +182,7 @@ impl Rig {
 
     fn expect_reset(&mut self, what: &str) {
         let interrupt = self.interrupt.clone();
-        eventually(what, || interrupt.reset_cause().is_some());
+        until(what, || interrupt.reset_cause().is_some());
         assert_eq!(
             self.device.quiesce().len(),
             3,
@@ -278,7 +279,7 @@ fn without_receive_buffers_the_tap_is_left_alone_until_there_are_some() {
         far.send(&packet(&frame(100, i))).unwrap();
     }
     let handle = rig.device.handle();
-    eventually("reading stops", || {
+    until("reading stops", || {
         handle.counters().rx_starved.load(Ordering::Relaxed) == 1
     });
     // A spinning thread would use CPU time during this sleep; a waiting one uses almost none.
@@ -321,7 +322,7 @@ fn a_large_frame_waits_for_buffers_and_is_dropped_only_when_the_ring_cannot_hold
     let large = frame(5000, 1);
     far.send(&packet(&large)).unwrap();
     let handle = rig.device.handle();
-    eventually("reading stops", || {
+    until("reading stops", || {
         handle.counters().rx_starved.load(Ordering::Relaxed) == 1
     });
     assert_eq!(rig.rx.used_index(), 0, "no part of a frame may be seen");
@@ -420,7 +421,7 @@ fn a_link_that_is_down_drops_both_ways_and_the_driver_is_told() {
     rig.post_receive(4, 1536);
     far.send(&packet(&frame(60, 0))).unwrap();
     rig.send(&packet(&frame(60, 0)));
-    eventually("the frame is dropped", || {
+    until("the frame is dropped", || {
         handle.counters().rx_dropped() == 1
     });
     assert_eq!(handle.counters().tx_dropped(), 1);

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
+use godwit_testkit::until;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 
 use super::mirrored::Remote;
@@ -69,7 +70,7 @@ impl Host {
 
     /// Waits until a flush waits for the other replica, and a little longer.
     pub(super) fn await_flush(&self, ticket: u64) {
-        eventually("a flush", || self.remote.synced.load(SeqCst) == ticket);
+        until("a flush", || self.remote.synced.load(SeqCst) == ticket);
         std::thread::sleep(Duration::from_millis(5));
     }
 
@@ -109,13 +110,8 @@ pub(super) trait Driver {
     }
 }
 
-pub(super) fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
-    let mut found = None;
-    eventually("a completion", || {
-        found = poll();
-        found.is_some()
-    });
-    found.unwrap()
+pub(super) fn wait_for<T>(poll: impl FnMut() -> Option<T>) -> T {
+    until("a completion", poll)
 }
 
 /// Numbers below a bound, the same in each run.
@@ -197,7 +193,7 @@ fn writes_wait_for_space_in_their_order_across_a_migration() {
         host.remote.is_full.store(true, SeqCst);
         driver.submit(Io::Write, 8);
         driver.submit(Io::Write, 0);
-        eventually("the vCPUs stall", || host.fence.is_stalled());
+        until("the vCPUs stall", || host.fence.is_stalled());
         driver.migrate();
         assert_eq!(driver.poll(), None);
         host.remote.is_full.store(false, SeqCst);

@@ -1,5 +1,7 @@
 //! Tests of pauses, interrupts, configuration, saved state and stopping.
 
+use godwit_testkit::until;
+
 use super::*;
 
 #[test]
@@ -24,7 +26,7 @@ fn what_was_taken_before_a_pause_is_done_and_the_rest_waits() {
             if round % 2 == 0 {
                 std::thread::yield_now();
             } else {
-                eventually("a first answer", || {
+                until("a first answer", || {
                     rig.ring.used_index() != (round * 64) as u16
                 });
             }
@@ -84,7 +86,7 @@ fn with_event_idx_a_batch_takes_one_interrupt_and_none_is_lost() {
         rig.ring.kick();
         done += batch;
         let interrupt = rig.interrupt.clone();
-        eventually("the interrupt", || interrupt.used_count() == before + 1);
+        until("the interrupt", || interrupt.used_count() == before + 1);
         assert_eq!(rig.ring.used_index(), done);
     }
     rig.device.quiesce();

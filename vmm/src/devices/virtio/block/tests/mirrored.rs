@@ -6,6 +6,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
+use godwit_testkit::until;
+
 use super::super::{DiskMirror, DiskRoute};
 use super::*;
 
@@ -76,7 +78,7 @@ impl DiskMirror for Remote {
         give_up: &dyn Fn() -> bool,
     ) -> Option<io::Result<()>> {
         let is_accepted = || offset < self.accepted.load(SeqCst);
-        eventually("the wait ends", || is_accepted() || give_up());
+        until("the wait ends", || is_accepted() || give_up());
         is_accepted().then_some(())?;
         if self.is_full.load(SeqCst) {
             return Some(Err(io::ErrorKind::StorageFull.into()));
@@ -94,7 +96,7 @@ impl DiskMirror for Remote {
     fn reread(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<Vec<u8>>> {
         self.rereads.fetch_add(1, SeqCst);
         let content = || self.content.lock().unwrap().clone();
-        eventually("the repair ends", || content().is_some() || give_up());
+        until("the repair ends", || content().is_some() || give_up());
         let piece = range.start as usize..range.end.min(range.start + 1024) as usize;
         let data = content()?.get(piece).map(Vec::from);
         Some(data.ok_or_else(|| io::Error::other("unreadable")))
@@ -230,13 +232,13 @@ fn a_flush_waits_for_the_replicas_but_reads_and_a_pause_do_not() {
         }
         let head = rig.ring.post(&chain);
         rig.ring.kick();
-        eventually("the file is synced", || remote.synced.load(SeqCst) == 1);
+        until("the file is synced", || remote.synced.load(SeqCst) == 1);
         assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
 
         let queues = rig.device.quiesce();
         rig.activate(queues);
         rig.ring.kick();
-        eventually("the flush is repeated", || remote.synced.load(SeqCst) == 2);
+        until("the flush is repeated", || remote.synced.load(SeqCst) == 2);
         assert!(rig.ring.pop_used().is_none(), "{mode:?}");
         remote.flushed.store(2, SeqCst);
         rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
@@ -255,15 +257,15 @@ fn flushes_that_wait_for_the_replicas_return_to_their_own_queues() {
         }
         ring.kick();
     }
-    eventually("three flushes", || remote.tickets.load(SeqCst) == 3);
+    until("three flushes", || remote.tickets.load(SeqCst) == 3);
     let queues = rig.device.quiesce();
     assert!(queues.iter().all(|active| active.queue.next_avail() == 0));
     rig.activate(queues);
-    eventually("they are repeated", || remote.tickets.load(SeqCst) == 6);
+    until("they are repeated", || remote.tickets.load(SeqCst) == 6);
     assert!(rings.iter().all(|ring| ring.used_index() == 0));
     remote.flushed.store(6, SeqCst);
     rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
-    eventually("one event completes all", || {
+    until("one event completes all", || {
         rings.iter().map(TestRing::used_index).eq(0..3)
     });
 }
@@ -341,7 +343,7 @@ fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
         writable(STATUS, 1),
     ]);
     rig.ring.kick();
-    eventually("the repair begins", || remote.rereads.load(SeqCst) > 0);
+    until("the repair begins", || remote.rereads.load(SeqCst) > 0);
     let queues = rig.device.quiesce();
     assert!(rig.ring.pop_used().is_none());
 
@@ -383,7 +385,7 @@ fn stuck_requests_continue_on_the_other_replica_and_their_late_end_changes_nothi
         .ring
         .post(&[readable(HEADER + 32, 16), writable(STATUS + 1, 1)]);
     rig.ring.kick();
-    eventually("both hang", || remote.stuck.0.lock().unwrap().len() == 2);
+    until("both hang", || remote.stuck.0.lock().unwrap().len() == 2);
 
     // The flush must wait for the log, but a pause must not.
     remote.set_route(DiskRoute::Waiting);
@@ -438,7 +440,7 @@ fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats
     };
     for end in [1024, 2048, 3072] {
         remote.accepted.store(end as u64, SeqCst);
-        eventually("one more piece", || written() == data[..end]);
+        until("one more piece", || written() == data[..end]);
         assert_eq!(rig.device.park(Pause::Light).unwrap()[0].next_avail, 0);
         rig.device.unpark();
     }
@@ -474,7 +476,7 @@ fn a_write_does_not_wait_for_a_backups_copy_on_a_disk_that_was_left() {
     remote.set_route(DiskRoute::Watched);
     std::thread::scope(|scope| {
         scope.spawn(|| history.before_write(&disk, 0..512, Some(&*remote)));
-        eventually("the copy hangs", || {
+        until("the copy hangs", || {
             remote.stuck.0.lock().unwrap().len() == 1
         });
         remote.set_route(DiskRoute::Remote);

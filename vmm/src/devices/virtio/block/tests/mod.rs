@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use godwit_testkit::until;
 use proptest::prelude::*;
 use virtio_bindings::bindings::virtio_blk::*;
 use virtio_queue::QueueT;
@@ -185,7 +186,7 @@ impl Rig {
     fn expect_reset(&mut self) -> String {
         self.ring.kick();
         let interrupt = self.interrupt.clone();
-        eventually("the device needs a reset", || {
+        until("the device needs a reset", || {
             interrupt.reset_cause().is_some()
         });
         assert_eq!(self.device.quiesce().len(), 1, "the queue must come back");

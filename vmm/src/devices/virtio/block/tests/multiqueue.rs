@@ -1,5 +1,7 @@
 //! Tests of a disk with several queues.
 
+use godwit_testkit::until;
+
 use super::super::queues::{Queues, TURN_REQUESTS};
 use super::*;
 use crate::devices::virtio::chain::Chain;
@@ -81,7 +83,7 @@ fn writes_on_all_queues_complete_exactly_once_across_a_pause() {
             expected.extend(bytes);
         }
         rings.iter().for_each(TestRing::kick);
-        eventually("a completion", || rings[1].used_index() > 0);
+        until("a completion", || rings[1].used_index() > 0);
         let queues = rig.device.quiesce();
         assert!(queues.iter().map(|active| active.index).eq(indices));
         for (active, ring) in queues.iter().zip(&rings) {
@@ -93,7 +95,7 @@ fn writes_on_all_queues_complete_exactly_once_across_a_pause() {
             heads.sort_unstable();
             assert!(heads.into_iter().eq((0..EACH).map(|n| n * 3)), "{mode:?}");
             let flags = GuestAddress(base(index) + 0x2000);
-            eventually("notifications are enabled", || {
+            until("notifications are enabled", || {
                 rig.memory.read_obj::<u16>(flags).unwrap() == 0
             });
         }

@@ -2,6 +2,7 @@
 
 use godwit_proto::record::Record;
 use godwit_proto::state::nvme::{NvmeCommand, NvmeState};
+use godwit_testkit::until;
 
 use super::buses::{Driver, Host, Io, seeded, wait_for};
 use super::*;
@@ -260,7 +261,7 @@ fn a_full_completion_queue_delays_commands_and_keeps_the_pin_asserted() {
         driver.has_shadow = has_shadow && driver.execute(0, 0x7c, [HEADER, STATUS, 0, 0]).0 == 0;
         assert_eq!(driver.has_shadow, has_shadow);
         (0..3).for_each(|_| driver.submit(Io::Write, 0));
-        eventually("three completions", || host.bytes(RING + 0x302e, 1) == [1]);
+        until("three completions", || host.bytes(RING + 0x302e, 1) == [1]);
         (0..3).for_each(|_| driver.submit(Io::Write, 0));
         driver.migrate();
         for (register, level) in [(0x0c, false), (0x10, true)] {
@@ -290,7 +291,7 @@ fn deleting_a_queue_and_shutting_down_wait_for_the_disk() {
     host.await_flush(4);
     assert_eq!(driver.read(CSTS), 0b0101);
     host.confirm_flush(4);
-    eventually("the shutdown", || driver.read(CSTS) == 0b1001);
+    until("the shutdown", || driver.read(CSTS) == 0b1001);
 }
 
 #[test]

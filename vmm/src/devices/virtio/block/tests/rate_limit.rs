@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use godwit_testkit::{stays_true, until};
+
 use super::*;
 use crate::devices::virtio::rate_limiter::RateLimiter;
 
@@ -63,15 +65,18 @@ fn throttled_requests_stay_in_the_ring_during_a_pause_and_lifting_the_limit_rele
     // The first write takes over an hour to repay.
     limiter.set(1, 0);
     post_writes(&mut rig, 8);
-    eventually("the first write", || rig.ring.used_index() == 1);
+    until("the first write", || rig.ring.used_index() == 1);
     let start = Instant::now();
     let queues = rig.device.quiesce();
     assert!(start.elapsed() < PATIENCE);
     assert_eq!(queues[0].queue.next_avail(), 1);
 
     rig.activate(queues);
-    std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(rig.ring.used_index(), 1, "the debt outlives the worker");
+    stays_true(
+        Duration::from_millis(100),
+        "the debt outlives the worker",
+        || rig.ring.used_index() == 1,
+    );
     assert_eq!(rig.device.counters().throttled(), 1);
     limiter.set(0, 0);
     await_writes(&mut rig, 8);

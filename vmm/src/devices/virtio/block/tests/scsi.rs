@@ -2,6 +2,7 @@
 
 use godwit_proto::record::Record;
 use godwit_proto::state::block::ScsiDiskState;
+use godwit_testkit::until;
 
 use super::buses::{Driver, Host, Io, seeded};
 use super::*;
@@ -193,7 +194,7 @@ fn random_commands_and_states_get_responses() {
     driver.disk.write_config(20, &[0xff; 4]);
     driver.activate(queues);
     driver.submit(Io::Read, 0);
-    eventually("it needs a reset", || {
+    until("it needs a reset", || {
         driver.interrupt.reset_cause().is_some()
     });
 }

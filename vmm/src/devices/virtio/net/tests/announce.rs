@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use godwit_testkit::{stays_true, until};
+
 use super::*;
 
 const ACK: (u32, u32) = (VIRTIO_NET_CTRL_ANNOUNCE, VIRTIO_NET_CTRL_ANNOUNCE_ACK);
@@ -59,7 +61,7 @@ fn nobody_is_announced_who_would_not_answer() {
     drop(rig);
     handle.announce();
     nothing_comes(&far);
-    eventually("the tap is closed", || {
+    until("the tap is closed", || {
         let sent = far.send(&[0; 60]);
         sent.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     });
@@ -162,11 +164,9 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     }
     assert_eq!((rig.status(), rig.interrupt.config_count()), (3, 2));
     let announced = handle.counters().announced.load(Ordering::Relaxed);
-    std::thread::sleep(Duration::from_millis(120));
-    assert_eq!(
-        handle.counters().announced.load(Ordering::Relaxed),
-        announced
-    );
+    stays_true(Duration::from_millis(120), "no more is announced", || {
+        handle.counters().announced.load(Ordering::Relaxed) == announced
+    });
 }
 
 #[test]
@@ -216,6 +216,6 @@ fn a_bridge_learns_from_the_announcement_where_the_guest_is() {
         assert!(!learnt());
         // The port takes a moment before it learns, which is why there are several rounds.
         let _announcer = Announcer::start(vec![rig.device.handle()], Duration::ZERO).unwrap();
-        eventually("the bridge knows the port", learnt);
+        until("the bridge knows the port", learnt);
     });
 }

@@ -1,5 +1,7 @@
 //! NICs of a primary and of a standby.
 
+use godwit_testkit::{stays_true, until};
+
 use super::*;
 use crate::devices::output::OutputGate;
 
@@ -57,8 +59,9 @@ fn a_full_gate_leaves_frames_in_the_ring_and_does_not_delay_a_pause() {
     rig.tx.kick();
     let queues = rig.device.quiesce();
     rig.activate(queues);
-    std::thread::sleep(Duration::from_millis(30));
-    assert_eq!(rig.tx.pop_used(), None);
+    stays_true(Duration::from_millis(30), "the frame is held", || {
+        rig.tx.pop_used().is_none()
+    });
     gate.release(gate.mark());
     assert_eq!(rig.tx.wait_used(), (head, 0));
 }
@@ -114,6 +117,6 @@ fn a_tap_is_emptied_and_its_second_queue_is_held_too() {
         socket.set_nonblocking(true).unwrap();
         assert!(socket.recv(&mut [0; 9]).is_err());
         gate.release(gate.mark());
-        eventually("the frame", || socket.recv(&mut [0; 9]).ok() == Some(4));
+        until("the frame", || socket.recv(&mut [0; 9]).ok() == Some(4));
     });
 }

@@ -1,5 +1,7 @@
 //! Cards with several queue pairs.
 
+use godwit_testkit::until;
+
 use super::*;
 
 #[test]
@@ -45,7 +47,7 @@ fn a_queue_that_joins_again_receives_again_and_one_that_left_costs_nothing() {
             assert_eq!(rig.command(class, command, &[2, 0]), ok);
             let before = second.used_index();
             // The kernel distributes flows by their hash, so enough flows reach both queues.
-            eventually("the second queue receives", || {
+            until("the second queue receives", || {
                 let socket = UdpSocket::bind("10.99.0.1:0").unwrap();
                 socket.send_to(b"flow", "10.99.0.2:7").unwrap();
                 second.used_index() != before

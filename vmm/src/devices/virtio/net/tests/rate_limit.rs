@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use godwit_testkit::{stays_true, until};
+
 use super::*;
 use crate::devices::virtio::rate_limiter::RateLimiter;
 
@@ -57,15 +59,18 @@ fn throttled_frames_survive_a_pause_and_lifting_the_limit_releases_them() {
     limiters.iter().for_each(|limiter| limiter.set(1, 0));
     post_both_ways(&mut rig, &far);
     let used = |rig: &Rig| (rig.rx.used_index(), rig.tx.used_index());
-    eventually("the first frames", || used(&rig) == (1, 1));
+    until("the first frames", || used(&rig) == (1, 1));
     let start = Instant::now();
     let queues = rig.device.quiesce();
     assert!(start.elapsed() < PATIENCE);
     assert!(queues[..2].iter().all(|q| q.queue.next_avail() == 1));
 
     rig.activate(queues);
-    std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(used(&rig), (1, 1), "the debt outlives the workers");
+    stays_true(
+        Duration::from_millis(300),
+        "the debt outlives the workers",
+        || used(&rig) == (1, 1),
+    );
     let ticks = thread_ticks("rx0-held") + thread_ticks("tx0-held");
     assert!(ticks <= 5, "a throttled worker spins");
     let handle = rig.device.handle();

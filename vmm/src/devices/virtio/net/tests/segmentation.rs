@@ -1,5 +1,7 @@
 //! Segmentation offload from the guest through a bridge to another NIC.
 
+use godwit_testkit::until;
+
 use super::taps::ip_frame;
 use super::vhost::VhostRig;
 use super::*;
@@ -27,7 +29,7 @@ fn assert_segment_stays_whole(sender: &mut Rig) {
     bytes.extend([54, 1460, 34, 16, 0].into_iter().flat_map(u16::to_le_bytes));
     bytes.extend(&sent);
     // The bridge starts forwarding when it notices the carrier.
-    eventually("the bridge forwards", || {
+    until("the bridge forwards", || {
         sender.send(&packet(&ip_frame([2, 0, 0, 0, 0, 9], 253, &[0; 99])));
         std::thread::sleep(Duration::from_millis(50));
         std::iter::from_fn(|| receiver.rx.pop_used()).any(|(_, len)| len == 12 + 34 + 99)

@@ -1,5 +1,7 @@
 //! NICs on vhost-net. The tests need `/dev/vhost-net`, which the nested host has.
 
+use godwit_testkit::{stays_true, until};
+
 use super::taps::{HOST_MAC, configure_host, udp_frame};
 use super::*;
 use crate::devices::virtio::VirtioInterrupt;
@@ -63,12 +65,13 @@ impl VhostRig {
     }
 
     fn await_vhost(&self) {
-        eventually("vhost-net starts", || self.uses_vhost());
+        until("vhost-net starts", || self.uses_vhost());
     }
 
     fn assert_stays_off(&self) {
-        std::thread::sleep(Duration::from_millis(100));
-        assert!(!self.uses_vhost());
+        stays_true(Duration::from_millis(100), "vhost-net is off", || {
+            !self.uses_vhost()
+        });
     }
 
     fn send(&mut self, seed: usize) {
@@ -112,7 +115,7 @@ fn switching_under_load_loses_no_frame_and_counts_each_once() {
             let switching = scope.spawn(|| {
                 for _ in 0..20 {
                     drop(writers.suspend());
-                    eventually("vhost-net starts", || handle.shared.switch.uses_vhost());
+                    until("vhost-net starts", || handle.shared.switch.uses_vhost());
                     std::thread::sleep(Duration::from_millis(20));
                 }
             });
@@ -138,7 +141,7 @@ fn writes_are_logged_during_a_suspension() {
         };
         assert!(!nic.receive_is_logged());
         let interrupt = nic.rig.interrupt.clone();
-        eventually("an interrupt", || {
+        until("an interrupt", || {
             interrupt.irqfd(0).unwrap().read().is_ok()
         });
         let suspension = nic.writers.suspend();
@@ -157,7 +160,7 @@ fn the_workers_serve_the_nic_while_a_rate_limit_is_set() {
         };
         nic.limiter.set(1 << 20, 0);
         nic.rig.device.handle().limit_changed();
-        eventually("vhost-net stops", || !nic.uses_vhost());
+        until("vhost-net stops", || !nic.uses_vhost());
         nic.send(1);
         nic.receive(0..5);
         nic.assert_stays_off();
