@@ -108,7 +108,6 @@ impl Cluster {
             (0..cluster.nodes.len()).all(is_right).then_some(())
         });
     }
-
 }
 
 #[test]
