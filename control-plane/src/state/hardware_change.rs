@@ -135,6 +135,10 @@ impl State {
         template.vcpus = template.vcpus.max(target.vcpus);
         template.memory_bytes = template.memory_bytes.max(target.memory_bytes);
         apply_minimum(&mut template, &wanted);
+        // Only the scheduler uses the selector. If it waited, canceling the change would discard it.
+        if self.has_level_5() && template.node_selector != wanted.node_selector {
+            template.adopt_selector(&wanted);
+        }
         self.check_template(guest.id, &template, guest.failover)?;
         self.check_admission(guest, &wanted, node)?;
         Ok((template, wanted))

@@ -115,6 +115,17 @@ impl<'a> Change<'a> {
         if let Some(warning) = boot_warning(&guest, &config.template) {
             api.access.warn(warning);
         }
+        let selector = &config.template.node_selector;
+        if *selector != GuestConfig::of(&guest).template.node_selector
+            && !api.look(|state| {
+                state
+                    .nodes()
+                    .any(|node| !node.is_witness() && node.meta.labels.matches(selector))
+            })
+        {
+            let name = &guest.meta.name;
+            api.access.warn(format!("no node has the firmware and the labels that VM {name} now needs, so it cannot start with these settings"));
+        }
         Ok(respond(api, StatusCode::OK, applied, parts.contains(&Part::Policy)).await)
     }
 
@@ -281,6 +292,13 @@ fn check_template(
             ErrorCode::RequestInvalid,
             "machine type minimal would show the TPM's keys to the guest as a disk",
             "turn the TPM off and remove the disk tpm-state first",
+        )
+    } else if has_uefi(before) && !has_uefi(wanted) && has_device(wanted, DiskSpec::UEFI_VARIABLES)
+    {
+        (
+            ErrorCode::RequestInvalid,
+            "without UEFI, the guest could overwrite its UEFI variables as a disk",
+            "stop the VM, and first run `godwit vm disk remove VM uefi-variables --force`",
         )
     } else if is_reordered && guest.ownership.hosts().next().is_some() {
         (

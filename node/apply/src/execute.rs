@@ -132,6 +132,9 @@ impl<'a> Executor<'a> {
                 self.send(client.stop_guest(target, StopMode::Graceful(None)))?;
                 self.settle(target).map(drop)
             }
+            Step::SetPolicy(values) if values.get("node_selector").is_some() => {
+                self.plug_with(target, &|| self.change(client, target, values))
+            }
             Step::SetPolicy(values) => {
                 // The failover policy cannot change during a migration.
                 if values.get("failover").is_some()

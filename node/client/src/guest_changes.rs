@@ -1,8 +1,8 @@
 //! The API's everyday operations on VMs, and changes of their hardware.
 
 use godwit_proto::api::{
-    Cpu, Explanation, Guest, Hardware, NewDisk, NewNetworkCard, RemoveDevice, RenameGuest,
-    SerialLog, SetCpu, SetDeleteProtection, Written,
+    Explanation, Guest, Hardware, NewDisk, NewNetworkCard, RemoveDevice, RenameGuest, SerialLog,
+    SetDeleteProtection, Written,
 };
 use hyper::Method;
 
@@ -57,12 +57,6 @@ impl Client {
     pub fn set_guest_hardware(&self, guest: &str, request: &Hardware) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::PUT, guest, "hardware")
             .json(request)
-    }
-
-    /// Changes a VM's CPU model, from its next start on.
-    pub fn set_guest_cpu(&self, guest: &str, cpu: Cpu) -> Call<Written<Guest>> {
-        self.action::<Guest, _>(Method::PUT, guest, "cpu")
-            .json(&SetCpu { cpu })
     }
 
     /// Adds a disk or a CD-ROM. Accepts [`Call::force`].

@@ -9,10 +9,9 @@ use serde_json::{Value, json};
 use crate::{Call, Client, Document, Error};
 
 /// The routes of releases before 0.3.0, and the settings of each.
-const RELEASED_ROUTES: [(&str, &[&str]); 7] = [
+const RELEASED_ROUTES: [(&str, &[&str]); 6] = [
     ("size", &["vcpus", "memory_bytes", "queues"]),
     ("hardware", &["hardware", "pc"]),
-    ("cpu", &["cpu"]),
     ("agent", &["guest_agent"]),
     ("delete-protection", &["delete_protection"]),
     ("tuning", &["tuning"]),
@@ -71,7 +70,15 @@ impl Client {
         if let Some(key) = values.0.keys().find(|key| !is_known(key)) {
             return Err(too_old(key));
         }
-        let mut routes = RELEASED_ROUTES;
+        // For these routes, `null` means unchanged.
+        let mut explicit = values.clone();
+        for (setting, _) in values.of_vm().filter(|(_, value)| value.is_null()) {
+            match setting.default_value() {
+                Value::Null => return Err(too_old(setting.name)),
+                default => explicit.insert(setting.name, default),
+            }
+        }
+        let (values, mut routes) = (&explicit, RELEASED_ROUTES);
         // The minimum must not exceed the memory at any step.
         if let (Some(memory), Some(_)) = (
             values.get("memory_bytes"),

@@ -83,15 +83,6 @@ impl From<HardwareOptions> for Hardware {
     }
 }
 
-/// `PUT /v1/guests/{guest}/cpu`: changes a VM's CPU model, from its next start on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct SetCpu {
-    /// The CPU model.
-    pub cpu: super::Cpu,
-}
-
 /// A change of a VM's hardware that is not in effect. It takes effect at the VM's next start at the latest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

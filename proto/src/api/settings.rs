@@ -198,7 +198,7 @@ mod schema {
             }
             Kind::Text | Kind::Order => json!({"type": ["string", "null"]}),
             Kind::Labels => {
-                json!({"type": "object", "additionalProperties": {"type": ["string", "null"]}})
+                json!({"type": ["object", "null"], "additionalProperties": {"type": ["string", "null"]}})
             }
             Kind::Failover => generator.subschema_for::<Failover>().to_value(),
         };

@@ -125,6 +125,18 @@ pub struct GuestTemplate {
     pub hardware: HardwareOptions,
 }
 
+impl GuestTemplate {
+    /// Takes the node selector of `other`, in which the label of its own firmware replaces that of the other's.
+    pub fn adopt_selector(&mut self, other: &Self) {
+        let [own, replaced] = [&*self, other].map(|one| one.firmware.as_ref()?.node_label());
+        let kept = other
+            .node_selector
+            .iter()
+            .filter(|label| Some(*label) != replaced);
+        self.node_selector = kept.chain(own).collect();
+    }
+}
+
 /// The processor that a guest sees.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CpuChoice {

@@ -7,7 +7,6 @@ use crate::cluster::{
     FailoverPolicy, Guest, GuestDetails, GuestTemplate, GuestTuning, Labels, NewGuest,
 };
 use crate::codes::{CodedError, ErrorCode};
-use crate::firmware::Firmware;
 use crate::guest::Kernel;
 
 /// What the settings of a VM read and write.
@@ -119,24 +118,16 @@ impl GuestConfig {
         }
         self.template.boot.initrd.take_if(|path| path.is_empty());
         if firmware != self.template.firmware || values.get("node_selector").is_some() {
-            self.select_firmware(firmware.as_ref());
+            let selected = GuestTemplate {
+                firmware,
+                ..self.template.clone()
+            };
+            self.template.adopt_selector(&selected);
         }
         if self.failover == FailoverPolicy::Never && values.get("standby") == Some(&true.into()) {
             let error = invalid("a standby requires failover".into());
             return Err(error.with_fix("also set failover to restart"));
         }
         Ok(())
-    }
-
-    /// Keeps the VM on the nodes that have its firmware, instead of the `previous` one.
-    fn select_firmware(&mut self, previous: Option<&Firmware>) {
-        let GuestTemplate {
-            firmware,
-            node_selector,
-            ..
-        } = &mut self.template;
-        let [old, new] = [previous, firmware.as_ref()].map(|one| one?.node_label());
-        let kept = node_selector.iter().filter(|label| Some(*label) != old);
-        *node_selector = kept.chain(new).collect();
     }
 }

@@ -158,6 +158,9 @@ impl Field for Labels {
 
     fn assign(&mut self, value: &Value) -> Result<(), String> {
         let mut labels = label_map(self);
+        if value.is_null() {
+            labels.clear();
+        }
         for (key, new) in value.as_object().into_iter().flatten() {
             match new.as_str() {
                 Some(text) => labels.insert(key.clone(), text.into()),

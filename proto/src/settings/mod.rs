@@ -105,8 +105,9 @@ impl Setting {
 
     /// Whether documents have it only through its declaration. Older settings also have fields in the released types.
     #[must_use]
-    pub const fn is_declared_only(&self) -> bool {
-        self.level >= 5
+    pub fn is_declared_only(&self) -> bool {
+        // Released versions could set these, but not change them.
+        self.level >= 5 && !matches!(self.name, "firmware" | "node_selector")
     }
 
     /// Its default as a value in a document.

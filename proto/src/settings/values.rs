@@ -93,7 +93,7 @@ fn check_fields(fields: &Map<String, Value>, prefix: &str) -> Result<(), CodedEr
         let setting = Setting::of_vms().find(|one| one.name == name && !key.contains('.'));
         let is_group = Setting::of_vms().any(|one| one.name.starts_with(&group));
         match (setting, value) {
-            (Some(setting), Value::Null) if setting.kind != Kind::Labels => {}
+            (Some(_), Value::Null) => {}
             (Some(setting), _) if setting.kind.allows(value) => {}
             (Some(setting), _) => {
                 return invalid(format!("{name} must be {}", setting.kind.expected()));

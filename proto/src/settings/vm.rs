@@ -127,7 +127,7 @@ pub const VM: &[VmSetting] = &[
     VmSetting(Setting {
         name: "firmware", option: "firmware", title: "Firmware",
         help: "Boot from the disks with firmware instead of a kernel: `auto` for the node's UEFI, `bios` for its SeaBIOS, or a UEFI file at the same path on every node. Empty for none",
-        kind: Text, ..BOOT
+        kind: Text, level: 5, ..BOOT
     }, |vm| &mut vm.template.firmware),
     VmSetting(Setting {
         name: "boot_order", option: "boot-order", title: "Boot order",
@@ -229,8 +229,8 @@ pub const VM: &[VmSetting] = &[
     }, |vm| &mut vm.tuning.wants_standby),
     VmSetting(Setting {
         name: "node_selector", option: "node-selector", title: "Node selector",
-        help: "Labels that a node must have to run the VM",
-        kind: Labels, effect: NextStart, ..PLACEMENT
+        help: "Labels that a node must have for the VM to start on it or migrate to it",
+        kind: Labels, level: 5, ..PLACEMENT
     }, |vm| &mut vm.template.node_selector),
     VmSetting(Setting {
         name: "tuning.pinned", option: "pin", title: "Pinning",

@@ -389,6 +389,9 @@ impl State {
         template
             .node_selector
             .clone_from(&guest.template.node_selector);
+        if self.has_level_5() && template.firmware != guest.template.firmware {
+            template.adopt_selector(&guest.template);
+        }
         let networks = |template: &GuestTemplate| {
             Vec::from_iter(template.networks.iter().map(|nic| nic.id.clone()))
         };

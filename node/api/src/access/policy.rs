@@ -159,7 +159,6 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
         (
             "PUT",
             "/v1/guests/{guest}/agent"
-            | "/v1/guests/{guest}/cpu"
             | "/v1/guests/{guest}/delete-protection"
             | "/v1/guests/{guest}/hardware"
             | "/v1/guests/{guest}/name"

@@ -2,11 +2,12 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::feature_level::Requirement;
 use godwit_proto::api::{
-    self, GuestSettings, Hardware, SetCpu, SetDeleteProtection, SetGuestAgent, SetPolicy, SetSize,
+    self, GuestSettings, Hardware, SetDeleteProtection, SetGuestAgent, SetPolicy, SetSize,
     SettingDeclarations, Tuning, labels,
 };
-use godwit_proto::cluster::AccessRole;
+use godwit_proto::cluster::{self, AccessRole};
 use godwit_proto::codes::ErrorCode::{
     Conflict, FeatureLevel, InUse, NoRoomForNodeLoss, NodeNotReady, Unschedulable, WrongState,
 };
@@ -82,11 +83,6 @@ pub(super) fn routes(routes: Routes) -> Routes {
             ),
         )
         .put(
-            "/v1/guests/{guest}/cpu",
-            set_cpu,
-            older("setGuestCpu", "Changes a VM's CPU model."),
-        )
-        .put(
             "/v1/guests/{guest}/agent",
             set_agent,
             older(
@@ -147,21 +143,32 @@ async fn change(
     force.check(&api)?;
     let values = &request.values;
     values.check()?;
+    api.cluster.linearize().await?;
+    let level = api.look(|state| state.feature_level());
     let edit = |config: &mut GuestConfig| {
         let before = config.clone();
         config.apply(values)?;
         let changed = before.differences(config.clone());
-        let mut named = changed
+        for (setting, ..) in changed
             .iter()
-            .filter(|(one, ..)| values.get(one.name).is_some());
-        match named.any(|(setting, ..)| setting.role != Role::Member) {
-            true => api.access.require(
-                "changing a VM's placement or limits",
-                AccessRole::Operator,
-                None,
-            ),
-            false => Ok(()),
+            .filter(|(one, ..)| values.get(one.name).is_some())
+        {
+            if setting.role != Role::Member {
+                api.access.require(
+                    "changing a VM's placement or limits",
+                    AccessRole::Operator,
+                    None,
+                )?;
+            }
+            if setting.level > level.0 {
+                let (level, feature) = (
+                    cluster::FeatureLevel(setting.level),
+                    format!("changing {}", setting.name).into(),
+                );
+                return Err(Requirement { level, feature }.error());
+            }
         }
+        Ok(())
     };
     let is_hardware = values
         .of_vm()
@@ -235,21 +242,6 @@ async fn set_options(
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         config.template.hardware = new_hardware::over(&request, config.template.hardware)?;
-        Ok(())
-    };
-    let change = Change::of(&name, &[Part::Template], &edit);
-    change.commit(&api, &requester.request(&request)).await
-}
-
-async fn set_cpu(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetCpu>,
-) -> Result<Response, ApiError> {
-    let edit = |config: &mut GuestConfig| {
-        config.template.cpu = request.cpu.into();
         Ok(())
     };
     let change = Change::of(&name, &[Part::Template], &edit);

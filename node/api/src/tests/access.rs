@@ -85,7 +85,6 @@ red     operator POST   /v1/guests/red%2Fdb/eject
 red     operator PUT    /v1/guests/red%2Fdb/agent {"enabled":true}
 red     operator PUT    /v1/guests/red%2Fdb/nic {"id":"net0","anti_spoofing":true}
 red     operator PUT    /v1/guests/red%2Fdb/hardware {"watchdog":false}
-red     operator PUT    /v1/guests/red%2Fdb/cpu {"cpu":"host"}
 red     operator PUT    /v1/guests/red%2Fweb/size {"vcpus":2}
 red     operator PUT    /v1/guests/red%2Fweb/name {"name":"new"}
 red     operator PATCH  /v1/guests/red%2Fweb/settings {"description":"a"}

@@ -288,7 +288,6 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             json!({"roles": [{"role": "admin"}]}),
         ),
         ("PUT", "/v1/guests/g/agent", json!({"enabled": true})),
-        ("PUT", "/v1/guests/g/cpu", json!({"cpu": "host"})),
         (
             "POST",
             "/v1/guests/g/backups",

@@ -135,8 +135,10 @@ async fn a_request_changes_all_of_its_settings_or_none() {
 async fn a_setting_that_an_older_node_does_not_know_changes_nothing() {
     let world = World::with_vm(FeatureLevel::OPERATIONS, false).await;
     let before = world.settings().await;
-    let answer = world.patch(json!({"vcpus": 2, "description": "a"})).await;
-    assert_rejected(&answer, ErrorCode::FeatureLevel, "feature level 5");
+    for name in ["description", "firmware"] {
+        let answer = world.patch(json!({"vcpus": 2, name: "auto"})).await;
+        assert_rejected(&answer, ErrorCode::FeatureLevel, "feature level 5");
+    }
     assert_eq!(world.settings().await, before);
 }
 
@@ -155,7 +157,7 @@ async fn invalid_requests_name_the_setting() {
             json!({"description": "a\u{1b}[2J"}),
             "description must be one line",
         ),
-        (json!({"labels": null}), "labels must be a map"),
+        (json!({"labels": "a=b"}), "labels must be a map"),
         (json!({"labels": {"stop-grace": "long"}}), "grace"),
         (json!({"hardware": {"uuid": "1"}}), "UUID"),
         (json!({"boot_order": "disk0"}), "which are none"),
@@ -279,4 +281,50 @@ async fn a_member_gains_nothing_by_combining_settings() {
         .patch(json!({"description": "mine", "vcpus": 2}))
         .await
         .ok();
+}
+
+#[tokio::test]
+async fn a_node_selector_applies_immediately_so_that_nobody_can_cancel_it() {
+    let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
+    let request = json!({"node_selector": {"zone": "b"}, "firmware": "bios"});
+    let changed = world.patch(request).await.ok();
+    assert!(
+        changed["warnings"].to_string().contains("no node has"),
+        "{changed}"
+    );
+    let canceled = world.delete("/v1/guests/db/pending").await.ok();
+    for vm in [&changed["object"], &canceled["object"]] {
+        assert_eq!(vm["node_selector"], json!({"zone": "b"}));
+    }
+    let cleared = world.patch(json!({"node_selector": null})).await.ok();
+    assert_eq!(
+        (
+            &cleared["object"]["node_selector"],
+            &cleared["object"]["pending"]
+        ),
+        (&json!({}), &Value::Null)
+    );
+}
+
+#[tokio::test]
+async fn uefi_variables_never_become_a_disk_of_the_guest() {
+    let world = World::new();
+    world.fake.raise_level();
+    let volume = json!({"name": "v", "pool": "shared", "size_bytes": 1 << 20});
+    world.post("/v1/volumes", volume).await.ok();
+    let disks = json!([{"volume": "v", "id": "uefi-variables"}]);
+    let vm = json!({"name": "db", "firmware": "auto", "disks": disks, "start": false});
+    world.post("/v1/guests", vm).await.ok();
+    let bios = json!({"firmware": "bios"});
+    assert_rejected(
+        &world.patch(bios.clone()).await,
+        ErrorCode::RequestInvalid,
+        "vm disk remove",
+    );
+    let removal = json!({"id": "uefi-variables"});
+    world
+        .post("/v1/guests/db/remove-device?force=true", removal)
+        .await
+        .ok();
+    world.patch(bios).await.ok();
 }

@@ -195,7 +195,11 @@ impl Vm {
             }
             Command::Settings(guest) => {
                 let guest = guest.find(session, Purpose::Use)?;
-                session.show(session.client.guest_settings(&guest), settings::table)
+                let shown = session.show(session.client.guest_settings(&guest), settings::table);
+                shown.map_err(|error| match error.message.starts_with("API path") {
+                    true => error.with_fix("upgrade this node, or use `godwit vm show`"),
+                    false => error,
+                })
             }
             Command::Start {
                 guests,

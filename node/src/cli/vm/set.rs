@@ -71,17 +71,13 @@ impl Set {
             ));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
-        super::tpm::prepare(session, &guest, &values)?;
-        let mut changed = Value::Null;
-        if self.cancel_pending {
-            changed = session.change(session.client.cancel_guest_change(&guest))?;
+        let adds_tpm = values.get("pc.tpm") == Some(&true.into());
+        let requests = [adds_tpm, self.cancel_pending, !values.is_empty()].into_iter();
+        // Devices take requests of their own, so a mistake has to be found before the first one.
+        if requests.filter(|is_sent| *is_sent).count() + self.nics.len() > 1 {
+            session.rehearse(|copy| self.send(copy, &guest, &values).map(drop))?;
         }
-        if !values.is_empty() {
-            changed = self.change(session, &guest, &values)?;
-        }
-        for nic in &self.nics {
-            changed = session.change(session.client.set_guest_nic(&guest, nic))?;
-        }
+        let changed = self.send(session, &guest, &values)?;
         if values.get("standby").is_some()
             && let Ok(updated) = godwit_client::parse::<Guest>(changed["object"].clone())
         {
@@ -92,6 +88,27 @@ impl Set {
             true => Outcome::of(session, changed, self.wait)?.report(session, &line),
             false => session.done(&changed, &line),
         }
+    }
+
+    /// Returns the last response.
+    fn send(
+        &self,
+        session: &mut Session,
+        guest: &str,
+        values: &Values,
+    ) -> Result<Value, CodedError> {
+        super::tpm::prepare(session, guest, values)?;
+        let mut changed = Value::Null;
+        if self.cancel_pending {
+            changed = session.change(session.client.cancel_guest_change(guest))?;
+        }
+        if !values.is_empty() {
+            changed = self.change(session, guest, values)?;
+        }
+        for nic in &self.nics {
+            changed = session.change(session.client.set_guest_nic(guest, nic))?;
+        }
+        Ok(changed)
     }
 
     fn values(&self) -> Values {
@@ -117,13 +134,23 @@ impl Set {
                 self.open
                     .client(session)
                     .change_guest(guest, values, self.resize.force)?;
-            session.warn(&changed.warnings);
+            if !session.client.is_dry_run() {
+                session.warn(&changed.warnings);
+            }
             Ok::<_, CodedError>(changed.raw().clone())
         };
         let rejected = match send(values) {
             Err(error) if error.code() == ErrorCode::Unschedulable => error,
             other => return other,
         };
+        // The real run may find a node for the new size.
+        if session.client.is_dry_run() {
+            return if self.resize.migrate {
+                Ok(Value::Null)
+            } else {
+                Err(rejected)
+            };
+        }
         let [size, rest] =
             [true, false].map(|is_size| values.only(|one| SIZE.contains(&one.name) == is_size));
         // A migration cannot be undone if the rest is rejected, so it is offered only for the size alone.
