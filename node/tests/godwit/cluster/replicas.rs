@@ -374,8 +374,8 @@ fn a_volume_from_before_the_upgrade_gets_replicas_afterwards() {
     cluster.lab.set_command(0, vec![super::GODWIT.into()]);
     cluster.start(0);
     cluster.until_ready(0);
-    cluster.until("the feature level rises", |cluster| {
-        cluster.has_current_level(0).then_some(())
+    cluster.until("the volume is converted", |cluster| {
+        cluster.replication(0).is_object().then_some(())
     });
     cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
