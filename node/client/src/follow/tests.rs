@@ -11,7 +11,8 @@ use crate::tests::{failure, response, serve};
 
 /// A document with `fields`, and those that every object has.
 fn object(mut fields: Value) -> Value {
-    let common = json!({"id": "1", "name": "x", "revision": 1, "created": "2026-01-01T00:00:00Z"});
+    let common =
+        json!({"id": "1", "name": "x", "revision": 1, "created": "2026-01-01T00:00:00.000Z"});
     for (name, value) in common.as_object().unwrap() {
         fields
             .as_object_mut()
@@ -143,7 +144,7 @@ fn without_records_the_subject_gives_the_outcome() {
     };
     let job = |state: &str, failure: Option<Failure>| {
         ok(
-            json!({"kind": "backup", "state": state, "since": "2026-01-01T00:00:00Z", "attempts": 1, "failure": failure}),
+            json!({"kind": "backup", "state": state, "since": "2026-01-01T00:00:00.000Z", "attempts": 1, "failure": failure}),
         )
     };
     let drain = |state: &str| {

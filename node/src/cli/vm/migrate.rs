@@ -109,11 +109,15 @@ pub(in super::super) fn follow(session: &mut Session, id: &str) -> Result<(), Co
             return Ok(ControlFlow::Break(()));
         }
         // Only the source has the rates and the remaining time, and the migration does not depend on its answer.
-        if session.output.shows_progress() {
-            let sample = session.fetch(details.clone()).ok();
-            let line = sample.and_then(|now| now.progress.as_ref().map(progress));
-            let line = line.unwrap_or_else(|| record.stage());
-            session.output.progress(&format!("{}: {line}", record.name));
+        if session.output.shows_progress()
+            && let Ok(now) = session.fetch(details.clone())
+        {
+            let line = now
+                .progress
+                .as_ref()
+                .map_or_else(|| record.stage(), progress);
+            let vm = &now.migration.guest.name;
+            session.output.progress(&format!("{vm}: {line}"));
         }
         Ok(ControlFlow::Continue(()))
     })?;
