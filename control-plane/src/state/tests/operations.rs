@@ -161,8 +161,9 @@ fn only_finished_records_are_forgotten() {
             cluster.workload.apply(Command::Backup(command)).unwrap();
         }
     }
+    let records = cluster.state().objects::<OperationRecord>();
     assert_eq!(
-        cluster.state().objects::<OperationRecord>().len(),
+        records.filter(|record| !record.kind.is_routine()).count(),
         limits::MAX_FINISHED_RECORDS + 1
     );
     assert_eq!(outcome(&cluster, Type::Snapshot), None);
