@@ -443,7 +443,7 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
-            Broken::NoRelinquish => &["one runner"],
+            Broken::NoRelinquish => &["one runner", "memory fits the disks"],
             // The other runner may have stopped by the time that the process continues.
             Broken::LateClock => &["one runner", "memory fits the disks"],
             Broken::FromArrival => &[
