@@ -396,8 +396,8 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
 fn found(broken: Broken) -> String {
     // These only save time: seeds that are likely to detect the rarer rules.
     let first = match broken {
-        Broken::ForwardedLapse => 13,
-        Broken::StaleCopy => 34,
+        Broken::ForwardedLapse => 16,
+        Broken::StaleCopy => 50,
         Broken::NoSourceCheck => 35,
         Broken::SingleReport => 13,
         Broken::NoSeal => 10,
@@ -442,11 +442,10 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             Broken::NoAdoptionWait => &["pages kept"],
             Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.
-            Broken::StaleCopy => &["memory fits the disks", "one runner"],
-            Broken::NoRelinquish => &["one runner", "memory fits the disks"],
+            Broken::StaleCopy | Broken::NoRelinquish => &["memory fits the disks", "one runner"],
             // The other runner may have stopped by the time that the process continues.
             Broken::LateClock => &["one runner", "memory fits the disks"],
-            Broken::FromArrival => &[
+            Broken::FromArrival | Broken::NoQuorum => &[
                 "one runner",
                 "memory fits the disks",
                 "not taken while it runs",

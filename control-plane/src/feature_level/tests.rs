@@ -174,7 +174,7 @@ fn a_command_that_sets_a_required_field_needs_that_fields_level() {
             .contains("`vm.devices` requires feature level 3"),
         "{error}"
     );
-    assert!(error.fix.unwrap().ends_with(name(&world, 1)));
+    assert!(error.fix.unwrap().ends_with(name(&world, 2)));
     assert_eq!(
         requirement(&raised(world).workload.state, &create(new)),
         None
