@@ -222,7 +222,10 @@ impl State {
                     "failover",
                     format!(
                         "is not possible with volume {name}, which is local to one node and has not been converted since the \
-                         upgrade; upgrade all nodes, then migrate or restart its VM once"
+                         upgrade; {}",
+                        self.conversion_fix(
+                            "upgrade all nodes, then migrate or restart its VM once"
+                        )
                     ),
                 ));
             }

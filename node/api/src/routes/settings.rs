@@ -9,7 +9,8 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::{self, AccessRole};
 use godwit_proto::codes::ErrorCode::{
-    Conflict, FeatureLevel, InUse, NoRoomForNodeLoss, NodeNotReady, Unschedulable, WrongState,
+    Conflict, FeatureLevel, InUse, NoRoomForNodeLoss, NodeNotReady, QuotaExceeded, Unschedulable,
+    WrongState,
 };
 use godwit_proto::device::Queues;
 use godwit_proto::settings::{Effect, GuestConfig, Role};
@@ -35,6 +36,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             InUse,
             Unschedulable,
             NoRoomForNodeLoss,
+            QuotaExceeded,
         ])
     };
     let older = |id, summary| {

@@ -213,7 +213,7 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
         + "- {kind: volume, name: logs, size: 1M}";
     let diff = printed(&cluster, "apply --dry-run -f -", &file);
     assert!(
-        diff.contains("~ VM web\n    node: a -> b\n    vcpus: 1 -> 2\n"),
+        diff.contains("~ VM web\n    vcpus: 1 -> 2\n    node: a -> b\n"),
         "{diff}"
     );
     assert_eq!(versions(&cluster), created);
