@@ -104,6 +104,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
             "mirror",
         ]),
     ),
+    ("node/doctor", None),
     // After the libraries: a crate that uses it is rebuilt at every commit.
     ("node/commit", Some(&[])),
     ("node", None),

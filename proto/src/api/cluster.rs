@@ -125,6 +125,15 @@ pub struct SlowLink {
     pub round_trip_ms: u64,
 }
 
+impl SlowLink {
+    /// The nodes with their round trips, for people.
+    #[must_use]
+    pub fn list(links: &[Self]) -> String {
+        let text = |link: &Self| format!("{} ({} ms)", link.node.name, link.round_trip_ms);
+        Vec::from_iter(links.iter().map(text)).join(", ")
+    }
+}
+
 /// A voting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -71,7 +71,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add_if(has_peers, "quorum", majority)
         .add_if(has_peers, "voters", voters.join(", ") + changing)
         .add("learners", names(&status.learners, ", "))
-        .add("slow links", slow_links(&status.slow_links))
+        .add("slow links", SlowLink::list(&status.slow_links))
         .add_if(is_cut_off, "revision", status.revision.to_string())
         .add("unknown", unconfirmed.unwrap_or_default())
         .add("nodes", counts(nodes))
@@ -144,12 +144,6 @@ fn node_loss(status: &ClusterStatus) -> String {
             survival(loss)
         ),
     }
-}
-
-/// The nodes with their round-trip times.
-pub(crate) fn slow_links(links: &[SlowLink]) -> String {
-    let text = |link: &SlowLink| format!("{} ({} ms)", link.node.name, link.round_trip_ms);
-    links.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
 fn feature_level(status: &ClusterStatus) -> String {

@@ -1,7 +1,6 @@
 //! Pools, volumes and images.
 
 pub(super) mod export;
-pub(super) mod image_copy;
 pub(super) mod images;
 pub(super) mod pool;
 pub(super) mod pool_space;

@@ -19,7 +19,6 @@ use godwit_image::disk_format;
 use godwit_system::size::Size;
 use godwit_system::size::bytes;
 
-use super::image_copy::Image;
 use super::pool::pool_for;
 use super::replica_text::{kept_copies, summary};
 use super::replicas::{ReplicaCommand, check_count};
@@ -294,7 +293,7 @@ fn import(
     };
     // An absolute path replaces the one that it is joined to.
     let directory = Path::new(&status.data_dir.unwrap_or_default()).join(&pool.path);
-    let copied = Image::copy(from, &directory, request.size_bytes, progress);
+    let copied = godwit_image::PoolFile::copy(from, &directory, request.size_bytes, progress);
     if shows {
         let _ = write!(std::io::stderr(), "\r\x1b[K");
     }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use godwit_client::{NewImage, is_transient};
-use godwit_image::{Limits, Source, scratch_dir, to_raw};
+use godwit_image::{Limits, PoolFile, Source, scratch_dir, to_raw};
 use godwit_import::{Firmware, OpenDisk};
 use godwit_proto::api::{CreateVolume, Disk, Image, NewDisk, Provisioning, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -17,8 +17,6 @@ use godwit_system::random;
 use godwit_system::signals::Signals;
 use godwit_system::wait::{Watched, ready};
 use serde_json::Value;
-
-use crate::cli::storage::image_copy::Image as PoolFile;
 
 use super::hardware::{Facts, Hardware};
 use super::plan::{Plan, State};

@@ -15,7 +15,7 @@ use super::host::Host;
 
 const DEVICE: &str = "/dev/kvm";
 
-pub(super) fn look(host: &Host) -> Vec<Finding> {
+pub(crate) fn look(host: &Host) -> Vec<Finding> {
     let coded = |error: ProcessorError| GuestError::from(error).coded();
     let opened = Hypervisor::open(ProcessorChoice::Kvm).map_err(coded);
     let flags = Flags::of(&host.read("proc/cpuinfo").unwrap_or_default());
@@ -118,7 +118,7 @@ fn processors(count: usize, cpu: Result<NodeCpu, CodedError>) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     const CPUINFO: &str = "processor\t: 0\nflags\t\t: fpu vmx sse\n\nprocessor\t: 1\n";
 

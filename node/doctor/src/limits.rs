@@ -13,7 +13,7 @@ const ENOUGH_TASKS: u64 = 16_384;
 const ENOUGH_LOCKED: u64 = 64 << 20;
 
 /// `daemon` is the process of this machine's daemon, if it is known.
-pub(super) fn look(host: &Host, daemon: Option<i32>) -> Vec<Finding> {
+pub(crate) fn look(host: &Host, daemon: Option<i32>) -> Vec<Finding> {
     let process = daemon.map_or("self".into(), |pid| pid.to_string());
     let limits = host.read(&format!("proc/{process}/limits"));
     let release = host.read("proc/sys/kernel/osrelease").unwrap_or_default();
@@ -104,7 +104,7 @@ fn locked_memory(limits: &str, release: &str) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     const LIMITS: &str = "\
 Limit                     Soft Limit           Hard Limit           Units

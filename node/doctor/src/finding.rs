@@ -3,12 +3,10 @@
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 
-use crate::cli::common::text::sign;
-
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum State {
+pub(crate) enum State {
     /// It is as it should be.
     Ok,
     /// Godwit works, but slower, or without a part.
@@ -19,7 +17,7 @@ pub(super) enum State {
 
 /// What a check has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Finding {
+pub struct Finding {
     state: State,
     /// What was looked at.
     subject: &'static str,
@@ -44,15 +42,16 @@ impl Finding {
         }
     }
 
-    pub(super) fn ok(subject: &'static str, text: impl Into<String>) -> Self {
+    /// Something that is as it should be.
+    pub fn ok(subject: &'static str, text: impl Into<String>) -> Self {
         Self::new(State::Ok, subject, text)
     }
 
-    pub(super) fn note(subject: &'static str, text: impl Into<String>) -> Self {
+    pub(crate) fn note(subject: &'static str, text: impl Into<String>) -> Self {
         Self::new(State::Note, subject, text)
     }
 
-    pub(super) fn problem(subject: &'static str, code: ErrorCode, text: impl Into<String>) -> Self {
+    pub(crate) fn problem(subject: &'static str, code: ErrorCode, text: impl Into<String>) -> Self {
         let code = Some(code.exit_code());
         Self {
             code,
@@ -61,7 +60,8 @@ impl Finding {
     }
 
     /// An error of another part of the program, as a problem.
-    pub(super) fn error(subject: &'static str, mut error: CodedError) -> Self {
+    #[must_use]
+    pub fn error(subject: &'static str, mut error: CodedError) -> Self {
         let (code, fix) = (error.exit_code(), error.fix.take());
         Self {
             fix,
@@ -71,7 +71,7 @@ impl Finding {
     }
 
     /// The same, where Godwit works without that part.
-    pub(super) fn lack(subject: &'static str, error: CodedError) -> Self {
+    pub(crate) fn lack(subject: &'static str, error: CodedError) -> Self {
         Self {
             state: State::Note,
             code: None,
@@ -79,30 +79,37 @@ impl Finding {
         }
     }
 
-    pub(super) fn with_fix(self, fix: impl Into<String>) -> Self {
+    pub(crate) fn with_fix(self, fix: impl Into<String>) -> Self {
         let fix = Some(fix.into());
         Self { fix, ..self }
     }
 
     #[cfg(test)]
-    pub(super) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> State {
         self.state
     }
 
     /// The exit code for a problem.
-    pub(super) fn code(&self) -> Option<u8> {
+    #[must_use]
+    pub fn code(&self) -> Option<u8> {
         self.code
     }
 }
 
 /// The findings as lines for people, with each fix below what it is for.
-pub(super) fn lines(findings: &[Finding]) -> String {
+#[must_use]
+pub fn lines(findings: &[Finding]) -> String {
     let width = findings.iter().map(|one| one.subject.len()).max();
     let width = width.unwrap_or(0);
     let clean = |text: &str| text.replace(char::is_control, " ");
     let mut lines = String::new();
     for one in findings {
-        let (state, subject) = (sign(&one.state), one.subject);
+        let state = match one.state {
+            State::Ok => "ok",
+            State::Note => "note",
+            State::Problem => "problem",
+        };
+        let subject = one.subject;
         lines += &format!("{state:<7}  {subject:<width$}  {}\n", clean(&one.text));
         if let Some(fix) = &one.fix {
             let indent = " ".repeat(width + 11);

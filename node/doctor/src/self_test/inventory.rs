@@ -4,8 +4,8 @@ use godwit_proto::api::{Node, Usage};
 use godwit_vmm::cpu::Baseline;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
-use crate::cli::doctor::finding::Finding;
-use crate::cli::doctor::host::Host;
+use crate::finding::Finding;
+use crate::host::Host;
 
 pub(super) fn host(host: &Host) -> Vec<Finding> {
     let kernel = host.read("proc/sys/kernel/osrelease").unwrap_or_default();

@@ -13,7 +13,7 @@ const SOON: Duration = Duration::from_secs(7 * 86_400);
 const SUBJECT: &str = "identity";
 const FIX: &str = "godwit cluster client NAME    # run on a voter";
 
-pub(super) fn look(path: &Path) -> Finding {
+pub(crate) fn look(path: &Path) -> Finding {
     let at = path.display();
     let identity = match ClientIdentity::load(path) {
         Ok(identity) => identity,
@@ -44,7 +44,7 @@ mod tests {
     use godwit_peers::identity::Authority;
 
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     #[test]
     fn a_certificate_that_ends_soon_is_a_note_and_one_that_has_ended_a_problem() {

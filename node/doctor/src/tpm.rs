@@ -5,9 +5,9 @@ use godwit_vmm::tpm::{self, TpmError};
 
 use super::finding::Finding;
 
-pub(super) const SUBJECT: &str = "tpm";
+pub(crate) const SUBJECT: &str = "tpm";
 
-pub(super) fn look() -> Vec<Finding> {
+pub(crate) fn look() -> Vec<Finding> {
     vec![match tpm::self_test() {
         Ok(()) => Finding::ok(SUBJECT, "swtpm runs in its jail"),
         Err(TpmError::Missing) => Finding::note(SUBJECT, "VMs with a TPM cannot run on this host")

@@ -6,7 +6,8 @@ mod test_vm;
 
 use std::time::Duration;
 
-use godwit_client::Client;
+use godwit_client::{Client, Endpoint};
+use godwit_daemon::host::not_running;
 use godwit_lab::{Lab, Options};
 use godwit_proto::api::{Node, NodeState, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -16,38 +17,37 @@ use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 use self::test_vm::TestVm;
 use super::finding::Finding;
 use super::host::Host;
-use crate::cli::common::output::Output;
-use crate::cli::common::session::{Reach, local_endpoint};
+use crate::Daemon;
 
 const SUBJECT: &str = "self-test";
 /// How long a request may take, and how long it is retried during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the test. A signal ends it early, after the VM is deleted.
-pub(super) fn run(reach: &Reach, output: Output) -> Vec<Finding> {
+pub fn self_test(daemon: &Daemon, on_step: &dyn Fn(&str)) -> Vec<Finding> {
     let mut test = SelfTest {
-        output,
+        on_step,
         findings: inventory::host(&Host::here()),
     };
-    if let Err(error) = test.run(reach) {
+    if let Err(error) = test.run(daemon) {
         test.findings.push(Finding::error(SUBJECT, error));
     }
     test.findings
 }
 
-struct SelfTest {
-    output: Output,
+struct SelfTest<'a> {
+    on_step: &'a dyn Fn(&str),
     findings: Vec<Finding>,
 }
 
-impl SelfTest {
-    fn run(&mut self, reach: &Reach) -> Result<(), CodedError> {
+impl SelfTest<'_> {
+    fn run(&mut self, daemon: &Daemon) -> Result<(), CodedError> {
         let signals =
             Signals::install().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-        let client = reach.client()?.with_timeout(REQUEST_TIMEOUT);
+        let client = daemon.client.clone()?.with_timeout(REQUEST_TIMEOUT);
         match client.cluster_status().wait().map_err(CodedError::from) {
             Ok(_) => self.in_cluster(&client, signals),
-            Err(error) if client.is_local() && reach.has_no_local_daemon() => {
+            Err(error) if client.is_local() && daemon.is_absent => {
                 let text = format!(
                     "using a temporary two-node cluster on this host: {}",
                     error.message
@@ -58,7 +58,8 @@ impl SelfTest {
                         .with_fix("to test real nodes, run this as root on one of them"),
                 );
                 let lab = temporary_cluster()?;
-                self.in_cluster(&Client::new(local_endpoint(lab.socket(0))), signals)
+                let endpoint = Endpoint::socket(lab.socket(0)).with_diagnosis(not_running::reason);
+                self.in_cluster(&Client::new(endpoint), signals)
             }
             Err(error) => Err(error),
         }
@@ -155,9 +156,7 @@ impl SelfTest {
     }
 
     fn progress(&self, text: &str) {
-        if self.output.is_for_people() {
-            self.output.say(text);
-        }
+        (self.on_step)(text);
     }
 }
 

@@ -12,7 +12,7 @@ const LEAST: u64 = 1 << 30;
 /// The setting of the kernel for transparent huge pages in memory that processes share, as a guest's is.
 const TRANSPARENT: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-pub(super) fn look(host: &Host) -> Vec<Finding> {
+pub(crate) fn look(host: &Host) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(meminfo) = host.read("proc/meminfo") {
         findings.extend(memory(&meminfo));
@@ -82,7 +82,7 @@ fn huge_pages(meminfo: &str, transparent: &str, support: HugePageSupport) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     fn meminfo(total_mib: u64, available_mib: u64, huge: u64) -> String {
         let kib = |mib: u64| mib * 1024;

@@ -6,7 +6,7 @@ use godwit_system::kernel_clock;
 
 use super::finding::Finding;
 
-pub(super) fn look() -> Vec<Finding> {
+pub(crate) fn look() -> Vec<Finding> {
     vec![clock(kernel_clock::is_synchronised())]
 }
 
@@ -29,7 +29,7 @@ fn clock(is_synchronised: io::Result<bool>) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     #[test]
     fn a_clock_that_nothing_sets_is_a_note() {

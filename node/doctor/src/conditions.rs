@@ -8,7 +8,7 @@ use super::finding::Finding;
 const SUBJECT: &str = "health";
 
 /// `own` is the ID of the node that has responded.
-pub(super) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
+pub(crate) fn check(own: &str, nodes: &[Node]) -> Vec<Finding> {
     let conditions = nodes
         .iter()
         .filter(|node| node.id == own)

@@ -14,7 +14,7 @@ use super::finding::Finding;
 const SUBJECT: &str = "network";
 const WITHOUT: &str = "VMs on this host cannot have a NIC";
 
-pub(super) fn look(data_dir: &Path, subnet: Option<Range>) -> Vec<Finding> {
+pub(crate) fn look(data_dir: &Path, subnet: Option<Range>) -> Vec<Finding> {
     let taps = may_make_taps().map_err(|error| CodedError::from_error(ErrorCode::Tap, &error));
     if let Err(error) = taps {
         return vec![match rustix::process::geteuid().is_root() {
@@ -61,7 +61,7 @@ fn told(mut error: CodedError) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     #[test]
     fn a_host_without_nat_runs_guests_all_the_same() {

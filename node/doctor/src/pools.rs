@@ -8,7 +8,7 @@ use super::finding::Finding;
 const SUBJECT: &str = "pool";
 
 /// `own` is the ID of the node that has responded.
-pub(super) fn look(own: &str, pools: &[Pool]) -> Vec<Finding> {
+pub(crate) fn look(own: &str, pools: &[Pool]) -> Vec<Finding> {
     let finding = |pool: &Pool| {
         let (name, status) = (
             &pool.name,

@@ -10,7 +10,7 @@ use super::node::Setup;
 
 const SUBJECT: &str = "firewall";
 
-pub(super) fn look(host: &Host, setup: &Setup, networks: &[Network]) -> Vec<Finding> {
+pub(crate) fn look(host: &Host, setup: &Setup, networks: &[Network]) -> Vec<Finding> {
     let firewall = match HostFirewall::read() {
         Ok(firewall) => firewall,
         Err(_) if !rustix::process::geteuid().is_root() => {

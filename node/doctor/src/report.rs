@@ -15,7 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Map, Value, json};
 
 use super::finding::{Finding, lines};
-use crate::cli::common::session::Reach;
+use crate::Daemon;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many nodes are asked at a time.
@@ -39,11 +39,15 @@ const VM_FIELDS: [&str; 15] = [
 ];
 
 /// A report whose file exists, and is still empty.
-pub(super) struct Report(File, PathBuf);
+#[derive(Debug)]
+pub struct Report(File, PathBuf);
 
 impl Report {
     /// Creates the file before the checks, which take a while.
-    pub(super) fn create(path: &Path) -> Result<Self, CodedError> {
+    ///
+    /// # Errors
+    /// The file exists, or cannot be created.
+    pub fn create(path: &Path) -> Result<Self, CodedError> {
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -56,9 +60,13 @@ impl Report {
     }
 
     /// What cannot be read is replaced by the reason.
-    pub(super) fn write(mut self, reach: &Reach, findings: &[Finding]) -> Result<(), CodedError> {
-        let client = reach
-            .client()
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn write(mut self, daemon: &Daemon, findings: &[Finding]) -> Result<(), CodedError> {
+        let client = daemon
+            .client
+            .clone()
             .map(|client| client.with_timeout(REQUEST_TIMEOUT));
         let mut report = json!({
             "this_host": {

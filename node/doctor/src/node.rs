@@ -20,7 +20,7 @@ const TABLES: [&str; 2] = ["proc/net/udp", "proc/net/udp6"];
 
 /// What there is of a node in the data directory.
 #[derive(Debug)]
-pub(super) enum Setup {
+pub(crate) enum Setup {
     /// There is no node.
     Absent,
     /// This user may not look.
@@ -30,7 +30,7 @@ pub(super) enum Setup {
 }
 
 impl Setup {
-    pub(super) fn of(data_dir: &Path) -> Self {
+    pub(crate) fn of(data_dir: &Path) -> Self {
         let data = DataDir::untouched(data_dir);
         match fs::metadata(data.config()) {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Self::Hidden,
@@ -42,12 +42,12 @@ impl Setup {
         }
     }
 
-    pub(super) fn is_witness(&self) -> bool {
+    pub(crate) fn is_witness(&self) -> bool {
         matches!(self, Self::Present(Ok(config)) if config.witness)
     }
 
     /// The address at which other nodes reach this one, or will.
-    pub(super) fn address(&self) -> std::net::SocketAddr {
+    pub(crate) fn address(&self) -> std::net::SocketAddr {
         match self {
             Self::Present(Ok(config)) => config.listen,
             _ => ([0; 4], USUAL_PORT).into(),
@@ -55,7 +55,7 @@ impl Setup {
     }
 
     /// The node and its daemon, which answered with `status`.
-    pub(super) fn look(
+    pub(crate) fn look(
         &self,
         host: &Host,
         status: &Result<ClusterStatus, CodedError>,
@@ -176,7 +176,7 @@ mod tests {
     use godwit_proto::api::Named;
 
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     pub(crate) fn status() -> ClusterStatus {
         ClusterStatus {

@@ -7,7 +7,7 @@ const SUBJECT: &str = "priority";
 const RISK: &str = "the cluster may lose its leader if many VMs are busy";
 
 /// `daemon` is the process of this machine's daemon.
-pub(super) fn look(host: &Host, daemon: i32) -> Option<Finding> {
+pub(crate) fn look(host: &Host, daemon: i32) -> Option<Finding> {
     let of_daemon = |file: &str| host.read(&format!("proc/{daemon}/{file}"));
     if nice(&of_daemon("stat")?)? >= 0 {
         let text = format!("the daemon has no CPU priority over VMs: {RISK}");
@@ -53,7 +53,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     const SHELLS: &str = "/autogroup-57 nice 0\n";
     const SERVICE: &str = "0::/system.slice/godwit.service\n";

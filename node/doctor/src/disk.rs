@@ -22,7 +22,7 @@ const ENTRY: [u8; 4096] = [0; 4096];
 const SLOW: Duration = Duration::from_millis(20);
 const TOO_SLOW: Duration = Duration::from_millis(200);
 
-pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
+pub(crate) fn look(data_dir: &Path) -> Vec<Finding> {
     let place = existing(data_dir);
     let at = place.display();
     let sizes = match (statvfs(&place), statfs(&place)) {
@@ -125,7 +125,7 @@ fn writes(times: io::Result<Vec<Duration>>) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     #[test]
     fn a_directory_in_memory_or_without_room_is_a_problem() {

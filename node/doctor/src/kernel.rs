@@ -3,7 +3,7 @@
 use super::finding::Finding;
 use super::host::Host;
 
-pub(super) fn check(host: &Host) -> Vec<Finding> {
+pub(crate) fn check(host: &Host) -> Vec<Finding> {
     let setting = |path| host.read(path).map(|text| text.trim().to_owned());
     let mut findings = Vec::new();
     // With 1, only privileged processes may use it, and that of a VM is not.
@@ -30,7 +30,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::doctor::finding::lines;
+    use crate::finding::lines;
 
     #[test]
     fn disabled_io_uring_and_the_hole_search_of_zfs_are_noted() {

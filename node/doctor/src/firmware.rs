@@ -5,9 +5,9 @@ use godwit_system::firmware::{installed, installed_bios};
 
 use super::finding::Finding;
 
-pub(super) const SUBJECT: &str = "firmware";
+pub(crate) const SUBJECT: &str = "firmware";
 
-pub(super) fn check() -> [Finding; 2] {
+pub(crate) fn check() -> [Finding; 2] {
     let kinds = [
         ("UEFI", installed(), Firmware::PACKAGE),
         ("BIOS", installed_bios(), Firmware::BIOS_PACKAGE),

@@ -11,7 +11,6 @@ use godwit_raft::MAX_ROUND_TRIP;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 
 use super::finding::Finding;
-use crate::cli::cluster::status::slow_links;
 
 /// Members that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 8;
@@ -25,7 +24,7 @@ const CLOCKS_FAR_APART: Duration = Duration::from_secs(30);
 const LEAST_MTU: u32 = 1280;
 
 /// `own` is the id of the node that answered.
-pub(super) fn look(own: &str, nodes: &[Node], usage: &Usage) -> Vec<Finding> {
+pub(crate) fn look(own: &str, nodes: &[Node], usage: &Usage) -> Vec<Finding> {
     let others: Vec<_> = nodes.iter().filter(|node| node.id != own).collect();
     let mut findings = Vec::new();
     if let Some(lacks) = usage
@@ -163,9 +162,9 @@ fn clocks(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     Some(finding.with_fix("sudo timedatectl set-ntp true    # run on each of these nodes"))
 }
 
-pub(super) fn latency(slow: &[SlowLink]) -> Option<Finding> {
+pub(crate) fn latency(slow: &[SlowLink]) -> Option<Finding> {
     let longest = slow.iter().map(|link| link.round_trip_ms).max()?;
-    let text = format!("slow round trips to {}", slow_links(slow));
+    let text = format!("slow round trips to {}", SlowLink::list(slow));
     let limit = MAX_ROUND_TRIP.as_millis();
     Some(match u128::from(longest) <= limit {
         true => Finding::note(
@@ -182,7 +181,7 @@ pub(super) fn latency(slow: &[SlowLink]) -> Option<Finding> {
 }
 
 /// The largest packets that the kernel sends to each of the other members, by their names. None is sent.
-pub(super) fn ways(own: &str, nodes: &[Node]) -> Vec<(String, u32)> {
+pub(crate) fn ways(own: &str, nodes: &[Node]) -> Vec<(String, u32)> {
     let others = nodes.iter().filter(|node| node.id != own).take(MAX_WAYS);
     let ways = others.filter_map(|node| Some((node.name.clone(), mtu_to(&node.address).ok()?)));
     ways.collect()
@@ -205,7 +204,7 @@ fn mtu_to(address: &str) -> io::Result<u32> {
     Ok(mtu)
 }
 
-pub(super) fn mtu(ways: &[(String, u32)]) -> Option<Finding> {
+pub(crate) fn mtu(ways: &[(String, u32)]) -> Option<Finding> {
     let least = ways.iter().map(|(_, mtu)| *mtu).min()?;
     let most = ways.iter().map(|(_, mtu)| *mtu).max()?;
     let narrow = ways.iter().filter(|(_, mtu)| *mtu == least);
@@ -233,7 +232,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::doctor::finding::State;
+    use crate::finding::State;
 
     fn nodes(names: &[&str]) -> Vec<Node> {
         let node = |name: &&str| {

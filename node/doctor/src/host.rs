@@ -5,23 +5,23 @@ use std::path::PathBuf;
 
 /// A place that has `proc` and `sys`.
 #[derive(Clone, Debug)]
-pub(super) struct Host {
+pub(crate) struct Host {
     root: PathBuf,
 }
 
 impl Host {
     /// This machine.
-    pub(super) fn here() -> Self {
+    pub(crate) fn here() -> Self {
         Self { root: "/".into() }
     }
 
     #[cfg(test)]
-    pub(super) fn at(root: &std::path::Path) -> Self {
+    pub(crate) fn at(root: &std::path::Path) -> Self {
         Self { root: root.into() }
     }
 
     /// The text of a file, such as `proc/meminfo`; `None` if it cannot be read.
-    pub(super) fn read(&self, path: &str) -> Option<String> {
+    pub(crate) fn read(&self, path: &str) -> Option<String> {
         fs::read_to_string(self.root.join(path)).ok()
     }
 }

@@ -16,14 +16,14 @@ const SECTOR: u64 = 512;
 
 /// A copy of an image in the directory of a pool. It is removed unless it becomes a volume.
 #[derive(Debug)]
-pub(crate) struct Image {
+pub struct PoolFile {
     file: NamedTempFile,
     size: u64,
 }
 
 /// Why an image could not be copied.
 #[derive(Debug, thiserror::Error)]
-enum ImageError {
+enum CopyError {
     #[error("cannot read the image {path}")]
     Read { path: String, source: io::Error },
     #[error("the image {path} is {image} bytes, but the volume size is {volume}")]
@@ -38,7 +38,7 @@ enum ImageError {
     Used { volume: String },
 }
 
-impl ImageError {
+impl CopyError {
     fn coded(&self) -> CodedError {
         let error = CodedError::from_error(ErrorCode::Disk, self);
         match self {
@@ -52,10 +52,13 @@ impl ImageError {
     }
 }
 
-impl Image {
+impl PoolFile {
     /// Copies the image `from` into `pool`. Empty parts take no room there. The copy gets `size` bytes, or as many as `from`
     /// if `size` is 0. `progress` gets the bytes that were copied or skipped so far, and the total.
-    pub(crate) fn copy(
+    ///
+    /// # Errors
+    /// The image cannot be read, is larger than `size`, or does not fit.
+    pub fn copy(
         from: &Path,
         pool: &Path,
         size: u64,
@@ -66,7 +69,10 @@ impl Image {
     }
 
     /// Has `write` fill a new file in `pool`, and return its size.
-    pub(crate) fn write_with(
+    ///
+    /// # Errors
+    /// That of `write`, or the file cannot be created or flushed.
+    pub fn write_with(
         pool: &Path,
         write: impl FnOnce(&File) -> Result<u64, CodedError>,
     ) -> Result<Self, CodedError> {
@@ -78,12 +84,16 @@ impl Image {
     }
 
     /// The size of the copy in bytes.
-    pub(crate) const fn size(&self) -> u64 {
+    #[must_use]
+    pub const fn size(&self) -> u64 {
         self.size
     }
 
     /// Makes the copy the image of a volume, which must not have one yet.
-    pub(crate) fn become_volume(self, id: &str) -> Result<(), CodedError> {
+    ///
+    /// # Errors
+    /// The volume has a file, or the pool cannot be written.
+    pub fn become_volume(self, id: &str) -> Result<(), CodedError> {
         let path = self.file.path().with_file_name(id);
         let pool = path.parent().unwrap_or(Path::new("/")).to_owned();
         let placed = self
@@ -93,7 +103,7 @@ impl Image {
         let placed = placed.and_then(|_| File::open(&pool)?.sync_all());
         placed.map_err(|source| {
             let error = match source.kind() {
-                io::ErrorKind::AlreadyExists => ImageError::Used { volume: id.into() },
+                io::ErrorKind::AlreadyExists => CopyError::Used { volume: id.into() },
                 _ => written(&pool)(source),
             };
             error.coded()
@@ -101,9 +111,9 @@ impl Image {
     }
 }
 
-fn written(pool: &Path) -> impl Fn(io::Error) -> ImageError {
+fn written(pool: &Path) -> impl Fn(io::Error) -> CopyError {
     let pool = pool.display().to_string();
-    move |source| ImageError::Write {
+    move |source| CopyError::Write {
         pool: pool.clone(),
         source,
     }
@@ -114,9 +124,9 @@ fn copy(
     pool: &Path,
     size: u64,
     mut progress: impl FnMut(u64, u64),
-) -> Result<Image, ImageError> {
+) -> Result<PoolFile, CopyError> {
     let path = from.display().to_string();
-    let read = |source| ImageError::Read {
+    let read = |source| CopyError::Read {
         path: path.clone(),
         source,
     };
@@ -125,7 +135,7 @@ fn copy(
     let size = match size {
         0 => all.next_multiple_of(SECTOR).max(SECTOR),
         size if size < all => {
-            return Err(ImageError::Larger {
+            return Err(CopyError::Larger {
                 path,
                 image: all,
                 volume: size,
@@ -155,7 +165,7 @@ fn copy(
     }
     target.flush().map_err(&write)?;
     target.sync_all().map_err(&write)?;
-    Ok(Image { file, size })
+    Ok(PoolFile { file, size })
 }
 
 /// Creates a file in a pool. Only the owner of the pool can read it, as with files that the daemon
@@ -199,7 +209,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn code(copied: Result<Image, CodedError>) -> (ErrorCode, String) {
+    fn code(copied: Result<PoolFile, CodedError>) -> (ErrorCode, String) {
         let error = copied.map(|image| image.size()).unwrap_err();
         (error.code(), error.to_string())
     }
@@ -215,7 +225,7 @@ mod tests {
             source.write_all_at(text, at).unwrap();
         }
         let mut told = Vec::new();
-        let image = Image::copy(&from, &pool, 0, |at, all| told.push((at, all))).unwrap();
+        let image = PoolFile::copy(&from, &pool, 0, |at, all| told.push((at, all))).unwrap();
         assert_eq!(image.size(), 300 * MIB + 512);
         assert_eq!(told.last(), Some(&(300 * MIB + 5, 300 * MIB + 5)));
         image.become_volume("id").unwrap();
@@ -231,7 +241,7 @@ mod tests {
             assert_eq!(&bytes, text);
         }
 
-        let second = Image::copy(&from, &pool, 400 * MIB, |_, _| {}).unwrap();
+        let second = PoolFile::copy(&from, &pool, 400 * MIB, |_, _| {}).unwrap();
         assert_eq!(second.size(), 400 * MIB);
         let error = second.become_volume("id").unwrap_err();
         assert!(error.to_string().contains("used before"), "{error}");
@@ -242,7 +252,7 @@ mod tests {
     fn what_cannot_be_copied_or_is_too_large_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
-        let copy = |size| Image::copy(&from, dir.path(), size, |_, _| {});
+        let copy = |size| PoolFile::copy(&from, dir.path(), size, |_, _| {});
         let (found, text) = code(copy(0));
         assert!(
             found == ErrorCode::Disk && text.contains("cannot read"),
@@ -254,7 +264,7 @@ mod tests {
         fs::write(&from, "").unwrap();
         assert_eq!(copy(0).unwrap().size(), 512);
         let absent = dir.path().join("absent");
-        let (_, text) = code(Image::copy(&from, &absent, 0, |_, _| {}));
+        let (_, text) = code(PoolFile::copy(&from, &absent, 0, |_, _| {}));
         assert!(text.contains("cannot write"), "{text}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
