@@ -74,7 +74,11 @@ impl Timeouts {
             let limit = match self.is_pre_copy_over() {
                 true => self.silence,
                 false if is_control => pre_copy,
-                false => continue,
+                // The pause can follow an outage before this connection's next keep-alive, so its time begins then.
+                false => {
+                    silence = Duration::ZERO;
+                    continue;
+                }
             };
             if silence >= limit.max(stats.path.rtt * MIN_SILENCE_IN_ROUND_TRIPS) {
                 return;

@@ -365,6 +365,7 @@ impl Lane {
             self.judge_unconfirmed(guest, target);
         } else {
             assert!(!case.moves(), "it should have moved: {text}");
+            println!("{fault} aborted the migration: {text}");
             if case.fault == Fault::Cancel && case.cause.is_none() {
                 assert_eq!(code, i32::from(ErrorCode::Cancelled.exit_code()), "{text}");
             }
