@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::io::Errno;
 use rustix::process::{Signal, getpid, kill_process};
+use tokio::sync::watch;
 
 use crate::transport::Cable;
 
@@ -35,6 +36,7 @@ pub struct Faults(Option<Arc<Plan>>);
 struct Plan {
     awaited: Vec<Awaited>,
     cable: Cable,
+    is_resumed: watch::Sender<bool>,
 }
 
 /// A fault, and how often its step has been taken.
@@ -58,6 +60,7 @@ impl Faults {
         Self(Some(Arc::new(Plan {
             awaited: awaited.collect(),
             cable: Cable::default(),
+            is_resumed: watch::Sender::new(false),
         })))
     }
 
@@ -66,6 +69,13 @@ impl Faults {
     #[must_use]
     pub fn cable(&self) -> Option<Cable> {
         self.0.as_ref().map(|plan| plan.cable.clone())
+    }
+
+    /// Ends every [`Fault::Hold`], also one that the migration has yet to reach.
+    pub fn resume(&self) {
+        if let Some(plan) = &self.0 {
+            plan.is_resumed.send_replace(true);
+        }
     }
 
     /// The faults that did not strike, because their step was not taken often enough.
@@ -144,6 +154,13 @@ impl Faults {
                 tokio::time::sleep(time).await;
                 Ok(())
             }
+            Fault::Hold => {
+                if let Some(plan) = &self.0 {
+                    // The plan has the sender, so this cannot fail.
+                    let _ = plan.is_resumed.subscribe().wait_for(|is| *is).await;
+                }
+                Ok(())
+            }
             Fault::Cut(time) => {
                 if let Some(plan) = &self.0 {
                     plan.cable.cut(time);
@@ -206,6 +223,17 @@ mod tests {
         let left = faults.before(Command::PauseGuest, tell).await;
         assert_eq!(left, Some(Command::PauseGuest));
         assert!(matches!(told.borrow()[..], [Event::Cancel]));
+    }
+
+    #[tokio::test]
+    async fn a_held_step_waits_until_it_is_resumed() {
+        let faults = faults(&["source:finish=hold", "source:finish@2=hold"]);
+        let mut held = std::pin::pin!(faults.at(Step::SourceFinish));
+        let polled = tokio::time::timeout(std::time::Duration::ZERO, &mut held);
+        assert!(polled.await.is_err());
+        faults.resume();
+        assert_eq!(held.await, Ok(()));
+        assert_eq!(faults.at(Step::SourceFinish).await, Ok(()));
     }
 
     #[tokio::test]

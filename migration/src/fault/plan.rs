@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::step::{OnError, Step};
+use super::step::{OnError, Side, Step};
 
 /// The longest delay or cut that can be asked for.
 const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
@@ -23,6 +23,8 @@ pub enum Fault {
     Cancel,
     /// This side stands still for this time, then takes the step.
     Delay(Duration),
+    /// The source waits before the step until the migration is resumed or canceled.
+    Hold,
     /// The link drops all packets in both directions without closing, for this time or for good.
     Cut(Option<Duration>),
     /// The process kills itself.
@@ -37,6 +39,7 @@ impl Fault {
         "out-of-memory",
         "cancel",
         "delay:TIME",
+        "hold",
         "cut[:TIME]",
         "kill",
     ];
@@ -56,6 +59,7 @@ impl fmt::Display for Fault {
             Self::OutOfMemory => f.write_str("out-of-memory"),
             Self::Cancel => f.write_str("cancel"),
             Self::Delay(time) => write!(f, "delay:{}ms", time.as_millis()),
+            Self::Hold => f.write_str("hold"),
             Self::Cut(None) => f.write_str("cut"),
             Self::Cut(Some(time)) => write!(f, "cut:{}ms", time.as_millis()),
             Self::Kill => f.write_str("kill"),
@@ -77,6 +81,7 @@ impl FromStr for Fault {
             ("out-of-memory", None) => Ok(Self::OutOfMemory),
             ("cancel", None) => Ok(Self::Cancel),
             ("delay", Some(time)) => Ok(Self::Delay(duration(time)?)),
+            ("hold", None) => Ok(Self::Hold),
             ("cut", time) => Ok(Self::Cut(time.map(duration).transpose()?)),
             ("kill", None) => Ok(Self::Kill),
             _ => Err(PlanError::NoSuchFault {
@@ -148,6 +153,9 @@ impl FromStr for Injection {
                 step: injection.step,
             });
         }
+        if injection.fault == Fault::Hold && injection.step.side() == Side::Target {
+            return Err(PlanError::HoldOnTarget);
+        }
         Ok(injection)
     }
 }
@@ -185,6 +193,9 @@ pub enum PlanError {
         /// The step.
         step: Step,
     },
+    /// Nothing could resume a target.
+    #[error("only the source can hold a migration; use delay:TIME on the target")]
+    HoldOnTarget,
     /// The step has no way to fail.
     #[error(
         "cannot inject a failure at {step}; delay the step, drop the connection or kill the process instead"
@@ -217,6 +228,7 @@ mod tests {
             "source:save-state@1=disk-full",
             "source:save-state@1=cancel",
             "target:finish@1=kill",
+            "source:open-window@1=hold",
         ] {
             let injection: Injection = text.parse().unwrap();
             assert_eq!(injection.to_string(), text);
@@ -257,6 +269,7 @@ mod tests {
                 step: Step::ApplyBatch
             }
         );
+        assert_eq!(error("target:prepare=hold"), PlanError::HoldOnTarget);
         assert_eq!(
             error("target:discard=error"),
             PlanError::CannotFail {

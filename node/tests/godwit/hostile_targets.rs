@@ -13,7 +13,8 @@ use godwit_proto::version::VersionRange;
 use tokio::time::timeout;
 
 use crate::moving::{
-    assert_healthy, assert_memory_intact, migrate, move_slowly, receive, run, run_idle,
+    Hold, assert_healthy, assert_memory_intact, migrate, mover, receive, request, run, run_idle,
+    run_with_chaos, until_progress,
 };
 use crate::peer::{
     FakeTarget, answer, drain_bulk, greet, hear_out, hear_source, peak_bytes, runtime, send, within,
@@ -290,12 +291,13 @@ fn a_token_lets_one_source_in_and_the_second_waits_for_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let quiet = "heartbeat=20 every=50 check=2M,rate:100,verify:5000 regs";
-    // Its migration takes four seconds, in which the second source must start and connect.
-    let mut first = run(dir, "a.sock", "1", &quiet.replace("2M", "16M"));
+    let mut first = run_with_chaos(dir, "a.sock", quiet);
     assert_healthy(&mut first);
     let mut second = run(dir, "b.sock", "1", quiet);
     let (mut target, to, token) = receive(dir, "token", &[]);
-    let mover = move_slowly(dir, "a.sock", &to, &token);
+    let hold = Hold::before_handover(&dir.join("a.sock"));
+    let mover = mover(dir, "a.sock", request(&to, &token));
+    until_progress(dir, "a.sock", |_| true);
     let refused = migrate(dir, "b.sock", &to, &token);
     let code = Some(i32::from(ErrorCode::PeerProtocol.exit_code()));
     assert_eq!(refused.code, code, "{}", refused.stderr);
@@ -305,6 +307,7 @@ fn a_token_lets_one_source_in_and_the_second_waits_for_nothing() {
         refused.stderr
     );
     assert_healthy(&mut second);
+    drop(hold);
     let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
     assert!(moved, "{receipt}");
     assert_eq!(first.end().code, Some(0));

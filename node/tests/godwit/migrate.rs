@@ -7,8 +7,8 @@ use godwit_proto::state::pci::PciDeviceState;
 use rustix::process::{Pid, Signal};
 
 use crate::moving::{
-    CHECK, SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, receive,
-    report, request, run, run_idle, until_progress, wait_for, with_disk,
+    CHECK, Hold, SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, mover,
+    receive, report, request, run, run_idle, run_with_chaos, until_progress, wait_for, with_disk,
 };
 use crate::support::{Running, field, godwit, names};
 
@@ -240,10 +240,12 @@ fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
 fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run_with_chaos(dir, "a.sock", CHECK);
     assert_healthy(&mut source);
     let (target, to, token) = receive(dir, "token", &[]);
-    let mover = move_slowly(dir, "a.sock", &to, &token);
+    let _hold = Hold::before_handover(&dir.join("a.sock"));
+    let mover = mover(dir, "a.sock", request(&to, &token));
+    until_progress(dir, "a.sock", |_| true);
     let mut client = Client::connect(&dir.join("a.sock")).unwrap();
     // While it moves, nobody else changes it, nor moves it.
     let refused = |error: ClientError, code: ErrorCode| match error {

@@ -31,6 +31,11 @@ pub(crate) fn run(dir: &Path, socket: &str, cpus: &str, cmdline: &str) -> Runnin
     start(dir, socket, &["--memory", "128M", "--cpus", cpus], cmdline)
 }
 
+/// As [`run`] with one vCPU, for a [`Hold`].
+pub(crate) fn run_with_chaos(dir: &Path, socket: &str, cmdline: &str) -> Running {
+    start(dir, socket, &["--memory", "128M", "--chaos"], cmdline)
+}
+
 /// A guest whose vCPU mostly sleeps, for tests that wait for a timeout. It checks `mib` of its 128 MiB, and no registers.
 pub(crate) fn run_idle(dir: &Path, socket: &str, mib: u32) -> Running {
     claim(Load::IDLE_VM);
@@ -136,6 +141,26 @@ pub(crate) fn move_slowly(
     let mover = mover(dir, socket, slow);
     until_progress(dir, socket, |_| true);
     mover
+}
+
+/// Keeps the next migration of a process with `--chaos` from going beyond its first round, until this is dropped.
+#[must_use]
+pub(crate) struct Hold(Client);
+
+impl Hold {
+    pub(crate) fn before_handover(socket: &Path) -> Self {
+        let mut client = Client::connect(socket).unwrap();
+        let hold = "source:collect-dirty=hold".into();
+        client.inject_faults(&[hold]).unwrap();
+        Self(client)
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        // The test may have ended the process.
+        let _ = self.0.inject_faults(&[]);
+    }
 }
 
 /// Moves a guest, in the background.

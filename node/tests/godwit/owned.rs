@@ -130,6 +130,7 @@ fn awaiting_described(
     let moves = Vec::new();
     let program = GuestProgram {
         allows_tcp: false,
+        chaos: false,
         path: GODWIT.into(),
         processor: ProcessorChoice::Auto,
         jail: true,

@@ -310,7 +310,7 @@ impl Client {
         self.done("cancel-migration", &Request::CancelMigration)
     }
 
-    /// Injects `faults`, each of the form `source:STEP[@N]=FAULT`, into the next migration.
+    /// Injects `faults`, each of the form `source:STEP[@N]=FAULT`, into the next migration, and resumes a held one.
     ///
     /// # Errors
     /// As [`Client::request`].

@@ -102,6 +102,8 @@ pub struct GuestProgram {
     pub jail: bool,
     /// Whether the jail allows TCP, for migrations.
     pub allows_tcp: bool,
+    /// Whether faults can be injected through the sockets of the processes.
+    pub chaos: bool,
 }
 
 impl GuestProgram {
@@ -125,7 +127,8 @@ impl GuestProgram {
             "--assignment".into(),
             written.into(),
         ];
-        let arguments = [&first, arguments].concat();
+        let mut arguments = [&first, arguments].concat();
+        arguments.extend(self.chaos.then(|| "--chaos".into()));
         GuestProcess::start(&self.path, dir, &arguments, assignment.jail.is_some())
     }
 }

@@ -57,6 +57,9 @@ pub(crate) struct Daemon {
     /// Let new VM processes use TCP, which migrations with `--transport tcp` require. This weakens their jail
     #[arg(long)]
     allow_tcp_migration: bool,
+    /// Start VM processes with --chaos
+    #[arg(long, hide = true)]
+    chaos: bool,
     /// Log level: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log: LevelFilter,
@@ -139,6 +142,7 @@ impl Daemon {
                     processor: self.processor.choice(),
                     jail: !self.no_jail,
                     allows_tcp: self.allow_tcp_migration,
+                    chaos: self.chaos,
                 },
             };
             godwit_daemon::run(options, stop).await

@@ -13,7 +13,8 @@ pub(crate) fn inject_help(side: Side) -> String {
         "Inject a fault at a migration step on the {side}; repeatable\n\n\
          STEP triggers the first time the migration reaches the step, STEP@N the Nth time. FAULT is one of\n  {}\n\
          where TIME is, for example, 500ms or 2s. `error`, `disk-full` and `out-of-memory` fail the step, `cancel` cancels the \
-         migration, `delay` delays the step, `cut` silently drops all traffic, like a network outage, and `kill` kills \
+         migration, `delay` delays the step, `hold` stops the source before the step until the migration is canceled, \
+         `cut` silently drops all traffic, like a network outage, and `kill` kills \
          the process with SIGKILL. Each fault is injected once. Steps:\n",
         Fault::FORMS.join("  ")
     );

@@ -12,6 +12,7 @@ use godwit_testkit::{Load, claim, observed, stays_true};
 use rustix::process::Signal;
 
 use super::{Cluster, NAMES};
+use crate::moving::Hold;
 use crate::support::{GODWIT, PATIENCE, free_address};
 
 /// Asks a daemon how its cluster is, as monitoring does; fails when it does not answer.
@@ -165,14 +166,13 @@ fn writes_go_on_when_the_leader_is_killed() {
 
 #[test]
 fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_killed() {
-    let mut cluster = Cluster::of(3);
-    let writes = "heartbeat=20 check=16M,rate:100";
-    cluster.create_with(0, "web", "never", writes, &[]);
+    let mut cluster = Cluster::with_chaos(3);
+    cluster.create_with(0, "web", "never", "heartbeat=20", &[]);
     let home = cluster.until_running(0, "web");
-    cluster.until_filled(home, "check");
+    let hold = Hold::before_handover(&cluster.sockets(home)[0]);
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
     let command = cluster
-        .command(ask, "vm migrate web --mode pre-copy --bandwidth 4M")
+        .command(ask, "vm migrate web")
         .args(["--target", NAMES[target]])
         .stderr(Stdio::piped())
         .spawn()
@@ -184,6 +184,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
     cluster.kill(ask);
     thread::sleep(Duration::from_millis(500));
     cluster.start(ask);
+    drop(hold);
     let said = command.wait_with_output().unwrap();
     // Whether the daemon had answered that it is begun, or had not yet.
     assert!(said.status.success(), "{said:?}");

@@ -144,6 +144,14 @@ impl Cluster {
         Self::formed(Leases::Short, (0..count).map(|_| Site::shared()).collect())
     }
 
+    /// As [`Self::of`], for a [`Hold`](crate::moving::Hold).
+    fn with_chaos(count: usize) -> Self {
+        let sites = (0..count).map(|_| Site::shared()).collect();
+        let mut cluster = Self::unformed_with(Leases::Default, sites, &["--chaos"]);
+        cluster.lab.form().unwrap();
+        cluster
+    }
+
     /// As [`Self::of`], below feature level 3, where volumes are not converted yet.
     fn before_upgrade(count: usize) -> Self {
         let mut cluster = Self::unformed(
@@ -173,9 +181,14 @@ impl Cluster {
 
     /// One whose nodes have yet to be created.
     fn unformed(leases: Leases, sites: Vec<Site>) -> Self {
+        Self::unformed_with(leases, sites, &[])
+    }
+
+    fn unformed_with(leases: Leases, sites: Vec<Site>, daemon_options: &[&str]) -> Self {
         claim(Load::cluster(sites.len()));
         let options = Options {
             fast_leases: leases == Leases::Short,
+            daemon_options: daemon_options.iter().map(|&word| word.into()).collect(),
             ..Options::new(GODWIT, "godwit", &[])
         };
         let (lab, nodes) = (Lab::new(options).unwrap(), Vec::new());

@@ -20,6 +20,7 @@ fn jailed(dir: &Path) -> (GuestProcess, Client) {
     std::fs::create_dir(&dir).unwrap();
     let program = GuestProgram {
         allows_tcp: false,
+        chaos: false,
         path: GODWIT.into(),
         processor: ProcessorChoice::Auto,
         jail: true,

@@ -109,6 +109,7 @@ impl TestNode {
         let storage = Arc::new(storage.unwrap());
         let program = GuestProgram {
             allows_tcp: false,
+            chaos: false,
             path: "godwit".into(),
             processor: Default::default(),
             jail: false,

@@ -10,6 +10,7 @@ fn open(dir: &Path) -> io::Result<Arc<Guests>> {
     let node = NodeId::from_bytes([9; 16]);
     let program = GuestProgram {
         allows_tcp: false,
+        chaos: false,
         path: "godwit".into(),
         processor: ProcessorChoice::Auto,
         jail: true,

@@ -32,6 +32,7 @@ pub(super) enum Migration {
         local: bool,
         cancel: watch::Sender<bool>,
         shown: watch::Receiver<Option<Progress>>,
+        faults: Faults,
     },
     /// The guest came from elsewhere, and some of its memory is still missing.
     Arriving,
@@ -270,15 +271,17 @@ impl GuestSlot {
                 .with_fix("migrate it after it has restarted"));
         }
         self.refuse_move(&migration, request)?;
+        let faults = std::mem::take(&mut *self.faults());
         *migration = Migration::UnderWay {
             local: request.terms.mode == Some(Mode::Local),
             cancel,
             shown,
+            faults: faults.clone(),
         };
         Ok(Controls {
             cancel: cancelled,
             progress,
-            faults: std::mem::take(&mut *self.faults()),
+            faults,
             window,
         })
     }
@@ -318,7 +321,7 @@ impl GuestSlot {
         let _ = self.awaited_as.set(certificate);
     }
 
-    /// Injects `faults` into the next migration.
+    /// Injects `faults` into the next migration, and resumes a held one.
     ///
     /// # Errors
     /// This process was started without `--chaos`, or a fault is invalid.
@@ -330,6 +333,9 @@ impl GuestSlot {
             );
         }
         *self.faults() = migrate::fault::plan(faults, Side::Source)?;
+        if let Migration::UnderWay { faults, .. } = &*self.migration() {
+            faults.resume();
+        }
         Ok(())
     }
 
@@ -374,9 +380,10 @@ impl GuestSlot {
 
     /// Cancels the migration under way, if that is still possible.
     pub fn cancel_migration(&self) {
-        if let Migration::UnderWay { cancel, .. } = &*self.migration() {
+        if let Migration::UnderWay { cancel, faults, .. } = &*self.migration() {
             // The migration may have ended just now; then there is nothing to cancel.
             let _ = cancel.send(true);
+            faults.resume();
         }
     }
 
