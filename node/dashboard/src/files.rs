@@ -46,6 +46,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "make-guest.js"
         "memory-strip.js"
         "next-step.js"
+        "operation.js"
         "plot.js"
         "projects.js"
         "rebalance.js"

@@ -4,7 +4,8 @@ import { mayOperate } from './access.js';
 import { send } from './api.js';
 import { h } from './dom.js';
 import { ago, bytes, span } from './format.js';
-import { cancelPath, db, need, operationPath, poller, subscribe } from './store.js';
+import { cancelPath, operationPath, outcome } from './operation.js';
+import { db, need, poller, until } from './store.js';
 import { act, bar, button, icon, say, to } from './ui.js';
 
 /**
@@ -53,13 +54,17 @@ const title = (job) => `${NOUNS[job.kind] ?? job.kind} of ${['clone', 'template'
 export async function queue(path, body) {
   const { id, object } = await send('POST', path, body);
   if (object) say(`${title(object)} queued`);
-  const unsubscribe = subscribe(() => {
-    const job = need('jobs') && db.jobs.get(id);
-    if (!job || isActive(job)) return;
-    unsubscribe();
-    if (job.result) say([`${title(job)} succeeded`, ...job.result.notes].join('; '));
-    else if (!isCanceled(job)) say('', { ...job.failure, message: `${title(job)} failed: ${job.failure.message}` });
-  });
+  report(id);
+}
+
+/** @type {(id: string) => Promise<void>} */
+async function report(id) {
+  const failure = await outcome('jobs', id);
+  // The job has its title and its notes.
+  await until(() => need('jobs') && db.jobs.has(id) && !isActive(db.jobs.get(id)));
+  const job = db.jobs.get(id);
+  if (!failure) say([`${title(job)} succeeded`, ...job.result.notes].join('; '));
+  else if (failure.name !== 'Cancelled') say('', { ...failure, message: `${title(job)} failed: ${failure.message}` });
 }
 
 /**
@@ -69,7 +74,7 @@ export async function queue(path, body) {
 export const startJob = (path, body) => queue(path, body).catch((failure) => say('', failure));
 
 /** @type {(job: Job) => string} */
-function outcome({ kind, result }) {
+function summary({ kind, result }) {
   return [
     kind !== 'rollback' && result.consistency && consistency(result.consistency),
     result.pause_us && `paused for ${span(result.pause_us / 1000)}`,
@@ -101,7 +106,7 @@ export function jobList(most) {
     const when = ago(db.now() - Date.parse(job.since));
     if (job.state === 'running') return progress(job);
     if (job.state === 'queued') return h('small', {}, `Queued ${when}`);
-    if (job.result) return [h('small', {}, [`Succeeded ${when}`, outcome(job)].filter(Boolean).join(': ')), job.result.notes.map((note) => h('p', {}, note))];
+    if (job.result) return [h('small', {}, [`Succeeded ${when}`, summary(job)].filter(Boolean).join(': ')), job.result.notes.map((note) => h('p', {}, note))];
     if (isCanceled(job)) return h('small', {}, `Canceled ${when}`);
     const { message, causes = [], fix } = job.failure;
     return [h('small', {}, `Failed ${when}`), h('p', { class: 'bad' }, [message, ...causes].join(': ')), fix ? h('p', {}, 'Suggested fix: ', fix) : null];

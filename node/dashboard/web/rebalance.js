@@ -3,7 +3,8 @@
 import { may } from './access.js';
 import { h } from './dom.js';
 import { ago, bytes, count, cpus, span } from './format.js';
-import { cancelPath, changed, db, learn, poller } from './store.js';
+import { cancelPath } from './operation.js';
+import { changed, db, learn, poller } from './store.js';
 import { act, bar, button, link, sentence } from './ui.js';
 
 // A plan polls every node, so the interval also holds across visits to the overview.

@@ -4,7 +4,8 @@ import { may } from '../access.js';
 import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
-import { cancelPath, changed, db } from '../store.js';
+import { cancelPath } from '../operation.js';
+import { changed, db } from '../store.js';
 import { act, bar, button, icon, isInPlace, to } from '../ui.js';
 import { drainShare, moving, since, why } from './overview.js';
 

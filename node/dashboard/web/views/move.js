@@ -5,7 +5,8 @@ import * as api from '../api.js';
 import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
 import { plot, roundUp } from '../plot.js';
-import { cancelPath, changed, db } from '../store.js';
+import { cancelPath } from '../operation.js';
+import { changed, db } from '../store.js';
 import { act, bar, button, fact, failed, icon, isInPlace } from '../ui.js';
 import { since, why } from './overview.js';
 
@@ -75,16 +76,11 @@ function doneIn(line) {
 }
 
 export default function move([id]) {
-  const view = { lines: [], receipt: null, failure: null, cursor: null, once: false };
+  const view = { lines: [], receipt: null, failure: null, cursor: null };
   const stop = new AbortController();
   const find = () => db.migrations.get(id) ?? [...db.migrations.values()].find((one) => one.name === id);
 
   async function follow() {
-    // Without the stream it is asked once, and again when the cluster has news of the migration.
-    if (!db.can('progress')) {
-      view.once = true;
-      return changed();
-    }
     Object.assign(view, { lines: [], start: 0 });
     try {
       await api.watch(`/v1/migrations/${id}/progress?watch=true`, (line) => {
@@ -96,14 +92,6 @@ export default function move([id]) {
     } catch {
       if (!stop.signal.aborted && !find()?.ended) setTimeout(follow, 1000);
     }
-    changed();
-  }
-  let read = 0;
-  async function readOnce(one, again = false) {
-    if (read === one.revision && !again) return;
-    read = one.revision;
-    const { progress } = await api.get(`/v1/migrations/${id}/progress`).catch(() => ({}));
-    if (progress) view.lines.push(reading({ at_ms: since(one.created), ...progress }, view.lines));
     changed();
   }
   async function fetchReceipt() {
@@ -210,7 +198,6 @@ export default function move([id]) {
         begun = true;
         follow();
       }
-      if (!one.ended && view.once) readOnce(one);
       if (one.has_receipt && may('viewer')) fetchReceipt();
       const now = view.lines.at(-1);
       const took = one.ended && Date.parse(one.ended) - Date.parse(one.created);
@@ -227,9 +214,8 @@ export default function move([id]) {
         inPlace ? null : way(one, now),
         one.failure ? failed(one.failure) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)
-          : view.once ? [figures(one), h('p', { class: 'note' }, 'This API version does not stream migration progress.', button('Refresh', () => readOnce(one, true)))]
-            : now?.phase === 'copying-disks' ? diskCopy(now)
-              : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);
+          : now?.phase === 'copying-disks' ? diskCopy(now)
+            : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);
     },
   };
 }

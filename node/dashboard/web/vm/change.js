@@ -3,7 +3,7 @@
 import { may } from '../access.js';
 import { Failure, send } from '../api.js';
 import { GIB, sizeOf } from '../form.js';
-import { changed, learn, subscribe } from '../store.js';
+import { learn } from '../store.js';
 import { ask, say, sentence } from '../ui.js';
 
 /** @typedef {Record<string, any>} Guest The API's `Guest`. */
@@ -47,16 +47,6 @@ export const changeWithinReserve = (guest, method, action, body, done) => within
 
 /** Shows the failure of an action that has no form. @type {(action: Promise<unknown>) => Promise<unknown>} */
 export const reported = (action) => action.catch((failure) => say('', failure));
-
-/** Resolves when `isDone` holds, which is checked whenever the cluster changes. @type {(isDone: () => boolean) => Promise<void>} */
-export const until = (isDone) => new Promise((done) => {
-  const unsubscribe = subscribe(() => {
-    if (!isDone()) return;
-    unsubscribe();
-    done();
-  });
-  changed();
-});
 
 /** The fields of a form that edits existing values. Only edited fields are sent, so other users' changes are kept. */
 export class Draft {

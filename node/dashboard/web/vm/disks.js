@@ -5,9 +5,9 @@ import { Failure, get, send } from '../api.js';
 import { h } from '../dom.js';
 import { choice, entry, form, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
-import { db } from '../store.js';
+import { db, until } from '../store.js';
 import { act, ask, button, byName, table } from '../ui.js';
-import { change, changeWithinReserve, reported, until } from './change.js';
+import { change, changeWithinReserve, reported } from './change.js';
 
 /** @typedef {import('./change.js').Guest} Guest */
 /** @typedef {Record<string, any>} Disk The API's `Disk`. */

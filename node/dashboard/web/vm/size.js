@@ -5,9 +5,10 @@ import { Failure, get, send } from '../api.js';
 import { h } from '../dom.js';
 import { entry, form, text } from '../form.js';
 import { bytes } from '../format.js';
-import { db, need } from '../store.js';
+import { outcome } from '../operation.js';
+import { db } from '../store.js';
 import { ask, fact, say, sentence } from '../ui.js';
-import { Draft, changeWithinReserve, inGib, memoryOf, until, withinReserve } from './change.js';
+import { Draft, changeWithinReserve, inGib, memoryOf, withinReserve } from './change.js';
 
 /** @typedef {import('./change.js').Guest} Guest */
 /** @typedef {{vcpus?: number, memory_bytes?: number}} Size */
@@ -43,8 +44,7 @@ async function resize(guest, size, tell) {
 /** The cluster does both steps, so this only reports the result. @type {(guest: Guest, target: {id: string}, size: Size) => Promise<void>} */
 async function migrateWithSize(guest, target, size) {
   const { id } = await withinReserve((query) => send('POST', `/v1/guests/${guest.id}/migrate${query}`, { target: target.id, size }));
-  await until(() => need('operation-records') && Boolean(db['operation-records'].get(id)?.ended));
-  const { failure } = db['operation-records'].get(id);
+  const failure = await outcome('migrations', id);
   if (failure) throw new Failure(failure);
   say(db.guests.get(guest.id)?.pending ? `Requested a change to ${guest.name}` : `Resized ${guest.name}`);
 }
@@ -52,11 +52,8 @@ async function migrateWithSize(guest, target, size) {
 /** For clusters below feature level 4. Returns when the VM can be changed on `target`. @type {(guest: Guest, target: {id: string, name: string}) => Promise<void>} */
 async function migrate(guest, target) {
   const { id } = await send('POST', `/v1/guests/${guest.id}/migrate`, { target: target.id });
-  await until(() => Boolean(db.migrations.get(id)?.ended));
-  const { phase, failure } = db.migrations.get(id);
-  if (phase !== 'completed') throw new Failure({ message: `the VM was not resized, because its migration to ${target.name} was aborted`, causes: failure ? [failure.message] : [] });
-  // Not the VM's `memory_from`: no change of the VM is reported when that ends.
-  await until(() => !db.migrations.get(id)?.memory_follows);
+  const failure = await outcome('migrations', id);
+  if (failure) throw new Failure({ message: `the VM was not resized, because its migration to ${target.name} was aborted`, causes: [failure.message] });
 }
 
 /** @type {() => (guest: Guest) => Node} */
