@@ -90,7 +90,10 @@ impl<'a> Reader<'a> {
             }
             (Err(error), Subject::Record(_)) => Err(error),
             (Err(error), _) => match error.code() {
-                ErrorCode::NotFound | ErrorCode::FeatureLevel => self.derive(),
+                // A dry run has no records, and calls the request invalid.
+                ErrorCode::NotFound | ErrorCode::FeatureLevel | ErrorCode::RequestInvalid => {
+                    self.derive()
+                }
                 _ => Err(error),
             },
         }

@@ -188,10 +188,11 @@ fn without_records_the_subject_gives_the_outcome() {
             Succeeded,
         ),
     ];
-    // From a daemon of release 2aef8829, and from a newer one at feature level 3.
+    // From a daemon of release 2aef8829, from a newer one at feature level 3, and from a dry run.
     let rejections = [
         failure(404, ErrorCode::NotFound),
         failure(409, ErrorCode::FeatureLevel),
+        failure(400, ErrorCode::RequestInvalid),
     ];
     for (subject, collection, readings, phase, outcome) in cases {
         for rejection in rejections.clone() {

@@ -35,12 +35,9 @@ fn through(program: &str, args: &[&str], command: &Command) -> Command {
     outer
 }
 
-#[test]
-fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
-    let daemon = Daemon::start();
-    daemon.hold.store(true, Ordering::SeqCst);
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let command = daemon.command(&["vm", "migrate", "web"]);
+/// Presses Ctrl-C while a command follows its operation, and returns what the command says then.
+fn interrupt(daemon: &Daemon, line: &str) -> String {
+    let command = daemon.command(&Vec::from_iter(line.split(' ')));
     // Tests that run in the background of a shell ignore SIGINT, and so would the command.
     let mut child = through("env", &["--default-signal=INT"], &command)
         .stdout(Stdio::piped())
@@ -51,11 +48,50 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
     until("the command waits", || holds_back_interrupts(child.id()));
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     until_exit(&mut child);
-    daemon.hold.store(false, Ordering::SeqCst);
     let ended = child.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();
-    assert!(said.contains("godwit migration watch "), "{said}");
-    assert_eq!(ended.status.signal(), Some(2), "shells look for that");
+    // Shells look for that.
+    assert_eq!(ended.status.signal(), Some(2), "{line}: {said}");
+    assert!(
+        said.contains("continues in the background"),
+        "{line}: {said}"
+    );
+    said
+}
+
+#[test]
+fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
+    for (line, kind) in [
+        ("vm migrate web", "migration"),
+        ("node drain a", "drain"),
+        ("vm snapshot web first", "snapshot"),
+        ("vm clone web copy", "clone"),
+    ] {
+        let daemon = Daemon::start();
+        daemon.fake.raise_level();
+        daemon.hold.store(true, Ordering::SeqCst);
+        for line in [
+            "volume create v --pool local --size 1G",
+            "vm create web --disk v",
+        ] {
+            daemon.ok(&Vec::from_iter(line.split(' ')));
+        }
+        interrupt(&daemon, line);
+        let list = daemon.json(&["operation", "list"]);
+        let mut records = list["items"].as_array().unwrap().iter();
+        let record = records.find(|record| record["kind"] == kind).expect(line);
+        assert_eq!(record["state"], "running", "{line}");
+        daemon.ok(&["operation", "cancel", record["id"].as_str().unwrap()]);
+    }
+}
+
+#[test]
+fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
+    let daemon = Daemon::start();
+    daemon.hold.store(true, Ordering::SeqCst);
+    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    let said = interrupt(&daemon, "vm migrate web");
+    daemon.hold.store(false, Ordering::SeqCst);
     assert!(said.contains("godwit migration cancel "), "{said}");
     let id = said
         .split("migration watch ")

@@ -1,7 +1,5 @@
 //! `godwit image pull` and `godwit image catalog`.
 
-use std::time::Duration;
-
 use clap::Args;
 use godwit_proto::api::{Image, ImagePull, PullImage};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -12,8 +10,6 @@ use crate::cli::common::session::Session;
 use crate::cli::common::table::Table;
 use crate::cli::common::text::sign;
 use crate::cli::common::waiting::{Detach, tell_on_interrupt};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
 pub(crate) struct Pull {
@@ -55,7 +51,10 @@ impl Pull {
             return session.done(&pull, &format!("pulling image {}; {hint}", pull.name));
         }
         let _hint = tell_on_interrupt(session.output, hint);
-        let finished = follow(session, pull);
+        let finished = match pull.phase.is_running() {
+            true => wait_for(session, &pull.id),
+            false => Ok(pull),
+        };
         clear(session.output.shows_progress());
         let pull = finished?;
         if let Some(failure) = pull.error {
@@ -79,26 +78,28 @@ impl Pull {
     }
 }
 
-fn follow(session: &Session, mut pull: ImagePull) -> Result<ImagePull, CodedError> {
-    let shows = session.output.shows_progress();
-    while pull.phase.is_running() {
-        let line = Line::new(&pull.name, &sign(&pull.phase), shows);
-        match pull.total_bytes {
-            Some(total) => line.tell(pull.done_bytes, total),
-            None => line.write(&bytes(pull.done_bytes)),
-        }
-        std::thread::sleep(POLL_INTERVAL);
-        let pulls = session.client.image_pulls().wait()?;
-        let found = pulls.items.into_iter().find(|one| one.id == pull.id);
-        pull = found.ok_or_else(|| {
+/// A pull is the work of one node, so the cluster has no record of it.
+fn wait_for(session: &Session, id: &str) -> Result<ImagePull, CodedError> {
+    session.follower().until(|_| {
+        let mut pulls = session.client.image_pulls().wait()?.items.into_iter();
+        let pull = pulls.find(|one| one.id == id).ok_or_else(|| {
             CodedError::new(
                 ErrorCode::NotFound,
                 "the node no longer has the pull; its daemon may have restarted",
             )
             .with_fix("repeat the command to resume")
         })?;
-    }
-    Ok(pull)
+        if !pull.phase.is_running() {
+            return Ok(Some(pull));
+        }
+        let shows = session.output.shows_progress();
+        let line = Line::new(&pull.name, &sign(&pull.phase), shows);
+        match pull.total_bytes {
+            Some(total) => line.tell(pull.done_bytes, total),
+            None => line.write(&bytes(pull.done_bytes)),
+        }
+        Ok(None)
+    })
 }
 
 pub(super) fn catalog(session: &Session) -> Result<(), CodedError> {
