@@ -162,7 +162,8 @@ async fn change(
                     None,
                 )?;
             }
-            if setting.level > level.0 {
+            // Below level 3, the state machine knows which changes are possible.
+            if setting.level > level.max(cluster::FeatureLevel::COMMITTED).0 {
                 let (level, feature) = (
                     cluster::FeatureLevel(setting.level),
                     format!("changing {}", setting.name).into(),

@@ -227,7 +227,9 @@ async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
             changed["object"]["pending"]["settings"]["firmware"],
             firmware
         );
-        assert_eq!(changed["object"]["pending"]["status"], "needs-restart");
+        // The last change returns to the settings that the VM runs with.
+        let status = json!(firmware.as_str().map(|_| "needs-restart"));
+        assert_eq!(changed["object"]["pending"]["status"], status);
         let shown = world.settings().await;
         assert_eq!(
             (&shown["node_selector"], &shown["boot"]["cmdline"]),
