@@ -421,7 +421,13 @@ fn resync_outcome(volume: &Volume, record: &OperationRecord) -> Outcome {
         _ => true,
     };
     // A replica on another node may have taken the place of one of those in the record.
-    let is_complete = found.in_sync().count() >= usize::from(found.wanted);
+    let nodes = record.objects.iter();
+    let nodes = nodes.filter(|object| matches!(object, ObjectRef::Node(_)));
+    let arrived = found
+        .in_sync()
+        .filter(|one| one.since > record.meta.created);
+    let is_complete =
+        arrived.count() >= nodes.count() && found.in_sync().count() >= usize::from(found.wanted);
     Some(
         match is_complete || record.objects.iter().all(has_caught_up) {
             true => Ok(()),

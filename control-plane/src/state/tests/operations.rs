@@ -198,6 +198,21 @@ fn a_resync_lasts_until_the_replica_is_in_sync_or_removed() {
 }
 
 #[test]
+fn a_resync_that_is_no_longer_wanted_has_not_succeeded() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, ReplicaChange::SetWanted(3)).unwrap();
+    cluster.change(1, ReplicaChange::Add(node(3))).unwrap();
+    assert_eq!(outcome(&cluster, Type::Resync), None);
+    cluster.change(1, ReplicaChange::SetWanted(2)).unwrap();
+    let retire = ReplicaChange::Retire(cluster.id(1, 3));
+    cluster.change(1, retire).unwrap();
+    assert_eq!(
+        outcome(&cluster, Type::Resync),
+        Some(Err(ErrorCode::Cancelled))
+    );
+}
+
+#[test]
 fn the_disk_copy_of_a_migration_is_no_resync() {
     let mut cluster = Cluster::running(3);
     cluster.migrate(3).unwrap();
