@@ -125,10 +125,8 @@ pub(in super::super) async fn begin(
             terms: supported_terms(state, &request.terms),
             expected: Some(guest.meta.revision),
         };
-        Ok(Decision {
-            command: Command::Migration(state.with_own_volumes(guest.id, prepare)),
-            again: target.is_none(),
-        })
+        let prepare = state.with_own_volumes(guest.id, prepare);
+        Ok(Decision::again(Command::Migration(prepare)))
     });
     let applied = applied.await?;
     drop(turn);
