@@ -76,6 +76,13 @@ impl Error {
         }
     }
 
+    pub(crate) fn causing(self, effect: String) -> Self {
+        Self {
+            coded: self.coded.causing(effect),
+            ..self
+        }
+    }
+
     pub(crate) fn not_sent(coded: CodedError) -> Self {
         Self {
             outcome: Outcome::NotSent,

@@ -62,6 +62,7 @@ impl Client {
                     .with_fix("upgrade it with `godwit cluster upgrade`"),
             )
         };
+        values.check().map_err(Error::not_sent)?;
         let is_known = |key: &&String| {
             RELEASED_ROUTES
                 .iter()
@@ -94,7 +95,7 @@ impl Client {
                 routes.swap(0, 1);
             }
         }
-        let mut changed = Err(too_old("no setting"));
+        let (mut changed, mut applied) = (Err(too_old("no setting")), Vec::new());
         for (route, keys) in routes {
             let mut body = json!({});
             for (key, value) in values
@@ -113,13 +114,15 @@ impl Client {
                 }
             }
             if body != json!({}) {
-                changed = Ok(match route {
-                    "policy" => self.change_policy(guest, &body)?,
+                let sent = match route {
+                    "policy" => self.change_policy(guest, &body),
                     _ => self
                         .put(guest, route, &body)
                         .force(force && route == "size")
-                        .wait()?,
-                });
+                        .wait(),
+                };
+                changed = Ok(sent.map_err(|error| after_partial_change(error, &applied))?);
+                applied.extend(keys.iter().filter(|key| values.0.contains_key(**key)));
             }
         }
         changed
@@ -154,4 +157,15 @@ impl Client {
         self.action::<Guest, _>(Method::PUT, guest, route)
             .json(body)
     }
+}
+
+fn after_partial_change(error: Error, applied: &[&str]) -> Error {
+    if applied.is_empty() {
+        return error;
+    }
+    let text = format!(
+        "this node's version changes settings in turn, and has changed only {}",
+        applied.join(", ")
+    );
+    error.causing(text)
 }

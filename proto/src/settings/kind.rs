@@ -149,6 +149,18 @@ impl Kind {
         }
     }
 
+    /// The same, with the numbers of JSON documents where those differ from the ones that people type.
+    pub(super) const fn in_api_units(mut self) -> Self {
+        if let Self::Number {
+            unit: unit @ Unit::Thousandths,
+            ..
+        } = &mut self
+        {
+            *unit = Unit::Count;
+        }
+        self
+    }
+
     /// Reads a value as it is typed, without checking its range. For labels, that is one `KEY=VALUE`.
     ///
     /// # Errors

@@ -96,7 +96,8 @@ fn check_fields(fields: &Map<String, Value>, prefix: &str) -> Result<(), CodedEr
             (Some(_), Value::Null) => {}
             (Some(setting), _) if setting.kind.allows(value) => {}
             (Some(setting), _) => {
-                return invalid(format!("{name} must be {}", setting.kind.expected()));
+                let expected = setting.kind.in_api_units().expected();
+                return invalid(format!("{name} must be {expected}"));
             }
             (None, Value::Object(inner)) if is_group => check_fields(inner, &group)?,
             (None, _) if is_group => return invalid(format!("{name} must be an object")),

@@ -152,6 +152,10 @@ async fn invalid_requests_name_the_setting() {
         (json!({"tuning": {"pin": true}}), "tuning.pin"),
         (json!({"tuning": 1}), "tuning must be an object"),
         (json!({"vcpus": 65}), "vcpus must be 1 to 64"),
+        (
+            json!({"tuning": {"cpu_limit_permille": 10}}),
+            "must be 50 to 128000",
+        ),
         (json!({"cpu": "fast"}), "cpu must be cluster or host"),
         (
             json!({"description": "a\u{1b}[2J"}),

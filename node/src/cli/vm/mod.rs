@@ -197,7 +197,11 @@ impl Vm {
                 let guest = guest.find(session, Purpose::Use)?;
                 let shown = session.show(session.client.guest_settings(&guest), settings::table);
                 shown.map_err(|error| match error.message.starts_with("API path") {
-                    true => error.with_fix("upgrade this node, or use `godwit vm show`"),
+                    true => CodedError::new(
+                        ErrorCode::FeatureLevel,
+                        "this node's version has no list of settings",
+                    )
+                    .with_fix("upgrade it, or use `godwit vm show`"),
                     false => error,
                 })
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use godwit_proto::api::{Guest, SetNic, SetSize};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::settings::{Effect, Setting, Values};
+use godwit_proto::settings::{Effect, Kind, Setting, Values};
 use serde_json::Value;
 
 use super::Name;
@@ -71,6 +71,7 @@ impl Set {
             ));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
+        check_ranges(&values)?;
         let adds_tpm = values.get("pc.tpm") == Some(&true.into());
         let requests = [adds_tpm, self.cancel_pending, !values.is_empty()].into_iter();
         // Devices take requests of their own, so a mistake has to be found before the first one.
@@ -165,6 +166,17 @@ impl Set {
             false => send(&rest).map_err(|error| error.causing("only the size was changed")),
         }
     }
+}
+
+/// The API would name its own fields and units.
+fn check_ranges(values: &Values) -> Result<(), CodedError> {
+    for (Setting { option, kind, .. }, value) in values.of_vm() {
+        if matches!(kind, Kind::Number { .. }) && !value.is_null() && !kind.allows(value) {
+            let text = format!("--{option} must be {}", kind.expected());
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text));
+        }
+    }
+    Ok(())
 }
 
 fn parse_option(text: &str) -> Result<&'static Setting, &'static str> {
