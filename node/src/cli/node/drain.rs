@@ -595,9 +595,14 @@ pub(crate) fn follow_restore(
         }
         let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
         if is_over && home == called {
-            return Ok(Some(now));
+            // In post-copy, a VM that is back still needs its source, and cannot be changed.
+            let migrations = session.poll(&session.client.list::<Migration>().stale(true))?;
+            let mut migrations = migrations.items.iter();
+            if !migrations.any(|one| one.memory_follows && one.target.id == now.node.id) {
+                return Ok(Some(now));
+            }
         }
-        if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
+        if is_over && home < called && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
             let text = format!(
                 "{} of {called} VMs cannot migrate back to node {name}",
                 called - home

@@ -214,7 +214,9 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
 fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let before = &session.get::<Volume>(name)?;
     session.change(session.client.scrub_volume(name))?;
-    let how = format!("`godwit volume show {name}` shows the result");
+    let how = format!(
+        "`godwit volume show {name}` shows the result, and `godwit operation cancel` cancels it"
+    );
     let subject = Subject::Scrub(before);
     let (status, volume) = follow(session, subject, before, wait, &how, |found| {
         match found.in_sync_nodes() {
@@ -226,8 +228,9 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
     let finished = volume.replication.as_ref().filter(|found| !found.scrubbing);
     if status == OperationStatus::Canceled {
         let text = format!("the scrub of volume {name} was canceled");
-        return Err(CodedError::new(ErrorCode::WrongState, text)
-            .with_fix("run the command again, which reports the cause"));
+        return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(
+            "run the command again, which starts a new scrub or says what prevents one",
+        ));
     }
     if let Some(count @ 1..) = finished.map(|found| found.scrub_conflict_bytes) {
         let text = format!(

@@ -20,6 +20,9 @@ use crate::cli::common::session::LOOK_EVERY;
 impl Run<'_> {
     pub(super) fn upgrade_by_client(&self, outdated: Outdated) -> Result<Report, CodedError> {
         let mut report = Report::default();
+        self.session
+            .output
+            .say("if this command is interrupted, run it again to continue");
         for node in outdated.nodes {
             self.restart(&node)?;
             report.nodes.push(node);
