@@ -184,3 +184,15 @@ fn the_loss_of_its_reader_ends_the_guest() {
         .unwrap();
     assert_eq!(status.code(), Some(26));
 }
+
+/// The second vCPU writes to a page in which the first one spins.
+#[test]
+fn emulated_vcpus_that_share_a_core_do_not_starve_each_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let core = rustix::thread::sched_getcpu().to_string();
+    let mut command = std::process::Command::new("taskset");
+    command.args(["--cpu-list", &core, GODWIT]);
+    command.args(run(&["--processor", "software", "--cpus", "2"]));
+    let mut guest = Running::spawn(dir.path(), &mut command);
+    assert_eq!(field(&guest.line("smp online="), "online"), 2);
+}

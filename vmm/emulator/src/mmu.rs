@@ -314,6 +314,9 @@ impl Cpu {
             if self.watches == watches {
                 return;
             }
+            // The owner may have claimed the page once more. Served in the next round, that request would spoil that round
+            // too, and two threads that take turns on one core would never get out of step.
+            self.serve();
         }
     }
 
