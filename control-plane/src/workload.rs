@@ -14,7 +14,7 @@ use godwit_proto::id::{
 };
 
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, report_of};
 
 /// A pseudo-random number generator (SplitMix64).
 #[derive(Clone, Debug)]
@@ -253,21 +253,8 @@ impl Workload {
         let node = self.state.node(id).ok_or(Refusal::NotFound {
             object: ObjectRef::Node(id),
         })?;
-        let report = NodeReport {
-            id,
-            name: node.meta.name.clone(),
-            labels: node.meta.labels.clone(),
-            address: node.address.clone(),
-            certificate: node.certificate,
-            capacity: node.capacity,
-            cpu: NodeCpu {
-                processor: NodeProcessor::Software { max_vcpus },
-                ..node.cpu.clone()
-            },
-            failure_domain: node.failure_domain.clone(),
-            pools: node.pools.clone(),
-            networks: node.networks.clone(),
-        };
+        let mut report = report_of(node.clone());
+        report.cpu.processor = NodeProcessor::Software { max_vcpus };
         self.apply(Command::Node(NodeCommand::Join {
             report: Box::new(report),
             lower_baseline: false,

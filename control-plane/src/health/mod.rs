@@ -104,11 +104,7 @@ pub(crate) fn is_needed_by(state: &State, guest: &Guest, fault: Fault) -> bool {
     match fault {
         Fault::Network(_, NetworkFault::Mtu) => false,
         Fault::Network(id, _) => template.networks.iter().any(|nic| nic.network == id),
-        Fault::Pool(id, _) => template
-            .volumes
-            .iter()
-            .filter_map(|disk| state.volume(disk.volume))
-            .any(|volume| volume.pool == id),
+        Fault::Pool(id, _) => state.volumes_of(template).any(|volume| volume.pool == id),
         // The pool's probe misses a fault that only real writes meet.
         Fault::DiskRetries(id) => id == guest.id,
         Fault::Link(_)
@@ -135,11 +131,7 @@ pub fn impairments<'a>(state: &'a State, guest: &'a Guest) -> impl Iterator<Item
 
 /// Whether each disk that a VM has in `pool` has an in-sync replica on a node where that pool works.
 pub(crate) fn has_healthy_replicas(state: &State, guest: &Guest, pool: PoolId) -> bool {
-    let volumes = guest
-        .template
-        .volumes
-        .iter()
-        .filter_map(|disk| state.volume(disk.volume));
+    let volumes = state.volumes_of(&guest.template);
     volumes.filter(|volume| volume.pool == pool).all(|volume| {
         let mut nodes = volume
             .mirrored()

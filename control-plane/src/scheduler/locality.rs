@@ -88,11 +88,7 @@ pub(crate) fn common_nodes(bindings: &[Binding]) -> impl Iterator<Item = NodeId>
 
 /// The bindings of all local volumes of a VM.
 pub(crate) fn bindings(state: &State, guest: &Guest) -> Vec<Binding> {
-    let volumes = guest
-        .template
-        .volumes
-        .iter()
-        .filter_map(|attachment| state.volume(attachment.volume));
+    let volumes = state.volumes_of(&guest.template);
     volumes
         .filter(|volume| volume.node.is_some())
         .map(|volume| Binding::of(state, volume))

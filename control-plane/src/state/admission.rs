@@ -38,7 +38,7 @@ impl State {
     /// The command with which the member `by` admits a machine. `None` if `by` is not a member.
     #[must_use]
     pub fn admission(&self, by: NodeId, machine: AdmittedMachine) -> Option<Command> {
-        let by = Box::new(report(self.node(by)?.clone()));
+        let by = Box::new(report_of(self.node(by)?.clone()));
         Some(Command::Cluster(ClusterCommand::Admit { by, machine }))
     }
 
@@ -164,7 +164,7 @@ pub(super) fn is_stand_in(id: NodeId, name: &str) -> bool {
 }
 
 /// The report that corresponds to a member's current state.
-fn report(node: Node) -> NodeReport {
+pub(crate) fn report_of(node: Node) -> NodeReport {
     NodeReport {
         id: node.id,
         name: node.meta.name,

@@ -1,8 +1,8 @@
 //! The generations of node certificates, and the stages of a replacement of the CA (`docs/spec/certificates.md`).
 
 use godwit_proto::cluster::{
-    CaReplacement, CertificateCommand, CertificateReport, ClusterCa, EventKind, Node,
-    NodeCertificate, ObjectRef,
+    CaReplacement, CertificateCommand, CertificateReport, ClusterCa, Node, NodeCertificate,
+    ObjectRef,
 };
 use godwit_proto::id::NodeId;
 
@@ -115,8 +115,7 @@ impl State {
         self.settings.meta.revision = context.revision;
         let object = ObjectRef::Settings;
         self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message.into());
-        Ok(object)
+        Ok(self.updated(context, object, message.into()))
     }
 
     fn check_nobody_is_awaited(&self) -> Result<(), Refusal> {
@@ -164,7 +163,7 @@ impl State {
         if report.generation > known.generation {
             (record.renewed, record.is_requested) = (context.now, false);
             let message = format!("node {} rotated its certificate", node.meta.name);
-            self.happened(context, object, EventKind::Updated, message);
+            self.updated(context, object, message);
         } else if (report.generation, report.digest) != (known.generation, known.digest) {
             return Err(Refusal::OtherCertificate {
                 name: node.meta.name,

@@ -77,6 +77,37 @@ pub(super) fn longest(field: &str, text: &str, max: usize) -> Result<(), Refusal
     }
 }
 
+/// Checks the length of a list.
+pub(super) fn entries(field: &str, count: usize, max: usize) -> Result<(), Refusal> {
+    if count > max {
+        let problem = format!("must have at most {max} entries");
+        return Err(Refusal::invalid(field, problem));
+    }
+    Ok(())
+}
+
+/// Checks that the cluster may have one more than `count` of something.
+pub(super) const fn below(count: usize, max: usize, what: &'static str) -> Result<(), Refusal> {
+    match count < max {
+        true => Ok(()),
+        false => Err(Refusal::Limit { what, max }),
+    }
+}
+
+pub(super) fn volume_size(size_bytes: u64) -> Result<(), Refusal> {
+    match size_bytes > 0 && size_bytes.is_multiple_of(512) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(
+            "size",
+            "must be a nonzero multiple of 512 bytes",
+        )),
+    }
+}
+
+pub(super) fn volume_sizes(sizes: &[u64]) -> Result<(), Refusal> {
+    sizes.iter().copied().try_for_each(volume_size)
+}
+
 pub(super) fn labels(field: &str, labels: &Labels) -> Result<(), Refusal> {
     if labels.len() > limits::MAX_LABELS {
         let max = limits::MAX_LABELS;
@@ -114,22 +145,12 @@ pub(super) fn capacity(capacity: &Capacity) -> Result<(), Refusal> {
 pub(super) fn cpu(cpu: &CpuFeatures) -> Result<(), Refusal> {
     filled("CPU vendor", &cpu.vendor)?;
     let max = limits::MAX_CPU_FEATURES;
-    if cpu.features.len() > max {
-        return Err(Refusal::invalid(
-            "CPU features",
-            format!("must have at most {max} entries"),
-        ));
-    }
+    entries("CPU features", cpu.features.len(), max)?;
     if !cpu.features.is_sorted() {
         return Err(Refusal::invalid("CPU features", "must be sorted"));
     }
     let max = limits::MAX_XSAVE_COMPONENTS;
-    if cpu.components.len() > max {
-        return Err(Refusal::invalid(
-            "XSAVE components",
-            format!("must have at most {max} entries"),
-        ));
-    }
+    entries("XSAVE components", cpu.components.len(), max)?;
     let needed = cpu.components.iter().flat_map(|part| &part.needed_by);
     for (index, feature) in cpu.features.iter().chain(needed).enumerate() {
         longest("CPU feature name", feature, limits::MAX_LABEL_BYTES)?;
@@ -192,20 +213,9 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
     if boot.cmdline.iter().any(|line| !line.is_ascii()) {
         return Err(Refusal::invalid("kernel command line", "must be ASCII"));
     }
-    if template.volumes.len() > limits::MAX_GUEST_VOLUMES {
-        let max = limits::MAX_GUEST_VOLUMES;
-        return Err(Refusal::invalid(
-            "volumes",
-            format!("must have at most {max} entries"),
-        ));
-    }
-    if template.networks.len() > limits::MAX_GUEST_NETWORKS {
-        let max = limits::MAX_GUEST_NETWORKS;
-        return Err(Refusal::invalid(
-            "networks",
-            format!("must have at most {max} entries"),
-        ));
-    }
+    entries("volumes", template.volumes.len(), limits::MAX_GUEST_VOLUMES)?;
+    let max = limits::MAX_GUEST_NETWORKS;
+    entries("networks", template.networks.len(), max)?;
     let volumes = template.volumes.iter().map(|volume| &volume.id);
     let devices: Vec<&String> = volumes
         .chain(template.networks.iter().map(|n| &n.id))
@@ -397,4 +407,9 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
 /// The beginning of an untrusted text, for error messages.
 fn quote(text: &str) -> String {
     text.chars().take(80).collect()
+}
+
+/// Turns any text into one that [`text`] accepts.
+pub(super) fn printable(text: &str) -> String {
+    text[..text.floor_char_boundary(limits::MAX_TEXT_BYTES)].replace(char::is_control, " ")
 }

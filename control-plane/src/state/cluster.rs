@@ -96,8 +96,7 @@ impl State {
         self.settings = settings;
         self.changed(context, object);
         let message = "cluster settings were updated".into();
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.updated(context, object, message))
     }
 
     fn want_operation(&self, id: OperationId) -> Result<&Operation, Refusal> {
@@ -182,13 +181,8 @@ impl State {
         volumes: &[VolumeBlocker],
     ) -> Result<ObjectRef, Refusal> {
         let mut operation = self.want_operation(id)?.clone();
-        if blockers.len().max(volumes.len()) > limits::MAX_BLOCKERS {
-            let max = limits::MAX_BLOCKERS;
-            return Err(Refusal::invalid(
-                "blockers",
-                format!("must have at most {max} entries"),
-            ));
-        }
+        let count = blockers.len().max(volumes.len());
+        check::entries("blockers", count, limits::MAX_BLOCKERS)?;
         for blocker in blockers {
             self.guests.want(blocker.guest)?;
             check_error(&blocker.error)?;

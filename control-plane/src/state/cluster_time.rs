@@ -4,7 +4,7 @@
 
 use godwit_proto::api::Time;
 use godwit_proto::cluster::{
-    BackupSchedule, ClusterCommand, Command, Entry, EventKind, Guest, Identity, Job, Migration,
+    BackupSchedule, ClusterCommand, Command, Entry, Guest, Identity, Job, Migration,
     MigrationPhase, Node, Object, ObjectRef, Operation, OperationRecord, OperationState, Rebalance,
     Roll, VmSnapshot, Volume,
 };
@@ -90,8 +90,7 @@ impl State {
             Time(self.now),
             Time(now)
         );
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
-        Ok(ObjectRef::Settings)
+        Ok(self.updated(context, ObjectRef::Settings, message))
     }
 
     /// A retained copy keeps its time, which is in the name of its file. So does a project, whose time guards older backups.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    CpuBaseline, CpuChoice, CpuFeatures, CpuGrouping, EventKind, Guest, Node, NodeReport,
-    ObjectRef, VmSnapshot, limits,
+    CpuBaseline, CpuChoice, CpuFeatures, CpuGrouping, Guest, Node, NodeReport, ObjectRef,
+    VmSnapshot, limits,
 };
 use godwit_proto::id::{BaselineId, NodeId};
 
@@ -50,12 +50,7 @@ impl State {
         if !lost.is_empty() {
             let lost = list(&Vec::from_iter(lost.iter().map(String::as_str)));
             let message = format!("the CPU of VM {} no longer has {lost}", guest.meta.name);
-            self.happened(
-                context,
-                ObjectRef::Guest(guest.id),
-                EventKind::Updated,
-                message,
-            );
+            self.updated(context, ObjectRef::Guest(guest.id), message);
         }
         Ok(())
     }
@@ -124,8 +119,7 @@ impl State {
             self.set_missed_baseline(context, id, None);
         }
         let message = "the CPU baselines were set from the current CPUs of all nodes".into();
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
-        Ok(ObjectRef::Settings)
+        Ok(self.updated(context, ObjectRef::Settings, message))
     }
 
     /// At the upgrade to feature level 5: keeps VMs able to migrate wherever they could before.

@@ -1,8 +1,8 @@
 //! Finds the VMs that a command takes out of a security group. One that loses its last group accepts all traffic (FWL-09).
 
 use godwit_proto::cluster::{
-    Command, EventKind, Guest, GuestCommand, Labels, ObjectRef, SecurityGroup,
-    SecurityGroupCommand, project_name,
+    Command, Guest, GuestCommand, Labels, ObjectRef, SecurityGroup, SecurityGroupCommand,
+    project_name,
 };
 use godwit_proto::id::GuestId;
 
@@ -118,6 +118,6 @@ impl State {
         vm.controls.has_lost_groups = has_lost;
         // Its revision stays, so that a client can still change a group and then the VM as it has read it.
         self.guests.put(vm);
-        self.happened(context, ObjectRef::Guest(id), EventKind::Updated, message);
+        self.updated(context, ObjectRef::Guest(id), message);
     }
 }

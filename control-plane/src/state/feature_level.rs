@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use godwit_proto::cluster::{EventKind, FeatureLevel, ObjectRef, RaiseLevel};
+use godwit_proto::cluster::{FeatureLevel, ObjectRef, RaiseLevel};
 
 use super::{Context, Refusal, State};
 
@@ -52,7 +52,6 @@ impl State {
             self.adopt_single_baseline(context);
         }
         let message = format!("raised the cluster's feature level to {level}");
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
-        Ok(ObjectRef::Settings)
+        Ok(self.updated(context, ObjectRef::Settings, message))
     }
 }

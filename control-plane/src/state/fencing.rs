@@ -18,11 +18,11 @@ impl State {
     /// The reason why the guest cannot be taken.
     pub fn check_fail_over(&self, guest: &Guest) -> Result<(), Refusal> {
         if guest.failover != FailoverPolicy::Never && guest.intent == RunIntent::Stopped {
-            return Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found: "is being stopped".into(),
-                fix: "start it after it has stopped",
-            });
+            return Err(Refusal::guest_state(
+                guest,
+                "is being stopped",
+                "start it after it has stopped",
+            ));
         }
         self.check_fenced(guest)
     }
@@ -32,13 +32,7 @@ impl State {
     /// # Errors
     /// Why the VM may still be running.
     pub fn check_fenced(&self, guest: &Guest) -> Result<(), Refusal> {
-        let state = |found: &str, fix| {
-            Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found: found.into(),
-                fix,
-            })
-        };
+        let state = |found, fix| Err(Refusal::guest_state(guest, found, fix));
         if guest.failover == FailoverPolicy::Never {
             return state(
                 "does not have failover enabled",

@@ -11,6 +11,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 use godwit_proto::settings::GuestConfig;
 
+use super::check::printable;
 use super::configure::check_declared;
 use super::guest_control::check_unprotected;
 use super::{Context, Refusal, State, VmAction, backup, check, tuning};
@@ -299,9 +300,7 @@ impl State {
         let message = format!("updated the configuration of VM {}", guest.meta.name);
         self.put_guest(context, guest);
         self.end_drains(context, volume_node.as_slice());
-        let object = ObjectRef::Guest(id);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.updated(context, ObjectRef::Guest(id), message))
     }
 
     fn set_policy(
@@ -333,9 +332,7 @@ impl State {
             guest.meta.name
         );
         self.put_guest(context, guest);
-        let object = ObjectRef::Guest(id);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.updated(context, ObjectRef::Guest(id), message))
     }
 
     pub(super) fn start(
@@ -404,16 +401,15 @@ impl State {
             grace = guest.controls.stop_grace;
         }
         if guest.intent == RunIntent::Stopped && !cancels_restart {
-            return Err(Refusal::GuestState {
-                name: guest.meta.name,
-                found: "is already stopped or stopping".into(),
-                fix: "",
-            });
+            return Err(Refusal::guest_state(
+                &guest,
+                "is already stopped or stopping",
+                "",
+            ));
         }
         let message = format!("stopping VM {}", guest.meta.name);
         self.put_stopping(context, guest, grace);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.updated(context, object, message))
     }
 
     pub(super) fn put_stopping(
@@ -504,10 +500,6 @@ impl State {
 
     /// A bad note is corrected, not rejected: members that skip it must reach the same revision.
     fn apply_note(&mut self, context: &Context<'_>, id: GuestId, note: &GuestNote) {
-        let corrected = |text: &str| {
-            let end = text.floor_char_boundary(limits::MAX_TEXT_BYTES);
-            text[..end].replace(char::is_control, " ")
-        };
         if let Some(fact) = &note.fact
             && let Some(mut guest) = self.guest(id).cloned()
         {
@@ -516,7 +508,7 @@ impl State {
                 GuestFact::Stalled(reason, details) => {
                     let stall = GuestStall {
                         reason: *reason,
-                        details: corrected(details),
+                        details: printable(details),
                         since: context.now,
                     };
                     guest.observed.stall = (!has_ended).then(|| Box::new(stall));
@@ -530,12 +522,7 @@ impl State {
             self.put_guest(context, guest);
         }
         if !matches!(note.fact, Some(GuestFact::ForcedOff(_))) {
-            self.happened(
-                context,
-                ObjectRef::Guest(id),
-                EventKind::Updated,
-                corrected(&note.message),
-            );
+            self.updated(context, ObjectRef::Guest(id), printable(&note.message));
         }
     }
 
@@ -550,11 +537,11 @@ impl State {
         let object = ObjectRef::Guest(guest.id);
         if let Owner::Moving(handoff) = guest.ownership.owner {
             if handoff.window == Window::Open {
-                return Err(Refusal::GuestState {
-                    name: guest.meta.name.clone(),
-                    found: "is in the handover phase of a migration".into(),
-                    fix: "complete or abort the migration first",
-                });
+                return Err(Refusal::guest_state(
+                    guest,
+                    "is in the handover phase of a migration",
+                    "complete or abort the migration first",
+                ));
             }
             let error = CodedError::new(ErrorCode::WrongState, "the VM exited");
             self.abort_migration(context, handoff.migration, error);
@@ -592,11 +579,11 @@ impl State {
 pub(super) fn check_gone(guest: &Guest) -> Result<(), Refusal> {
     match guest.ownership.lingers {
         false => Ok(()),
-        true => Err(Refusal::GuestState {
-            name: guest.meta.name.clone(),
-            found: "may still be running on the lost node that it failed over from".into(),
-            fix: "start the VM; it will run once the lost node has released its disk",
-        }),
+        true => Err(Refusal::guest_state(
+            guest,
+            "may still be running on the lost node that it failed over from",
+            "start the VM; it will run once the lost node has released its disk",
+        )),
     }
 }
 

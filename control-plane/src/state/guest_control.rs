@@ -1,7 +1,7 @@
 //! Pauses, reboots, renames and protects VMs.
 
 use godwit_proto::cluster::{
-    EventKind, Guest, GuestControl, ObjectRef, ObservedState, Owner, RunIntent, VmSnapshot,
+    EventKind, Guest, GuestControl, ObjectRef, ObservedState, Owner, RunIntent,
 };
 use godwit_proto::id::{Epoch, GuestId, NodeId, Revision};
 use godwit_proto::settings::GuestConfig;
@@ -63,12 +63,8 @@ impl State {
                 check_declared(GuestConfig::of(&guest))?;
                 // Its node needs none of them, and a new generation would invalidate a change that it is applying.
                 self.put_guest(context, guest);
-                let (object, message) = (
-                    ObjectRef::Guest(id),
-                    format!("updated the settings of VM {name}"),
-                );
-                self.happened(context, object, EventKind::Updated, message);
-                return Ok(object);
+                let message = format!("updated the settings of VM {name}");
+                return Ok(self.updated(context, ObjectRef::Guest(id), message));
             }
             GuestControl::Change { wanted, .. } => {
                 self.change_hardware(context, &mut guest, wanted)?;
@@ -91,7 +87,7 @@ impl State {
         self.put_guest(context, guest);
         let object = ObjectRef::Guest(id);
         if let Some(message) = message {
-            self.happened(context, object, EventKind::Updated, message);
+            self.updated(context, object, message);
         }
         Ok(object)
     }
@@ -124,8 +120,7 @@ impl State {
                 .map_or("", |(_, own)| own);
             (snapshot.meta.name, snapshot.meta.revision) =
                 (format!("{name}.{own}"), context.revision);
-            self.changed(context, ObjectRef::Snapshot(snapshot.id));
-            self.table_mut::<VmSnapshot>().put(snapshot);
+            self.put_object(context, snapshot);
         }
         guest.meta.name = name.into();
         Ok(())
@@ -164,7 +159,7 @@ impl State {
 pub(super) fn check_not_lingering(guest: &Guest) -> Result<(), Refusal> {
     match guest.ownership.lingers {
         false => Ok(()),
-        true => Err(wrong_state(
+        true => Err(Refusal::guest_state(
             guest,
             "has not run since its failover",
             "wait until it is running",
@@ -187,24 +182,16 @@ pub(super) fn want_running(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
             "wait for its node to report its state",
         ),
     };
-    Err(wrong_state(guest, found, fix))
+    Err(Refusal::guest_state(guest, found, fix))
 }
 
 pub(super) fn check_unprotected(guest: &Guest) -> Result<(), Refusal> {
     match guest.controls.is_protected {
         false => Ok(()),
-        true => Err(wrong_state(
+        true => Err(Refusal::guest_state(
             guest,
             "is protected against deletion",
             "turn that off with `godwit vm set --protect off`",
         )),
-    }
-}
-
-pub(super) fn wrong_state(guest: &Guest, found: &str, fix: &'static str) -> Refusal {
-    Refusal::GuestState {
-        name: guest.meta.name.clone(),
-        found: found.into(),
-        fix,
     }
 }

@@ -1,6 +1,6 @@
 //! The HA pause. The state only records it: leases are extended by the leader, and expire as always.
 
-use godwit_proto::cluster::{EventKind, HaPause, HaPausePhase, ObjectRef};
+use godwit_proto::cluster::{HaPause, HaPausePhase, ObjectRef};
 use godwit_proto::id::{Revision, Timestamp};
 
 use super::{Context, Refusal, State};
@@ -131,7 +131,7 @@ impl State {
         self.settings.ha_pause = pause;
         self.changed(context, ObjectRef::Settings);
         if let Some(message) = message {
-            self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
+            self.updated(context, ObjectRef::Settings, message);
         }
         ObjectRef::Settings
     }

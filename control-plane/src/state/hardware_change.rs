@@ -13,7 +13,7 @@ use godwit_proto::hardware::{Headroom, MEMORY_BLOCK_BYTES};
 use godwit_proto::id::{Epoch, NodeId, VolumeId};
 
 use super::guest::check_gone;
-use super::guest_control::{check_not_lingering, want_running, wrong_state};
+use super::guest_control::{check_not_lingering, want_running};
 use super::{Context, Refusal, State, VmAction, backup, check};
 use crate::scheduler::{Amount, Demand, Purpose, Rejection};
 
@@ -110,7 +110,7 @@ impl State {
             .map(|disk| &disk.id)
             .chain(wanted.networks.iter().map(|nic| &nic.id));
         if let Some(id) = ids.find(|id| closing.contains(id)) {
-            return Err(wrong_state(
+            return Err(Refusal::guest_state(
                 guest,
                 &format!("is removing {id}"),
                 "try again in a few seconds",
@@ -172,11 +172,11 @@ impl State {
             }
             PoolKind::Local | PoolKind::Shared => return Ok(()),
         };
-        Err(Refusal::VolumeState {
-            name: volume.meta.name.clone(),
+        Err(Refusal::volume_state(
+            volume,
             found,
-            fix: "stop the VM, add the volume, and start the VM",
-        })
+            "stop the VM, add the volume, and start the VM",
+        ))
     }
 
     /// Checks that the VM's node has what `wanted` adds. Cordons and placement rules concern only VMs that are not there yet.
@@ -217,14 +217,7 @@ impl State {
                     | Rejection::NoNetwork { .. }
             )
         }));
-        match rejections.is_empty() {
-            true => Ok(()),
-            false => Err(Refusal::DoesNotFit {
-                guest: guest.meta.name.clone(),
-                node: node.meta.name.clone(),
-                rejections,
-            }),
-        }
+        Refusal::unless_fitting(guest, node, rejections)
     }
 
     /// What `node` lacks to let one of its VMs grow from `held` to `needed`. A node that is too full still lets it shrink.
@@ -315,7 +308,10 @@ impl State {
     }
 
     /// The disk whose pool has the VM's disk lease. That pool must be the same for its process and for the next one.
-    fn lease_disk<'a>(&self, template: &'a GuestTemplate) -> Option<&'a VolumeAttachment> {
+    pub(super) fn lease_disk<'a>(
+        &self,
+        template: &'a GuestTemplate,
+    ) -> Option<&'a VolumeAttachment> {
         let mut disks = template.volumes.iter();
         disks.find(|disk| self.pool_kind(disk) == Some(PoolKind::Shared))
     }
@@ -331,7 +327,7 @@ impl State {
         check_gone(guest)?;
         let is_current = guest.controls.is_changing() && report.generation == guest.meta.generation;
         let Some(mut change) = guest.controls.change.clone().filter(|_| is_current) else {
-            return Err(wrong_state(guest, "was changed again", ""));
+            return Err(Refusal::guest_state(guest, "was changed again", ""));
         };
         let problem = match &report.problem {
             None => None,
@@ -425,7 +421,7 @@ impl State {
                 change.status = ChangeStatus::Applying;
                 Ok(())
             }
-            None => Err(wrong_state(
+            None => Err(Refusal::guest_state(
                 guest,
                 "has no change that waits for its guest",
                 "",
@@ -502,7 +498,7 @@ fn is_in_effect(wanted: &GuestTemplate, template: &GuestTemplate) -> bool {
 fn check_hot_plug(guest: &Guest) -> Result<(), Refusal> {
     match guest.template.hardware.headroom {
         Some(_) => Ok(()),
-        None => Err(wrong_state(
+        None => Err(Refusal::guest_state(
             guest,
             "was started without hot plug",
             "stop it for this change, or run `godwit vm set --hot-plug on` and `godwit vm reboot` first",
@@ -543,7 +539,7 @@ fn place_new_devices(
         .iter()
         .all(|device| device.connection.is_hot_pluggable())
     {
-        return Err(wrong_state(
+        return Err(Refusal::guest_state(
             guest,
             "is running",
             "stop it to add a SATA drive or a NIC with an interface name, or use --bus virtio for a drive",

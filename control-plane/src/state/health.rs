@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{Condition, EventKind, Fault, HealthCommand, LeaderReport, ObjectRef};
+use godwit_proto::cluster::{Condition, Fault, HealthCommand, LeaderReport, ObjectRef};
 use godwit_proto::id::NodeId;
 
 use super::{Context, Refusal, State, check};
@@ -153,7 +153,7 @@ impl State {
         self.put_node(context, node);
         let object = ObjectRef::Node(id);
         for message in messages {
-            self.happened(context, object, EventKind::Updated, message);
+            self.updated(context, object, message);
         }
         Ok(object)
     }

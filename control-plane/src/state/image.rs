@@ -112,9 +112,7 @@ impl State {
                 image.startup = Some(*startup);
                 image.meta.revision = context.revision;
                 image.meta.generation = image.meta.generation.next();
-                self.images.put(image);
-                self.changed(context, ObjectRef::Image(*id));
-                Ok(ObjectRef::Image(*id))
+                Ok(self.put_object(context, image))
             }
         }
     }

@@ -40,8 +40,7 @@ impl State {
         self.check_migration_limits(node)?;
         self.check_replicas_can_migrate(guest, node)?;
         if let Some((found, fix)) = self.in_place_blocker(guest) {
-            let (name, found) = (guest.meta.name.clone(), found.into());
-            return Err(Refusal::GuestState { name, found, fix });
+            return Err(Refusal::guest_state(guest, found, fix));
         }
         Ok((node, epoch))
     }

@@ -1,7 +1,7 @@
 //! Commands about migrations.
 
 use godwit_proto::cluster::{
-    AbortCause, EventKind, FailoverPolicy, Guest, Handoff, Meta, Migration, MigrationCommand,
+    AbortCause, EventKind, FailoverPolicy, Guest, Handoff, Migration, MigrationCommand,
     MigrationPhase, MigrationReason, MigrationResize, NodeState, ObjectRef, ObservedState, Owner,
     RunIntent, Window, limits,
 };
@@ -28,11 +28,8 @@ impl State {
                 reason,
                 terms,
                 expected,
-            } => {
-                let how = (reason, terms, Purpose::MoveWithoutVolumes, false);
-                self.prepare(context, *migration, *guest, *target, how, *expected)
             }
-            MigrationCommand::PrepareWithVolumes {
+            | MigrationCommand::PrepareWithVolumes {
                 migration,
                 guest,
                 target,
@@ -49,7 +46,11 @@ impl State {
                 expected,
             } => {
                 let offline = matches!(command, MigrationCommand::PrepareOffline { .. });
-                let how = (reason, terms, Purpose::Move, offline);
+                let purpose = match command {
+                    MigrationCommand::Prepare { .. } => Purpose::MoveWithoutVolumes,
+                    _ => Purpose::Move,
+                };
+                let how = (reason, terms, purpose, offline);
                 self.prepare(context, *migration, *guest, *target, how, *expected)
             }
             MigrationCommand::PrepareWithSize {
@@ -152,11 +153,7 @@ impl State {
         }
         let migration = Migration {
             id,
-            meta: Meta {
-                name: format!("{}-{successor}", guest.meta.name),
-                created: context.now,
-                ..Meta::default()
-            },
+            meta: context.meta(format!("{}-{successor}", guest.meta.name)),
             guest: guest.id,
             source,
             epoch,
@@ -297,11 +294,11 @@ impl State {
         let mut migration = migration.clone();
         let mut guest = self.guests.want(migration.guest)?.clone();
         if guest.intent == RunIntent::Stopped {
-            return Err(Refusal::GuestState {
-                name: guest.meta.name,
-                found: "is being stopped".into(),
-                fix: "abort the migration",
-            });
+            return Err(Refusal::guest_state(
+                &guest,
+                "is being stopped",
+                "abort the migration",
+            ));
         }
         // A lost node cannot prove that it owns the guest. A guest that needs no proof may
         // continue.
@@ -391,8 +388,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         check::longest("receipt", receipt, limits::MAX_RECEIPT_BYTES)?;
         let object = ObjectRef::Migration(id);
-        let found = self.migrations.find(id);
-        let mut migration = found.ok_or(Refusal::NotFound { object })?.clone();
+        let mut migration = self.migrations.want(id)?.clone();
         if !migration.phase.is_finished() || migration.receipt.is_some() {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase,
@@ -413,8 +409,7 @@ impl State {
         id: MigrationId,
     ) -> Result<ObjectRef, Refusal> {
         let object = ObjectRef::Migration(id);
-        let found = self.migrations.find(id);
-        let mut migration = found.ok_or(Refusal::NotFound { object })?.clone();
+        let mut migration = self.migrations.want(id)?.clone();
         if !migration.memory_follows {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase,

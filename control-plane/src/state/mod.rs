@@ -85,9 +85,9 @@ use std::ops::RangeInclusive;
 
 use godwit_proto::cluster::{
     AdmittedMachine, Applied, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
-    EventKind, FeatureLevel, FormerNode, Guest, Image, Lease, LeaseState, Migration, Network, Node,
-    ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign, Response, Settings, Volume,
-    limits,
+    EventKind, FeatureLevel, FormerNode, Guest, GuestTemplate, Image, Lease, LeaseState, Meta,
+    Migration, Network, Node, ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign,
+    Response, Settings, Volume, limits,
 };
 use godwit_proto::id::{
     BaselineId, GuestId, IdentityId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
@@ -101,6 +101,7 @@ use table::{AnyTable, Table};
 
 pub use access::{OidcClaims, denied};
 pub use admission::TIME_TO_JOIN;
+pub(crate) use admission::report_of;
 pub use backup::{BackupHealth, ClonePlan, JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use dry_run::DryRun;
@@ -159,6 +160,17 @@ struct Context<'a> {
     now: Timestamp,
     actor: &'a str,
     identity: Option<IdentityId>,
+}
+
+impl Context<'_> {
+    /// The metadata of an object that begins now, at generation 0. It gets its revision when it is stored.
+    fn meta(&self, name: String) -> Meta {
+        Meta {
+            name,
+            created: self.now,
+            ..Meta::default()
+        }
+    }
 }
 
 impl State {
@@ -370,6 +382,12 @@ impl State {
         self.volumes.iter()
     }
 
+    /// The volumes of a template's disks, in their order.
+    pub(crate) fn volumes_of(&self, template: &GuestTemplate) -> impl Iterator<Item = &Volume> {
+        let disks = template.volumes.iter();
+        disks.filter_map(|disk| self.volume(disk.volume))
+    }
+
     /// A network.
     #[must_use]
     pub fn network(&self, id: NetworkId) -> Option<&Network> {
@@ -527,6 +545,12 @@ impl State {
             actor: context.actor.into(),
             message,
         });
+    }
+
+    /// Adds the event of an ordinary change. Returns `object`, which is the result of most commands.
+    fn updated(&mut self, context: &Context<'_>, object: ObjectRef, message: String) -> ObjectRef {
+        self.happened(context, object, EventKind::Updated, message);
+        object
     }
 
     fn put_node(&mut self, context: &Context<'_>, mut node: Node) {

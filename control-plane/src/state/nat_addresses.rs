@@ -5,7 +5,7 @@ use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachm
 use super::{Refusal, State};
 
 impl State {
-    fn is_nat(&self, nic: &NetworkAttachment) -> bool {
+    pub(super) fn is_nat(&self, nic: &NetworkAttachment) -> bool {
         self.network(nic.network)
             .is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
     }

@@ -182,11 +182,7 @@ impl State {
             node.keys = self.granted_keys(&node);
             let lease = Lease {
                 node: node.id,
-                meta: Meta {
-                    name: node.meta.name.clone(),
-                    created: context.now,
-                    ..Meta::default()
-                },
+                meta: context.meta(node.meta.name.clone()),
                 profile: self.settings.lease,
                 incarnation: Incarnation::new(0),
                 state: LeaseState::Lapsed,
@@ -301,6 +297,14 @@ impl State {
         })
     }
 
+    fn check_not_draining(&self, node: &Node) -> Result<(), Refusal> {
+        let Scheduling::Draining { operation } = node.scheduling else {
+            return Ok(());
+        };
+        let drain = self.called(ObjectRef::Operation(operation));
+        Err(self.in_use(ObjectRef::Node(node.id), drain))
+    }
+
     fn put_lease(&mut self, context: &Context<'_>, mut lease: Lease) {
         lease.meta.revision = context.revision;
         self.index.tell(lease.node, context.revision);
@@ -312,8 +316,7 @@ impl State {
         let object = ObjectRef::Node(node.id);
         let message = format!("node {} {what}", node.meta.name);
         self.put_node(context, node);
-        self.happened(context, object, EventKind::Updated, message);
-        object
+        self.updated(context, object, message)
     }
 
     fn cordon(
@@ -325,12 +328,7 @@ impl State {
         let node = self.nodes.want(id)?.clone();
         check::text("reason", reason)?;
         self.check_released_cordon(context, &node)?;
-        if let Scheduling::Draining { operation } = node.scheduling {
-            return Err(self.in_use(
-                ObjectRef::Node(id),
-                self.called(ObjectRef::Operation(operation)),
-            ));
-        }
+        self.check_not_draining(&node)?;
         Ok(self.put_cordon(context, node, CordonCause::Requested, Some(reason)))
     }
 
@@ -379,22 +377,13 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         super::parking::check_grace(stop_blocked_s)?;
         let mut node = self.nodes.want(id)?.clone();
-        if let Scheduling::Draining { operation } = node.scheduling {
-            return Err(self.in_use(
-                ObjectRef::Node(id),
-                self.called(ObjectRef::Operation(operation)),
-            ));
-        }
+        self.check_not_draining(&node)?;
         let object = ObjectRef::Operation(operation);
         if self.operations.find(operation).is_some() {
             return Err(Refusal::Exists { object });
         }
-        if self.running_operations() >= limits::MAX_RUNNING_OPERATIONS {
-            return Err(Refusal::Limit {
-                what: "operations in progress",
-                max: limits::MAX_RUNNING_OPERATIONS,
-            });
-        }
+        let max = limits::MAX_RUNNING_OPERATIONS;
+        check::below(self.running_operations(), max, "operations in progress")?;
         let name = format!("drain-{}", node.meta.name);
         let message = format!("draining node {}", node.meta.name);
         node.scheduling = Scheduling::Draining { operation };
@@ -402,11 +391,7 @@ impl State {
         self.put_node(context, node);
         let drain = Operation {
             id: operation,
-            meta: Meta {
-                name,
-                created: context.now,
-                ..Meta::default()
-            },
+            meta: context.meta(name),
             kind: OperationKind::Drain { node: id },
             state: OperationState::Running,
             blockers: Vec::new(),

@@ -1,6 +1,6 @@
 //! Renames a node, which reports the name in its configuration.
 
-use godwit_proto::cluster::{EventKind, Node, ObjectRef};
+use godwit_proto::cluster::{Node, ObjectRef};
 
 use super::admission::is_stand_in;
 use super::{Context, Refusal, State};
@@ -37,11 +37,6 @@ impl State {
             self.leases.insert(node.id, lease);
         }
         let message = format!("node {old} was renamed to {name}");
-        self.happened(
-            context,
-            ObjectRef::Node(node.id),
-            EventKind::Updated,
-            message,
-        );
+        self.updated(context, ObjectRef::Node(node.id), message);
     }
 }

@@ -71,11 +71,8 @@ impl State {
     }
 
     fn put_receiver(&mut self, context: &Context<'_>, mut receiver: Receiver) -> ObjectRef {
-        let object = ObjectRef::Receiver(receiver.id);
         receiver.meta.revision = context.revision;
-        self.table_mut::<Receiver>().put(receiver);
-        self.changed(context, object);
-        object
+        self.put_object(context, receiver)
     }
 
     fn put_findings(

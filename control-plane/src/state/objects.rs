@@ -130,6 +130,25 @@ impl State {
         Ok(reference)
     }
 
+    /// Stores an object and tells the watchers. The caller updates its revision and the index.
+    pub(super) fn put_object<T: Object>(&mut self, context: &Context<'_>, object: T) -> ObjectRef {
+        let reference = T::REFERENCE(object.id());
+        self.table_mut::<T>().put(object);
+        self.changed(context, reference);
+        reference
+    }
+
+    /// As [`State::put_object`], with an event that describes the change.
+    pub(super) fn update_object<T: Object>(
+        &mut self,
+        context: &Context<'_>,
+        object: T,
+        message: String,
+    ) -> ObjectRef {
+        let reference = self.put_object(context, object);
+        self.updated(context, reference, message)
+    }
+
     /// Removes an object and reports it to watchers. The caller has checked that nothing refers to it.
     pub(super) fn delete_object<T: Object>(
         &mut self,

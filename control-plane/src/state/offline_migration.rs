@@ -49,6 +49,12 @@ impl State {
         local_volumes(self, guest).next().map(|volume| volume.node)
     }
 
+    /// The node that a VM runs on, or else the one that has its local volumes.
+    pub(super) fn home_of(&self, guest: &Guest) -> Option<NodeId> {
+        let host = guest.ownership.hosts().next();
+        host.or_else(|| self.volume_node(guest))
+    }
+
     /// The VMs that have no owner and a local volume on `node`, by ID.
     #[must_use]
     pub fn stopped_on(&self, node: NodeId) -> Vec<&Guest> {
@@ -104,11 +110,7 @@ impl State {
             (Owner::Nobody, None) => ("has no local disks", "start it on the target node"),
             _ => ("has been started", "try again"),
         };
-        Err(Refusal::GuestState {
-            name: guest.meta.name.clone(),
-            found: found.into(),
-            fix,
-        })
+        Err(Refusal::guest_state(guest, found, fix))
     }
 
     pub(super) fn complete_offline(

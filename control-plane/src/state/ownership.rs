@@ -4,8 +4,8 @@
 
 use godwit_proto::cluster::{
     CpuChoice, EventKind, FailoverPolicy, FeatureLevel, Guest, Handoff, MigrationCommand,
-    MigrationPhase, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind, RunIntent,
-    VmSnapshot, Window,
+    MigrationPhase, ObjectRef, Observed, ObservedState, Owner, Ownership, RunIntent, VmSnapshot,
+    Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -85,14 +85,7 @@ impl State {
             .unwrap_or(demand);
         let mut rejections = check(self, self.inventory(), &demand, node);
         rejections.retain(|rejection| matches!(rejection, Rejection::Port { .. }) == of_ports);
-        match rejections.is_empty() {
-            true => Ok(()),
-            false => Err(Refusal::DoesNotFit {
-                guest: guest.meta.name.clone(),
-                node: node.meta.name.clone(),
-                rejections,
-            }),
-        }
+        Refusal::unless_fitting(guest, node, rejections)
     }
 
     /// Gives a guest without an owner to a node, under a fresh epoch.
@@ -215,12 +208,7 @@ impl State {
 
     /// Whether a guest has a lease on a shared disk.
     pub(crate) fn has_disk_lease(&self, guest: &Guest) -> bool {
-        let mut volumes = guest.template.volumes.iter();
-        volumes.any(|attachment| {
-            let volume = self.volume(attachment.volume);
-            let pool = volume.and_then(|volume| self.pool(volume.pool));
-            pool.is_some_and(|pool| pool.kind == PoolKind::Shared)
-        })
+        self.lease_disk(&guest.template).is_some()
     }
 
     /// Marks a migration as aborted. The caller decides which node owns the guest.

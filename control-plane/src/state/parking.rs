@@ -8,7 +8,6 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{GuestId, NodeId};
 
-use super::guest_control::wrong_state;
 use super::{Context, Refusal, State};
 
 impl State {
@@ -88,7 +87,11 @@ impl State {
         node: NodeId,
     ) -> Result<ObjectRef, Refusal> {
         let Some(grace) = self.grace_to_park(&guest, node) else {
-            return Err(wrong_state(&guest, "blocks no drain that may stop it", ""));
+            return Err(Refusal::guest_state(
+                &guest,
+                "blocks no drain that may stop it",
+                "",
+            ));
         };
         let (object, name, host) = (
             ObjectRef::Guest(guest.id),
@@ -105,7 +108,7 @@ impl State {
         // Its disks may have come here since the drain of another node shut it down.
         let restarts = should_run || guest.controls.parked.is_some_and(|parked| parked.restarts);
         guest.controls.parked = Some(Parked { node, restarts });
-        self.happened(context, object, EventKind::Updated, message);
+        self.updated(context, object, message);
         self.put_stopping(context, guest, Some(grace));
         self.end_drains(context, &[node]);
         Ok(object)
@@ -142,12 +145,7 @@ impl State {
                 // Its process may be exiting already, which must not count as a power-off by the guest.
                 guest.controls.is_rebooting = guest.ownership.owner != Owner::Nobody;
                 let message = format!("VM {} starts again {reason}", guest.meta.name);
-                self.happened(
-                    context,
-                    ObjectRef::Guest(guest.id),
-                    EventKind::Updated,
-                    message,
-                );
+                self.updated(context, ObjectRef::Guest(guest.id), message);
             }
             self.put_guest(context, guest);
         }

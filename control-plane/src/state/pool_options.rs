@@ -1,8 +1,6 @@
 //! Commands that concern the options of local pools, and the nodes' reports about them (`docs/spec/pools.md`).
 
-use godwit_proto::cluster::{
-    EventKind, ObjectRef, Pool, PoolChange, PoolKind, PoolOptions, PoolStatus,
-};
+use godwit_proto::cluster::{ObjectRef, Pool, PoolChange, PoolKind, PoolOptions, PoolStatus};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{NodeId, PoolId};
 
@@ -61,9 +59,7 @@ impl State {
             PoolChange::Report(node, status) => self.report_pool(context, id, *node, status)?,
         };
         pool.meta.revision = context.revision;
-        self.pools.put(pool);
-        self.changed(context, ObjectRef::Pool(id));
-        Ok(ObjectRef::Pool(id))
+        Ok(self.put_object(context, pool))
     }
 
     fn create_local_pool(
@@ -131,7 +127,7 @@ impl State {
         pool.options.direct_io = direct_io.unwrap_or(pool.options.direct_io);
         pool.meta.generation = pool.meta.generation.next();
         let message = format!("updated pool {}", pool.meta.name);
-        self.happened(context, ObjectRef::Pool(id), EventKind::Updated, message);
+        self.updated(context, ObjectRef::Pool(id), message);
         Ok(pool)
     }
 
@@ -150,7 +146,7 @@ impl State {
                 "pool {} on node {}: {}",
                 pool.meta.name, node.meta.name, error.message
             );
-            self.happened(context, ObjectRef::Pool(id), EventKind::Updated, message);
+            self.updated(context, ObjectRef::Pool(id), message);
         }
         node.pool_reports.retain(|(pool, _)| *pool != id);
         node.pool_reports.push((id, status.clone()));

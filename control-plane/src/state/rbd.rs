@@ -1,6 +1,6 @@
 //! Commands that concern Ceph RBD pools and their volumes.
 
-use godwit_proto::cluster::{EventKind, ObjectRef, Pool, PoolKind, RbdPool};
+use godwit_proto::cluster::{ObjectRef, Pool, PoolKind, RbdPool};
 use godwit_proto::id::PoolId;
 
 use super::resource::new_meta;
@@ -49,11 +49,7 @@ impl State {
         pool.meta.revision = context.revision;
         pool.meta.generation = pool.meta.generation.next();
         let message = format!("updated the Ceph configuration of pool {}", pool.meta.name);
-        let object = ObjectRef::Pool(id);
-        self.pools.put(pool);
-        self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.update_object(context, pool, message))
     }
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    EventKind, Meta, Migration, MigrationPhase, MigrationReason, MoveOutcome, ObjectRef,
-    OperationState, Owner, Rebalance, RebalanceCommand, RebalanceMode, RebalanceMove, limits,
+    EventKind, Migration, MigrationPhase, MigrationReason, MoveOutcome, ObjectRef, OperationState,
+    Owner, Rebalance, RebalanceCommand, RebalanceMode, RebalanceMove, limits,
 };
 use godwit_proto::id::{GuestId, MigrationId, RebalanceId};
 use xxhash_rust::xxh3::xxh3_128;
@@ -111,11 +111,7 @@ impl State {
         });
         let rebalance = Rebalance {
             id,
-            meta: Meta {
-                name,
-                created: context.now,
-                ..Meta::default()
-            },
+            meta: context.meta(name),
             automatic,
             state: OperationState::Running,
             moves: moves.collect(),
@@ -154,8 +150,7 @@ impl State {
             } else {
                 continue;
             };
-            let (name, found) = (guest.meta.name.clone(), found.into());
-            return Err(Refusal::GuestState { name, found, fix });
+            return Err(Refusal::guest_state(guest, found, fix));
         }
         Ok(())
     }
@@ -253,9 +248,7 @@ impl State {
             self.happened(context, object, EventKind::Operation, message);
         }
         rebalance.meta.revision = context.revision;
-        self.table_mut().put(rebalance);
-        self.changed(context, object);
-        object
+        self.put_object(context, rebalance)
     }
 }
 

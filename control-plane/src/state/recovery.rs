@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    BackupCommand, EventKind, Guest, Job, ObjectRef, ObservedState, Owner, RunIntent, Window,
+    BackupCommand, Guest, ObjectRef, ObservedState, Owner, RunIntent, Window,
 };
 use godwit_proto::id::{Epoch, Generation, NodeId, Revision, Timestamp};
 
@@ -42,11 +42,7 @@ impl State {
             actor: "recovery",
         };
         self.abort_roll_for_recovery(context);
-        for job in Vec::from_iter(
-            self.objects::<Job>()
-                .filter(|job| !job.phase.is_finished())
-                .map(|job| job.id),
-        ) {
+        for job in Vec::from_iter(self.unfinished_jobs().map(|job| job.id)) {
             // The job may have succeeded since, so its volumes may be some VM's disks.
             self.keep_volumes_of(context, job);
             self.apply_backup(context, &BackupCommand::CancelJob(job))?;
@@ -75,7 +71,7 @@ impl State {
                 .and_modify(|former| former.by_recovery = true);
         }
         let message = format!("recovered the cluster without: {}", names.join(", "));
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
+        self.updated(context, ObjectRef::Settings, message);
         self.track_operations(context);
         (self.revision, self.now) = (context.revision, context.now);
         Ok(())

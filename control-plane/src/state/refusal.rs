@@ -1,6 +1,6 @@
 //! The reasons why commands are refused.
 
-use godwit_proto::cluster::{MigrationPhase, NodeState, ObjectRef};
+use godwit_proto::cluster::{Guest, MigrationPhase, Node, NodeState, ObjectRef, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, Revision};
 
@@ -294,6 +294,35 @@ impl Refusal {
             field: field.into(),
             problem: problem.into(),
         }
+    }
+
+    /// Succeeds if nothing speaks against running `guest` on `node`.
+    pub(super) fn unless_fitting(
+        guest: &Guest,
+        node: &Node,
+        rejections: Vec<Rejection>,
+    ) -> Result<(), Self> {
+        match rejections.is_empty() {
+            true => Ok(()),
+            false => Err(Self::DoesNotFit {
+                guest: guest.meta.name.clone(),
+                node: node.meta.name.clone(),
+                rejections,
+            }),
+        }
+    }
+
+    pub(super) fn guest_state(guest: &Guest, found: &str, fix: &'static str) -> Self {
+        Self::GuestState {
+            name: guest.meta.name.clone(),
+            found: found.into(),
+            fix,
+        }
+    }
+
+    pub(super) fn volume_state(volume: &Volume, found: &'static str, fix: &'static str) -> Self {
+        let name = volume.meta.name.clone();
+        Self::VolumeState { name, found, fix }
     }
 
     /// The error code, for programs.

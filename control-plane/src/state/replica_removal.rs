@@ -87,11 +87,8 @@ impl State {
         target: Option<NodeId>,
         is_erasing: bool,
     ) -> Vec<ReplicaId> {
-        let lasts = |replica: &VolumeReplica| {
-            replica.is_usable() && !replica.is_retiring && !replica.is_discarded
-        };
         let lasting = replication.in_sync().filter(|replica| {
-            lasts(replica) && replica.replaces.is_none() && self.holds_lease(replica.node)
+            is_lasting(replica) && replica.replaces.is_none() && self.holds_lease(replica.node)
         });
         let has_enough = lasting.count() >= replication.wanted.into();
         let unneeded = replication.replicas.iter().filter(|replica| {
@@ -100,7 +97,7 @@ impl State {
                     .writers()
                     .any(|writer| writer.replica == replica.id);
             // A move to another pool must finish even if the volume is degraded.
-            let has_moved = replication.on(replica.node).is_some_and(lasts);
+            let has_moved = replication.on(replica.node).is_some_and(is_lasting);
             let is_surplus =
                 replica.is_discarded || replica.is_retiring && (has_enough || has_moved);
             !is_used
@@ -188,4 +185,9 @@ pub(super) fn remove(replication: &mut Replication, id: ReplicaId, retains: bool
     if let (Some(last), None) = (disputed.next(), disputed.next()) {
         last.is_disputed &= last.id != replication.writer.replica;
     }
+}
+
+/// Whether a replica is usable, and not about to be removed.
+pub(super) fn is_lasting(replica: &VolumeReplica) -> bool {
+    replica.is_usable() && !replica.is_retiring && !replica.is_discarded
 }

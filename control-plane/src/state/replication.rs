@@ -21,11 +21,7 @@ impl State {
         &'a self,
         guest: &'a Guest,
     ) -> impl Iterator<Item = (&'a Volume, &'a Replication)> {
-        let volumes = guest
-            .template
-            .volumes
-            .iter()
-            .filter_map(|attachment| self.volume(attachment.volume));
+        let volumes = self.volumes_of(&guest.template);
         volumes.filter_map(|volume| Some((volume, volume.replication.as_deref()?)))
     }
 
@@ -59,11 +55,11 @@ impl State {
         target: NodeId,
     ) -> Result<(), Refusal> {
         if crate::health::hanging_pool(self, guest, PoolKind::Shared).is_some() {
-            return Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found: "uses a shared pool that is hanging on its node".into(),
-                fix: "repair the pool, or power the node off",
-            });
+            return Err(Refusal::guest_state(
+                guest,
+                "uses a shared pool that is hanging on its node",
+                "repair the pool, or power the node off",
+            ));
         }
         let is_mixed = self.has_unconverted_volumes(guest);
         for (volume, replication) in self.replicated_volumes(guest) {
@@ -123,11 +119,7 @@ impl State {
             } else {
                 continue;
             };
-            return Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found,
-                fix,
-            });
+            return Err(Refusal::guest_state(guest, &found, fix));
         }
         Ok(())
     }
@@ -141,11 +133,7 @@ impl State {
     }
 
     pub(super) fn has_unconverted_volumes(&self, guest: &Guest) -> bool {
-        let mut volumes = guest
-            .template
-            .volumes
-            .iter()
-            .filter_map(|attachment| self.volume(attachment.volume));
+        let mut volumes = self.volumes_of(&guest.template);
         volumes.any(|volume| volume.node.is_some() && volume.replication.is_none())
     }
 

@@ -41,11 +41,7 @@ impl State {
                     "make its pool accessible, so that its node can check the file, then try again",
                 ),
             };
-            return Err(Refusal::VolumeState {
-                name: volume.meta.name.clone(),
-                found,
-                fix,
-            });
+            return Err(Refusal::volume_state(volume, found, fix));
         }
         let more = size_bytes.saturating_sub(volume.reserved_bytes());
         self.check_quota(
@@ -62,13 +58,9 @@ impl State {
             ));
         }
         let obstacle = obstacle(self, volume).or_else(|| fixed_size(guest?, volume.id));
-        obstacle.map_or(Ok(()), |(found, fix)| {
-            Err(Refusal::VolumeState {
-                name: volume.meta.name.clone(),
-                found,
-                fix,
-            })
-        })?;
+        if let Some((found, fix)) = obstacle {
+            return Err(Refusal::volume_state(volume, found, fix));
+        }
         guest.map_or(Ok(()), |guest| {
             self.check_conflicts(guest, VmAction::ResizeDisk)
         })
@@ -241,7 +233,7 @@ impl State {
             GrowthPhase::Abandoned(self.growth_node(&volume))
         };
         self.put_growth(context, volume, size_bytes, phase);
-        self.happened(context, object, EventKind::Updated, message);
+        self.updated(context, object, message);
     }
 
     /// The quota cannot reject this, because the file may have grown. A conflict only delays the commit of an abandoned resize.
@@ -276,7 +268,7 @@ impl State {
                 size_bytes,
                 GrowthPhase::Failed(truncate_error(error)),
             );
-            self.happened(context, object, EventKind::Updated, message);
+            self.updated(context, object, message);
         } else {
             if volume.growing().is_none()
                 && let Some(guest) = volume.attached.and_then(|guest| self.guest(guest))
@@ -346,7 +338,7 @@ impl State {
             size_bytes,
             GrowthPhase::Done(context.revision),
         );
-        self.happened(context, object, EventKind::Updated, message);
+        self.updated(context, object, message);
         if let Some(mut guest) = guest {
             backup::end_tracking(&mut guest);
             if guest.ownership.owner != Owner::Nobody {

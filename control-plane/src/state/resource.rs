@@ -1,9 +1,9 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, Object,
-    ObjectRef, PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand,
-    Resources, RuleKind, SecurityGroup, Strength, VmSnapshot, Volume, VolumeOrigin,
+    BackupSchedule, BackupTarget, Identity, Job, Labels, Meta, Network, Node, Object, ObjectRef,
+    PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand, Resources,
+    RuleKind, SecurityGroup, Strength, VmSnapshot, Volume, VolumeOrigin,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -192,12 +192,7 @@ impl State {
         check::name_in_project("volume name", name)?;
         self.volumes.check_new(volume.id, name)?;
         self.check_quota(name, Resources::disk(volume.size_bytes))?;
-        if volume.size_bytes == 0 || !volume.size_bytes.is_multiple_of(512) {
-            return Err(Refusal::invalid(
-                "size",
-                "must be a nonzero multiple of 512 bytes",
-            ));
-        }
+        check::volume_size(volume.size_bytes)?;
         let pool = self.pools.want(volume.pool)?;
         match (pool.kind, volume.node) {
             (PoolKind::Shared, None) => {}
@@ -251,7 +246,7 @@ impl State {
                 Some(replication) => self.put_replication(context, id, replication),
                 None => self.changed(context, object),
             }
-            self.happened(context, object, EventKind::Updated, message);
+            self.updated(context, object, message);
         }
         Ok(object)
     }

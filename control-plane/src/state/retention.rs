@@ -272,8 +272,7 @@ impl State {
         phase: RetentionPhase,
     ) {
         (copy.phase, copy.meta.revision) = (phase, context.revision);
-        self.changed(context, ObjectRef::RetainedCopy(copy.id));
-        self.table_mut().put(copy);
+        self.put_object(context, copy);
     }
 
     /// Also removes the volume of an unfinished restore, which has no file.
@@ -298,12 +297,7 @@ impl State {
         self.deleted(context, ObjectRef::RetainedCopy(copy.id));
         // Members of a project see no events of deleted objects.
         let message = format!("retained copy {} {text}", copy.meta.name);
-        self.happened(
-            context,
-            ObjectRef::Volume(copy.volume),
-            EventKind::Updated,
-            message,
-        );
+        self.updated(context, ObjectRef::Volume(copy.volume), message);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Creates, changes and deletes security groups, and finds those of a VM.
 
 use godwit_proto::cluster::{
-    EventKind, Guest, InboundRule, Labels, ObjectRef, SecurityGroup, SecurityGroupCommand,
-    TrafficSource, limits, project_name,
+    Guest, InboundRule, Labels, ObjectRef, SecurityGroup, SecurityGroupCommand, TrafficSource,
+    limits, project_name,
 };
 
 use super::resource::new_meta;
@@ -70,13 +70,8 @@ impl State {
     fn check_group_count(&self, project: &str) -> Result<(), Refusal> {
         self.want_project(project)?;
         let max = limits::MAX_PROJECT_SECURITY_GROUPS;
-        match self.table::<SecurityGroup>().in_project(project).count() < max {
-            true => Ok(()),
-            false => Err(Refusal::Limit {
-                what: "security groups in this project",
-                max,
-            }),
-        }
+        let count = self.table::<SecurityGroup>().in_project(project).count();
+        check::below(count, max, "security groups in this project")
     }
 
     fn replace_security_group(
@@ -86,12 +81,8 @@ impl State {
     ) -> ObjectRef {
         group.meta.revision = context.revision;
         group.meta.generation = group.meta.generation.next();
-        let object = ObjectRef::SecurityGroup(group.id);
         let message = format!("changed security group {}", group.meta.name);
-        self.table_mut::<SecurityGroup>().put(group);
-        self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message);
-        object
+        self.update_object(context, group, message)
     }
 }
 

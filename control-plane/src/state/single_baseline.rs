@@ -1,8 +1,6 @@
 //! The one CPU baseline of a cluster below feature level 5. Released logs must replay with these results.
 
-use godwit_proto::cluster::{
-    CpuBaseline, CpuFeatures, EventKind, NodeProcessor, NodeReport, ObjectRef,
-};
+use godwit_proto::cluster::{CpuBaseline, CpuFeatures, NodeProcessor, NodeReport, ObjectRef};
 use godwit_proto::id::BaselineId;
 
 use super::{Context, Refusal, State};
@@ -91,7 +89,6 @@ impl State {
         self.changed(context, ObjectRef::Settings);
         let message =
             "the CPU baseline for new VMs was set to the features that all nodes support".into();
-        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
-        Ok(ObjectRef::Settings)
+        Ok(self.updated(context, ObjectRef::Settings, message))
     }
 }

@@ -87,13 +87,7 @@ impl<T: Object> Table<T> {
                 object: T::REFERENCE(*holder),
             });
         }
-        if self.objects.len() >= T::MAX {
-            return Err(Refusal::Limit {
-                what: T::PLURAL,
-                max: T::MAX,
-            });
-        }
-        Ok(())
+        super::check::below(self.objects.len(), T::MAX, T::PLURAL)
     }
 
     /// Stores a new object, or a new version of an existing one.

@@ -1,6 +1,6 @@
 //! Changes a VM's limits, start priority and pinning, and whether it wants a standby.
 
-use godwit_proto::cluster::{EventKind, GuestTuning, ObjectRef, ResourceLimits};
+use godwit_proto::cluster::{GuestTuning, ObjectRef, ResourceLimits};
 use godwit_proto::id::{GuestId, Revision};
 
 use super::{Context, Refusal, State};
@@ -31,9 +31,7 @@ impl State {
         guest.meta.generation = guest.meta.generation.next();
         let message = format!("{change} of VM {}", guest.meta.name);
         self.put_guest(context, guest);
-        let object = ObjectRef::Guest(id);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.updated(context, ObjectRef::Guest(id), message))
     }
 }
 

@@ -357,11 +357,7 @@ impl Author<'_> {
             if given.any(|old| old == nic || self.state.has_level_4() && is_tightened(old, nic)) {
                 continue;
             }
-            let is_nat = self
-                .state
-                .network(nic.network)
-                .is_some_and(|network| network.bridge == Network::NAT_BRIDGE);
-            self.shared(!is_nat, "using a bridged network")?;
+            self.shared(!self.state.is_nat(nic), "using a bridged network")?;
             self.shared(
                 nic.mac.starts_with(&Network::HOST_MAC_PREFIX),
                 "using the MAC address of a node",

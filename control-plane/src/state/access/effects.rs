@@ -214,12 +214,7 @@ impl State {
     /// Maintenance waits for a VM's reboots, changes and copies, so a series of them could hold it up forever.
     fn yield_to_maintenance(&self, id: GuestId) -> Checked {
         let guest = self.guests.want(id)?;
-        let Some(node) = guest
-            .ownership
-            .hosts()
-            .next()
-            .or_else(|| self.volume_node(guest))
-        else {
+        let Some(node) = self.home_of(guest) else {
             return Ok(());
         };
         let drain = self.node(node).and_then(|node| match node.scheduling {

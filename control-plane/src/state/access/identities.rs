@@ -1,8 +1,6 @@
 //! Creates, changes and revokes identities.
 
-use godwit_proto::cluster::{
-    Credential, EventKind, Grant, Identity, Object, ObjectRef, OidcUser, limits,
-};
+use godwit_proto::cluster::{Credential, Grant, Identity, Object, ObjectRef, OidcUser, limits};
 use godwit_proto::id::{IdentityId, Timestamp};
 
 use crate::state::resource::new_meta;
@@ -45,13 +43,9 @@ impl State {
         check::name("identity name", local)?;
         if let Some(owner) = owner {
             self.want_project(owner)?;
-            let max = limits::MAX_PROJECT_IDENTITIES;
-            if self.table::<Identity>().in_project(owner).count() >= max {
-                return Err(Refusal::Limit {
-                    what: "identities of this project, including revoked ones",
-                    max,
-                });
-            }
+            let count = self.table::<Identity>().in_project(owner).count();
+            let what = "identities of this project, including revoked ones";
+            check::below(count, limits::MAX_PROJECT_IDENTITIES, what)?;
         }
         self.check_grants(owner, grants)?;
         if !(1..=MAX_VALID_S).contains(&valid_s) {
@@ -216,14 +210,10 @@ impl State {
         mut identity: Identity,
         verb: &str,
     ) -> ObjectRef {
-        let object = ObjectRef::Identity(identity.id);
         let message = format!("{verb} identity {}", identity.meta.name);
         identity.meta.revision = context.revision;
         identity.meta.generation = identity.meta.generation.next();
-        self.table_mut::<Identity>().put(identity);
-        self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message);
-        object
+        self.update_object(context, identity, message)
     }
 }
 

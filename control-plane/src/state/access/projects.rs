@@ -2,8 +2,8 @@
 
 use godwit_proto::cluster::project_name::{self, DEFAULT};
 use godwit_proto::cluster::{
-    BackupCommand, Command, EventKind, Guest, GuestCommand, GuestControl, GuestTemplate, Identity,
-    Image, ImageCommand, Object, ObjectRef, Project, Quota, SecurityGroup, Task, Volume,
+    BackupCommand, Command, Guest, GuestCommand, GuestControl, GuestTemplate, Identity, Image,
+    ImageCommand, Object, ObjectRef, Project, Quota, SecurityGroup, Task, Volume,
 };
 use godwit_proto::id::{GuestId, ProjectId};
 
@@ -36,18 +36,8 @@ impl State {
             });
         }
         // One place stays free for `default`.
-        if self
-            .objects::<Project>()
-            .filter(|project| project.id != implicit)
-            .count()
-            + 1
-            >= Project::MAX
-        {
-            return Err(Refusal::Limit {
-                what: Project::PLURAL,
-                max: Project::MAX,
-            });
-        }
+        let others = self.objects::<Project>().filter(|one| one.id != implicit);
+        check::below(others.count() + 1, Project::MAX, Project::PLURAL)?;
         self.create_object(
             context,
             Project {
@@ -72,12 +62,8 @@ impl State {
         project.quota = quota;
         project.meta.revision = context.revision;
         project.meta.generation = project.meta.generation.next();
-        let object = ObjectRef::Project(id);
         let message = format!("changed the quota of project {}", project.meta.name);
-        self.table_mut::<Project>().put(project);
-        self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
+        Ok(self.update_object(context, project, message))
     }
 
     pub(super) fn delete_project(
@@ -179,10 +165,7 @@ impl State {
 
     fn check_own_volumes(&self, guest: &str, template: &GuestTemplate) -> Result<(), Refusal> {
         let project = project_name::project(guest);
-        let mut volumes = template
-            .volumes
-            .iter()
-            .filter_map(|disk| self.volume(disk.volume));
+        let mut volumes = self.volumes_of(template);
         match volumes.find(|volume| volume.project() != Some(project)) {
             None => Ok(()),
             Some(volume) => Err(Refusal::invalid(

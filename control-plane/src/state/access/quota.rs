@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::GuestId;
 
-use crate::state::{Refusal, State};
+use crate::state::{Refusal, State, check};
 
 const MIB: u64 = 1 << 20;
 /// The most images, and unfinished jobs, that members can create in their project.
@@ -171,10 +171,8 @@ impl State {
                     Task::Snapshot { .. } | Task::Clone { .. } | Task::Template { .. }
                 )
         });
-        let added = wanted
-            .volumes
-            .iter()
-            .filter_map(|disk| self.volume(disk.volume))
+        let added = self
+            .volumes_of(wanted)
             .filter(|volume| volume.attached.is_none());
         let added = added.fold(0, |sum: u64, volume| sum.saturating_add(volume.size_bytes));
         let disk = Resources::disk(if added > 0 {
@@ -187,15 +185,8 @@ impl State {
 
     /// Keeps the members of one project from filling tables that all projects need.
     pub(super) fn check_share(&self, command: &Command) -> Result<(), Refusal> {
-        let within = |count: usize, max, what| {
-            if count < max {
-                Ok(())
-            } else {
-                Err(Refusal::Limit { what, max })
-            }
-        };
         let images = |name: &str| {
-            within(
+            check::below(
                 self.images.in_project(project_name::project(name)).count(),
                 MAX_IMAGES,
                 "images in this project",
@@ -211,7 +202,7 @@ impl State {
                 let jobs = self
                     .unfinished_jobs()
                     .filter(|job| job.project() == Some(project_name::project(name)));
-                within(jobs.count(), MAX_JOBS, "unfinished jobs in this project")
+                check::below(jobs.count(), MAX_JOBS, "unfinished jobs in this project")
             }
             _ => Ok(()),
         }

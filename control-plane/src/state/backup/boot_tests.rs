@@ -3,7 +3,6 @@
 use godwit_proto::cluster::{BootTest, Guest, Job, JobPhase, JobResult, ObjectRef, Task};
 use godwit_proto::id::{GuestId, JobId, VolumeId};
 
-use super::jobs::check_size;
 use super::volume_of_attempt;
 use crate::state::{Context, Refusal, State, check};
 
@@ -64,7 +63,7 @@ impl State {
         if sizes.len() != job.volumes.len() {
             return Err(Refusal::invalid("sizes", "do not fit the job"));
         }
-        sizes.iter().try_for_each(|size| check_size(*size))?;
+        check::volume_sizes(sizes)?;
         self.create_copy(context, &job, sizes, &test.new, &mut JobResult::default())?;
         job.volumes.clear();
         Ok(self.put_job(context, job))

@@ -1,8 +1,9 @@
 //! Which nodes clone their own replica for a job, instead of receiving a copy (BAK-21).
 
-use godwit_proto::cluster::{Job, ReplicaServer, Replication, Volume, VolumeReplica};
+use godwit_proto::cluster::{Job, ReplicaServer, Replication, Volume};
 use godwit_proto::id::{NodeId, VolumeId};
 
+use crate::state::replica_removal::is_lasting;
 use crate::state::replication::add;
 use crate::state::{Context, State};
 
@@ -99,8 +100,4 @@ fn undisturbed(volume: &Volume) -> Option<&Replication> {
             && found.scrub.found_bytes.is_none()
             && found.in_sync().all(|replica| !replica.is_disputed)
     })
-}
-
-fn is_lasting(replica: &VolumeReplica) -> bool {
-    replica.is_usable() && !replica.is_retiring && !replica.is_discarded
 }

@@ -91,13 +91,7 @@ impl State {
         self.check_replaceable(task)?;
         match (task, guest) {
             (Task::Snapshot { name, memory, .. }, Some(guest)) => {
-                let refuse = |found: &str, fix| {
-                    Err(Refusal::GuestState {
-                        name: guest.meta.name.clone(),
-                        found: found.into(),
-                        fix,
-                    })
-                };
+                let refuse = |found, fix| Err(Refusal::guest_state(guest, found, fix));
                 self.check_new_snapshot(guest, name)?;
                 if guest.template.volumes.is_empty() {
                     return refuse(
@@ -162,7 +156,7 @@ impl State {
             if self.pools.want(disk.pool)?.kind == PoolKind::Local {
                 self.check_replica_count(disk.pool, disk.replicas)?;
             }
-            check_size(disk.size_bytes)?;
+            check::volume_size(disk.size_bytes)?;
         }
         Ok(())
     }
@@ -341,7 +335,7 @@ impl State {
         {
             return Err(Refusal::invalid("result", "does not fit the job"));
         }
-        sizes.iter().try_for_each(|size| check_size(*size))?;
+        check::volume_sizes(sizes)?;
         result
             .notes
             .iter()
@@ -392,10 +386,9 @@ impl State {
             && job.phase == JobPhase::Running
             && job.attempt < MAX_ATTEMPTS
         {
-            self.happened(
+            self.updated(
                 context,
                 object,
-                EventKind::Updated,
                 format!("job {name} starts again: {}", error.message),
             );
             job.phase = JobPhase::Queued;
@@ -474,8 +467,7 @@ impl State {
         let (id, is_finished) = (job.id, job.phase.is_finished());
         let (object, has_test_vm) = (ObjectRef::Job(id), self.test_vm_of(&job).is_some());
         self.index.set_job(&job);
-        self.table_mut::<Job>().put(job);
-        self.changed(context, object);
+        self.put_object(context, job);
         if is_finished && has_test_vm {
             // If it still runs, the leader stops and deletes it.
             let _ = self.delete_test_vm(context, id);
@@ -505,15 +497,5 @@ impl State {
             // It exists, and nothing uses it.
             let _ = self.erase_volume(context, id);
         }
-    }
-}
-
-pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
-    match size_bytes > 0 && size_bytes.is_multiple_of(512) {
-        true => Ok(()),
-        false => Err(Refusal::invalid(
-            "size",
-            "must be a nonzero multiple of 512 bytes",
-        )),
     }
 }

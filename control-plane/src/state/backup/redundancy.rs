@@ -7,8 +7,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{JobId, NodeId, VolumeId};
 
-use super::jobs::check_size;
-use crate::state::{Context, Refusal, State};
+use crate::state::{Context, Refusal, State, check};
 use crate::volumes::shares_blocks;
 
 /// Long enough for a replica to reconnect, but not for a full copy.
@@ -66,7 +65,7 @@ impl State {
         if job.is_written {
             return Ok(ObjectRef::Job(id));
         }
-        sizes.iter().try_for_each(|size| check_size(*size))?;
+        check::volume_sizes(sizes)?;
         self.check_source(&job)?;
         for (id, &size_bytes) in job.volumes.iter().zip(sizes) {
             if let Some(volume) = self.volume(*id).cloned() {

@@ -55,8 +55,7 @@ impl State {
                         .filter(|_| memory.is_some() && self.has_level_5()),
                     result: result.clone(),
                 };
-                self.table_mut::<VmSnapshot>().put(snapshot);
-                self.changed(context, ObjectRef::Snapshot(id));
+                self.put_object(context, snapshot);
                 Ok(format!("created snapshot {name}"))
             }
             Task::Rollback {

@@ -227,14 +227,7 @@ impl State {
     ) -> Result<(), Refusal> {
         let node = self.nodes.want(node)?;
         let rejections = check(self, inventory, demand, node);
-        match rejections.is_empty() {
-            true => Ok(()),
-            false => Err(Refusal::DoesNotFit {
-                guest: guest.meta.name.clone(),
-                node: node.meta.name.clone(),
-                rejections,
-            }),
-        }
+        Refusal::unless_fitting(guest, node, rejections)
     }
 
     /// Replaces the VM's volumes with the job's, which take over their names (BAK-05).

@@ -22,13 +22,9 @@ impl State {
                 object: ObjectRef::Snapshot(taken.id),
             });
         }
-        match self.snapshots_of(guest.id).count() < limits::MAX_GUEST_SNAPSHOTS {
-            true => Ok(full),
-            false => Err(Refusal::Limit {
-                what: "snapshots of this VM",
-                max: limits::MAX_GUEST_SNAPSHOTS,
-            }),
-        }
+        let count = self.snapshots_of(guest.id).count();
+        check::below(count, limits::MAX_GUEST_SNAPSHOTS, "snapshots of this VM")?;
+        Ok(full)
     }
 
     pub(super) fn delete_snapshot(

@@ -49,8 +49,7 @@ impl State {
         };
         template
             .into_iter()
-            .flat_map(|template| &template.volumes)
-            .filter_map(|disk| self.volume(disk.volume))
+            .flat_map(|template| self.volumes_of(template))
             .collect()
     }
 
@@ -154,15 +153,7 @@ impl State {
                         })
                     })
                 };
-                let home = guest
-                    .and_then(|guest| {
-                        guest
-                            .ownership
-                            .hosts()
-                            .next()
-                            .or_else(|| self.volume_node(guest))
-                    })
-                    .or_else(fitting);
+                let home = guest.and_then(|guest| self.home_of(guest)).or_else(fitting);
                 match (self.reader_of(&volumes, home, id.as_bytes()), task) {
                     (JobPlace::On(node), Task::Rollback { start: true, .. })
                         if self.has_level_4() =>
@@ -220,12 +211,7 @@ impl State {
             }
             Owner::Node { .. } | Owner::Moving(_) => JobPlace::Later,
             Owner::Nobody => {
-                let volumes: Vec<_> = guest
-                    .template
-                    .volumes
-                    .iter()
-                    .filter_map(|disk| self.volume(disk.volume))
-                    .collect();
+                let volumes: Vec<_> = self.volumes_of(&guest.template).collect();
                 self.reader_of(&volumes, None, seed)
             }
         }
@@ -292,11 +278,7 @@ impl State {
     #[must_use]
     pub fn source_of(&self, guest: &Guest) -> Option<JobSource> {
         let runners: Vec<_> = guest.ownership.runners().collect();
-        let volumes = guest
-            .template
-            .volumes
-            .iter()
-            .filter_map(|disk| self.volume(disk.volume));
+        let volumes = self.volumes_of(&guest.template);
         let (epoch, writers) = match runners[..] {
             [(_, epoch)] => (epoch, Vec::new()),
             [] if !guest.ownership.lingers => {

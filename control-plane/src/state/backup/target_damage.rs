@@ -70,10 +70,9 @@ impl State {
         let name = target.meta.name.clone();
         self.update_target(context, target);
         if was_damaged && !is_damaged {
-            self.happened(
+            self.updated(
                 context,
                 object,
-                EventKind::Updated,
                 format!("backup target {name} is intact again"),
             );
         } else if is_damaged && !was_damaged {
@@ -100,10 +99,8 @@ impl State {
     }
 
     pub(super) fn update_target(&mut self, context: &Context<'_>, mut target: BackupTarget) {
-        let object = ObjectRef::Target(target.id);
         target.meta.revision = context.revision;
-        self.table_mut::<BackupTarget>().put(target);
-        self.changed(context, object);
+        self.put_object(context, target);
     }
 
     /// What the user of a job that succeeds should know about its target.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use godwit_proto::api::Time;
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Guest, Job, Object, ObjectRef, SchedulePlan,
-    TargetAccess, Task, limits,
+    BackupSchedule, BackupTarget, EventKind, Guest, Job, ObjectRef, SchedulePlan, TargetAccess,
+    Task, limits,
 };
 use godwit_proto::id::{GuestId, JobId, ScheduleId, TargetId, Timestamp};
 
@@ -51,7 +51,8 @@ impl State {
         target.access = access.clone();
         (target.meta.revision, target.meta.generation) =
             (context.revision, target.meta.generation.next());
-        Ok(self.update_object(context, target))
+        let message = format!("updated {}", self.called(ObjectRef::Target(target.id)));
+        Ok(self.update_object(context, target, message))
     }
 
     pub(super) fn delete_target(
@@ -124,20 +125,8 @@ impl State {
         schedule.plan = plan.clone();
         (schedule.meta.revision, schedule.meta.generation) =
             (context.revision, schedule.meta.generation.next());
-        Ok(self.update_object(context, schedule))
-    }
-
-    fn update_object<T: Object>(&mut self, context: &Context<'_>, object: T) -> ObjectRef {
-        let reference = T::REFERENCE(object.id());
-        self.table_mut::<T>().put(object);
-        self.changed(context, reference);
-        self.happened(
-            context,
-            reference,
-            EventKind::Updated,
-            format!("updated {}", self.called(reference)),
-        );
-        reference
+        let message = format!("updated {}", self.called(ObjectRef::Schedule(schedule.id)));
+        Ok(self.update_object(context, schedule, message))
     }
 
     /// The VMs that a schedule backs up.
@@ -184,8 +173,7 @@ impl State {
             && !self.unfinished_jobs().any(
                 |job| matches!(job.task, Task::Prune { target: other, .. } if other == target),
             );
-        self.table_mut::<BackupSchedule>().put(schedule);
-        self.changed(context, object);
+        self.put_object(context, schedule);
         if let Some(missed) = missed {
             let message = format!(
                 "backup schedule {name} missed its run at {}; running it now",

@@ -182,9 +182,8 @@ impl State {
                     ObjectRef::Volume(volume.id),
                 )
             });
-        let disks = guest.template.volumes.iter();
-        let resizes = disks
-            .filter_map(|disk| self.volume(disk.volume))
+        let resizes = self
+            .volumes_of(&guest.template)
             .filter(|volume| volume.growing().is_some())
             .map(move |volume| {
                 new(

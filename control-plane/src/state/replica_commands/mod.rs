@@ -6,9 +6,9 @@ mod reports;
 use std::net::SocketAddr;
 
 use godwit_proto::cluster::{
-    EventKind, FailoverPolicy, Guest, Job, ObjectRef, ObservedState, Owner, PoolKind,
-    ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem, Replication, SyncState, Volume,
-    VolumeContent, VolumeReplica,
+    FailoverPolicy, Guest, Job, ObjectRef, ObservedState, Owner, PoolKind, ReplicaChange,
+    ReplicaCommand, ReplicaId, ReplicaProblem, Replication, SyncState, Volume, VolumeContent,
+    VolumeReplica,
 };
 use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp};
 
@@ -58,10 +58,10 @@ impl State {
         let volume = self.volumes.want(command.volume)?.clone();
         let replication = match (&volume.replication, &command.change) {
             (_, change) if volume.erasing && !matches!(change, ReplicaChange::Erased(_)) => {
-                return Err(refuse(&volume, "is being deleted", ""));
+                return Err(Refusal::volume_state(&volume, "is being deleted", ""));
             }
             (_, change) if is_held_against(self, &volume, change) => {
-                return Err(refuse(
+                return Err(Refusal::volume_state(
                     &volume,
                     "is being written by a job",
                     "wait for the job to finish",
@@ -69,7 +69,7 @@ impl State {
             }
             (Some(replication), _) => (**replication).clone(),
             (None, _) if volume.node.is_none() => {
-                return Err(refuse(
+                return Err(Refusal::volume_state(
                     &volume,
                     "is not in a local pool",
                     "only volumes in local pools have replicas",
@@ -82,7 +82,7 @@ impl State {
                 let fix = self.conversion_fix(
                     "migrate or restart its VM once, and check that its node is up",
                 );
-                return Err(refuse(
+                return Err(Refusal::volume_state(
                     &volume,
                     "has not been converted since the upgrade",
                     fix,
@@ -128,10 +128,9 @@ impl State {
         }
         self.put_replication(context, volume.id, replication);
         if let Some(text) = event {
-            self.happened(
+            self.updated(
                 context,
                 object,
-                EventKind::Updated,
                 format!("volume {}: {text}", volume.meta.name),
             );
         }
@@ -509,30 +508,26 @@ impl Edit<'_> {
     fn require(&self, holds: bool, found: &'static str, fix: &'static str) -> Result<(), Refusal> {
         holds
             .then_some(())
-            .ok_or_else(|| refuse(self.volume, found, fix))
+            .ok_or_else(|| Refusal::volume_state(self.volume, found, fix))
     }
 }
 
 /// Rejects what would settle a dispute for the primary, which may be the damaged side.
 pub(super) fn check_undisputed(volume: &Volume) -> Result<(), Refusal> {
     match volume.mirrored().is_some_and(Replication::has_dispute) {
-        true => Err(refuse(volume, "has replicas that differ", RESOLVE_DISPUTE)),
+        true => Err(Refusal::volume_state(
+            volume,
+            "has replicas that differ",
+            RESOLVE_DISPUTE,
+        )),
         false => Ok(()),
     }
 }
 
 fn outdated(volume: &Volume) -> Refusal {
-    refuse(
+    Refusal::volume_state(
         volume,
         "has changed since this request was made",
         "try again",
     )
-}
-
-fn refuse(volume: &Volume, found: &'static str, fix: &'static str) -> Refusal {
-    Refusal::VolumeState {
-        name: volume.meta.name.clone(),
-        found,
-        fix,
-    }
 }

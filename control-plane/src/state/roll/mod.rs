@@ -15,7 +15,7 @@ use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::resource::new_meta;
-use super::{Context, Refusal, State};
+use super::{Context, Refusal, State, check};
 
 const MAX_COMMANDS: usize = 1000;
 
@@ -234,12 +234,7 @@ impl State {
         if options.timeout_s == 0 {
             return Err(Refusal::invalid("timeout", "must be at least 1 s"));
         }
-        if options.commands.len() > MAX_COMMANDS {
-            return Err(Refusal::invalid(
-                "commands",
-                format!("must have at most {MAX_COMMANDS} entries"),
-            ));
-        }
+        check::entries("commands", options.commands.len(), MAX_COMMANDS)?;
         if options.is_upgrade
             && (!options.commands.is_empty() || batches.iter().any(|batch| batch.len() > 1))
         {
@@ -310,8 +305,7 @@ impl State {
             self.happened(context, object, EventKind::Operation, message);
         }
         roll.meta.revision = context.revision;
-        self.table_mut().put(roll);
-        self.changed(context, object);
+        self.put_object(context, roll);
         // Watchers and compare-and-set writers of a node must notice its new label.
         for id in relabeled {
             if let Some(node) = self.node(id).cloned() {

@@ -9,6 +9,7 @@ use godwit_proto::id::{Generation, GuestId, NodeId};
 
 use super::{outage, upgrade_migration_id};
 use crate::plan::roll::{CORDON_REASON, Facts, Safety};
+use crate::state::check::printable;
 use crate::state::{Context, Refusal, State, truncate_error};
 
 /// Only this many VMs keep the reason why they were skipped, which bounds the size of the record.
@@ -275,10 +276,6 @@ fn conflict(message: &str) -> Refusal {
         message: message.into(),
         fix: "`godwit operation list` shows the roll's state".into(),
     }
-}
-
-fn printable(text: &str) -> String {
-    text[..text.floor_char_boundary(limits::MAX_TEXT_BYTES)].replace(char::is_control, " ")
 }
 
 fn stored(error: &CodedError) -> CodedError {

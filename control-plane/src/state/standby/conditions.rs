@@ -7,7 +7,7 @@ use godwit_proto::id::{Epoch, NodeId};
 use super::{Removal, streak};
 use crate::health::{self, Health};
 use crate::plan;
-use crate::state::guest_control::{check_not_lingering, want_running, wrong_state};
+use crate::state::guest_control::{check_not_lingering, want_running};
 use crate::state::{Refusal, State, VmAction};
 
 /// After this many failures in a row, the next standby is not expected to do better.
@@ -37,10 +37,7 @@ impl State {
         name: &str,
         template: &GuestTemplate,
     ) -> Result<(), Refusal> {
-        let mut volumes = template
-            .volumes
-            .iter()
-            .filter_map(|disk| self.volume(disk.volume));
+        let mut volumes = self.volumes_of(template);
         let (reason, fix) = if template.hardware.pc.tpm {
             (
                 "a TPM, whose state is not part of a checkpoint".into(),
@@ -70,7 +67,7 @@ impl State {
         self.check_standby_support(&guest.meta.name, &guest.template)?;
         self.check_conflicts(guest, VmAction::Standby)?;
         if self.ha_pause().is_some() {
-            return Err(wrong_state(
+            return Err(Refusal::guest_state(
                 guest,
                 "has no standby while HA is paused",
                 "end the pause with `godwit cluster ha resume`",
@@ -81,14 +78,14 @@ impl State {
         check_not_lingering(guest)?;
         // Its pause would wait for the disk.
         if health::impairments(self, guest).any(|fault| matches!(fault, Fault::Pool(..))) {
-            return Err(wrong_state(
+            return Err(Refusal::guest_state(
                 guest,
                 "gets no standby while its pool has a fault",
                 "see `godwit cluster status`",
             ));
         }
         if guest.observed.generation < guest.leased_from {
-            return Err(wrong_state(
+            return Err(Refusal::guest_state(
                 guest,
                 "is waiting for its node to confirm that failover is enabled",
                 "",

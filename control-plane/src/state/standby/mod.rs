@@ -12,7 +12,6 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
 
-use super::guest_control::wrong_state;
 use super::{Context, Refusal, State, backup, check, truncate_error};
 use crate::scheduler::Purpose;
 
@@ -59,7 +58,7 @@ impl State {
             (StandbyChange::Assign, _) => self.assign_standby(context, guest, command)?,
             (StandbyChange::ConfirmLoss, _) => self.confirm_loss(context, guest, node),
             (_, None) => {
-                return Err(wrong_state(
+                return Err(Refusal::guest_state(
                     &guest,
                     &format!("has no standby with epoch {}", command.epoch),
                     "",
@@ -84,7 +83,7 @@ impl State {
                 (standby.is_armed, standby.since) = (true, context.now);
                 guest.controls.standby.current = Some(Box::new(standby));
                 self.put_guest(context, guest);
-                self.happened(context, object, EventKind::Updated, message);
+                self.updated(context, object, message);
             }
             // Without its standby, the VM of a lost node would boot.
             (StandbyChange::Drop(_), Some(standby))
@@ -93,7 +92,7 @@ impl State {
                     && self.has_level_5()
                     && !self.holds_lease(node) =>
             {
-                return Err(wrong_state(
+                return Err(Refusal::guest_state(
                     &guest,
                     "keeps its standby while its node has no lease",
                     "",
@@ -115,7 +114,7 @@ impl State {
                 self.promote_standby(context, guest, &standby, *checkpoint);
             }
             (_, Some(_)) => {
-                return Err(wrong_state(
+                return Err(Refusal::guest_state(
                     &guest,
                     "has a standby that this node cannot change in this way now",
                     "",
@@ -173,7 +172,7 @@ impl State {
         command: &StandbyCommand,
     ) -> Result<(), Refusal> {
         if !guest.wants_standby() || guest.standby().is_some() {
-            return Err(wrong_state(&guest, "needs no new standby", ""));
+            return Err(Refusal::guest_state(&guest, "needs no new standby", ""));
         }
         if command.epoch != guest.ownership.highest.next() {
             return Err(Refusal::invalid("epoch", "is not the VM's next one"));
@@ -205,12 +204,7 @@ impl State {
             guest.meta.name,
             self.name_of(command.node)
         );
-        self.happened(
-            context,
-            ObjectRef::Guest(guest.id),
-            EventKind::Updated,
-            message,
-        );
+        self.updated(context, ObjectRef::Guest(guest.id), message);
         self.put_guest(context, guest);
         Ok(())
     }
@@ -282,12 +276,7 @@ impl State {
             }
         };
         standby.resuming = None;
-        self.happened(
-            context,
-            ObjectRef::Guest(guest.id),
-            EventKind::Updated,
-            message,
-        );
+        self.updated(context, ObjectRef::Guest(guest.id), message);
     }
 
     fn remove_standby(&mut self, context: &Context<'_>, mut guest: Guest, removal: Removal) {
@@ -309,12 +298,7 @@ impl State {
             }
         };
         // `Failed` would count as a crash of the VM.
-        self.happened(
-            context,
-            ObjectRef::Guest(guest.id),
-            EventKind::Updated,
-            message,
-        );
+        self.updated(context, ObjectRef::Guest(guest.id), message);
         self.put_guest(context, guest);
     }
 
