@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::apt::{Apt, AptError, BACKPORTS, RELEASE};
 use super::external::{self, ExternalError};
 use super::libraries::{self, Library};
+use crate::chain;
 
 /// QEMU 10 from the backports; the release's own 7.2 cannot run newer kernels.
 const QEMU_PACKAGE: &str = "qemu-system-x86";
@@ -69,6 +70,21 @@ pub enum AssetsError {
     Loader(#[from] ExternalError),
 }
 
+fn unusable(path: &Path) -> impl Fn(io::Error) -> AssetsError {
+    move |source| AssetsError::Folder {
+        path: path.to_owned(),
+        source,
+    }
+}
+
+/// Fails unless the packages have brought all of these files.
+pub(super) fn require(paths: &[PathBuf]) -> Result<(), AssetsError> {
+    match paths.iter().find(|path| !path.exists()) {
+        Some(path) => Err(AssetsError::Content(path.display().to_string())),
+        None => Ok(()),
+    }
+}
+
 /// Where the release's kernel is unpacked, and the newer one of its backports.
 const KERNEL: &str = "kernel";
 const NEWER_KERNEL: &str = "newer-kernel";
@@ -100,12 +116,8 @@ impl Assets {
             kernel_folder,
             kernel,
         };
-        let expected = [assets.busybox(), assets.modules(), assets.loader()];
-        for path in expected.iter().chain([&assets.qemu_program()]) {
-            if !path.exists() {
-                return Err(AssetsError::Content(path.display().to_string()));
-            }
-        }
+        require(&[assets.busybox(), assets.modules(), assets.loader()])?;
+        require(&[assets.qemu_program()])?;
         Ok(assets)
     }
 
@@ -197,37 +209,27 @@ impl Assets {
 /// # Errors
 /// When the running program is not inside a target directory.
 pub fn nested_folder() -> Result<PathBuf, AssetsError> {
-    let program = std::env::current_exe().map_err(|source| AssetsError::Folder {
-        path: PathBuf::from("."),
-        source,
-    })?;
+    let program = std::env::current_exe().map_err(unusable(Path::new(".")))?;
     let target = program
         .ancestors()
         // Cargo writes `CACHEDIR.TAG` only if it creates the directory itself.
         .find(|folder| folder.join(".rustc_info.json").exists())
         .ok_or_else(|| AssetsError::NoTarget(program.clone()))?;
     let nested = target.join("nested");
-    fs::create_dir_all(&nested).map_err(|source| AssetsError::Folder {
-        path: nested.clone(),
-        source,
-    })?;
+    fs::create_dir_all(&nested).map_err(unusable(&nested))?;
     Ok(nested)
 }
 
 /// Waits to be the only one who changes the folder `nested`; held until dropped.
 pub(super) fn lock(nested: &Path) -> Result<File, AssetsError> {
     let path = nested.join("lock");
-    let folder = |source| AssetsError::Folder {
-        path: path.clone(),
-        source,
-    };
-    let file = File::create(&path).map_err(folder)?;
+    let file = File::create(&path).map_err(unusable(&path))?;
     let deadline = Instant::now() + LOCK_LIMIT;
     while Instant::now() < deadline {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_POLL),
-            Err(TryLockError::Error(source)) => return Err(folder(source)),
+            Err(TryLockError::Error(source)) => return Err(unusable(&path)(source)),
         }
     }
     Err(AssetsError::Locked(path))
@@ -255,23 +257,19 @@ pub(super) fn fetched<T>(
             "this is not an x86-64 Linux machine".to_owned(),
         ));
     }
-    let at = |path: &Path| {
-        let path = path.to_owned();
-        move |source| AssetsError::Folder { path, source }
-    };
     // A folder that is not removed belongs to no one: its maker was killed.
     let staging = nested.join("assets.partial");
     if staging.exists() {
-        fs::remove_dir_all(&staging).map_err(at(&staging))?;
+        fs::remove_dir_all(&staging).map_err(unusable(&staging))?;
     }
     let private = staging.join("apt");
-    fs::create_dir_all(&private).map_err(at(&private))?;
+    fs::create_dir_all(&private).map_err(unusable(&private))?;
     Apt::update(&private)
         .and_then(|apt| fetch(&apt, &staging))
         .map_err(|error| AssetsError::Unavailable(chain(&error)))?;
-    fs::remove_dir_all(&private).map_err(at(&private))?;
+    fs::remove_dir_all(&private).map_err(unusable(&private))?;
     open(staging.clone())?;
-    fs::rename(&staging, &folder).map_err(at(&folder))?;
+    fs::rename(&staging, &folder).map_err(unusable(&folder))?;
     open(folder)
 }
 
@@ -305,12 +303,8 @@ fn unpack_modules(staging: &Path) -> Result<(), AptError> {
 }
 
 fn find_kernel(boot: &Path) -> Result<PathBuf, AssetsError> {
-    let folder = |source| AssetsError::Folder {
-        path: boot.to_owned(),
-        source,
-    };
-    for entry in fs::read_dir(boot).map_err(folder)? {
-        let entry = entry.map_err(folder)?;
+    for entry in fs::read_dir(boot).map_err(unusable(boot))? {
+        let entry = entry.map_err(unusable(boot))?;
         if entry.file_name().to_string_lossy().starts_with("vmlinuz-") {
             return Ok(entry.path());
         }
@@ -319,18 +313,6 @@ fn find_kernel(boot: &Path) -> Result<PathBuf, AssetsError> {
         "kernel in {}",
         boot.display()
     )))
-}
-
-/// An error and its causes in one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -20,11 +20,7 @@ const VERSION: u32 = 1;
 /// [`AssetsError::Unavailable`] when this machine has no way to get them.
 pub fn fetch() -> Result<PathBuf, AssetsError> {
     assets::fetched(&format!("bochs-v{VERSION}"), unpack, |folder| {
-        let program = folder.join("bochs/usr/bin/bochs-bin");
-        match program.exists() {
-            true => Ok(folder),
-            false => Err(AssetsError::Content(program.display().to_string())),
-        }
+        assets::require(&[folder.join("bochs/usr/bin/bochs-bin")]).map(|()| folder)
     })
 }
 

@@ -30,11 +30,7 @@ impl Etcd {
 
     fn open(folder: PathBuf) -> Result<Self, AssetsError> {
         let found = Self { folder };
-        let program = found.program();
-        match program.exists() {
-            true => Ok(found),
-            false => Err(AssetsError::Content(program.display().to_string())),
-        }
+        assets::require(&[found.program()]).map(|()| found)
     }
 
     fn program(&self) -> PathBuf {

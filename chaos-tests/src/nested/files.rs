@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tempfile::TempDir;
 
 use super::assets;
-use super::host::HostError;
+use super::host::{HostError, system};
 
 const FOLDER_PREFIX: &str = "host-";
 /// A file in the folder, locked by the test that uses it.
@@ -48,16 +48,13 @@ impl Files {
         let nested = assets::nested_folder()?;
         let _one_at_a_time = assets::lock(&nested)?;
         remove_abandoned(&nested);
-        let system = |source| HostError::System {
-            doing: format!("create a directory in {}", nested.display()),
-            source,
-        };
+        let doing = format!("create a directory in {}", nested.display());
         let folder = tempfile::Builder::new()
             .prefix(FOLDER_PREFIX)
             .tempdir_in(&nested)
-            .map_err(system)?;
-        let in_use = File::create(folder.path().join(IN_USE)).map_err(system)?;
-        in_use.lock().map_err(system)?;
+            .map_err(system(&doing))?;
+        let in_use = File::create(folder.path().join(IN_USE)).map_err(system(&doing))?;
+        in_use.lock().map_err(system(&doing))?;
         Ok(Self {
             name: name.to_owned(),
             folder,
@@ -74,10 +71,7 @@ impl Files {
     pub(super) fn create_scratch(&self, mib: u64) -> Result<(), HostError> {
         File::create(self.path("scratch"))
             .and_then(|file| file.set_len(mib << 20))
-            .map_err(|source| HostError::System {
-                doing: "create the scratch disk".to_owned(),
-                source,
-            })
+            .map_err(system("create the scratch disk"))
     }
 
     pub(super) fn fail(&self) {

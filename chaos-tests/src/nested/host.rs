@@ -143,6 +143,13 @@ impl HostError {
     }
 }
 
+pub(super) fn system(doing: &str) -> impl Fn(io::Error) -> HostError {
+    move |source| HostError::System {
+        doing: doing.to_owned(),
+        source,
+    }
+}
+
 /// Where guests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
@@ -372,10 +379,6 @@ impl Agent {
 
     /// Unpacks the host's initramfs, and starts its agent in namespaces where that is all there is.
     fn start_here(assets: &Assets, files: &Files) -> Result<Self, HostError> {
-        let system = |doing: &str| {
-            let doing = doing.to_owned();
-            move |source| HostError::System { doing, source }
-        };
         let root = files.path("root");
         let archive = File::open(files.path("host-initrd")).map_err(system("open an image"))?;
         std::fs::create_dir(&root).map_err(system("create a directory"))?;
@@ -402,10 +405,6 @@ impl Agent {
 
     /// Starts a program whose input and output lead to an agent.
     fn talk_to(mut command: Command, files: &Files) -> Result<Self, HostError> {
-        let system = |doing: &str| {
-            let doing = doing.to_owned();
-            move |source| HostError::System { doing, source }
-        };
         let errors = File::create(files.path("qemu.log")).map_err(system("create a log"))?;
         let mut qemu = command
             .stdin(Stdio::piped())

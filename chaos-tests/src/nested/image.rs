@@ -135,13 +135,9 @@ pub fn write_host(
 ) -> Result<(), ImageError> {
     let mut image = Image::create(path)?;
     image.base(assets, HOST_INIT, &HOST_MODULES)?;
-    image.cpio.file("bin/agent", 0o755, AGENT.as_bytes())?;
-    image
-        .cpio
-        .file("bin/background", 0o755, BACKGROUND.as_bytes())?;
-    image
-        .cpio
-        .file("bin/diagnose", 0o755, DIAGNOSE.as_bytes())?;
+    image.script("bin/agent", AGENT)?;
+    image.script("bin/background", BACKGROUND)?;
+    image.script("bin/diagnose", DIAGNOSE)?;
     image.copy(assets.kernel(), GUEST_KERNEL)?;
     for (from, to) in guest_initrds {
         image.copy(from, to)?;
@@ -178,7 +174,7 @@ impl Image {
     fn base(&mut self, assets: &Assets, init: &str, modules: &[&str]) -> Result<(), ImageError> {
         self.copy(&assets.busybox(), "/bin/busybox")?;
         self.cpio.symlink("bin/sh", "busybox")?;
-        self.cpio.file("init", 0o755, init.as_bytes())?;
+        self.script("init", init)?;
         let modules = ModuleTree::scan(&assets.modules())?.in_loading_order(modules)?;
         let mut order = String::new();
         for module in &modules {
@@ -189,6 +185,10 @@ impl Image {
         }
         self.cpio.file("modules/order", 0o644, order.as_bytes())?;
         Ok(())
+    }
+
+    fn script(&mut self, path: &str, text: &str) -> io::Result<()> {
+        self.cpio.file(path, 0o755, text.as_bytes())
     }
 
     fn copy(&mut self, from: &Path, to: &str) -> Result<(), ImageError> {
@@ -230,8 +230,7 @@ impl Image {
     fn load(&mut self, load: &Load) -> Result<(), ImageError> {
         self.numbered(load)?;
         let stress = &load.stress;
-        self.cpio
-            .file("bin/stress-ng", 0o755, STRESS_NG.as_bytes())?;
+        self.script("bin/stress-ng", STRESS_NG)?;
         self.copy(&stress.program(), "/opt/stress-ng/stress-ng")?;
         self.copy(&stress.loader(), "/opt/stress-ng/ld-linux-x86-64.so.2")?;
         for library in stress.libraries().map_err(ImageError::Stress)? {
@@ -242,9 +241,8 @@ impl Image {
     }
 
     fn qemu(&mut self, assets: &Assets) -> Result<(), ImageError> {
-        self.cpio.file("bin/qemu", 0o755, QEMU.as_bytes())?;
-        self.cpio
-            .file("bin/qemu-snapshot", 0o755, QEMU_SNAPSHOT.as_bytes())?;
+        self.script("bin/qemu", QEMU)?;
+        self.script("bin/qemu-snapshot", QEMU_SNAPSHOT)?;
         self.copy(&assets.qemu_program(), "/opt/qemu/qemu-system-x86_64")?;
         self.copy(&assets.loader(), "/opt/qemu/ld-linux-x86-64.so.2")?;
         for library in assets.qemu_libraries().map_err(ImageError::Qemu)? {

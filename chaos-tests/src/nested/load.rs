@@ -27,11 +27,7 @@ impl StressNg {
 
     fn open(folder: PathBuf) -> Result<Self, AssetsError> {
         let found = Self { folder };
-        for path in [found.program(), found.loader()] {
-            if !path.exists() {
-                return Err(AssetsError::Content(path.display().to_string()));
-            }
-        }
+        assets::require(&[found.program(), found.loader()])?;
         found.libraries()?;
         Ok(found)
     }

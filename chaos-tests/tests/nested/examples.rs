@@ -4,9 +4,9 @@
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use godwit_chaos_tests::nested::{Assets, AssetsError};
+use godwit_chaos_tests::nested::Assets;
 
-use super::{chain, godwit_binary, skipped};
+use super::{available, godwit_binary};
 
 const EXAMPLE: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -16,10 +16,8 @@ const EXAMPLE: &str = concat!(
 #[test]
 #[ignore = "slow"]
 fn slow_the_example_of_a_linux_guest_boots_a_debian_kernel() {
-    let assets = match Assets::fetch() {
-        Ok(assets) => assets,
-        Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
-        Err(error) => panic!("{}", chain(&error)),
+    let Some(assets) = available(Assets::fetch()) else {
+        return;
     };
     let dir = tempfile::tempdir().expect("a temporary directory");
     let programs = dir.path().join("bin");

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use godwit_chaos_tests::nested::{Assets, AssetsError, assets, bochs};
 
-use super::{StepResult, chain, ensure, may_have_namespaces, say, skipped};
+use super::{StepResult, ensure, may_have_namespaces, say, skipped};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nested");
 /// `upgrade` must be the first, because it makes the lab start with the released version.
@@ -46,13 +46,11 @@ fn vms_run_and_migrate_on_intel_vt_x() {
 }
 
 fn available<T>(fetched: Result<T, AssetsError>) -> Option<T> {
-    match fetched {
-        Ok(_) if !may_have_namespaces() => skipped("this user may not make namespaces"),
-        Ok(fetched) => return Some(fetched),
-        Err(AssetsError::Unavailable(reason)) => skipped(&reason),
-        Err(error) => panic!("{}", chain(&error)),
+    if fetched.is_ok() && !may_have_namespaces() {
+        skipped("this user may not make namespaces");
+        return None;
     }
-    None
+    super::available(fetched)
 }
 
 /// Runs `nested/NAME.sh` in namespaces that end with it, and so end its emulators. A failure keeps the logs.

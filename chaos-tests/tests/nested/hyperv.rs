@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use godwit_chaos_tests::nested::image::{GUEST_INITRD, GUEST_KERNEL};
 use godwit_chaos_tests::nested::vmm::GODWIT;
-use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, Host, HostSpec};
+use godwit_chaos_tests::nested::{Assets, Carried, Host, HostSpec};
 
 use super::scripts::run_in_new_host;
 use super::{
-    MAX_HOSTS, VMM_TESTS, all_passed, built, chain, godwit_binary, program, say, skipped, vmm_tests,
+    MAX_HOSTS, VMM_TESTS, all_passed, available, built, chain, godwit_binary, program, say,
+    skipped, vmm_tests,
 };
 
 const SCRIPT: &str = "/opt/godwit/hyperv.sh";
@@ -118,14 +119,7 @@ fn with_suite(name: &str) -> Option<HostSpec> {
 }
 
 fn prepare(spec: &mut HostSpec) -> Option<Assets> {
-    let assets = match Assets::fetch() {
-        Ok(assets) => assets,
-        Err(AssetsError::Unavailable(reason)) => {
-            skipped(&reason);
-            return None;
-        }
-        Err(error) => panic!("{}", chain(&error)),
-    };
+    let assets = available(Assets::fetch())?;
     spec.cpus = 1;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/nested/hyperv.sh");
     spec.content.files.push(carried(script.into(), SCRIPT));

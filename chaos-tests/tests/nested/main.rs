@@ -40,6 +40,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use godwit_chaos_tests::chain;
 use godwit_chaos_tests::nested::vmm::{self, GODWIT};
 use godwit_chaos_tests::nested::{
     Assets, AssetsError, Carried, Guest, GuestSpec, Host, HostError, HostSpec, Load, Place,
@@ -109,10 +110,8 @@ fn run_guests_with(cpus: u32) {
         let stress = under_load.then(StressNg::fetch).transpose()?;
         Ok((assets, stress))
     });
-    let (assets, stress) = match fetched {
-        Ok(fetched) => fetched,
-        Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
-        Err(error) => panic!("{}", chain(&error)),
+    let Some((assets, stress)) = available(fetched) else {
+        return;
     };
     let vmm = match std::env::var("GODWIT_NESTED_VMM").as_deref() {
         Ok("qemu") => Vmm::Qemu,
@@ -348,25 +347,13 @@ fn survives_a_snapshot(host: &Host, vmm: Vmm, cpus: u32) -> StepResult {
         (last.number..=last.number + 2).contains(&first.number),
         || format!("restored at {first:?} after {last:?}"),
     )?;
-    let all: Vec<_> = before.iter().chain(&after).collect();
-    for pair in all.windows(2) {
-        let forward = pair[0].uptime <= pair[1].uptime && pair[0].wall <= pair[1].wall;
-        ensure(forward, || format!("time went back: {pair:?}"))?;
-    }
+    time_went_forward(&before, &after)?;
     for pair in after.windows(2) {
         ensure(pair[0].number + 1 == pair[1].number, || {
             format!("miscounted: {pair:?}")
         })?;
     }
-    guest.console.type_text("io\n")?;
-    io_is_right(host, &spec, &mut guest)?;
-    guest.console.type_text("poweroff\n")?;
-    ends_well(&mut guest)?;
-    for count in counts(&guest.console.output()) {
-        ensure(count.memory_right, || {
-            format!("memory changed at {count:?}")
-        })?;
-    }
+    ends_with_its_memory_right(host, &spec, &mut guest)?;
     host.check(&format!("rm -r {folder}"), QUERY)?;
     Ok(())
 }
@@ -392,21 +379,8 @@ fn moves_to_another_process(host: &Host, vmm: Vmm, cpus: u32) -> StepResult {
         (last.number + 1..=last.number + 2).contains(&first.number),
         || format!("moved at {first:?} after {last:?}"),
     )?;
-    let all: Vec<_> = before.iter().chain(&after).collect();
-    for pair in all.windows(2) {
-        let forward = pair[0].uptime <= pair[1].uptime && pair[0].wall <= pair[1].wall;
-        ensure(forward, || format!("time went back: {pair:?}"))?;
-    }
-    guest.console.type_text("io\n")?;
-    io_is_right(host, &spec, &mut guest)?;
-    guest.console.type_text("poweroff\n")?;
-    ends_well(&mut guest)?;
-    for count in counts(&guest.console.output()) {
-        ensure(count.memory_right, || {
-            format!("memory changed at {count:?}")
-        })?;
-    }
-    Ok(())
+    time_went_forward(&before, &after)?;
+    ends_with_its_memory_right(host, &spec, &mut guest)
 }
 
 /// Starts `spec` on a fresh disk and waits for its userspace.
@@ -423,6 +397,29 @@ fn start<'host>(host: &'host Host, vmm: Vmm, spec: &GuestSpec) -> StepResult<Gue
         })?;
     }
     Ok(guest)
+}
+
+fn time_went_forward(before: &[Count], after: &[Count]) -> StepResult {
+    let all: Vec<_> = before.iter().chain(after).collect();
+    for pair in all.windows(2) {
+        let forward = pair[0].uptime <= pair[1].uptime && pair[0].wall <= pair[1].wall;
+        ensure(forward, || format!("time went back: {pair:?}"))?;
+    }
+    Ok(())
+}
+
+/// A counting guest does I/O and powers off, and has never found its memory changed.
+fn ends_with_its_memory_right(host: &Host, spec: &GuestSpec, guest: &mut Guest<'_>) -> StepResult {
+    guest.console.type_text("io\n")?;
+    io_is_right(host, spec, guest)?;
+    guest.console.type_text("poweroff\n")?;
+    ends_well(guest)?;
+    for count in counts(&guest.console.output()) {
+        ensure(count.memory_right, || {
+            format!("memory changed at {count:?}")
+        })?;
+    }
+    Ok(())
 }
 
 /// The guest read back what it wrote, so did the host, and the network carried.
@@ -551,6 +548,16 @@ fn skipped(reason: &str) {
     godwit_testkit::say_skipped(reason);
 }
 
+/// What was fetched, or `None` if this machine cannot get it, which skips the test.
+fn available<T>(fetched: Result<T, AssetsError>) -> Option<T> {
+    match fetched {
+        Ok(fetched) => return Some(fetched),
+        Err(AssetsError::Unavailable(reason)) => skipped(&reason),
+        Err(error) => panic!("{}", chain(&error)),
+    }
+    None
+}
+
 /// The number in the environment variable `name`; 1 unless it is set.
 fn number_in(name: &str) -> u32 {
     match std::env::var(name) {
@@ -559,16 +566,4 @@ fn number_in(name: &str) -> u32 {
             .parse()
             .unwrap_or_else(|_| panic!("{name}: `{text}` is no number")),
     }
-}
-
-/// An error and its causes in one line.
-fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use godwit_chaos_tests::nested::process::quoted;
 use godwit_chaos_tests::nested::vmm::GODWIT;
-use godwit_chaos_tests::nested::{Assets, AssetsError, Carried, HostSpec};
+use godwit_chaos_tests::nested::{Assets, Carried, HostSpec};
 
 use super::scripts::run_in_new_host;
-use super::{chain, godwit_binary, skipped};
+use super::{available, godwit_binary};
 
 const SCRIPT: &str = include_str!("../../nested/numa.sh");
 const LIMIT: Duration = Duration::from_secs(600);
@@ -15,10 +15,8 @@ const LIMIT: Duration = Duration::from_secs(600);
 #[test]
 #[ignore = "boots an emulated host, which is slow"]
 fn vms_prefer_one_numa_node_without_being_pinned() {
-    let assets = match Assets::fetch() {
-        Ok(assets) => assets,
-        Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
-        Err(error) => panic!("{}", chain(&error)),
+    let Some(assets) = available(Assets::fetch()) else {
+        return;
     };
     let mut spec = HostSpec::new("numa");
     (spec.cpus, spec.numa_nodes) = (4, 2);

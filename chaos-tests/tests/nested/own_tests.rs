@@ -4,11 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use godwit_chaos_tests::nested::vmm::GODWIT;
-use godwit_chaos_tests::nested::{
-    Assets, AssetsError, Carried, Host, HostError, HostSpec, external,
-};
+use godwit_chaos_tests::nested::{Assets, Carried, Host, HostError, HostSpec, external};
 
-use super::{MAX_HOSTS, StepResult, built, chain, ensure, program, say, skipped};
+use super::{MAX_HOSTS, StepResult, available, built, chain, ensure, program, say};
 
 /// Programs that some tests start, where this machine has them.
 const TOOLS: [&str; 9] = [
@@ -26,10 +24,8 @@ const DEFAULT_TESTS: &str = "migrate::a_moved_guest_goes_on_and_finds_its_memory
 #[ignore = "boots an emulated host, which is slow"]
 fn tests_that_are_named_pass_in_the_emulated_host() {
     let asked = std::env::var("GODWIT_NESTED_TESTS").unwrap_or_else(|_| DEFAULT_TESTS.to_owned());
-    let assets = match Assets::fetch() {
-        Ok(assets) => assets,
-        Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
-        Err(error) => panic!("{}", chain(&error)),
+    let Some(assets) = available(Assets::fetch()) else {
+        return;
     };
     let (godwit, tests) = godwit_and_tests();
     let names = names(&tests, &asked);
