@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::nodes::LONG;
 use super::program::number;
 use super::{Aim, Bench, BenchError, Part, Row, Samples, failed, godwit};
+use crate::nodes::response;
 
 const IDLE: &str = "heartbeat=1000 tick=100000";
 const SLOW_TARGET_BYTES_PER_SECOND: f64 = 1e6;
@@ -77,8 +78,7 @@ impl Setup {
     }
 
     fn run(&self, line: &str) -> Result<Value, BenchError> {
-        let said = external::run(self.command(line).args(["-o", "json"]), LONG)?;
-        serde_json::from_str(&said).map_err(|error| failed("read a response")(error.into()))
+        response(&mut self.command(line))
     }
 
     fn seconds(&self, line: &str) -> Result<f64, BenchError> {
@@ -300,13 +300,9 @@ fn timed(command: &mut Command) -> Result<Duration, BenchError> {
         .output()
         .map_err(failed(&format!("run {program}")))?;
     let took = began.elapsed();
-    match output.status.success() {
-        true => Ok(took),
-        false => {
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            Err(failed(&format!("run {program}"))(std::io::Error::other(
-                said,
-            )))
-        }
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(&format!("run {program}"))(io::Error::other(said)));
     }
+    Ok(took)
 }

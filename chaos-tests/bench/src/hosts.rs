@@ -1,13 +1,16 @@
 //! Network namespaces that stand for hosts. Each belongs to a sleeping process and goes with it.
 
 use std::fs::File;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use godwit_chaos_tests::nested::external;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde_json::Value;
 
 use super::{BenchError, Program, failed};
 
@@ -52,6 +55,37 @@ impl Host {
         command.arg(format!("--net={}", self.path()));
         command.arg("--").arg(program);
         command
+    }
+
+    /// The program and the arguments of `command`, to be run here.
+    pub(super) fn wrap(&self, command: &Command) -> Command {
+        let mut inside = self.command(command.get_program());
+        inside.args(command.get_args());
+        inside
+    }
+
+    /// How a lab starts `program` here as a node.
+    pub(super) fn for_node(&self, program: &Path, listen: SocketAddr) -> godwit_lab::Host {
+        let command = self.command(program);
+        let words = std::iter::once(command.get_program()).chain(command.get_args());
+        let command = words.map(Into::into).collect();
+        godwit_lab::Host { listen, command }
+    }
+
+    /// Limits what `device` sends with a token bucket that has these `options`.
+    pub(super) fn shape(&self, device: &str, options: &str) -> Result<(), BenchError> {
+        let line = format!("qdisc add dev {device} root tbf {options}");
+        external::run(self.command("tc").args(line.split(' ')), SETUP)?;
+        Ok(())
+    }
+
+    /// The bytes that have passed the token bucket of `device`, with all headers.
+    pub(super) fn shaped_bytes(&self, device: &str) -> Result<u64, BenchError> {
+        let show = ["-s", "-j", "qdisc", "show", "dev", device];
+        let said = external::run(self.command("tc").args(show), SETUP)?;
+        let qdiscs: Value = serde_json::from_str(&said).unwrap_or_default();
+        let bytes = qdiscs[0]["bytes"].as_u64();
+        bytes.ok_or_else(|| BenchError::missing(said, "bytes"))
     }
 
     /// Runs `act` in a thread here. Sockets and programs that it starts stay here.

@@ -33,10 +33,12 @@ pub mod samples;
 mod standby;
 mod wakeups;
 
+use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use godwit_chaos_tests::chain;
 use godwit_chaos_tests::nested::external::ExternalError;
 
 use cloud_hypervisor::CloudHypervisor;
@@ -92,6 +94,24 @@ pub enum BenchError {
     /// The program to measure could not be built.
     #[error("cargo did not produce a godwit binary")]
     NoProgram,
+}
+
+impl BenchError {
+    /// The error for a `report` that lacks something.
+    fn missing(report: impl Display, key: &str) -> Self {
+        Self::Report {
+            line: report.to_string(),
+            key: key.into(),
+        }
+    }
+
+    fn not_seen(program: &str, expected: &str, said: &str) -> Self {
+        Self::NotSeen {
+            program: program.into(),
+            expected: expected.into(),
+            said: said.into(),
+        }
+    }
 }
 
 /// A measurement of a subject, and its name for `--only`.
@@ -268,6 +288,17 @@ fn rounds(
     Ok(())
 }
 
+/// Repeats `attempt` until it finds something, or until `limit` has passed.
+fn poll<T>(limit: Duration, pause: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + limit;
+    loop {
+        match attempt() {
+            None if Instant::now() < deadline => std::thread::sleep(pause),
+            result => return result,
+        }
+    }
+}
+
 /// Converts the error of an attempt to do something.
 fn failed(doing: &str) -> impl Fn(io::Error) -> BenchError + use<> {
     let doing = doing.to_owned();
@@ -275,18 +306,6 @@ fn failed(doing: &str) -> impl Fn(io::Error) -> BenchError + use<> {
         doing: doing.clone(),
         source,
     }
-}
-
-/// An error and its causes in one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }
 
 #[cfg(test)]

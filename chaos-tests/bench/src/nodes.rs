@@ -3,8 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_chaos_tests::nested::external;
 use godwit_lab::{Lab, Options, Place};
@@ -12,6 +11,7 @@ use serde_json::Value;
 
 use super::hosts::Host;
 use super::{Bench, BenchError, failed, godwit};
+use crate::poll;
 
 pub(super) const SHORT: Duration = Duration::from_secs(30);
 /// An import, a boot, or a move, also on a software processor.
@@ -68,10 +68,7 @@ impl Cluster {
                 "link set wan up",
                 "route add default via 203.0.113.2",
             ])?;
-            let command = host.command(&program);
-            let words = std::iter::once(command.get_program()).chain(command.get_args());
-            let (listen, command) = ((address, 7400).into(), words.map(Into::into).collect());
-            lab.add_node(name, godwit_lab::Host { listen, command })?;
+            lab.add_node(name, host.for_node(&program, (address, 7400).into()))?;
         }
         lab.form()?;
         Ok(Self {
@@ -97,8 +94,8 @@ impl Cluster {
         let line = external::run(command.args(["-s", "-j", "link", "show", "wan"]), SHORT)?;
         let links: Value = serde_json::from_str(&line).unwrap_or_default();
         let counts = ["rx", "tx"].map(|direction| links[0]["stats64"][direction]["bytes"].as_f64());
-        let (total, key) = (counts.into_iter().sum::<Option<f64>>(), "bytes".into());
-        total.ok_or(BenchError::Report { line, key })
+        let total = counts.into_iter().sum::<Option<f64>>();
+        total.ok_or_else(|| BenchError::missing(line, "bytes"))
     }
 
     /// The names of all guests.
@@ -115,20 +112,7 @@ impl Cluster {
         expected: &str,
         mut look: impl FnMut(&Self) -> Option<T>,
     ) -> Result<T, BenchError> {
-        let deadline = Instant::now() + LONG;
-        loop {
-            if let Some(found) = look(self) {
-                return Ok(found);
-            }
-            if Instant::now() > deadline {
-                return Err(BenchError::NotSeen {
-                    program: "godwit".into(),
-                    expected: expected.into(),
-                    said: String::new(),
-                });
-            }
-            sleep(PAUSE);
-        }
+        poll(LONG, PAUSE, || look(self)).ok_or_else(|| BenchError::not_seen("godwit", expected, ""))
     }
 }
 
@@ -137,4 +121,10 @@ pub(super) fn has_kvm_for_linux() -> bool {
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let mut words = info.split_whitespace();
     Path::new("/dev/kvm").exists() && words.any(|word| matches!(word, "vmx" | "svm"))
+}
+
+/// Runs a `godwit` command, and returns its JSON output.
+pub(super) fn response(command: &mut Command) -> Result<Value, BenchError> {
+    let output = external::run(command.args(["-o", "json"]), LONG)?;
+    serde_json::from_str(&output).map_err(|error| failed("read a response")(error.into()))
 }

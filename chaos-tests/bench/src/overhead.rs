@@ -22,10 +22,7 @@ pub fn mib(pid: u32) -> Result<f64, BenchError> {
     let smaps = fs::read_to_string(&path).map_err(failed(&format!("read {path}")))?;
     overhead_kib(&smaps)
         .map(|kib| kib as f64 / 1024.0)
-        .ok_or_else(|| BenchError::Report {
-            line: path,
-            key: "guest memory mapping".to_owned(),
-        })
+        .ok_or_else(|| BenchError::missing(path, "guest memory mapping"))
 }
 
 /// Sum of PSS over all mappings but the guest's memory; `None` when that is not there.

@@ -202,11 +202,7 @@ impl Program {
     /// The error for something that did not happen, with the end of the standard error.
     pub(super) fn not_seen(&mut self, expected: &str) -> BenchError {
         let errors = tail(&mut self.errors).unwrap_or_default();
-        BenchError::NotSeen {
-            program: self.name.clone(),
-            expected: expected.to_owned(),
-            said: errors,
-        }
+        BenchError::not_seen(&self.name, expected, &errors)
     }
 }
 
@@ -252,10 +248,15 @@ pub fn number(line: &str, key: &str) -> Result<f64, BenchError> {
         .filter_map(|word| word.split_once('='))
         .find(|(name, _)| *name == key)
         .and_then(|(_, value)| value.parse().ok())
-        .ok_or_else(|| BenchError::Report {
-            line: line.to_owned(),
-            key: key.to_owned(),
-        })
+        .ok_or_else(|| BenchError::missing(line, key))
+}
+
+/// Rejects a report of `blk-bench` with failed requests.
+pub(super) fn without_errors(line: String) -> Result<String, BenchError> {
+    if number(&line, "errors")? != 0.0 {
+        return Err(BenchError::missing(line, "errors=0"));
+    }
+    Ok(line)
 }
 
 #[cfg(test)]
@@ -264,13 +265,13 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(30);
 
+    fn sh(script: &str) -> Program {
+        Program::start("sh", Command::new("sh").args(["-c", script])).unwrap()
+    }
+
     #[test]
     fn lines_come_with_the_time_since_the_start() {
-        let mut program = Program::start(
-            "sh",
-            Command::new("sh").args(["-c", "echo one; sleep 0.05; echo two"]),
-        )
-        .unwrap();
+        let mut program = sh("echo one; sleep 0.05; echo two");
         let first = program.first_byte(LIMIT).unwrap();
         let (at, line) = program.line("two", LIMIT).unwrap();
         assert_eq!(line, "two");
@@ -283,7 +284,7 @@ mod tests {
     #[test]
     fn processor_time_is_told_also_after_the_end() {
         let script = "i=0; while [ $i -lt 100000 ]; do i=$((i+1)); done; echo done";
-        let mut program = Program::start("sh", Command::new("sh").args(["-c", script])).unwrap();
+        let mut program = sh(script);
         program.line("done", LIMIT).unwrap();
         program.lines_until_quiet(LIMIT);
         let took = program.processor_seconds().unwrap();
@@ -312,23 +313,18 @@ mod tests {
 
     #[test]
     fn a_line_may_begin_in_one_program_and_end_in_another() {
-        let start = |script| Program::start("sh", Command::new("sh").args(["-c", script]));
-        let mut one = start("printf 'first\\nbeg'").unwrap();
+        let mut one = sh("printf 'first\\nbeg'");
         let lines = one.lines_until_quiet(LIMIT);
         let lines: Vec<_> = lines.into_iter().map(|(_, line)| line).collect();
         assert_eq!(lines, ["first"]);
-        let mut two = start("echo un").unwrap();
+        let mut two = sh("echo un");
         two.precede(one.unfinished());
         assert_eq!(two.heard("begun", LIMIT).unwrap().1, "begun");
     }
 
     #[test]
     fn a_program_that_ends_early_says_why() {
-        let mut program = Program::start(
-            "sh",
-            Command::new("sh").args(["-c", "echo because >&2; exit 3"]),
-        )
-        .unwrap();
+        let mut program = sh("echo because >&2; exit 3");
         let error = program.line("never", LIMIT).unwrap_err().to_string();
         assert!(error.contains("because"), "{error}");
     }

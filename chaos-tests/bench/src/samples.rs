@@ -73,6 +73,12 @@ impl Samples {
     }
 }
 
+impl FromIterator<f64> for Samples {
+    fn from_iter<I: IntoIterator<Item = f64>>(values: I) -> Self {
+        Self(Vec::from_iter(values))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

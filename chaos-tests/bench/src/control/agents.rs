@@ -42,14 +42,12 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         eprintln!("bench: VM placement did not complete: {error}");
     }
     let lost = count - swarm.ready().min(count);
-    let (mut expired, mut margin) = (Samples::new(), Samples::new());
     let (leases, least_left) = fail_leader(&mut nodes, &swarm)?;
-    expired.push(leases as f64);
-    margin.push(least_left.as_secs_f64());
+    let expired = Samples::from_iter([leases as f64]);
+    let margin = Samples::from_iter([least_left.as_secs_f64()]);
     let what = |doing: &str| format!("leader of {count} agents, {doing}");
     let each = |samples: &Samples| samples.median().unwrap_or(0.0) - alone.memory;
-    let mut per_node = Samples::new();
-    per_node.push(each(&memory) * 1024.0 / count as f64);
+    let per_node = Samples::from_iter([each(&memory) * 1024.0 / count as f64]);
     Ok(vec![
         Row::new(
             what("heartbeats only"),
@@ -156,10 +154,7 @@ fn taken(nodes: &Nodes, time: Duration) -> Result<Taken, BenchError> {
 
 fn leader(nodes: &Nodes) -> Result<Pid, BenchError> {
     let at = nodes.wait("a leader is elected", Nodes::leader)?;
-    let gone = || BenchError::System {
-        doing: "find the leader's daemon".into(),
-        source: ErrorKind::NotFound.into(),
-    };
+    let gone = || failed("find the leader's daemon")(ErrorKind::NotFound.into());
     nodes.daemon(at).ok_or_else(gone)
 }
 

@@ -70,14 +70,15 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     if ours.failed + theirs.failed > 0 {
-        return Err(BenchError::NotSeen {
-            program: "servers".into(),
-            expected: "all requests succeeded".into(),
-            said: format!(
-                "failed requests: Godwit {}, etcd {}",
-                ours.failed, theirs.failed
-            ),
-        });
+        let said = format!(
+            "failed requests: Godwit {}, etcd {}",
+            ours.failed, theirs.failed
+        );
+        return Err(BenchError::not_seen(
+            "servers",
+            "all requests succeeded",
+            &said,
+        ));
     }
     let version = etcd.map_or("etcd".to_owned(), |members| members.version.clone());
     Ok(rows(&ours, &theirs, [&sync, &majority], &version))
@@ -142,6 +143,7 @@ fn rows(
     let how = "three processes with separate stores on one disk, loopback TCP; Godwit via its frame \
                protocol, etcd via gRPC";
     let p99 = |measured: &Measured| measured.one_p99.median().unwrap_or(f64::NAN);
+    let one_writer = |aim| Row::new("durable commit, 3 voters, one writer", "us", &ours.one, aim);
     vec![
         Row::new(
             format!("durable commits, 3 voters, {CLIENTS} clients"),
@@ -151,27 +153,10 @@ fn rows(
         )
         .beside(version, &theirs.many)
         .note(how),
-        Row::new(
-            "durable commit, 3 voters, one writer",
-            "us",
-            &ours.one,
-            Aim::AtMostOfPeer(3.0),
-        )
-        .beside("one append and fdatasync", sync),
-        Row::new(
-            "durable commit, 3 voters, one writer",
-            "us",
-            &ours.one,
-            Aim::Nothing,
-        )
-        .beside("two of three concurrent fdatasyncs", majority),
-        Row::new(
-            "durable commit, 3 voters, one writer",
-            "us",
-            &ours.one,
-            Aim::Nothing,
-        )
-        .beside(version, &theirs.one)
-        .note(format!("p99 {:.0} and {:.0} us", p99(ours), p99(theirs))),
+        one_writer(Aim::AtMostOfPeer(3.0)).beside("one append and fdatasync", sync),
+        one_writer(Aim::Nothing).beside("two of three concurrent fdatasyncs", majority),
+        one_writer(Aim::Nothing)
+            .beside(version, &theirs.one)
+            .note(format!("p99 {:.0} and {:.0} us", p99(ours), p99(theirs))),
     ]
 }

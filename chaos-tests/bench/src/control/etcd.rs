@@ -3,21 +3,22 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Stdio;
+use std::time::Duration;
 
 use godwit_chaos_tests::nested::etcd::Etcd;
 use serde_json::Value;
 
+use super::process::Children;
 use super::voters::free_ports;
-use crate::{BenchError, failed};
+use crate::{BenchError, failed, poll};
 
 const LONG: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Three members, killed when this goes.
 pub(super) struct Members {
-    children: Vec<Child>,
+    children: Children,
     client_ports: [u16; 3],
     pub(super) version: String,
 }
@@ -40,7 +41,7 @@ impl Members {
             .map(|(number, port)| format!("m{number}={}", url(port)))
             .collect();
         let mut members = Self {
-            children: Vec::new(),
+            children: Children::default(),
             client_ports,
             version,
         };
@@ -60,7 +61,7 @@ impl Members {
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
                 .spawn();
-            members.children.push(child.map_err(failed("start etcd"))?);
+            members.children.add(child.map_err(failed("start etcd"))?);
         }
         members.leader()?;
         Ok(members)
@@ -68,35 +69,14 @@ impl Members {
 
     /// The address of the member that leads.
     pub(super) fn leader(&self) -> Result<String, BenchError> {
-        let deadline = Instant::now() + LONG;
-        while Instant::now() < deadline {
-            for port in self.client_ports {
-                let address = format!("127.0.0.1:{port}");
-                if leads(&address) == Some(true) {
-                    return Ok(address);
-                }
-            }
-            std::thread::sleep(POLL);
-        }
-        Err(not_seen("a leader"))
-    }
-}
-
-impl Drop for Members {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            // It may be gone already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-fn not_seen(expected: &str) -> BenchError {
-    BenchError::NotSeen {
-        program: "etcd".into(),
-        expected: expected.into(),
-        said: String::new(),
+        let addresses = self.client_ports.map(|port| format!("127.0.0.1:{port}"));
+        let find = || {
+            addresses
+                .iter()
+                .find(|one| leads(one) == Some(true))
+                .cloned()
+        };
+        poll(LONG, POLL, find).ok_or_else(|| BenchError::not_seen("etcd", "a leader", ""))
     }
 }
 

@@ -16,16 +16,8 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         (Leases::Default, "10 s", 11.0, bench.repeats(1, 5)),
     ] {
         let mut nodes = Nodes::start(&program, 3, leases)?;
-        let guest = [
-            "vm",
-            "create",
-            "ha",
-            "--memory",
-            "64M",
-            "--failover",
-            "restart",
-        ];
-        let guest = [&guest[..], &["--cmdline", WORDS]].concat();
+        let line = "vm create ha --memory 64M --failover restart --cmdline";
+        let guest = Vec::from_iter(line.split(' ').chain([WORDS]));
         nodes.ask(0, &guest)?;
         let mut times = Samples::new();
         let mut at = nodes.wait("the VM is running", |nodes| nodes.runs_on(0, "ha"))?;

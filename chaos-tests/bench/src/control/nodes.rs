@@ -4,15 +4,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use godwit_client::{Client, Endpoint};
 use godwit_lab::{Lab, Options};
 use rustix::process::Pid;
 use serde_json::Value;
 
-use crate::{BenchError, failed};
+use crate::{BenchError, failed, poll};
 
 /// Longer than anything here takes.
 const LONG: Duration = Duration::from_secs(90);
@@ -78,9 +77,8 @@ impl Nodes {
         let socket = socket.to_string_lossy();
         all.extend(["-o", "json", "--socket", &socket]);
         let said = self.run(&all)?;
-        serde_json::from_str(&said).map_err(|error| BenchError::System {
-            doing: format!("parse the output of {arguments:?}"),
-            source: io::Error::other(error),
+        serde_json::from_str(&said).map_err(|error| {
+            failed(&format!("parse the output of {arguments:?}"))(io::Error::other(error))
         })
     }
 
@@ -88,12 +86,9 @@ impl Nodes {
         let output = Command::new(&self.program).args(arguments).output();
         let output = output.map_err(failed("run godwit"))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            return Err(BenchError::NotSeen {
-                program: format!("godwit {}", arguments.join(" ")),
-                expected: "success".into(),
-                said,
-            });
+            let program = format!("godwit {}", arguments.join(" "));
+            let said = String::from_utf8_lossy(&output.stderr);
+            return Err(BenchError::not_seen(&program, "success", &said));
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -134,27 +129,10 @@ impl Nodes {
         what: &str,
         mut look: impl FnMut(&Self) -> Option<T>,
     ) -> Result<T, BenchError> {
-        let deadline = Instant::now() + time;
-        loop {
-            if let Some(found) = look(self) {
-                return Ok(found);
-            }
-            if Instant::now() >= deadline {
-                let log = fs::read_to_string(self.lab.log(0)).unwrap_or_default();
-                return Err(BenchError::NotSeen {
-                    program: "the cluster".into(),
-                    expected: what.into(),
-                    said: log
-                        .chars()
-                        .rev()
-                        .take(400)
-                        .collect::<Vec<_>>()
-                        .iter()
-                        .rev()
-                        .collect(),
-                });
-            }
-            thread::sleep(POLL);
-        }
+        poll(time, POLL, || look(self)).ok_or_else(|| {
+            let log = fs::read_to_string(self.lab.log(0)).unwrap_or_default();
+            let start = log.char_indices().nth_back(399).map_or(0, |(at, _)| at);
+            BenchError::not_seen("the cluster", what, &log[start..])
+        })
     }
 }

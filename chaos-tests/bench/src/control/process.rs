@@ -1,11 +1,32 @@
 //! What a process takes, as the kernel counts.
 
 use std::io;
+use std::process::Child;
 use std::time::Duration;
 
 use rustix::process::Pid;
 
 use crate::{BenchError, failed};
+
+/// Processes that are killed when this is dropped.
+#[derive(Default)]
+pub(super) struct Children(Vec<Child>);
+
+impl Children {
+    pub(super) fn add(&mut self, child: Child) {
+        self.0.push(child);
+    }
+}
+
+impl Drop for Children {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            // It may be gone already.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
 
 /// How long a process has been on processors.
 pub(crate) fn busy(process: Pid) -> Result<Duration, BenchError> {
@@ -32,9 +53,6 @@ pub(crate) fn resident_mib(process: Pid) -> Result<f64, BenchError> {
     let status = std::fs::read_to_string(&path).map_err(failed("read the daemon's memory"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
-    kib.map(|kib| kib / 1024.0)
-        .ok_or_else(|| BenchError::System {
-            doing: "find VmRSS".into(),
-            source: io::ErrorKind::NotFound.into(),
-        })
+    let kib = kib.ok_or_else(|| failed("find VmRSS")(io::ErrorKind::NotFound.into()))?;
+    Ok(kib / 1024.0)
 }

@@ -97,7 +97,8 @@ impl Shared {
 impl Swarm {
     /// `count` agents, called `agent-0` and so on, that ask the first `voters` of `nodes` to be admitted, some at a time.
     pub(crate) fn start(nodes: &Nodes, voters: usize, count: usize) -> Result<Self, BenchError> {
-        let (authority, voters) = cluster(nodes, voters).map_err(|error| not_admitted(&error))?;
+        let (authority, voters) = cluster(nodes, voters)
+            .map_err(|error| failed("admit agents")(std::io::Error::other(error.to_string())))?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
@@ -461,10 +462,7 @@ fn cpu() -> Result<NodeCpu, BenchError> {
             hypervisor.node_processor(),
         )?)
     };
-    told().map_err(|error| BenchError::System {
-        doing: "detect CPU features".into(),
-        source: std::io::Error::other(error),
-    })
+    told().map_err(|error| failed("detect CPU features")(std::io::Error::other(error)))
 }
 
 fn encoded(record: &impl Record) -> Vec<u8> {
@@ -495,11 +493,4 @@ fn cluster(nodes: &Nodes, voters: usize) -> Result<(Authority, Vec<Peer>), Coded
     }
     let missing = || CodedError::new(ErrorCode::Other, "no node has the CA key");
     Ok((found.ok_or_else(missing)?, peers))
-}
-
-fn not_admitted(error: &CodedError) -> BenchError {
-    BenchError::System {
-        doing: "admit agents".into(),
-        source: std::io::Error::other(error.to_string()),
-    }
 }

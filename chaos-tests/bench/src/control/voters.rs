@@ -1,13 +1,14 @@
 //! Three voters, seen from the measurement.
 
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use super::process::Children;
 use super::voter::node;
 use super::wire;
-use crate::{BenchError, failed};
+use crate::{BenchError, failed, poll};
 
 /// Longer than anything here takes.
 const LONG: Duration = Duration::from_secs(60);
@@ -15,10 +16,8 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// Three voters, killed when this goes.
 pub(super) struct Voters {
-    program: PathBuf,
-    folder: PathBuf,
     ports: [u16; 3],
-    children: [Option<Child>; 3],
+    children: Children,
 }
 
 /// What a voter says it is.
@@ -45,14 +44,20 @@ pub(super) fn free_ports<const N: usize>() -> Result<[u16; N], BenchError> {
 impl Voters {
     /// Starts three and makes them one cluster.
     pub(super) fn start(folder: &Path) -> Result<Self, BenchError> {
+        let program = std::env::current_exe().map_err(failed("locate this binary"))?;
         let mut voters = Self {
-            program: std::env::current_exe().map_err(failed("locate this binary"))?,
-            folder: folder.to_owned(),
             ports: free_ports()?,
-            children: [None, None, None],
+            children: Children::default(),
         };
-        for number in [1, 2, 3] {
-            voters.spawn(number)?;
+        for (number, port) in (1..).zip(voters.ports) {
+            let child = Command::new(&program)
+                .args(["voter", &number.to_string(), &port.to_string()])
+                .arg(folder.join(format!("voter-{number}")))
+                .arg(voters.address(1))
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .spawn();
+            voters.children.add(child.map_err(failed("start a voter"))?);
         }
         voters.tell(1, wire::BEGIN, voters.address(1).as_bytes())?;
         for number in [2, 3] {
@@ -65,40 +70,18 @@ impl Voters {
             .flat_map(|n| *node(*n).as_bytes())
             .collect();
         voters.tell(1, wire::VOTERS, &ids)?;
-        voters.wait("three voters", |status| {
-            status.voters == 3 && status.leader != 0
-        })?;
+        let is_ready = |number| {
+            voters
+                .status(number)
+                .is_some_and(|status| status.voters == 3 && status.leader != 0)
+        };
+        poll(LONG, POLL, || (1..=3).all(is_ready).then_some(()))
+            .ok_or_else(|| BenchError::not_seen("voters", "three voters", ""))?;
         Ok(voters)
     }
 
     pub(super) fn address(&self, number: u8) -> String {
         format!("127.0.0.1:{}", self.ports[usize::from(number) - 1])
-    }
-
-    /// Starts one, also again.
-    pub(super) fn spawn(&mut self, number: u8) -> Result<(), BenchError> {
-        let at = usize::from(number) - 1;
-        let child = Command::new(&self.program)
-            .args(["voter", &number.to_string(), &self.ports[at].to_string()])
-            .arg(self.folder.join(format!("voter-{number}")))
-            .arg(self.address(1))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .spawn();
-        self.children[at] = Some(child.map_err(failed("start a voter"))?);
-        Ok(())
-    }
-
-    /// Kills one with SIGKILL.
-    pub(super) fn kill(&mut self, number: u8) -> Result<(), BenchError> {
-        match self.children[usize::from(number) - 1].take() {
-            Some(mut child) => {
-                child.kill().map_err(failed("kill a voter"))?;
-                child.wait().map_err(failed("kill a voter"))?;
-                Ok(())
-            }
-            None => Ok(()),
-        }
     }
 
     pub(super) fn connect(&self, number: u8) -> std::io::Result<TcpStream> {
@@ -121,67 +104,21 @@ impl Voters {
 
     /// Who leads.
     pub(super) fn leader(&self) -> Result<u8, BenchError> {
-        let deadline = Instant::now() + LONG;
-        while Instant::now() < deadline {
-            let leads = |n: &u8| self.status(*n).is_some_and(|status| status.am_leader);
-            if let Some(number) = [1, 2, 3].into_iter().find(leads) {
-                return Ok(number);
-            }
-            std::thread::sleep(POLL);
-        }
-        Err(not_seen("a leader"))
-    }
-
-    /// Waits until every voter says so.
-    pub(super) fn wait(
-        &self,
-        what: &str,
-        is_so: impl Fn(Status) -> bool,
-    ) -> Result<(), BenchError> {
-        let deadline = Instant::now() + LONG;
-        while Instant::now() < deadline {
-            if [1, 2, 3]
-                .iter()
-                .all(|n| self.status(*n).is_some_and(&is_so))
-            {
-                return Ok(());
-            }
-            std::thread::sleep(POLL);
-        }
-        Err(not_seen(what))
+        let leads = |n: &u8| self.status(*n).is_some_and(|status| status.am_leader);
+        poll(LONG, POLL, || (1..=3).find(leads))
+            .ok_or_else(|| BenchError::not_seen("voters", "a leader", ""))
     }
 
     /// Asks until it is done.
     pub(super) fn tell(&self, number: u8, kind: u8, payload: &[u8]) -> Result<(), BenchError> {
-        let deadline = Instant::now() + LONG;
         let mut why = "no connection".to_owned();
-        while Instant::now() < deadline {
-            if let Ok(mut stream) = self.connect(number) {
-                match wire::ask(&mut stream, kind, payload) {
-                    Ok(Ok(_)) => return Ok(()),
-                    Ok(Err(error)) => why = error,
-                    Err(error) => why = error.to_string(),
-                }
-            }
-            std::thread::sleep(POLL);
-        }
-        Err(not_seen(&format!("request {kind} done ({why})")))
-    }
-}
-
-impl Drop for Voters {
-    fn drop(&mut self) {
-        for number in [1, 2, 3] {
-            // It may be gone already.
-            let _ = self.kill(number);
-        }
-    }
-}
-
-fn not_seen(expected: &str) -> BenchError {
-    BenchError::NotSeen {
-        program: "voters".into(),
-        expected: expected.into(),
-        said: String::new(),
+        let done = poll(LONG, POLL, || {
+            let answer = wire::ask(&mut self.connect(number).ok()?, kind, payload);
+            let answer = answer.unwrap_or_else(|error| Err(error.to_string()));
+            answer.map(drop).map_err(|error| why = error).ok()
+        });
+        done.ok_or_else(|| {
+            BenchError::not_seen("voters", &format!("request {kind} done ({why})"), "")
+        })
     }
 }

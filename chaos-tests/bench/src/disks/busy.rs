@@ -11,7 +11,7 @@ use super::super::nodes::SHORT;
 use super::super::{Aim, Bench, BenchError, Row, Samples, chain};
 use super::cluster::{Nodes, Storage, TMPFS};
 use super::qemu::{MIRROR, Mirror};
-use super::{IDLE, Shape, require_space, single};
+use super::{IDLE, Shape, require_space};
 
 /// The names and options of `blk-bench` workloads.
 const SEQUENTIAL: (&str, &str) = ("sequential", "op:write,block:128K,depth:4,unique:on");
@@ -73,7 +73,7 @@ impl Setup<'_> {
                 Row::new(what, unit, samples, aim)
             };
             let time = |factor| row("time", "s", &copied.seconds, Aim::AtMostOfPeer(factor));
-            let failures = single((copied.failures + replicated.failures).into());
+            let failures = Samples::from_iter([f64::from(copied.failures + replicated.failures)]);
             rows.extend([
                 row("not completed", "count", &failures, Aim::AtMost(0.0)),
                 time(2.5).beside("idle VM", &idle.seconds),
@@ -93,11 +93,7 @@ impl Setup<'_> {
                 ("longest downtime", copied),
                 ("longest downtime to a replica's node", replicated),
             ] {
-                let longest = results
-                    .downtimes_ms
-                    .quantile(1.0)
-                    .map(single)
-                    .unwrap_or_default();
+                let longest = Samples::from_iter(results.downtimes_ms.quantile(1.0));
                 rows.push(row(figure, "ms", &longest, Aim::AtMost(DOWNTIME_LIMIT_MS)));
             }
         }
@@ -119,8 +115,7 @@ impl Setup<'_> {
         sleep(WARM_UP);
         // The guest would be idle.
         if let Some(line) = vm.printed("error") {
-            let key = "running workload".into();
-            return Err(BenchError::Report { line, key });
+            return Err(BenchError::missing(line, "running workload"));
         }
         match vm.migrate() {
             Ok(time) => {

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use godwit_chaos_tests::nested::external;
 use godwit_lab::{Options, Place};
 use godwit_proto::api::{ReplicationState, Volume};
 use serde_json::Value;
@@ -79,8 +78,7 @@ impl Nodes {
     /// Limits each direction to 1 Gb/s, including Ethernet headers.
     pub(super) fn limit_link(&self) -> Result<(), BenchError> {
         for host in &self.0.nodes {
-            let shape = "qdisc add dev wan root tbf rate 1gbit burst 256kb latency 10ms";
-            external::run(host.command("tc").args(shape.split(' ')), SHORT)?;
+            host.shape("wan", "rate 1gbit burst 256kb latency 10ms")?;
         }
         Ok(())
     }
@@ -198,8 +196,7 @@ impl Nodes {
         // Dropping a replica would make Godwit look faster.
         let after = self.replication(volume)?;
         if membership(&after) != membership(&before) {
-            let (line, key) = (after.to_string(), "continuously in-sync replica".into());
-            return Err(BenchError::Report { line, key });
+            return Err(BenchError::missing(after, "continuously in-sync replica"));
         }
         Ok((vm, line))
     }
@@ -318,8 +315,7 @@ pub(super) fn membership(replication: &Value) -> Vec<(&Value, &Value)> {
 
 fn text(document: &Value, pointer: &str) -> Result<String, BenchError> {
     let found = document.pointer(pointer).and_then(Value::as_str);
-    found.map(Into::into).ok_or_else(|| BenchError::Report {
-        line: document.to_string(),
-        key: pointer.into(),
-    })
+    found
+        .map(Into::into)
+        .ok_or_else(|| BenchError::missing(document, pointer))
 }

@@ -10,6 +10,7 @@ use super::super::{Aim, Bench, BenchError, Program, Row, Samples, image};
 use super::cluster::{Nodes, Storage};
 use super::qemu::{MIRROR, Mirror};
 use super::{IDLE, MEMORY_MIB, Shape, require_space};
+use crate::program::without_errors;
 
 pub(super) const DATA_MIB: u64 = 128;
 const LARGE: Shape = Shape::large(DATA_MIB);
@@ -72,15 +73,6 @@ impl Case {
     fn row(&self, setup: &str, samples: &Samples, aim: Aim) -> Row {
         Row::new(format!("{}, {setup}", self.name), self.unit, samples, aim)
     }
-}
-
-/// Rejects a report of `blk-bench` with failed requests.
-pub(super) fn without_errors(line: String) -> Result<String, BenchError> {
-    if number(&line, "errors")? != 0.0 {
-        let key = "errors=0".into();
-        return Err(BenchError::Report { line, key });
-    }
-    Ok(line)
 }
 
 /// One run of a workload on a new disk.

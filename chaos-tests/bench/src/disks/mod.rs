@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
 
-use super::{BenchError, Part, Samples, failed};
+use super::{BenchError, Part, failed};
 
 pub(super) const PARTS: &[Part] = &[
     ("writes", io::writes),
@@ -69,12 +69,6 @@ fn require_space(dir: &Path, data_mib: u64) -> Result<(), BenchError> {
         return Err(unusable(std::io::Error::other(text)));
     }
     Ok(())
-}
-
-fn single(value: f64) -> Samples {
-    let mut samples = Samples::new();
-    samples.push(value);
-    samples
 }
 
 /// Overwrites the start of a file with incompressible data, and syncs it.

@@ -46,8 +46,7 @@ impl Qemu {
         let qemu = guest.qemu(peer, QemuMachine::Q35, "threads");
         let socket = bench.file(&format!("{end:?}.qmp"));
         let _ = fs::remove_file(&socket);
-        let mut command = host.command(qemu.get_program());
-        command.args(qemu.get_args());
+        let mut command = host.wrap(&qemu);
         command.args([
             "-qmp",
             &format!("unix:{},server=on,wait=off", socket.display()),
@@ -167,14 +166,8 @@ impl<'a> Mirror<'a> {
 
     pub(super) fn start(&self, end: End, cmdline: &str) -> Result<Qemu, BenchError> {
         let drive = format!("cache=writeback,file={}", self.file(end).display());
-        Qemu::start(
-            self.bench,
-            self.peer,
-            &self.nodes.0.nodes[end as usize],
-            end,
-            &drive,
-            cmdline,
-        )
+        let host = &self.nodes.0.nodes[end as usize];
+        Qemu::start(self.bench, self.peer, host, end, &drive, cmdline)
     }
 
     /// Runs a `blk-bench` workload on a write-blocking mirror, and returns its report. The mirror does not forward flushes.

@@ -6,10 +6,11 @@ use godwit_lab::SHARED_POOL;
 
 use super::super::nodes::has_kvm_for_linux;
 use super::super::{Bench, BenchError};
-use super::cluster::{Cluster, missing, response};
+use super::cluster::Cluster;
 use super::debian_disk::{CMDLINE, DebianDisk};
 use super::watcher::{Device, Watcher};
 use super::{ADDED_DISK_MIB, ADDED_MEMORY_MIB, MAX_MEMORY_MIB, MAX_VCPUS, MEMORY_MIB};
+use crate::nodes::response;
 
 /// VM `debian`, with its cluster.
 pub(super) struct DebianVm {
@@ -78,7 +79,9 @@ impl DebianVm {
             Device::Vcpu => format!("vm set debian --vcpus {}", 1 + number),
         };
         match &self.cluster.run(&line)?["object"]["pending"] {
-            pending if pending["status"] == "needs-restart" => Err(missing(pending, "hot plug")),
+            pending if pending["status"] == "needs-restart" => {
+                Err(BenchError::missing(pending, "hot plug"))
+            }
             _ => Ok(()),
         }
     }

@@ -48,9 +48,8 @@ impl Qemu {
         );
         let drive = format!("if=none,id=root,format=raw,file={}", vm.disk.raw.display());
         let monitor = format!("unix:{},server=on,wait=off", socket.display());
-        let qemu = peer.command();
-        let mut command = vm.cluster.host.command(qemu.get_program());
-        command.args(qemu.get_args()).args(options.split(' '));
+        let mut command = vm.cluster.host.wrap(&peer.command());
+        command.args(options.split(' '));
         command.args(["-drive", &drive, "-qmp", &monitor, "-append", CMDLINE]);
         command.arg("-kernel").arg(&vm.disk.kernel);
         command.arg("-initrd").arg(&vm.disk.initrd);

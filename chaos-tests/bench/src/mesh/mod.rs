@@ -81,9 +81,7 @@ pub(super) fn gaps(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         })?;
         let usual = undisturbed.median().unwrap_or_default();
         for (_, name, gaps) in events {
-            let mut beyond = Samples::new();
-            gaps.values()
-                .for_each(|gap| beyond.push((gap - usual).max(0.0)));
+            let beyond = Samples::from_iter(gaps.values().map(|gap| (gap - usual).max(0.0)));
             let what =
                 format!("longest gap in a daemon's {name}, beyond an undisturbed run, {path}");
             rows.push(

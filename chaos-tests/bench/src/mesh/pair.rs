@@ -60,22 +60,10 @@ impl Pair {
                     .any(|network| network["name"] == "default")
                     .then_some(())
             })?;
-            cluster.godwit(
-                &[
-                    "vm",
-                    "create",
-                    node,
-                    "--memory",
-                    "64M",
-                    "--net",
-                    "default",
-                    "--node",
-                    node,
-                    "--cmdline",
-                    "heartbeat=500 tick=50000",
-                ],
-                SHORT,
-            )?;
+            let line =
+                format!("vm create {node} --memory 64M --net default --node {node} --cmdline");
+            let words = line.split(' ').chain(["heartbeat=500 tick=50000"]);
+            cluster.godwit(&Vec::from_iter(words), SHORT)?;
             let shown = cluster.godwit(&["vm", "show", node], SHORT)?;
             let [mac, address] = ["mac", "address"]
                 .map(|key| shown["networks"][0][key].as_str().unwrap_or_default());
@@ -140,15 +128,15 @@ impl Pair {
             };
             if is_encrypted {
                 sh(host, &format!(
-"cd '{keys}'; for key in 10 11; do test -e $key || wg genkey > $key; done
+                    "cd '{keys}'; for key in 10 11; do test -e $key || wg genkey > $key; done
                      ip link add wg0 mtu 1440 up type wireguard; ip address add {net}.{here}/24 dev wg0
                      wg set wg0 listen-port 7000 private-key {here} peer $(wg pubkey < {there}) \
                      endpoint 203.0.113.{there}:7000 allowed-ips {net}.{there}/32"))?;
             }
             host.wire("guest1", vm, "hand")?;
             host.ip(&["link add br1 up type bridge",
-&format!("link add vxlan0 up master br1 type vxlan id 7 remote {net}.{there} dstport 4789"),
-"link set guest1 master br1 up"])?;
+                &format!("link add vxlan0 up master br1 type vxlan id 7 remote {net}.{there} dstport 4789"),
+                "link set guest1 master br1 up"])?;
             vm.ip(&[
                 &format!("link set hand mtu {mtu} up"),
                 &format!("address add 198.51.100.{here}/24 dev hand"),

@@ -69,10 +69,7 @@ pub(super) fn idle(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     movers.extend([Mover::Godwit; 2]);
     let compared = compare(bench, &link, &guest, &Asked::default(), &movers)?;
     let what = "downtime, idle 1 GiB VM";
-    let mut last = Samples::new();
-    if let Some(p99) = compared.seen.godwit.quantile(0.99) {
-        last.push(p99);
-    }
+    let last = Samples::from_iter(compared.seen.godwit.quantile(0.99));
     let mut longest = Row::new(format!("{what}, p99"), "ms", &last, Aim::AtMost(10.0));
     longest.repeats[0] = compared.seen.godwit.count();
     let mut rows = compared.rows(what, [0.5, 0.3].map(Aim::AtMostOfPeer));
@@ -107,10 +104,8 @@ pub(super) fn half_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let movers = movers(bench, &BUSY_TUNINGS, &[1]);
     let compared = compare(bench, &link, &guest, &asked, &movers)?;
     let what = "downtime, dirty rate at half of 1 Gb/s";
-    let mut worst = Samples::new();
-    if let Some([_, most]) = compared.seen.godwit.spread() {
-        worst.push(most / DOWNTIME_LIMIT_MS as f64);
-    }
+    let spread = compared.seen.godwit.spread();
+    let worst = Samples::from_iter(spread.map(|[_, most]| most / DOWNTIME_LIMIT_MS as f64));
     let longest = format!("{what}, maximum / {DOWNTIME_LIMIT_MS} ms limit");
     let mut longest = Row::new(longest, "x", &worst, Aim::AtMost(1.1));
     longest.repeats[0] = compared.seen.godwit.count();

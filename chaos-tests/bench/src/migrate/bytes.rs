@@ -41,18 +41,9 @@ pub(super) fn contents(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     idle.memory_mib = IDLE_MIB;
     let all = (IDLE_MIB << 20) as f64;
     // The time for some kilobytes is not the wire's.
-    rows.extend(
-        of_guest(
-            bench,
-            &link,
-            &idle,
-            "idle VM with zeroed memory",
-            all,
-            0.001,
-        )?
-        .into_iter()
-        .take(1),
-    );
+    let name = "idle VM with zeroed memory";
+    let idle_rows = of_guest(bench, &link, &idle, name, all, 0.001)?;
+    rows.extend(idle_rows.into_iter().take(1));
     Ok(rows)
 }
 

@@ -15,6 +15,7 @@ use super::super::{Bench, BenchError, Program, failed, image};
 use super::godwit::fresh;
 use super::link::{End, Link};
 use super::trip::Asked;
+use crate::poll;
 
 const PORT: u16 = 4446;
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -99,7 +100,7 @@ impl Process {
             ["api", "events"].map(|kind| fresh(bench, &format!("{end:?}.{kind}")));
         command.args(["--api-socket", &format!("path={}", socket.display())]);
         command.args(["--event-monitor", &format!("path={}", events.display())]);
-        let program = Program::start(NAME, &mut link.at(end, &command))?;
+        let program = Program::start(NAME, &mut link.host(end).wrap(&command))?;
         Ok(Self {
             program,
             socket,
@@ -109,7 +110,7 @@ impl Process {
 
     /// Sends a request, and returns the connection on which the response will arrive.
     fn request(&mut self, action: &str, body: &Value) -> Result<UnixStream, BenchError> {
-        let stream = poll(|| UnixStream::connect(&self.socket).ok());
+        let stream = poll(TIMEOUT, POLL, || UnixStream::connect(&self.socket).ok());
         let mut stream = stream.ok_or_else(|| self.program.not_seen("its API socket"))?;
         let body = body.to_string();
         let request = format!(
@@ -122,23 +123,9 @@ impl Process {
     }
 
     fn await_event(&mut self, name: &str) -> Result<(), BenchError> {
-        poll(|| {
-            fs::read_to_string(&self.events)
-                .ok()?
-                .contains(name)
-                .then_some(())
-        })
-        .ok_or_else(|| self.program.not_seen(name))
-    }
-}
-
-fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt() {
-            None if Instant::now() < deadline => std::thread::sleep(POLL),
-            result => return result,
-        }
+        let events = || fs::read_to_string(&self.events).ok();
+        let found = poll(TIMEOUT, POLL, || events()?.contains(name).then_some(()));
+        found.ok_or_else(|| self.program.not_seen(name))
     }
 }
 

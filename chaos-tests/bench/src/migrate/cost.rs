@@ -8,7 +8,7 @@ use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Row, image, overhead};
 use super::corpus::Kind;
 use super::heartbeat;
-use super::link::{End, Link, Speed};
+use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
 use super::results::{Results, movers};
 use super::trip::{Asked, Mover, Pair, Trip, once};
@@ -70,10 +70,10 @@ fn undisturbed(trip: &Trip) -> Result<f64, BenchError> {
     }
     match (rate(&before), rate(&during)) {
         (Some(before), Some(during)) => Ok(during / before),
-        _ => Err(BenchError::Report {
-            line: format!("{} lines before, {} during", before.len(), during.len()),
-            key: "two dirty lines both before and during the migration".to_owned(),
-        }),
+        _ => Err(BenchError::missing(
+            format!("{} lines before, {} during", before.len(), during.len()),
+            "two dirty lines both before and during the migration",
+        )),
     }
 }
 
@@ -96,16 +96,14 @@ pub(super) fn with_peaks(
     let over = AtomicBool::new(false);
     let (trip, peaks) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| peaks(pids, &over));
-        let trip = pair.migrate(bench, link, End::Source, asked);
+        let trip = pair.migrate(bench, link, asked);
         over.store(true, Ordering::Release);
         let peaks = watcher.join().expect("watching does not panic");
         trip.map(|trip| (trip, peaks))
     })?;
     if peaks.contains(&0.0) {
-        return Err(BenchError::Report {
-            line: format!("the memory maps of {}", mover.name()),
-            key: "guest memory mapping".to_owned(),
-        });
+        let maps = format!("the memory maps of {}", mover.name());
+        return Err(BenchError::missing(maps, "guest memory mapping"));
     }
     Ok((trip, peaks))
 }

@@ -56,10 +56,8 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
         Ok(())
     })?;
     let what = "dirty rate at 4 x 1 Gb/s, hybrid";
-    let mut times = Samples::new();
-    if let (Some(busy), Some(idle)) = (godwit.median(), base.median()) {
-        times.push(busy / idle);
-    }
+    let medians = godwit.median().zip(base.median());
+    let times = Samples::from_iter(medians.map(|(busy, idle)| busy / idle));
     let mut by_idle = Row::new(
         format!("{what}, downtime / idle downtime"),
         "x",

@@ -3,16 +3,12 @@
 //! The source encrypts each record in a buffer that stays in the cache. The target receives it over TCP straight into new huge
 //! pages, and decrypts it there. The key is fixed, and nothing is negotiated.
 
-use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsFd;
-use std::path::Path;
+use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use memmap2::{Advice, MmapMut};
 use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::super::{BenchError, failed};
@@ -27,7 +23,7 @@ pub(super) fn copy(link: &Link, bytes: &[u8]) -> Result<(Duration, [f64; 2]), Be
     let mut content = huge_pages(bytes.len()).map_err(failed("allocate memory"))?;
     content.copy_from_slice(bytes);
     let mut received = huge_pages(bytes.len()).map_err(failed("allocate memory"))?;
-    let (source, target) = connect(link).map_err(failed("connect over TCP"))?;
+    let (source, target) = connect(link)?;
     let mut memory = touch_free_memory(bytes.len() as u64)?;
     memory.start_releasing()?;
     let copied = memory.release_during(|| {
@@ -50,24 +46,13 @@ fn huge_pages(bytes: usize) -> io::Result<MmapMut> {
     Ok(memory)
 }
 
-fn connect(link: &Link) -> io::Result<(TcpStream, TcpStream)> {
-    let [source, target] = [End::Source, End::Target].map(|end| link.namespace_of(end));
-    let thread = std::thread::spawn(move || {
-        enter(&target)?;
-        let listener = TcpListener::bind(SocketAddr::from((End::Target.address(), 0)))?;
-        enter(&source)?;
-        let stream = TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT)?;
-        Ok((stream, listener.accept()?.0))
-    });
-    thread.join().expect("connecting does not panic")
-}
-
-fn enter(namespace: &Path) -> io::Result<()> {
-    let kind = Some(LinkNameSpaceType::Network);
-    Ok(move_into_link_name_space(
-        File::open(namespace)?.as_fd(),
-        kind,
-    )?)
+fn connect(link: &Link) -> Result<(TcpStream, TcpStream), BenchError> {
+    let failed = failed("connect over TCP");
+    let listen = || TcpListener::bind((End::Target.address(), 0));
+    let listener = link.host(End::Target).within(listen)?.map_err(&failed)?;
+    let connect = || TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT);
+    let stream = link.host(End::Source).within(connect)?.map_err(&failed)?;
+    Ok((stream, listener.accept().map_err(&failed)?.0))
 }
 
 fn thread_seconds() -> f64 {

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::qmp::Qmp;
 use super::super::{Bench, BenchError, Peer, Program, failed};
+use super::godwit::fresh;
 use super::link::{End, Link};
 use super::trip::{Asked, Mode};
 
@@ -121,17 +122,6 @@ pub(super) struct QemuProcess {
 }
 
 impl QemuProcess {
-    /// Starts `guest` at the source.
-    pub(super) fn run(
-        bench: &Bench,
-        peer: &Peer,
-        link: &Link,
-        guest: &BenchGuest,
-        tuning: Tuning,
-    ) -> Result<Self, BenchError> {
-        Self::start(bench, peer, link, End::Source, guest, tuning)
-    }
-
     /// Waits for `guest` at the target.
     pub(super) fn receive(
         bench: &Bench,
@@ -147,7 +137,8 @@ impl QemuProcess {
         Ok(target)
     }
 
-    fn start(
+    /// Starts `guest` at the source, or a QEMU that is not yet listening at the target.
+    pub(super) fn start(
         bench: &Bench,
         peer: &Peer,
         link: &Link,
@@ -155,9 +146,7 @@ impl QemuProcess {
         guest: &BenchGuest,
         tuning: Tuning,
     ) -> Result<Self, BenchError> {
-        let socket = bench.file(&format!("{end:?}.qmp"));
-        // Left from the trip before.
-        let _ = fs::remove_file(&socket);
+        let socket = fresh(bench, &format!("{end:?}.qmp"));
         let accelerator = match tuning.dirty_ring {
             true => "kvm,dirty-ring-size=4096",
             false => "kvm",
@@ -171,7 +160,7 @@ impl QemuProcess {
         if tuning.tls {
             command.args(["-object", &credentials(bench, end)?]);
         }
-        let program = Program::start("QEMU", &mut link.at(end, &command))?;
+        let program = Program::start("QEMU", &mut link.host(end).wrap(&command))?;
         Ok(Self {
             program,
             qmp: Qmp::connect(&socket)?,
@@ -200,7 +189,7 @@ impl QemuProcess {
         loop {
             let info = self.qmp.run("query-migrate", &json!({}))?;
             match info["status"].as_str() {
-                Some("active") if follows && goes_first(asked.mode, &info) => {
+                Some("active") if follows && goes_first(&info) => {
                     self.qmp.run("migrate-start-postcopy", &json!({}))?;
                     follows = false;
                 }
@@ -218,8 +207,8 @@ impl QemuProcess {
 }
 
 /// Whether it is time that the guest goes before its memory.
-fn goes_first(mode: Mode, info: &Value) -> bool {
-    mode == Mode::PostCopy || info["ram"]["dirty-sync-count"].as_u64() > Some(1)
+fn goes_first(info: &Value) -> bool {
+    info["ram"]["dirty-sync-count"].as_u64() > Some(1)
 }
 
 fn uri() -> Value {

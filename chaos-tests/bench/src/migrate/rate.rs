@@ -27,15 +27,7 @@ enum Turn<'a> {
 }
 
 pub(super) fn random_1500(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    measure(bench, Speed::UnshapedOrdinary, Kind::Random, &[MULTIFD])
-}
-
-fn measure(
-    bench: &Bench,
-    speed: Speed,
-    kind: Kind,
-    tunings: &[Tuning],
-) -> Result<Vec<Row>, BenchError> {
+    let (speed, kind) = (Speed::UnshapedOrdinary, Kind::Random);
     let link = Link::new(speed)?;
     let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::calm_words());
     guest.memory_mib = CONTENT_MIB + OTHER_MIB;
@@ -52,7 +44,7 @@ fn measure(
         transport: Some("tcp"),
         ..Asked::without_downtime()
     };
-    let mut turns: Vec<_> = movers(bench, tunings, &CONNECTIONS)
+    let mut turns: Vec<_> = movers(bench, &[MULTIFD], &CONNECTIONS)
         .into_iter()
         .map(Turn::Migration)
         .chain([Turn::OverTcp, Turn::Limit])

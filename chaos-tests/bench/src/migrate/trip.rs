@@ -48,8 +48,6 @@ impl Mover<'_> {
 pub(super) enum Mode {
     /// All memory.
     PreCopy,
-    /// The guest.
-    PostCopy,
     /// Memory while that gets anywhere, then the guest. QEMU is told to let the guest go when it
     /// has copied all memory once.
     Hybrid,
@@ -60,7 +58,6 @@ impl Mode {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::PreCopy => "pre-copy",
-            Self::PostCopy => "post-copy",
             Self::Hybrid => "hybrid",
         }
     }
@@ -73,14 +70,8 @@ pub(super) struct Asked {
     pub(super) ready: &'static str,
     /// What goes first.
     pub(super) mode: Mode,
-    /// Whether Godwit keeps the memory at the source, for the way back.
-    pub(super) retain: bool,
     /// The longest blackout; 300 ms for both when it is not given.
     pub(super) downtime_limit_ms: Option<u64>,
-    /// The number of Godwit's loops; it finds one itself when none is given.
-    pub(super) loops: Option<u16>,
-    /// Godwit's `--compression`, if not its default.
-    pub(super) compression: Option<&'static str>,
     /// Godwit's `--transport`, if not its default.
     pub(super) transport: Option<&'static str>,
     /// The memory that the target will take for the guest's content.
@@ -98,10 +89,7 @@ impl Default for Asked {
         Self {
             ready: "heartbeat",
             mode: Mode::PreCopy,
-            retain: false,
             downtime_limit_ms: None,
-            loops: None,
-            compression: None,
             transport: None,
             content_bytes: 0,
             calm: Duration::ZERO,
@@ -177,11 +165,11 @@ impl Pair {
     ) -> Result<Self, BenchError> {
         let mut pair = match mover {
             Mover::Godwit => Self::Godwit {
-                source: GodwitProcess::run(bench, link, End::Source, guest)?,
-                target: GodwitProcess::receive(bench, link, End::Target, asked.loops)?,
+                source: GodwitProcess::run(bench, link, guest)?,
+                target: GodwitProcess::receive(bench, link)?,
             },
             Mover::Qemu(peer, tuning) => Self::Qemu {
-                source: QemuProcess::run(bench, peer, link, guest, tuning)?,
+                source: QemuProcess::start(bench, peer, link, End::Source, guest, tuning)?,
                 target: QemuProcess::receive(bench, peer, link, guest, tuning, asked)?,
                 tuning,
             },
@@ -207,12 +195,11 @@ impl Pair {
         Ok([source.processor_seconds()?, target.processor_seconds()?])
     }
 
-    /// Moves the guest from `from`.
+    /// Moves the guest to the target.
     pub(super) fn migrate(
         &mut self,
         bench: &Bench,
         link: &Link,
-        from: End,
         asked: &Asked,
     ) -> Result<Trip, BenchError> {
         let epoch = Instant::now();
@@ -231,7 +218,7 @@ impl Pair {
         said.extend(self.programs()[0].lines_until_quiet(Duration::ZERO));
         let before = Beats::listen(self.programs()[0], epoch, beats, &mut said)?;
         let count = || match link.speed.bytes_per_second() {
-            Some(_) => link.wire_bytes(from),
+            Some(_) => link.wire_bytes(),
             None => Ok(0),
         };
         let bytes_before = count()?;
@@ -283,5 +270,5 @@ pub(super) fn once(
             .map_or(asked.content_bytes, |content| content.bytes),
         ..asked.clone()
     };
-    Pair::start(bench, link, guest, mover, asked)?.migrate(bench, link, End::Source, asked)
+    Pair::start(bench, link, guest, mover, asked)?.migrate(bench, link, asked)
 }

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use godwit_chaos_tests::nested::external;
 use serde_json::Value;
 
 use super::super::nodes::{Cluster, LONG, SHORT};
@@ -14,24 +13,23 @@ const WRITTEN: u64 = 64 << 20;
 /// Bytes a second: 1 Gb/s.
 const LINK: f64 = 125e6;
 /// The buffer of the link: 10 ms, as a switch with a shallow one.
-const SHAPE: &str = "root tbf rate 1gbit burst 64kb latency 10ms";
+const SHAPE: &str = "rate 1gbit burst 64kb latency 10ms";
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let cluster = Cluster::on(bench, "auto")?;
     for host in &cluster.nodes {
-        let shape = format!("qdisc add dev wan {SHAPE}");
-        external::run(host.command("tc").args(shape.split(' ')), SHORT)?;
+        host.shape("wan", SHAPE)?;
     }
     let settings = ["cluster", "settings", "--cpu-overcommit", "16"];
     cluster.godwit(&settings, SHORT)?;
     let (mut ratio, mut blackout, mut stopped) = (Samples::new(), Samples::new(), Samples::new());
     rounds(bench.repeats(1, 5), LONG, || {
         fill(&cluster)?;
-        let before = wire_bytes(&cluster)?;
+        let before = cluster.nodes[0].shaped_bytes("wan")?;
         let began = Instant::now();
         cluster.godwit(&["node", "drain", "a", "--retain", "0"], LONG)?;
         let took = began.elapsed().as_secs_f64();
-        let sent = wire_bytes(&cluster)? - before;
+        let sent = (cluster.nodes[0].shaped_bytes("wan")? - before) as f64;
         eprintln!("bench: {sent:.0} bytes in {took:.1} s");
         ratio.push(took / (sent / LINK));
         let guests = cluster.godwit(&["vm", "list", "--node", "b"], SHORT)?;
@@ -84,20 +82,6 @@ fn fill(cluster: &Cluster) -> Result<(), BenchError> {
                 guest.is_ok_and(|guest| guest["usage"]["resident_bytes"].as_u64() >= Some(WRITTEN))
             })
             .then_some(())
-    })
-}
-
-/// What the first node has put on the wire, with all headers.
-fn wire_bytes(cluster: &Cluster) -> Result<f64, BenchError> {
-    let mut show = cluster.nodes[0].command("tc");
-    let said = external::run(
-        show.args(["-s", "-j", "qdisc", "show", "dev", "wan"]),
-        SHORT,
-    )?;
-    let shown: Value = serde_json::from_str(&said).unwrap_or_default();
-    shown[0]["bytes"].as_f64().ok_or(BenchError::Report {
-        line: said,
-        key: "bytes".into(),
     })
 }
 

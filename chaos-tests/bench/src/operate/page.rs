@@ -25,25 +25,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         live.extend(visit["live_ms"].as_f64());
         bytes.extend(visit["bytes"].as_f64().map(|bytes| bytes / 1024.0));
     }
-    let what = "first dashboard load";
+    let what = |figure| format!("first dashboard load, {figure}");
     Ok(vec![
-        Row::new(
-            format!("{what}, first paint"),
-            "ms",
-            &paint,
-            Aim::AtMost(300.0),
-        ),
-        Row::new(
-            format!("{what}, cluster visible"),
-            "ms",
-            &live,
-            Aim::Nothing,
-        ),
-        Row::new(
-            format!("{what}, transferred"),
-            "KiB",
-            &bytes,
-            Aim::AtMost(200.0),
-        ),
+        Row::new(what("first paint"), "ms", &paint, Aim::AtMost(300.0)),
+        Row::new(what("cluster visible"), "ms", &live, Aim::Nothing),
+        Row::new(what("transferred"), "KiB", &bytes, Aim::AtMost(200.0)),
     ])
 }

@@ -13,6 +13,7 @@ use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, cloud_hypervisor};
 use super::{PATIENCE, image};
+use crate::program::without_errors;
 
 const DISK_MIB: u64 = 256;
 const AIO: [&str; 2] = ["threads", "io_uring"];
@@ -102,13 +103,7 @@ fn measure(bench: &Bench, cases: impl IntoIterator<Item = Case>) -> Result<Vec<R
 }
 
 fn result(mut program: Program, unit: &str) -> Result<f64, BenchError> {
-    let (_, line) = program.line("blk-bench", PATIENCE)?;
-    if number(&line, "errors")? != 0.0 {
-        return Err(BenchError::Report {
-            line,
-            key: "errors=0".to_owned(),
-        });
-    }
+    let line = without_errors(program.line("blk-bench", PATIENCE)?.1)?;
     let rate = number(&line, "iops")?;
     Ok(match unit {
         "IOPS" => rate,

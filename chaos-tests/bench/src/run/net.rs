@@ -4,23 +4,16 @@
 //! enters it with one thread, from which the VMMs are started as well. QEMU has no
 //! vhost, which Godwit does not use either, and its default firmware.
 
-use std::fs::File;
 use std::net::UdpSocket;
-use std::os::fd::AsFd;
-use std::process::Command;
 use std::time::{Duration, Instant};
-
-use godwit_chaos_tests::nested::external;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::program::number;
 use super::super::{Aim, Bench, BenchError, Program, Row, Samples, failed, rounds};
 use super::{PATIENCE, image};
+use crate::hosts::Host;
 
 const LIMIT: Duration = Duration::from_secs(90);
-const SETUP: Duration = Duration::from_secs(10);
-const NAMESPACE_SECONDS: &str = "900";
 const TAP: &str = "tap0";
 const HOST: &str = "10.0.2.2";
 const GUEST_ECHO: &str = "10.0.2.15:7";
@@ -32,40 +25,13 @@ const ECHO_BYTES: usize = 64;
 const WARM_UP: usize = 50;
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let result = std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            let _namespace = enter_namespace()?;
-            let rows = [transmit(bench)?, echo(bench)?];
-            Ok(rows.concat())
-        });
-        thread.join()
-    });
-    result.expect("measuring does not panic")
-}
-
-/// Moves this thread into a new network namespace with a tap.
-fn enter_namespace() -> Result<Program, BenchError> {
-    let mut sleep = Command::new("unshare");
-    // It says something as soon as it is in its namespace.
-    let script = format!("echo; exec sleep {NAMESPACE_SECONDS}");
-    sleep.args(["--net", "sh", "-c", &script]);
-    let mut owner = Program::start("unshare", &mut sleep)?;
-    owner.first_byte(SETUP)?;
-    let path = format!("/proc/{}/ns/net", owner.pid());
-    let entered = File::open(&path).and_then(|namespace| {
-        let kind = Some(LinkNameSpaceType::Network);
-        Ok(move_into_link_name_space(namespace.as_fd(), kind)?)
-    });
-    entered.map_err(failed(&format!("enter {path}")))?;
-    for command in [
-        "link set lo up".to_owned(),
-        format!("tuntap add {TAP} mode tap"),
-        format!("address add {HOST}/24 dev {TAP}"),
-        format!("link set {TAP} up"),
-    ] {
-        external::run(Command::new("ip").args(command.split(' ')), SETUP)?;
-    }
-    Ok(owner)
+    let host = Host::new()?;
+    host.ip(&[
+        &format!("tuntap add {TAP} mode tap"),
+        &format!("address add {HOST}/24 dev {TAP}"),
+        &format!("link set {TAP} up"),
+    ])?;
+    host.within(|| Ok([transmit(bench)?, echo(bench)?].concat()))?
 }
 
 fn both(

@@ -48,10 +48,8 @@ fn compare<const N: usize>(
 
 /// The row of what a standby adds in each run.
 fn added(what: &str, unit: &'static str, [ours, theirs]: &[Samples; 2], most: f64) -> Row {
-    let mut differences = Samples::new();
-    for (with, without) in ours.values().zip(theirs.values()) {
-        differences.push(with - without);
-    }
+    let pairs = ours.values().zip(theirs.values());
+    let differences = Samples::from_iter(pairs.map(|(with, without)| with - without));
     let usual = theirs.median().unwrap_or_default();
     Row::new(what, unit, &differences, Aim::AtMost(most))
         .note(format!("without a standby: {usual:.2}"))
@@ -92,13 +90,9 @@ fn pause(bench: &Bench) -> Rows {
         ours.push((after[0] - before[0]) / (after[1] - before[1]) / 1e6);
         vm.require_unchanged()?;
         drop(vm);
-        theirs.extend(
-            bench
-                .peer
-                .as_ref()
-                .map(|peer| colo::pause_ms(bench, peer))
-                .transpose()?,
-        );
+        if let Some(peer) = &bench.peer {
+            theirs.push(colo::pause_ms(bench, peer)?);
+        }
     }
     Ok(vec![
         Row::new(
