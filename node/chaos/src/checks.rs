@@ -8,7 +8,7 @@ use godwit_proto::api::{
 };
 use godwit_proto::codes::CodedError;
 
-use crate::journal::{Check, Kind};
+use crate::journal::Check;
 use crate::workload::{CANARY_LABEL, Failure, Target, Workload, describe, require, retry};
 use crate::{data_disks, hot_plug};
 
@@ -36,8 +36,7 @@ impl Workload {
             return Ok(None);
         };
         let detail = format!("{count} VMs running after {:.1} s", elapsed.as_secs_f64());
-        self.journal
-            .record(Kind::Check, start, "check", Ok(&detail));
+        self.journal.checked(start, "check", &detail);
         // Finished migrations are not kept forever, so their figures are collected at every check.
         let migrations = target.api().list::<Migration>().wait();
         for migration in migrations.map(|page| page.items).unwrap_or_default() {
@@ -104,7 +103,7 @@ impl Workload {
                 .unwrap_or_default();
             let detail = format!("all {flushed} flushed writes{tpm} are intact");
             let text = format!("reboot {name}");
-            self.journal.record(Kind::Check, start, &text, Ok(&detail));
+            self.journal.checked(start, &text, &detail);
         }
         Ok(())
     }

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use godwit_client::Client;
 use godwit_lab::freeze;
@@ -24,7 +24,7 @@ use crate::scenario::{Action, NodeRef, Operation, Step};
 use crate::workload::{
     CANARY_LABEL, Confinement, Failure, MEMORY_LOAD, Target, Workload, describe,
 };
-use crate::{console, host, lock};
+use crate::{console, host, lock, unix_time};
 
 const ALLOW: (&str, &str) = ("chaos", "allow");
 const CANARY_PREFIX: &str = "chaos-";
@@ -441,13 +441,6 @@ pub(crate) fn perform(
     workload.step(target, step, Kind::Operation, |w, t| {
         w.perform(t, operation)
     })
-}
-
-fn unix_time() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_secs()
 }
 
 #[cfg(test)]

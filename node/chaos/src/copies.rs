@@ -19,7 +19,7 @@ use crate::backups::{TARGET, latest_backup, restore};
 use crate::canary::QUEUE_DEPTH;
 use crate::canary_disk::CanaryDisk;
 use crate::create::{canary_blocks, canary_stride};
-use crate::journal::{Check, Kind};
+use crate::journal::Check;
 use crate::scenario::CopyKind;
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{data_disks, hot_plug};
@@ -72,30 +72,30 @@ impl Copies {
     }
 }
 
-fn failed(error: CodedError) -> Failure {
-    Failure::Step(error.message)
-}
-
 fn volume_of(vm: &Guest) -> Result<&str, Failure> {
-    Ok(&vm
-        .disks
-        .first()
-        .ok_or(Failure::Step("the VM has no disk".into()))?
-        .volume
-        .id)
+    let missing = || Failure::Step("the VM has no disk".into());
+    Ok(&vm.disks.first().ok_or_else(missing)?.volume.id)
 }
 
 fn file_of(api: &Client, volume: &str) -> Result<String, Failure> {
     Ok(api.show::<Volume>(volume).wait()?.file_name().into())
 }
 
-pub(crate) fn export<'a>(
+/// Unlike other coded errors, a failed export is worth a retry.
+pub(crate) fn export_one(api: &Client, volume: &str) -> Result<CanaryDisk, Failure> {
+    CanaryDisk::export(api, volume).map_err(|error| Failure::Step(error.message))
+}
+
+pub(crate) fn export_permanent(api: &Client, vm: &Guest) -> Result<Vec<CanaryDisk>, Failure> {
+    let disks = data_disks::permanent(vm).iter();
+    export(api, disks.map(|disk| &disk.volume.id))
+}
+
+fn export<'a>(
     api: &Client,
     volumes: impl Iterator<Item = &'a String>,
 ) -> Result<Vec<CanaryDisk>, Failure> {
-    volumes
-        .map(|volume| CanaryDisk::export(api, volume).map_err(failed))
-        .collect()
+    volumes.map(|volume| export_one(api, volume)).collect()
 }
 
 fn snapshots_of(api: &Client, vm: &str) -> Result<Vec<Snapshot>, Failure> {
@@ -320,11 +320,10 @@ impl Workload {
         });
         if self.judge(checked, Check::Copies, timeout)?.is_some() {
             self.copies.floors.clear();
-            self.journal.record(
-                Kind::Check,
+            self.journal.checked(
                 start,
                 "read snapshots and backups",
-                Ok(&format!("{} new", self.copies.verified - before)),
+                &format!("{} new", self.copies.verified - before),
             );
         }
         Ok(())
@@ -388,7 +387,7 @@ impl Workload {
                 };
                 api.create(&request).wait()?;
             }
-            let disk = CanaryDisk::export(api, &name).map_err(failed)?;
+            let disk = export_one(api, &name)?;
             let consistency = jobs
                 .iter()
                 .find(|job| job.id == image.id)
@@ -408,12 +407,7 @@ impl Workload {
     fn check_new_vms(&mut self, api: &Client) -> Result<(), Failure> {
         for copy in api.list::<Guest>().wait()?.items {
             if let Some((vm, backup)) = self.copies.new_vms.get(&copy.name).cloned() {
-                let disks = export(
-                    api,
-                    data_disks::permanent(&copy)
-                        .iter()
-                        .map(|disk| &disk.volume.id),
-                )?;
+                let disks = export_permanent(api, &copy)?;
                 // The original may have been down after a power cut.
                 let shape = (canary_blocks(&copy), Some(Consistency::Stopped));
                 let floors = match backup {

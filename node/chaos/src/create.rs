@@ -5,11 +5,10 @@ use godwit_lab::{RBD_POOL, SHARED_POOL};
 use godwit_proto::api::{CreateGuest, CreateVolume, Failover, Guest, HugePages, NewDisk, Volume};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::device::DiskBus;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::pc::MachineType;
 
-use crate::scenario::DiskKind;
+use crate::scenario::{Create, DiskKind};
 use crate::standby::LEDGER_DISK;
 use crate::workload::{CANARY_LABEL, CANARY_MEMORY_BYTES, Failure, MEMORY_LOAD, Target, Workload};
 use crate::{data_disks, echo, hot_plug, project};
@@ -36,29 +35,25 @@ impl Workload {
     pub(crate) fn create(
         &mut self,
         target: &mut impl Target,
-        vm: &str,
-        (disk, data_disks, bus): (DiskKind, usize, Option<DiskBus>),
-        (node, is_on_lan, has_failover): (Option<&str>, bool, bool),
-        (dirty_rate, filled_bytes, is_unthrottled): (u64, u64, bool),
-        (has_hot_plug, has_tpm, has_standby): (bool, bool, bool),
+        how: &Create,
     ) -> Result<String, Failure> {
+        let (vm, disk, data_disks, bus) = (&*how.vm, how.disk, how.data_disks, how.bus);
+        let (has_tpm, has_standby, filled_bytes) = (how.has_tpm, how.has_standby, how.filled_bytes);
+        let node = self.resolve_any(target, how.node.as_ref())?;
         match target.api().show::<Guest>(vm).wait() {
             Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
-            found => {
-                return found
-                    .map_err(Failure::from)
-                    .and_then(|_| self.start(target, vm));
-            }
+            Err(error) => return Err(error.into()),
+            Ok(_) => return self.start(target, vm),
         }
         project::create_for(&target.api(), vm)?;
         let mut guest = CreateGuest {
             labels: [(CANARY_LABEL.into(), "0".into())].into(),
             memory_bytes: CANARY_MEMORY_BYTES.saturating_add(filled_bytes),
-            node: node.map(Into::into),
+            node: node.clone(),
             standby: has_standby,
             ..CreateGuest::new(vm)
         };
-        if has_failover {
+        if how.has_failover {
             guest.failover = Failover::Restart { priority: 0 };
         }
         let memory_load = if data_disks > 0 {
@@ -66,7 +61,10 @@ impl Workload {
         } else {
             MEMORY_LOAD
         };
-        let mut cmdline = format!("{memory_load},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
+        let mut cmdline = format!(
+            "{memory_load},rate:{}",
+            (how.dirty_rate / PAGE_BYTES).max(1)
+        );
         if filled_bytes > 0 {
             cmdline += &format!(" dirty={filled_bytes},entropy:100,rate:1");
         }
@@ -82,7 +80,7 @@ impl Workload {
             guest.labels.insert("stop-grace".into(), "1".into());
         }
         // The guest uses its data disks as it does plugged ones.
-        let has_hot_plug = has_hot_plug || data_disks > 0;
+        let has_hot_plug = how.has_hot_plug || data_disks > 0;
         if has_hot_plug {
             hot_plug::enable(&mut guest, &mut cmdline);
         }
@@ -99,7 +97,7 @@ impl Workload {
         if self.creations % 3 == 2 {
             guest.huge_pages = Some(HugePages::None);
         }
-        let is_on_lan = is_on_lan && self.has_lan;
+        let is_on_lan = how.is_on_lan && self.has_lan;
         if self.with_nics || is_on_lan {
             let (nic, words) = echo::nic(self.creations, is_on_lan);
             guest.networks.push(nic);
@@ -119,14 +117,14 @@ impl Workload {
             if data_disks > 0 {
                 (request.size_bytes, load) = (SMALL_DISK_BYTES, SMALL_DISK_LOAD);
             }
-            if is_unthrottled {
+            if how.is_unthrottled {
                 (request.size_bytes, load) = (REPLICATED_DISK_BYTES, UNTHROTTLED_LOAD);
             }
             if disk == DiskKind::Rbd {
                 request.pool = RBD_POOL.into();
             } else if disk != DiskKind::Shared {
                 let node = match node {
-                    Some(node) => node.into(),
+                    Some(node) => node,
                     None => schedule(target, &guest)?,
                 };
                 (request.pool, request.node) = ("default".into(), Some(node));

@@ -10,7 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::faults::FaultyLab;
-use crate::journal::{Check, Journal, Kind};
+use crate::journal::{Check, Journal};
 use crate::workload::Target;
 
 const POLL: Duration = Duration::from_millis(50);
@@ -66,7 +66,7 @@ impl Hook {
         self.runs += 1;
         let why = match status {
             Some(status) if status.success() => {
-                journal.record(Kind::Check, start, &format!("hook {point}"), Ok(""));
+                journal.checked(start, &format!("hook {point}"), "");
                 return Ok(());
             }
             Some(status) => status.to_string(),

@@ -9,8 +9,8 @@ use godwit_proto::api::{
 };
 use godwit_proto::codes::CodedError;
 
-use crate::canary_disk::CanaryDisk;
-use crate::journal::{Check, Kind};
+use crate::copies::export_one;
+use crate::journal::Check;
 use crate::scenario::{DiskKind, HardwareChange};
 use crate::workload::{CANARY_MEMORY_BYTES, Failure, Target, Workload, require, retry};
 use crate::{data_disks, host};
@@ -170,8 +170,7 @@ impl Workload {
         });
         if self.judge(checked, Check::Recovery, timeout)?.is_some() && count > 0 {
             let detail = format!("{count} read");
-            self.journal
-                .record(Kind::Check, start, "read plugged disks", Ok(&detail));
+            self.journal.checked(start, "read plugged disks", &detail);
         }
         Ok(())
     }
@@ -276,7 +275,7 @@ impl Workload {
         let flushed = self
             .canaries
             .with_spare(vm, name, |disk| disk.flushed_writes());
-        let disk = CanaryDisk::export(api, name).map_err(|error| Failure::Step(error.message))?;
+        let disk = export_one(api, name)?;
         let complete = disk.complete(SPARE_BLOCKS);
         if complete < flushed || disk.torn > 0 {
             let what = format!(

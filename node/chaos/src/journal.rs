@@ -223,6 +223,11 @@ impl Journal {
         self.record(Kind::Note, self.seconds(), text, Ok(""));
     }
 
+    /// Records a check that has passed.
+    pub(crate) fn checked(&self, start_seconds: f64, text: &str, detail: &str) {
+        self.record(Kind::Check, start_seconds, text, Ok(detail));
+    }
+
     pub(crate) fn violation(&self, check: Check, message: String) {
         let violation = Violation { check, message };
         let mut violations = lock(&self.violations);

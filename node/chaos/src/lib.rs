@@ -49,6 +49,7 @@ mod standby;
 mod workload;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use godwit_proto::api::Guest;
 
@@ -60,4 +61,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// The name of the node that a VM is on; empty if there is none.
 fn host(vm: &Guest) -> &str {
     vm.node.as_ref().map_or("", |node| &node.name)
+}
+
+fn unix_time() -> u64 {
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs()
 }

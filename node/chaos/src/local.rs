@@ -23,7 +23,8 @@ use crate::maintenance::{Binaries, Roll};
 use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{
-    Action, FaultKind, FileSystem, NODE_NAMES, ReplicaStepKind, Scenario, Step, unthrottle,
+    Action, FaultKind, FileSystem, NODE_NAMES, ReplicaStep, ReplicaStepKind, Scenario, Step,
+    unthrottle,
 };
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, ha_pause, orphans, pool_files, preflight};
@@ -115,7 +116,8 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     let result = run.execute(plan);
     let samples = observer.finish();
     run.check_panics();
-    let total = run.workload.canaries.total();
+    let (workload, canaries) = (&run.workload, &run.workload.canaries);
+    let total = canaries.total();
     let operations = run.executed.len() as u64;
     let evidence = run.target.claims.evidence();
     let mut checks = vec![
@@ -124,7 +126,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Memory, total.memory_checks, "canary reports"),
         (
             Check::Recovery,
-            run.workload.recoveries_ms.len() as u64,
+            workload.recoveries_ms.len() as u64,
             "recoveries",
         ),
         (Check::Network, run.echoes, "datagrams"),
@@ -132,27 +134,19 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Linearizable, run.api_calls, "calls"),
         (Check::Panics, nodes as u64, "logs"),
         (Check::Replicas, run.comparisons, "file comparisons"),
-        (Check::Copies, run.workload.copies.verified, "copies"),
+        (Check::Copies, workload.copies.verified, "copies"),
         (
             Check::Detached,
-            run.workload.canaries.detached_samples(),
+            canaries.detached_samples(),
             "VM process samples",
         ),
-        (
-            Check::Operations,
-            run.workload.operations.ended(),
-            "operations",
-        ),
+        (Check::Operations, workload.operations.ended(), "operations"),
         (
             Check::Backups,
-            run.workload.backups.counts().restores,
+            workload.backups.counts().restores,
             "restores",
         ),
-        (
-            Check::Replies,
-            run.workload.canaries.reply_count(),
-            "replies",
-        ),
+        (Check::Replies, canaries.reply_count(), "replies"),
         (Check::Images, run.images.verified_files, "files"),
         (Check::Alerts, evidence.outages, "outages of 45 s"),
         (Check::Protection, evidence.failovers, "failovers"),
@@ -170,16 +164,13 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         run.target.lab.keep_files();
         report.logs = Some(run.target.lab.dir().display().to_string());
     }
-    let steps = run.executed;
-    Ok((
-        report,
-        Scenario {
-            nodes,
-            workers,
-            file_system,
-            steps,
-        },
-    ))
+    let scenario = Scenario {
+        nodes,
+        workers,
+        file_system,
+        steps: run.executed,
+    };
+    Ok((report, scenario))
 }
 
 fn can_inject(lab: &Lab, file_system: FileSystem, has_lan: bool, fault: FaultKind) -> bool {
@@ -397,8 +388,10 @@ impl Run {
             | Action::WaitTakeover(_)
             | Action::Expect(..)
             | Action::Hook(_)
-                if self.has_skipped_fault =>
-            {
+            | Action::Replica(ReplicaStep {
+                kind: ReplicaStepKind::Revert,
+                ..
+            }) if self.has_skipped_fault => {
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())
             }
@@ -440,12 +433,6 @@ impl Run {
                     w.wait_failover(t, vm, fault.as_ref())
                 })
             }
-            Action::Replica(replica)
-                if replica.kind == ReplicaStepKind::Revert && self.has_skipped_fault =>
-            {
-                workload.journal.note(&format!("skipped: {}", step.text));
-                Ok(())
-            }
             Action::Replica(replica) => {
                 workload.step(target, step, damage::event_kind(replica), |w, t| {
                     self.damage.perform(w, t, replica, &step.text, self.timeout)
@@ -465,64 +452,49 @@ impl Run {
     }
 
     fn check(&mut self, is_last: bool) -> Result<(), CodedError> {
-        self.workload.backups.set_away(false)?;
-        self.target.heal()?;
+        let (workload, target, timeout) = (&mut self.workload, &mut self.target, self.timeout);
+        workload.backups.set_away(false)?;
+        target.heal()?;
         self.has_skipped_fault = false;
-        let timeout = self.timeout * self.target.lab.names().len() as u32;
-        let rolled = retry(&mut self.target, timeout, |target| {
+        let roll_timeout = timeout * target.lab.names().len() as u32;
+        let rolled = retry(target, roll_timeout, |target| {
             target
                 .roll
                 .as_ref()
                 .map_or(Ok(()), |roll| Err(Failure::Step(roll.describe())))
         });
-        self.workload.judge(rolled, Check::Recovery, timeout)?;
-        self.target.roll = None;
-        if self.target.claims.is_ha_paused() {
-            let resumed = retry(&mut self.target, self.timeout, |target| {
-                ha_pause::resume(target, false)
-            });
-            self.workload
-                .judge(resumed, Check::Recovery, self.timeout)?;
+        workload.judge(rolled, Check::Recovery, roll_timeout)?;
+        target.roll = None;
+        if target.claims.is_ha_paused() {
+            let resumed = retry(target, timeout, |target| ha_pause::resume(target, false));
+            workload.judge(resumed, Check::Recovery, timeout)?;
         }
-        self.workload
-            .restore_resync_rate(&mut self.target, self.timeout)?;
-        self.workload
-            .check_operations(&mut self.target, self.timeout)?;
-        self.workload
-            .check_retained(&mut self.target, self.timeout)?;
-        self.workload
-            .check_copies(&mut self.target, self.timeout, is_last)?;
-        let recovered = self
-            .workload
-            .check_recovery(&mut self.target, self.timeout)?;
-        if let (Some(time), Some(_)) = (recovered, self.target.healed.take()) {
-            self.workload.recoveries_ms.push(time.as_secs_f64() * 1e3);
+        workload.restore_resync_rate(target, timeout)?;
+        workload.check_operations(target, timeout)?;
+        workload.check_retained(target, timeout)?;
+        workload.check_copies(target, timeout, is_last)?;
+        let recovered = workload.check_recovery(target, timeout)?;
+        if let (Some(time), Some(_)) = (recovered, target.healed.take()) {
+            workload.recoveries_ms.push(time.as_secs_f64() * 1e3);
         }
-        self.comparisons += self
-            .workload
-            .check_replicas(&mut self.target, self.timeout)?;
-        self.damage.check_saved_blocks(&self.workload);
-        self.workload
-            .check_spares(&mut self.target, self.timeout, false)?;
-        self.images
-            .check(&self.workload, &mut self.target, self.timeout)?;
+        self.comparisons += workload.check_replicas(target, timeout)?;
+        self.damage.check_saved_blocks(workload);
+        workload.check_spares(target, timeout, false)?;
+        self.images.check(workload, target, timeout)?;
         if recovered.is_some() && self.file_system == FileSystem::PoolFile {
-            let complete = retry(&mut self.target, self.timeout, |target| {
-                pool_files::check(target)
-            });
-            self.workload
-                .judge(complete, Check::Recovery, self.timeout)?;
+            let complete = retry(target, timeout, |target| pool_files::check(target));
+            workload.judge(complete, Check::Recovery, timeout)?;
         }
-        self.target.claims.set_recovered();
-        if recovered.is_none() || !(self.workload.with_nics || self.workload.has_lan) {
+        target.claims.set_recovered();
+        if recovered.is_none() || !(workload.with_nics || workload.has_lan) {
             return Ok(());
         }
         let mut passed = BTreeSet::new();
-        let echoed = retry(&mut self.target, self.timeout, |target| {
-            echo::check(&target.lab, &self.workload.vms(target)?, &mut passed)
+        let echoed = retry(target, timeout, |target| {
+            echo::check(&target.lab, &workload.vms(target)?, &mut passed)
         });
         self.echoes += passed.len() as u64;
-        let judged = self.workload.judge(echoed, Check::Network, self.timeout);
+        let judged = workload.judge(echoed, Check::Network, timeout);
         judged.map(drop)
     }
 

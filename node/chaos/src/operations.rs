@@ -13,7 +13,7 @@ use godwit_proto::cluster::{MoveReason, OperationType};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::host;
-use crate::journal::{Check, Kind};
+use crate::journal::Check;
 use crate::report::OperationCounts;
 use crate::scenario::{Request, Step};
 use crate::workload::{Failure, Target, Workload, retry};
@@ -81,12 +81,8 @@ impl Workload {
         });
         let count = self.operations.ended() - before;
         if self.judge(ended, Check::Operations, timeout)?.is_some() && count > 0 {
-            self.journal.record(
-                Kind::Check,
-                start,
-                "wait for operations",
-                Ok(&format!("{count} ended")),
-            );
+            self.journal
+                .checked(start, "wait for operations", &format!("{count} ended"));
         }
         Ok(())
     }

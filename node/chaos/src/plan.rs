@@ -6,7 +6,7 @@ use std::time::Duration;
 use godwit_proto::cluster::OperationType;
 
 use crate::generate::Seed;
-use crate::scenario::{Action, DiskKind, FaultKind, FileSystem, Operation, Scenario, Step};
+use crate::scenario::{Action, Create, DiskKind, FaultKind, FileSystem, Scenario, Step};
 
 /// Where the steps come from.
 #[derive(Clone, Debug)]
@@ -43,11 +43,7 @@ pub enum Plan {
 impl Plan {
     /// Random plans never use RBD, so that a seed has the same steps on every host.
     pub(crate) fn needs_ceph(&self) -> bool {
-        let is_rbd = |step: &Step| match step.action {
-            Action::Operation(Operation::Create { disk, .. }) => disk == DiskKind::Rbd,
-            _ => false,
-        };
-        matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
+        self.creations().any(|create| create.disk == DiskKind::Rbd)
     }
 
     /// Whether the plan has a fault for which `is_wanted` holds.
@@ -64,14 +60,10 @@ impl Plan {
     }
 
     pub(crate) fn needs_lan(&self) -> bool {
-        let is_on_lan = |step: &Step| match step.action {
-            Action::Operation(Operation::Create { is_on_lan, .. }) => is_on_lan,
-            _ => false,
-        };
         match self {
             Self::Random { .. } => self.has_fault(FaultKind::is_partial),
-            Self::Scenario(scenario) => {
-                scenario.steps.iter().any(is_on_lan)
+            Self::Scenario(_) => {
+                self.creations().any(|create| create.is_on_lan)
                     || self.has_fault(|kind| kind == FaultKind::PullCable)
             }
         }
@@ -100,15 +92,13 @@ impl Plan {
     pub(crate) fn restart_backoff(&self) -> Duration {
         match self {
             Self::Random {
-                all_operations: true,
+                all_operations,
+                backups,
+                standby,
                 ..
+            } if *all_operations || backups.is_some() || standby.is_some() => {
+                Duration::from_mins(5)
             }
-            | Self::Random {
-                backups: Some(_), ..
-            }
-            | Self::Random {
-                standby: Some(_), ..
-            } => Duration::from_mins(5),
             _ => Duration::ZERO,
         }
     }
@@ -123,12 +113,18 @@ impl Plan {
                 *vms + usize::from(seed.has_hot_plug()) + usize::from(self.needs_lan()),
             ),
             Self::Scenario(scenario) => {
-                let names = scenario.steps.iter().filter_map(|step| match &step.action {
-                    Action::Operation(Operation::Create { vm, .. }) => Some(vm),
-                    _ => None,
-                });
+                let names = self.creations().map(|create| &create.vm);
                 (scenario.nodes, names.collect::<BTreeSet<_>>().len())
             }
         }
+    }
+
+    /// The `create` steps that are known before the run.
+    fn creations(&self) -> impl Iterator<Item = &Create> {
+        let steps = match self {
+            Self::Scenario(scenario) => &scenario.steps[..],
+            Self::Random { .. } => &[],
+        };
+        steps.iter().filter_map(Step::creation)
     }
 }

@@ -14,7 +14,7 @@ use godwit_proto::codes::CodedError;
 
 use crate::canary::key;
 use crate::faults::FaultyLab;
-use crate::journal::{Check, Kind};
+use crate::journal::Check;
 use crate::replica_files;
 use crate::workload::{Failure, Target, Workload, require, retry};
 
@@ -119,8 +119,7 @@ impl Workload {
         let count = self.judge(compared, Check::Replicas, timeout)?.unwrap_or(0);
         if count > 0 && !self.journal.has_violations() {
             let detail = format!("{count} identical to their primaries");
-            self.journal
-                .record(Kind::Check, start, "compare replicas", Ok(&detail));
+            self.journal.checked(start, "compare replicas", &detail);
         }
         Ok(count)
     }

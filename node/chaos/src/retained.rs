@@ -7,7 +7,7 @@ use godwit_client::Client;
 use godwit_proto::api::{Guest, RetainedCopy, RetentionReason, Volume};
 use godwit_proto::codes::CodedError;
 
-use crate::canary_disk::CanaryDisk;
+use crate::copies::export_one;
 use crate::create::canary_blocks;
 use crate::hot_plug::SPARE_BLOCKS;
 use crate::journal::Check;
@@ -92,8 +92,7 @@ impl Workload {
                 require(volume.holder.is_none(), || {
                     format!("volume {name} is still being restored")
                 })?;
-                let disk = CanaryDisk::export(&api, &volume.id)
-                    .map_err(|error| Failure::Step(error.message))?;
+                let disk = export_one(&api, &volume.id)?;
                 let (complete, torn, flushed) =
                     (disk.complete(content.blocks), disk.torn, content.flushed);
                 if complete < flushed || torn > 0 {

@@ -241,32 +241,10 @@ impl Workload {
         operation: &Operation,
     ) -> Result<String, Failure> {
         match operation {
-            Operation::Create {
-                vm,
-                bus,
-                disk,
-                node,
-                dirty_rate,
-                filled_bytes,
-                has_hot_plug,
-                data_disks,
-                is_unthrottled,
-                has_tpm,
-                has_standby,
-                is_on_lan,
-                has_failover,
-            } => {
-                let node = self.resolve_any(target, node.as_ref())?;
-                let place = self.create(
-                    target,
-                    vm,
-                    (*disk, *data_disks, *bus),
-                    (node.as_deref(), *is_on_lan, *has_failover),
-                    (*dirty_rate, *filled_bytes, *is_unthrottled),
-                    (*has_hot_plug, *has_tpm, *has_standby),
-                )?;
-                if matches!(disk, DiskKind::Replicated(_)) {
-                    self.wait_replicas(target, vm, ReplicationState::InSync)?;
+            Operation::Create(how) => {
+                let place = self.create(target, how)?;
+                if matches!(how.disk, DiskKind::Replicated(_)) {
+                    self.wait_replicas(target, &how.vm, ReplicationState::InSync)?;
                 }
                 Ok(place)
             }
@@ -461,16 +439,9 @@ impl Workload {
         let found = show(target, vm).wait()?;
         self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
-        for disk in data_disks::permanent(&found)
-            .iter()
-            .chain(data_disks::tpm_state(&found))
-            .chain(
-                found
-                    .disks
-                    .iter()
-                    .filter(|disk| disk.id == standby::LEDGER_DISK),
-            )
-        {
+        let ledger = (found.disks.iter()).filter(|disk| disk.id == standby::LEDGER_DISK);
+        let permanent = data_disks::permanent(&found).iter();
+        for disk in permanent.chain(data_disks::tpm_state(&found)).chain(ledger) {
             target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }
         Ok(String::new())

@@ -12,7 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::faults::FileKind;
 use super::{Backups, End, Known, TARGET, TARGET_TIMEOUT, restore};
 use crate::canary_disk::CanaryDisk;
-use crate::copies::{await_job, export};
+use crate::copies::{await_job, export_permanent};
 use crate::create::canary_blocks;
 use crate::journal::Check;
 use crate::workload::{Failure, Target, Workload, retry};
@@ -334,12 +334,7 @@ impl Workload {
                 continue;
             }
             let restored: Guest = api.show(&name).wait()?;
-            let disks = export(
-                &api,
-                crate::data_disks::permanent(&restored)
-                    .iter()
-                    .map(|disk| &disk.volume.id),
-            )?;
+            let disks = export_permanent(&api, &restored)?;
             self.judge_restore(id, &disks, canary_blocks(&restored));
             self.delete_copy(&api, &restored)?;
         }

@@ -5,7 +5,7 @@ pub(crate) mod faults;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use godwit_client::{Call, Client};
 use godwit_proto::api::{
@@ -17,7 +17,7 @@ use godwit_proto::id::Timestamp;
 
 use self::faults::{DamagedFile, FileKind, Harm};
 use crate::canary_disk::CanaryDisk;
-use crate::copies::{await_job, export};
+use crate::copies::{await_job, export_permanent};
 use crate::journal::Kind;
 use crate::report::BackupCounts;
 use crate::workload::{CANARY_LABEL, Failure, Target, Workload, require};
@@ -104,15 +104,10 @@ pub(crate) fn restore(api: &Client, backup: &str, name: &str) -> Call<Written<Jo
 }
 
 pub(crate) fn latest_backup(api: &Client, vm: &str) -> Result<String, Failure> {
-    let found = api
-        .list_backups(TARGET)
-        .wait()?
-        .items
-        .into_iter()
-        .rfind(|backup| backup.vm == vm);
-    Ok(found
-        .ok_or(Failure::Step("the VM has no backup".into()))?
-        .id)
+    let all = api.list_backups(TARGET).wait()?.items;
+    let found = all.into_iter().rfind(|backup| backup.vm == vm);
+    let missing = || Failure::Step("the VM has no backup".into());
+    Ok(found.ok_or_else(missing)?.id)
 }
 
 impl Backups {
@@ -188,11 +183,7 @@ impl Backups {
     /// Sets the schedule, if there is one, to each of the next minutes, or to a distant time.
     pub(crate) fn set_schedule(&self, api: &Client, is_active: bool) -> Result<(), Failure> {
         let Some(last) = self.keep else { return Ok(()) };
-        let now = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_secs()
-            / 60;
+        let now = crate::unix_time() / 60;
         let minutes = if is_active {
             now..now + SCHEDULED_MINUTES
         } else {
@@ -250,13 +241,7 @@ impl Workload {
         let (api, flushed) = (target.api(), self.canaries.flushed(vm));
         self.backups.create_target(&api)?;
         let read = || {
-            let disks = export(
-                &api,
-                crate::data_disks::permanent(vm)
-                    .iter()
-                    .map(|disk| &disk.volume.id),
-            )
-            .ok()?;
+            let disks = export_permanent(&api, vm).ok()?;
             Some(Vec::from_iter(disks.iter().map(CanaryDisk::digest)))
         };
         let before = (waits && self.should_run.get(&vm.name) == Some(&false))

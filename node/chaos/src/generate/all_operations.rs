@@ -153,7 +153,7 @@ impl AllOperations {
             let (step, rarity) = self.step(kind);
             if self.allows(kind) && self.base.random.one_in(rarity) {
                 self.drawn.push(kind);
-                self.pause(LONGEST_PAUSE_MS);
+                self.base.pause(LONGEST_PAUSE_MS);
                 self.base.push(&step);
                 self.interfere();
             }
@@ -174,11 +174,6 @@ impl AllOperations {
         });
     }
 
-    fn pause(&mut self, longest_ms: u64) {
-        let pause = self.base.random.below(longest_ms);
-        self.base.lines.push_back(format!("wait {pause}ms"));
-    }
-
     fn round(&mut self) {
         self.drawn.clear();
         self.burst();
@@ -194,10 +189,10 @@ impl AllOperations {
         }
         // These may cost the quorum, so no request follows them.
         let vm = self.vm();
-        self.pause(LONGEST_PAUSE_MS);
+        self.base.pause(LONGEST_PAUSE_MS);
         self.base
             .inject(&vm, &[format!("host:{vm}"), format!("replica:{vm}")]);
-        self.pause(LONGEST_PAUSE_MS);
+        self.base.pause(LONGEST_PAUSE_MS);
         self.base.lines.push_back("check".into());
     }
 }
@@ -239,13 +234,7 @@ mod tests {
         assert!(draw().eq(draw()));
         let kinds: BTreeSet<_> = draw().filter_map(|step| step.operation_type()).collect();
         assert!(kinds.into_iter().eq(requested_types()));
-        let text = Scenario {
-            nodes: 3,
-            workers: 0,
-            file_system: Default::default(),
-            steps: draw().collect(),
-        }
-        .to_string();
+        let text = Scenario::text_of(draw());
         assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
         assert!(
             BUSES

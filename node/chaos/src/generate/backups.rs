@@ -35,11 +35,6 @@ impl BackupRounds {
         self.vms[self.base.random.below(self.vms.len() as u64) as usize].clone()
     }
 
-    fn pause(&mut self, longest_ms: u64) {
-        let pause = self.base.random.below(longest_ms);
-        self.base.lines.push_back(format!("wait {pause}ms"));
-    }
-
     /// Concurrent backups of most VMs. `until` applies to the last request.
     fn back_up(&mut self, until: &str) {
         for (vm, disk) in self.vms.iter().zip(DISKS.iter().cycle()).skip(1) {
@@ -65,7 +60,7 @@ impl BackupRounds {
         ]);
         let vm = self.vm();
         self.base.push(&format!("{verb} {vm} until=started"));
-        self.pause(60);
+        self.base.pause(60);
     }
 
     fn damage(&mut self) {
@@ -124,7 +119,7 @@ impl BackupRounds {
         self.back_up("started");
         if !self.base.faults.is_empty() && self.base.random.one_in(2) {
             self.base.inject(&vm, &[format!("host:{vm}")]);
-            self.pause(1500);
+            self.base.pause(1500);
         }
         self.base.lines.push_back("check".into());
     }

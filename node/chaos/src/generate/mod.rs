@@ -199,6 +199,12 @@ impl Generator {
         self.random.one_of(&NODE_NAMES[..self.nodes]).into()
     }
 
+    /// Waits for a random time below `longest_ms`.
+    fn pause(&mut self, longest_ms: u64) {
+        let pause = self.random.below(longest_ms);
+        self.lines.push_back(format!("wait {pause}ms"));
+    }
+
     /// Any VM, and a mode that it can use: without replicas, post-copy needs shared disks.
     fn vm(&mut self) -> (usize, String, &'static str) {
         let index = self.random.below(self.disks.len() as u64) as usize;
@@ -286,8 +292,7 @@ impl Generator {
             }
             self.change_hardware("started");
             // The guest responds within a tenth of a second.
-            let pause = self.random.below(200);
-            self.lines.push_back(format!("wait {pause}ms"));
+            self.pause(200);
             if !self.faults.is_empty() {
                 self.inject(vm, &[format!("host:{vm}")]);
             }
@@ -350,9 +355,8 @@ impl Generator {
         let rebalancing = self.random.one_of(&["auto", "off"]);
         self.push(&format!("rebalance {rebalancing}"));
         if self.nodes >= 3 && self.random.one_in(8) {
-            let pause = self.random.below(10_000);
-            self.lines
-                .extend(["roll".into(), format!("wait {pause}ms")]);
+            self.lines.push_back("roll".into());
+            self.pause(10_000);
         } else {
             if self.random.one_in(2) {
                 self.push(&format!("restart-daemon host:{vm}"));
@@ -373,8 +377,7 @@ impl Generator {
         } else {
             self.push(&format!("set-replicas {vm} count={}", self.nodes.min(3)));
         }
-        let pause = self.random.below(2000);
-        self.lines.push_back(format!("wait {pause}ms"));
+        self.pause(2000);
     }
 
     fn operation(&mut self) {
@@ -541,15 +544,12 @@ mod tests {
     use crate::scenario::Scenario;
 
     fn drawn(seed: u64, faults: &[FaultKind]) -> String {
-        let steps = Generator::new(Seed::new(seed), 3, 3, faults.to_vec());
-        let steps = steps.take(3000).collect();
-        Scenario {
-            nodes: 3,
-            workers: 0,
-            file_system: Default::default(),
-            steps,
-        }
-        .to_string()
+        Scenario::text_of(Generator::new(Seed::new(seed), 3, 3, faults.to_vec()).take(3000))
+    }
+
+    fn steps(seed: &str) -> Generator {
+        let faults = FaultKind::NAMES.map(|(_, kind)| kind);
+        Generator::new(seed.parse().unwrap(), 3, 3, faults.into())
     }
 
     #[test]
@@ -614,8 +614,6 @@ mod tests {
 
     #[test]
     fn version_7_only_adds_rounds_to_version_6() {
-        let faults = FaultKind::NAMES.map(|(_, kind)| kind);
-        let steps = |seed: &str| Generator::new(seed.parse().unwrap(), 3, 3, faults.into());
         let mut newer = steps("7@7").take(3000);
         for step in steps("7@6").take(1000) {
             assert!(!step.text.contains(" hot"), "{step}");
@@ -625,18 +623,7 @@ mod tests {
 
     #[test]
     fn version_8_only_moves_canaries_of_version_7_into_a_project() {
-        let text = |seed: &str| {
-            let faults = FaultKind::NAMES.map(|(_, kind)| kind).into();
-            let steps = Generator::new(seed.parse().unwrap(), 3, 3, faults);
-            let steps = steps.take(1000).collect();
-            Scenario {
-                nodes: 3,
-                workers: 0,
-                file_system: Default::default(),
-                steps,
-            }
-            .to_string()
-        };
+        let text = |seed| Scenario::text_of(steps(seed).take(1000));
         let newer = text("7@8");
         assert!(newer.contains("migrate red/vm1") && newer.contains("migrate vm2"));
         assert_eq!(newer.replace("red/", ""), text("7@7"));
@@ -644,8 +631,6 @@ mod tests {
 
     #[test]
     fn version_9_only_adds_rotations_to_version_8() {
-        let faults = FaultKind::NAMES.map(|(_, kind)| kind);
-        let steps = |seed: &str| Generator::new(seed.parse().unwrap(), 3, 3, faults.into());
         let is_rotation = |step: &Step| step.text.contains("rotate-certificate");
         assert!(steps("7@9").take(1000).any(|step| is_rotation(&step)));
         let others = steps("7@9").filter(|step| !is_rotation(step));

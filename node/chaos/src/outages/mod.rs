@@ -337,7 +337,7 @@ impl OutageRun<'_> {
                     let seconds = since.elapsed().as_secs_f64();
                     let detail = format!("flushes on {there} within {seconds:.0} s");
                     let text = format!("failover of {}", vm.name);
-                    (self.workload.journal).record(Kind::Check, start, &text, Ok(&detail));
+                    self.workload.journal.checked(start, &text, &detail);
                 }
                 Err(Failure::Step(_)) => {
                     let what = format!(
@@ -394,7 +394,9 @@ impl OutageRun<'_> {
                 (self.workload.canaries).violation(&vm.id, Check::Replicas, &what);
             } else {
                 let text = format!("scrub {}", vm.name);
-                (self.workload.journal).record(Kind::Check, start, &text, Ok("no differences"));
+                self.workload
+                    .journal
+                    .checked(start, &text, "no differences");
             }
         }
         Ok(())

@@ -42,6 +42,20 @@ pub struct Scenario {
     pub steps: Vec<Step>,
 }
 
+#[cfg(test)]
+impl Scenario {
+    /// The text of a scenario with these steps and the default settings.
+    pub(crate) fn text_of(steps: impl Iterator<Item = Step>) -> String {
+        let scenario = Self {
+            nodes: 3,
+            workers: 0,
+            file_system: FileSystem::default(),
+            steps: steps.collect(),
+        };
+        scenario.to_string()
+    }
+}
+
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "version {VERSION}\nnodes {}", self.nodes)?;
@@ -62,8 +76,8 @@ pub(crate) fn unthrottle(
     count: usize,
 ) -> impl Iterator<Item = Step> {
     let mut chosen = BTreeSet::new();
-    steps.map(move |step| match &step.action {
-        Action::Operation(Operation::Create { vm, disk, .. })
+    steps.map(move |step| match step.creation() {
+        Some(Create { vm, disk, .. })
             if *disk != DiskKind::None && (chosen.len() < count || chosen.contains(vm)) =>
         {
             chosen.insert(vm.clone());
@@ -121,31 +135,7 @@ pub(crate) enum Action {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
-    Create {
-        vm: String,
-        disk: DiskKind,
-        node: Option<NodeRef>,
-        /// The controller of all its disks.
-        bus: Option<DiskBus>,
-        /// Bytes of memory written per second.
-        dirty_rate: u64,
-        /// Bytes of further memory, which it fills with data that does not compress.
-        filled_bytes: u64,
-        /// Whether the canary accepts [`Operation::Change`], and no copies.
-        has_hot_plug: bool,
-        /// The number of permanent disks after the first.
-        data_disks: usize,
-        /// Whether the canary writes to its first disk as fast as it can.
-        is_unthrottled: bool,
-        /// Whether the canary also increments a counter in a TPM.
-        has_tpm: bool,
-        /// Whether the canary has a standby, and answers a client.
-        has_standby: bool,
-        /// Whether its NIC is on the bridged network, where a client outside the cluster reaches it.
-        is_on_lan: bool,
-        /// Whether the canary restarts on another node when its own fails.
-        has_failover: bool,
-    },
+    Create(Create),
     Start(String),
     Stop(String),
     Delete(String),
@@ -277,6 +267,33 @@ pub(crate) enum DiskKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Create {
+    pub(crate) vm: String,
+    pub(crate) disk: DiskKind,
+    pub(crate) node: Option<NodeRef>,
+    /// The controller of all its disks.
+    pub(crate) bus: Option<DiskBus>,
+    /// Bytes of memory written per second.
+    pub(crate) dirty_rate: u64,
+    /// Bytes of further memory, which it fills with data that does not compress.
+    pub(crate) filled_bytes: u64,
+    /// Whether the canary accepts [`Operation::Change`], and no copies.
+    pub(crate) has_hot_plug: bool,
+    /// The number of permanent disks after the first.
+    pub(crate) data_disks: usize,
+    /// Whether the canary writes to its first disk as fast as it can.
+    pub(crate) is_unthrottled: bool,
+    /// Whether the canary also increments a counter in a TPM.
+    pub(crate) has_tpm: bool,
+    /// Whether the canary has a standby, and answers a client.
+    pub(crate) has_standby: bool,
+    /// Whether its NIC is on the bridged network, where a client outside the cluster reaches it.
+    pub(crate) is_on_lan: bool,
+    /// Whether the canary restarts on another node when its own fails.
+    pub(crate) has_failover: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Migrate {
     pub(crate) vm: String,
     pub(crate) to: Option<NodeRef>,
@@ -298,6 +315,14 @@ pub(crate) struct Transfer {
 }
 
 impl Step {
+    /// The VM that this step creates, if it is a `create`.
+    pub(crate) fn creation(&self) -> Option<&Create> {
+        match &self.action {
+            Action::Operation(Operation::Create(create)) => Some(create),
+            _ => None,
+        }
+    }
+
     /// The type of operation that the step attempts.
     pub(crate) fn operation_type(&self) -> Option<OperationType> {
         Some(match &self.action {

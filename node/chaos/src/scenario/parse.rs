@@ -13,7 +13,7 @@ use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
-    Action, CopyKind, DiskKind, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
+    Action, CopyKind, Create, DiskKind, FaultKind, FileSystem, HardwareChange, Migrate, NODE_NAMES,
     NodeRef, Operation, Outcome, PoolStep, ReplicaStep, ReplicaStepKind, Request, Scenario, Stage,
     Step, Transfer, VERSION,
 };
@@ -122,9 +122,7 @@ impl FromStr for Scenario {
                         vms: Some(&vms),
                     };
                     let step = known.step(&words).map_err(error)?;
-                    if let Action::Operation(Operation::Create { vm, .. }) = &step.action {
-                        vms.insert(vm.clone());
-                    }
+                    vms.extend(step.creation().map(|create| create.vm.clone()));
                     if matches!(step.action, Action::Pool(..))
                         && file_system != FileSystem::PoolFile
                     {
@@ -155,15 +153,7 @@ impl FromStr for Scenario {
 /// The schedule selects every canary, and the checks know only permanent disks.
 fn check_schedule(steps: &[Step]) -> Result<(), ParseError> {
     let is_schedule = |step: &&Step| matches!(step.action, Action::Target(TargetStep::Schedule(_)));
-    let has_hot_plug = |step: &Step| {
-        matches!(
-            step.action,
-            Action::Operation(Operation::Create {
-                has_hot_plug: true,
-                ..
-            })
-        )
-    };
+    let has_hot_plug = |step: &Step| step.creation().is_some_and(|create| create.has_hot_plug);
     match steps.iter().find(is_schedule) {
         Some(step) if steps.iter().any(has_hot_plug) => Err(ParseError {
             line: step.line,
@@ -255,9 +245,19 @@ impl<'a> Arguments<'a> {
         self.options.remove(key).map(parse).transpose()
     }
 
+    /// An option whose value is one of `all`. An error calls the value `what`.
+    pub(super) fn choice<T: Copy>(
+        &mut self,
+        key: &str,
+        what: &str,
+        all: &[(&str, T)],
+    ) -> Result<Option<T>, String> {
+        self.option(key, |name| choice(what, name, all))
+    }
+
     fn transfer(&mut self) -> Result<Transfer, String> {
         let transports = [("quic", None), ("tcp", Some(Transport::Tcp))];
-        let transport = self.option("transport", |name| choice("transport", name, &transports))?;
+        let transport = self.choice("transport", "transport", &transports)?;
 
         Ok(Transfer {
             transport: transport.flatten(),
@@ -266,11 +266,8 @@ impl<'a> Arguments<'a> {
     }
 
     fn flag(&mut self, key: &str) -> Result<bool, String> {
-        Ok(self
-            .option(key, |name| {
-                choice("value", name, &[("yes", true), ("no", false)])
-            })?
-            .unwrap_or(false))
+        let flag = self.choice(key, "value", &[("yes", true), ("no", false)])?;
+        Ok(flag.unwrap_or(false))
     }
 
     fn number(&mut self, key: &str, range: RangeInclusive<usize>) -> Result<usize, String> {
@@ -285,14 +282,14 @@ impl<'a> Arguments<'a> {
     }
 
     fn until(&mut self) -> Result<Stage, String> {
-        let stage = self.option("until", |name| choice("step", name, &Stage::NAMES))?;
+        let stage = self.choice("until", "step", &Stage::NAMES)?;
         Ok(stage.unwrap_or(Stage::Finished))
     }
 
     /// For steps that have no stages in between.
     fn waits(&mut self) -> Result<bool, String> {
         let stages = [("started", false), ("finished", true)];
-        let waits = self.option("until", |name| choice("step", name, &stages))?;
+        let waits = self.choice("until", "step", &stages)?;
         Ok(waits.unwrap_or(true))
     }
 
@@ -346,7 +343,7 @@ impl Known<'_> {
                 ];
                 Action::WaitReplicas {
                     vm: self.vm(args.subject("a VM")?)?,
-                    state: (args.option("state", |name| choice("state", name, &states))?)
+                    state: (args.choice("state", "state", &states)?)
                         .unwrap_or(ReplicationState::InSync),
                 }
             }
@@ -382,7 +379,7 @@ impl Known<'_> {
             }
             "damage-target" => Action::Target(TargetStep::Damage(
                 choice("file", args.subject("a kind of file")?, &FileKind::NAMES)?,
-                args.option("how", |name| choice("damage", name, &Harm::NAMES))?
+                args.choice("how", "damage", &Harm::NAMES)?
                     .unwrap_or(Harm::Altered),
                 args.number("index", 0..=999)?,
             )),
@@ -456,7 +453,7 @@ impl Known<'_> {
                 ];
                 let networks = [("nat", false), ("lan", true)];
                 let policies = [("never", false), ("restart", true)];
-                let failover = args.option("failover", |name| choice("policy", name, &policies))?;
+                let failover = args.choice("failover", "policy", &policies)?;
                 if has_standby && failover.is_some() {
                     return Err("standby=yes excludes failover".into());
                 }
@@ -466,21 +463,17 @@ impl Known<'_> {
                 if filled_bytes > 0 && (has_hot_plug || data_disks > 0) {
                     return Err("fill=SIZE excludes hot-plug and disks".into());
                 }
-                Operation::Create {
+                Operation::Create(Create {
                     vm,
                     filled_bytes,
                     has_failover: failover.unwrap_or(!is_local),
-                    is_on_lan: args
-                        .option("net", |name| choice("network", name, &networks))?
-                        .unwrap_or(false),
-                    bus: args
-                        .option("bus", |name| choice("bus", name, &buses))?
-                        .flatten(),
+                    is_on_lan: args.choice("net", "network", &networks)?.unwrap_or(false),
+                    bus: args.choice("bus", "bus", &buses)?.flatten(),
                     is_unthrottled,
                     has_tpm,
                     has_standby,
                     data_disks,
-                    disk: match args.option("disk", |name| choice("disk", name, &disks))? {
+                    disk: match args.choice("disk", "disk", &disks)? {
                         Some(DiskKind::Replicated(default)) => {
                             let count = args.option("replicas", |text| self.replicas(text, 2))?;
                             DiskKind::Replicated(count.unwrap_or(default))
@@ -492,7 +485,7 @@ impl Known<'_> {
                         .unwrap_or(DEFAULT_DIRTY_RATE),
                     has_hot_plug,
                     node: args.option("node", |name| self.node(name))?,
-                }
+                })
             }
             "start" => Operation::Start(self.vm(args.subject("a VM")?)?),
             "stop" => Operation::Stop(self.vm(args.subject("a VM")?)?),
@@ -524,7 +517,7 @@ impl Known<'_> {
                     ("renewing", CaStage::Renewing),
                     ("ready", CaStage::Ready),
                 ];
-                let until = args.option("until", |name| choice("stage", name, &stages))?;
+                let until = args.choice("until", "stage", &stages)?;
                 Operation::ReplaceCa(until.unwrap_or(CaStage::Ready))
             }
             "finish-ca" => Operation::FinishCa,
@@ -562,7 +555,7 @@ impl Known<'_> {
                 change: match args.verb {
                     "plug" => {
                         // An RBD volume cannot be added to a running VM.
-                        let disk = args.option("disk", |name| choice("disk", name, &disks[..3]))?;
+                        let disk = args.choice("disk", "disk", &disks[..3])?;
                         HardwareChange::Plug(disk.unwrap_or(DiskKind::Local))
                     }
                     "unplug" => HardwareChange::Unplug,
@@ -579,7 +572,7 @@ impl Known<'_> {
             "migrate" => Operation::Migrate(Migrate {
                 vm: self.vm(args.subject("a VM")?)?,
                 to: args.option("to", |name| self.node(name))?,
-                mode: args.option("mode", |name| choice("mode", name, &modes))?,
+                mode: args.choice("mode", "mode", &modes)?,
                 bandwidth: args.option("bandwidth", size)?,
                 downtime_limit: args.option("downtime-limit", parse_duration)?,
                 timeout: args.option("timeout", parse_duration)?,
@@ -608,7 +601,7 @@ impl Known<'_> {
 
     fn image_step(&self, method: Method, args: &mut Arguments<'_>) -> Result<Action, String> {
         let node = self.node(args.subject("a node")?)?;
-        let until = args.option("until", |name| choice("step", name, &ImageStage::NAMES))?;
+        let until = args.choice("until", "step", &ImageStage::NAMES)?;
         let until = until.unwrap_or(ImageStage::Finished);
         Ok(Action::Image(method, node, until))
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use godwit_lab::links::Link;
 
-use super::parse::{Arguments, Known, choice, parse_duration};
+use super::parse::{Arguments, Known, parse_duration};
 use super::{Fault, FaultKind, NodeRef};
 
 /// Faults are applied every 50 ms.
@@ -54,7 +54,7 @@ impl Known<'_> {
                 ("both", (true, true)),
             ];
             peer = args.option("peer", |name| self.node(name))?;
-            directions = args.option("direction", |name| choice("direction", name, &all))?;
+            directions = args.choice("direction", "direction", &all)?;
         }
         let duration = match kind {
             FaultKind::KillVm | FaultKind::KillReplica => Some(Duration::ZERO),
