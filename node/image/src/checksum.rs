@@ -1,12 +1,11 @@
 //! The digests that distributions publish beside their images, of the file as it is downloaded.
 
 use std::io::Read;
-use std::ops::ControlFlow;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use ring::digest::{Context, SHA256, SHA512};
 
-use crate::convert::Progress;
+use crate::convert::{Progress, report};
 use crate::error::ImageError;
 use crate::source::Source;
 
@@ -56,9 +55,7 @@ impl Checksum {
                     done += read as u64;
                 }
             }
-            if let ControlFlow::Break(()) = progress(done, source.length()) {
-                return Err(ImageError::Cancelled);
-            }
+            report(progress, done, source.length())?;
         }
     }
 }
@@ -81,6 +78,7 @@ pub fn published_digest(text: &str, file_name: &str) -> Option<(Checksum, String
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+    use std::ops::ControlFlow;
 
     use super::*;
 

@@ -19,7 +19,7 @@ use crate::error::ImageError;
 use crate::inspect::{ImageFormat, Kind, MOST_PACKINGS, data_bytes, in_memory, kind, virtual_size};
 use crate::qcow2::{self, Layer};
 use crate::source::Source;
-use crate::virtual_size::VHD_FOOTER;
+use crate::virtual_size::{VHD_FOOTER, damaged};
 use crate::{completeness, partitions, qemu_img, sparse};
 
 /// Bytes that are copied between two reports.
@@ -334,7 +334,7 @@ pub(crate) fn read_qcow2(source: &Source, head: &mut [u8]) -> Result<(), ImageEr
     image.read(&mut head[..length], 0).map_err(unreadable)
 }
 
-fn report(progress: Progress<'_>, done: u64, total: u64) -> Result<(), ImageError> {
+pub(crate) fn report(progress: Progress<'_>, done: u64, total: u64) -> Result<(), ImageError> {
     match progress(done, total) {
         ControlFlow::Continue(()) => Ok(()),
         ControlFlow::Break(()) => Err(ImageError::Cancelled),
@@ -362,10 +362,7 @@ fn open(layers: &[Layer<'_>]) -> std::io::Result<FormatAccess<Storage>> {
 fn unreadable(error: std::io::Error) -> ImageError {
     match error.raw_os_error() {
         Some(_) => ImageError::Read(error),
-        None => ImageError::Damaged {
-            format: "qcow2",
-            what: error.to_string(),
-        },
+        None => damaged("qcow2", &error.to_string()),
     }
 }
 

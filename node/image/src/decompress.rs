@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::ops::ControlFlow;
 
-use crate::convert::Progress;
+use crate::convert::{Progress, report};
 use crate::error::ImageError;
 use crate::source::{Place, Source};
 use crate::sparse;
+use crate::virtual_size::damaged;
 
 /// Bytes that are unpacked at once.
 const CHUNK: usize = 1 << 20;
@@ -119,10 +119,7 @@ impl Unpacked<'_> {
                 format,
                 ends: self.ends,
             },
-            _ => ImageError::Damaged {
-                format,
-                what: error.to_string(),
-            },
+            _ => damaged(format, &error.to_string()),
         }
     }
 
@@ -146,9 +143,7 @@ impl Unpacked<'_> {
             sparse::write(into, &buffer[..read], at)?;
             at += read as u64;
             let (done, total) = self.place.get();
-            if let ControlFlow::Break(()) = progress(done, total) {
-                return Err(ImageError::Cancelled);
-            }
+            report(progress, done, total)?;
             if read < buffer.len() {
                 into.set_len(at).map_err(ImageError::Write)?;
                 return Ok(at);
@@ -159,10 +154,7 @@ impl Unpacked<'_> {
 
 /// Where the one disk of a tar archive lies.
 fn disk_in_archive(source: &Source) -> Result<(u64, u64), ImageError> {
-    let damaged = |error: io::Error| ImageError::Damaged {
-        format: "tar",
-        what: error.to_string(),
-    };
+    let damaged = |error: io::Error| damaged("tar", &error.to_string());
     let mut archive = tar::Archive::new(source.reader(0, source.length()));
     let mut disks = Vec::new();
     for entry in archive

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
-use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
 
-use crate::convert::Progress;
+use crate::convert::{Progress, report};
 use crate::error::ImageError;
 use crate::inspect::ImageFormat;
 use crate::qcow2::Layer;
@@ -70,9 +69,7 @@ pub(crate) fn convert(
     let status = loop {
         let status = child.0.try_wait().map_err(ImageError::Read)?;
         let written = target.metadata().map_or(0, |found| found.blocks() * 512);
-        if let ControlFlow::Break(()) = progress(written.min(size), size) {
-            return Err(ImageError::Cancelled);
-        }
+        report(progress, written.min(size), size)?;
         if let Some(status) = status {
             break status;
         }

@@ -1,80 +1,62 @@
 //! Images that other programs make.
 
 use godwit_image::inspect::{ImageFormat, Packing};
-use godwit_image::{Source, inspect};
 
 use crate::{Images, SIZE};
 
 /// `qemu-img convert` with these options, and what `inspect` says of the image.
-const FORMATS: [(&str, &[&str], ImageFormat); 17] = [
-    ("plain.qcow2", &["-O", "qcow2"], ImageFormat::Qcow2),
-    ("zlib.qcow2", &["-c", "-O", "qcow2"], ImageFormat::Qcow2),
-    (
-        "v2.qcow2",
-        &["-c", "-O", "qcow2", "-o", "compat=0.10"],
-        ImageFormat::Qcow2,
-    ),
+const FORMATS: [(&str, &str, ImageFormat); 17] = [
+    ("plain.qcow2", "-O qcow2", ImageFormat::Qcow2),
+    ("zlib.qcow2", "-c -O qcow2", ImageFormat::Qcow2),
+    ("v2.qcow2", "-c -O qcow2 -o compat=0.10", ImageFormat::Qcow2),
     (
         "small.qcow2",
-        &["-O", "qcow2", "-o", "cluster_size=512"],
+        "-O qcow2 -o cluster_size=512",
         ImageFormat::Qcow2,
     ),
     (
         "large.qcow2",
-        &["-c", "-O", "qcow2", "-o", "cluster_size=2M"],
+        "-c -O qcow2 -o cluster_size=2M",
         ImageFormat::Qcow2,
     ),
     (
         "full.qcow2",
-        &["-O", "qcow2", "-o", "preallocation=metadata"],
+        "-O qcow2 -o preallocation=metadata",
         ImageFormat::Qcow2,
     ),
     (
         "zstd.qcow2",
-        &["-c", "-O", "qcow2", "-o", "compression_type=zstd"],
+        "-c -O qcow2 -o compression_type=zstd",
         ImageFormat::Qcow2,
     ),
-    (
-        "l2.qcow2",
-        &["-O", "qcow2", "-o", "extended_l2=on"],
-        ImageFormat::Qcow2,
-    ),
-    ("sparse.vmdk", &["-O", "vmdk"], ImageFormat::Vmdk),
+    ("l2.qcow2", "-O qcow2 -o extended_l2=on", ImageFormat::Qcow2),
+    ("sparse.vmdk", "-O vmdk", ImageFormat::Vmdk),
     (
         "stream.vmdk",
-        &["-O", "vmdk", "-o", "subformat=streamOptimized"],
+        "-O vmdk -o subformat=streamOptimized",
         ImageFormat::Vmdk,
     ),
-    (
-        "dynamic.vhd",
-        &["-O", "vpc", "-o", "force_size=on"],
-        ImageFormat::Vhd,
-    ),
-    ("chs.vhd", &["-O", "vpc"], ImageFormat::Vhd),
+    ("dynamic.vhd", "-O vpc -o force_size=on", ImageFormat::Vhd),
+    ("chs.vhd", "-O vpc", ImageFormat::Vhd),
     (
         "fixed.vhd",
-        &["-O", "vpc", "-o", "subformat=fixed,force_size=on"],
+        "-O vpc -o subformat=fixed,force_size=on",
         ImageFormat::FixedVhd,
     ),
-    ("disk.vhdx", &["-O", "vhdx"], ImageFormat::Vhdx),
-    ("disk.vdi", &["-O", "vdi"], ImageFormat::Vdi),
-    (
-        "static.vdi",
-        &["-O", "vdi", "-o", "static=on"],
-        ImageFormat::Vdi,
-    ),
-    ("again.raw", &["-O", "raw"], ImageFormat::Raw),
+    ("disk.vhdx", "-O vhdx", ImageFormat::Vhdx),
+    ("disk.vdi", "-O vdi", ImageFormat::Vdi),
+    ("static.vdi", "-O vdi -o static=on", ImageFormat::Vdi),
+    ("again.raw", "-O raw", ImageFormat::Raw),
 ];
 
 #[test]
 fn every_format_gives_the_same_disk() {
     let images = Images::new();
     for (name, options, format) in FORMATS {
-        let arguments = [&["convert", "-f", "raw"], options, &["disk.raw", name]].concat();
-        if !images.run("qemu-img", &arguments) {
+        if !images.qemu_img(&format!("convert -f raw {options} disk.raw {name}")) {
             return;
         }
-        let info = inspect(&Source::open(&images.path(name)).unwrap()).unwrap();
+        let info = images.inspect(name).unwrap();
         assert_eq!(info.format, format, "{name}");
         assert!(info.virtual_size.unwrap() >= SIZE, "{name}: {info:?}");
         images.check(name);
@@ -84,10 +66,7 @@ fn every_format_gives_the_same_disk() {
 #[test]
 fn packed_images_give_the_same_disk() {
     let images = Images::new();
-    let made = images.run(
-        "qemu-img",
-        &["convert", "-c", "-O", "qcow2", "disk.raw", "disk.qcow2"],
-    );
+    let made = images.qemu_img("convert -c -O qcow2 disk.raw disk.qcow2");
     for (program, options, end, packing) in [
         ("gzip", &["-k"][..], "gz", Packing::Gzip),
         ("xz", &["-k", "-T2", "--block-size=1MiB"], "xz", Packing::Xz),
@@ -104,7 +83,7 @@ fn packed_images_give_the_same_disk() {
             if end == "tar" && disk == "disk.qcow2" {
                 std::fs::rename(images.path("disk.raw.tar"), images.path(&name)).unwrap();
             }
-            let info = inspect(&Source::open(&images.path(&name)).unwrap()).unwrap();
+            let info = images.inspect(&name).unwrap();
             assert_eq!(info.packed, [packing], "{name}");
             let is_qcow2 = info.format == ImageFormat::Qcow2;
             assert_eq!(is_qcow2, disk == "disk.qcow2", "{name}: {info:?}");
@@ -124,13 +103,9 @@ fn a_disk_in_an_archive_is_found() {
     if images.run("tar", &["-cJf", "disk.tar.xz", "disk.raw"]) {
         images.check("disk.tar.xz");
     }
-    let options = ["convert", "-O", "vmdk", "-o", "subformat=streamOptimized"];
-    if images.run(
-        "qemu-img",
-        &[&options[..], &["disk.raw", "box-disk1.vmdk"]].concat(),
-    ) {
+    if images.qemu_img("convert -O vmdk -o subformat=streamOptimized disk.raw box-disk1.vmdk") {
         images.run("tar", &["-cf", "box.ova", "box.ovf", "box-disk1.vmdk"]);
-        let info = inspect(&Source::open(&images.path("box.ova")).unwrap()).unwrap();
+        let info = images.inspect("box.ova").unwrap();
         assert_eq!(
             (info.format, info.virtual_size),
             (ImageFormat::Vmdk, Some(SIZE))
@@ -148,24 +123,16 @@ fn a_disk_in_an_archive_is_found() {
 #[test]
 fn an_image_stands_on_those_beside_it() {
     let images = Images::new();
-    let create = ["create", "-q", "-f", "qcow2"];
-    let convert = ["convert", "-f", "raw"];
-    if !images.run(
-        "qemu-img",
-        &[&convert[..], &["-O", "qcow2", "disk.raw", "base.qcow2"]].concat(),
-    ) {
+    if !images.qemu_img("convert -f raw -O qcow2 disk.raw base.qcow2") {
         return;
     }
     for (name, options) in [
-        ("on-qcow2", &["-b", "base.qcow2", "-F", "qcow2"][..]),
-        ("on-raw", &["-b", "disk.raw", "-F", "raw"]),
-        ("on-two", &["-b", "on-qcow2", "-F", "qcow2"]),
-        (
-            "l2-on-two",
-            &["-b", "on-two", "-F", "qcow2", "-o", "extended_l2=on"],
-        ),
+        ("on-qcow2", "-b base.qcow2 -F qcow2"),
+        ("on-raw", "-b disk.raw -F raw"),
+        ("on-two", "-b on-qcow2 -F qcow2"),
+        ("l2-on-two", "-b on-two -F qcow2 -o extended_l2=on"),
     ] {
-        images.run("qemu-img", &[&create[..], options, &[name]].concat());
+        images.qemu_img(&format!("create -q -f qcow2 {options} {name}"));
         images.check(name);
     }
     // What is written above counts.

@@ -16,7 +16,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use godwit_image::{ImageError, Limits, Source, to_raw};
+use godwit_image::inspect::ImageInfo;
+use godwit_image::{ImageError, Limits, Source, inspect, to_raw};
 
 /// The size of the disk that most tests use, in bytes: no whole number of clusters.
 const SIZE: u64 = (9 << 20) + 512;
@@ -65,6 +66,22 @@ impl Images {
         true
     }
 
+    /// Runs `qemu-img` with the words of `line`; `false` if it is not installed.
+    fn qemu_img(&self, line: &str) -> bool {
+        self.run("qemu-img", &line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// What `inspect` says of `name`.
+    fn inspect(&self, name: &str) -> Result<ImageInfo, ImageError> {
+        inspect(&Source::open(&self.path(name)).unwrap())
+    }
+
+    /// Writes `content` to the file `a`, and returns the error that its conversion fails with.
+    fn rejection(&self, content: impl AsRef<[u8]>) -> ImageError {
+        fs::write(self.path("a"), content).unwrap();
+        self.convert("a").unwrap_err()
+    }
+
     /// The disk that is in `name`.
     fn convert(&self, name: &str) -> Result<Vec<u8>, ImageError> {
         convert(&self.path(name), 64 << 20)
@@ -86,12 +103,16 @@ impl Images {
     }
 }
 
-fn convert(image: &Path, disk_bytes: u64) -> Result<Vec<u8>, ImageError> {
-    let target = tempfile::tempfile().unwrap();
-    let limits = Limits {
+fn limits(disk_bytes: u64) -> Limits {
+    Limits {
         disk_bytes,
         scratch: std::env::temp_dir(),
-    };
+    }
+}
+
+fn convert(image: &Path, disk_bytes: u64) -> Result<Vec<u8>, ImageError> {
+    let target = tempfile::tempfile().unwrap();
+    let limits = limits(disk_bytes);
     let (mut last, mut reports) = ((0, 0), 0);
     let converted = to_raw(
         &Source::open(image)?.follow_backing(true),

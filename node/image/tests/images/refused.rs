@@ -4,13 +4,13 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::os::unix::fs::symlink;
 
-use godwit_image::{ImageError, Limits, Source, inspect, to_raw};
+use godwit_image::{ImageError, Source, inspect, to_raw};
 use godwit_proto::codes::CodedError;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use crate::made::qcow2;
-use crate::{Images, convert};
+use crate::{Images, convert, limits};
 
 /// A qcow2 that stands on the file `name`.
 fn standing_on(name: &str) -> Vec<u8> {
@@ -35,8 +35,7 @@ fn an_image_names_no_file_outside_of_its_folder() {
         "nbd:unix:/run/x",
         "file:disk.raw",
     ] {
-        fs::write(images.path("a"), standing_on(name)).unwrap();
-        let error = images.convert("a").unwrap_err();
+        let error = images.rejection(standing_on(name));
         assert!(
             matches!(error, ImageError::Outside { .. }),
             "{name}: {error}"
@@ -45,20 +44,18 @@ fn an_image_names_no_file_outside_of_its_folder() {
         assert!(inspect(&source.follow_backing(true)).is_err());
     }
     for name in ["link", "absent"] {
-        fs::write(images.path("a"), standing_on(name)).unwrap();
-        let error = images.convert("a").unwrap_err();
+        let error = images.rejection(standing_on(name));
         assert!(
             matches!(error, ImageError::Backing { .. }),
             "{name}: {error}"
         );
     }
-    fs::write(images.path("a"), standing_on("a")).unwrap();
-    let error = images.convert("a").unwrap_err();
+    let error = images.rejection(standing_on("a"));
     assert!(matches!(error, ImageError::Damaged { .. }), "{error}");
     fs::write(images.path("a"), standing_on("./disk.raw")).unwrap();
     let disk = images.convert("a").unwrap();
     assert!(disk.starts_with(b"top"));
-    let error = inspect(&Source::open(&images.path("a")).unwrap()).unwrap_err();
+    let error = images.inspect("a").unwrap_err();
     assert!(
         matches!(error, ImageError::BackingNotAllowed { .. }),
         "{error}"
@@ -75,16 +72,14 @@ fn a_vmdk_names_no_file() {
     let images = Images::new();
     let text = "# Disk DescriptorFile\nversion=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n\
                 RW 2048 FLAT \"/etc/hostname\" 0\n";
-    fs::write(images.path("a"), text).unwrap();
-    let error = images.convert("a").unwrap_err();
+    let error = images.rejection(text);
     assert!(matches!(error, ImageError::Unsupported { .. }), "{error}");
     // A sparse one of no size has the same text inside.
     let mut image = vec![0; 1 << 20];
     image[..8].copy_from_slice(b"KDMV\x01\0\0\0");
     image[28] = 1;
     image[512..512 + text.len()].copy_from_slice(text.as_bytes());
-    fs::write(images.path("a"), image).unwrap();
-    let error = images.convert("a").unwrap_err();
+    let error = images.rejection(image);
     assert!(matches!(error, ImageError::Unsupported { .. }), "{error}");
 }
 
@@ -135,21 +130,19 @@ fn half_a_raw_disk_is_told_by_its_partitions() {
     fs::write(images.path("a"), &disk[..2001 * 512]).unwrap();
     images.convert("a").unwrap();
     for length in [2000 * 512, 1 << 19, 1100] {
-        fs::write(images.path("a"), &disk[..length]).unwrap();
-        let error = images.convert("a").unwrap_err();
+        let error = images.rejection(&disk[..length]);
         assert!(
             matches!(error, ImageError::Truncated { .. }),
             "{length}: {error}"
         );
-        assert!(inspect(&Source::open(&images.path("a")).unwrap()).is_err());
+        assert!(images.inspect("a").is_err());
     }
 }
 
 #[test]
 fn a_disk_above_the_limit_is_refused() {
     let images = Images::new();
-    fs::write(images.path("a"), qcow2(1 << 40, &[])).unwrap();
-    let error = images.convert("a").unwrap_err();
+    let error = images.rejection(qcow2(1 << 40, &[]));
     assert!(
         matches!(error, ImageError::TooLarge { size, .. } if size == 1 << 40),
         "{error}"
@@ -171,15 +164,9 @@ fn a_disk_above_the_limit_is_refused() {
 fn a_copy_that_is_cancelled_leaves_nothing() {
     let images = Images::new();
     let target = tempfile::tempfile().unwrap();
-    let limits = Limits {
-        disk_bytes: 1 << 30,
-        scratch: std::env::temp_dir(),
-    };
+    let limits = limits(1 << 30);
     let mut names = vec!["disk.raw"];
-    if images.run(
-        "qemu-img",
-        &["convert", "-O", "vdi", "disk.raw", "disk.vdi"],
-    ) {
+    if images.qemu_img("convert -O vdi disk.raw disk.vdi") {
         names.push("disk.vdi");
     }
     for name in names {
@@ -231,19 +218,14 @@ fn changed_headers_are_answered() {
 #[test]
 fn a_daemon_never_runs_qemu_img_even_on_a_compressed_image() {
     let images = Images::new();
-    if images.run(
-        "qemu-img",
-        &["convert", "-O", "vdi", "disk.raw", "disk.vdi"],
-    ) && images.run("zstd", &["-q", "disk.vdi"])
+    if images.qemu_img("convert -O vdi disk.raw disk.vdi")
+        && images.run("zstd", &["-q", "disk.vdi"])
     {
         let (source, target) = (
             Source::open(&images.path("disk.vdi.zst")).unwrap(),
             tempfile::tempfile().unwrap(),
         );
-        let limits = Limits {
-            disk_bytes: 1 << 30,
-            scratch: std::env::temp_dir(),
-        };
+        let limits = limits(1 << 30);
         let result = godwit_image::to_raw_without_qemu(&source, &target, &limits, &mut |_, _| {
             ControlFlow::Continue(())
         });
@@ -264,10 +246,7 @@ fn an_image_without_its_end_or_its_parent_is_rejected() {
         ("vmdk", "subformat=streamOptimized"),
         ("vmdk", "subformat=monolithicSparse"),
     ] {
-        if !images.run(
-            "qemu-img",
-            &["convert", "-O", format, "-o", options, "disk.raw", "whole"],
-        ) {
+        if !images.qemu_img(&format!("convert -O {format} -o {options} disk.raw whole")) {
             return;
         }
         images.check("whole");
@@ -276,10 +255,7 @@ fn an_image_without_its_end_or_its_parent_is_rejected() {
         fs::write(images.path("cut"), &whole[..end - 4096]).unwrap();
         assert!(images.convert("cut").is_err(), "{format} {options}");
     }
-    images.run(
-        "qemu-img",
-        &["create", "-f", "vmdk", "-F", "vmdk", "-b", "whole", "delta"],
-    );
+    images.qemu_img("create -f vmdk -F vmdk -b whole delta");
     let error = images.convert("delta").err().unwrap();
     assert!(error.to_string().contains("parent image"), "{error}");
 }
