@@ -80,9 +80,7 @@ impl Audit {
             session.warn(&[text]);
         }
         if page.items.len() >= usize::from(self.limit) && session.output.is_for_people() {
-            session
-                .output
-                .say("there may be more records; use --limit or --export");
+            session.say("there may be more records; use --limit or --export");
         }
         session.done(&page, &table(&page.items))
     }

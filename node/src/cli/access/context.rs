@@ -12,6 +12,7 @@ use godwit_peers::identity::ClientIdentity;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
+use crate::cli::common::error::usage;
 use crate::cli::common::format::Format;
 use crate::cli::common::output::Output;
 use crate::cli::common::session::print;
@@ -92,10 +93,7 @@ impl ContextArgs {
                 }
             })
         });
-        match printed {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => Output { format }.fail(&error),
-        }
+        Output { format }.finish(printed)
     }
 }
 
@@ -171,11 +169,10 @@ impl Set {
         match (&context.api, &context.identity, &context.token_file) {
             _ if !context.has_address() => Err(no_address(&self.name)),
             (Some(api), None, None) => Err(needs_credential(api)),
-            (None, Some(_), _) => Err(CodedError::new(
-                ErrorCode::Usage,
+            (None, Some(_), _) => Err(usage(
                 "a client certificate has no effect on a socket",
-            )
-            .with_fix("use --api, or --token-file")),
+                "use --api, or --token-file",
+            )),
             _ => Ok(()),
         }
     }

@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use godwit_proto::api::{CreateProject, Project};
 use godwit_proto::cluster::Quota;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_system::size::{Size, bytes};
 
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, create, list};
 use crate::cli::common::session::{Reach, Session};
@@ -102,18 +103,18 @@ impl Command {
             }
             Self::Set { target, limits } => {
                 if *limits == Limits::default() {
-                    return Err(
-                        CodedError::new(ErrorCode::Usage, "there is nothing to change")
-                            .with_fix("add --vms, --vcpus, --memory or --disk"),
-                    );
+                    return Err(usage(
+                        "there is nothing to change",
+                        "add --vms, --vcpus, --memory or --disk",
+                    ));
                 }
                 let name = session.find::<Project>(&target.name, Purpose::End)?;
                 // Never stale, because the other limits are written back.
                 let project = client.show::<Project>(&name).wait()?;
                 let quota = limits.applied_to(project.quota);
-                let changed = session.change(client.set_quota(&project.id, &quota))?;
-                session.done(
-                    &changed,
+                let call = client.set_quota(&project.id, &quota);
+                session.submit(
+                    call,
                     &format!("changed the quota of project {}", project.name),
                 )
             }
@@ -125,8 +126,8 @@ impl Command {
             Self::Delete { target, confirm } => {
                 let name = session.find::<Project>(&target.name, Purpose::End)?;
                 confirm.ask(&format!("Delete project {name}?"))?;
-                let deleted = session.change(client.delete::<Project>(&name))?;
-                session.done(&deleted, &format!("deleted project {name}"))
+                let call = client.delete::<Project>(&name);
+                session.submit(call, &format!("deleted project {name}"))
             }
         }
     }
@@ -149,13 +150,13 @@ impl Listed for Project {
 
     fn row(&self) -> Vec<String> {
         let mut row = vec![self.name.clone()];
-        row.extend(usage(self));
+        row.extend(quota_usage(self));
         row
     }
 }
 
 /// The use and the limit of VMs, vCPUs, memory and disk space.
-fn usage(project: &Project) -> [String; 4] {
+fn quota_usage(project: &Project) -> [String; 4] {
     let show = |used: u64, limit: Option<u64>, text: fn(u64) -> String| {
         format!(
             "{} / {}",
@@ -174,7 +175,7 @@ fn usage(project: &Project) -> [String; 4] {
 }
 
 fn facts(project: &Project) -> String {
-    let [vms, vcpus, memory, disk] = usage(project);
+    let [vms, vcpus, memory, disk] = quota_usage(project);
     let facts = Facts::default()
         .add("name", &project.name)
         .add("id", &project.id)

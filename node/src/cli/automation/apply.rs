@@ -7,9 +7,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 use godwit_apply::{Applier, Change, Event, Object};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use serde_json::json;
 
+use crate::cli::common::error::usage;
 use crate::cli::common::session::{Reach, Session};
 
 /// Enough for an export of tens of thousands of VMs. A disk image that is named by mistake is not read to its end.
@@ -50,7 +51,7 @@ impl Apply {
     fn apply(&self, session: &Session) -> Result<(), CodedError> {
         let report = |event: Event<'_>| match event {
             Event::Warning(text) => session.warn(&[text.into()]),
-            Event::Progress(text) => session.output.say(text),
+            Event::Progress(text) => session.say(text),
             Event::Applied(change) if session.output.is_for_people() => {
                 // A reader that has gone must not end the apply half way.
                 let _ = writeln!(io::stdout(), "{change}");
@@ -90,15 +91,17 @@ impl Apply {
                 false => (path.display().to_string(), File::open(path).and_then(read)),
             };
             let bytes = bytes.map_err(|error| {
-                CodedError::new(ErrorCode::Usage, format!("cannot read {name}: {error}"))
-                    .with_fix("check the path and its permissions")
+                usage(
+                    format!("cannot read {name}: {error}"),
+                    "check the path and its permissions",
+                )
             })?;
             // Not an empty list: this is what a failed command before a pipe leaves.
             if bytes.trim_ascii().is_empty() {
-                return Err(
-                    CodedError::new(ErrorCode::Usage, format!("{name} is empty"))
-                        .with_fix("describe an object in it, as `godwit vm show VM -o yaml` does"),
-                );
+                return Err(usage(
+                    format!("{name} is empty"),
+                    "describe an object in it, as `godwit vm show VM -o yaml` does",
+                ));
             }
             objects.extend(applier.parse(&name, &bytes)?);
         }

@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ansible_user;
+use crate::cli::common::error::usage;
 use crate::cli::common::session::{Reach, Session};
 use crate::cli::vm::ssh_user;
 
@@ -211,20 +212,20 @@ impl Host {
 
 /// A shell command that runs `program` with `variables`.
 fn command(variables: &[(&str, OsString)], program: &Path) -> Result<String, CodedError> {
-    let word = |text: &std::ffi::OsStr, forbidden: &str| {
-        // No quoting keeps Jinja from reading a brace.
-        let is_safe =
-            |text: &&str| !text.contains(|c: char| c.is_control() || forbidden.contains(c));
-        text.to_str()
+    let word =
+        |text: &std::ffi::OsStr, forbidden: &str| {
+            // No quoting keeps Jinja from reading a brace.
+            let is_safe =
+                |text: &&str| !text.contains(|c: char| c.is_control() || forbidden.contains(c));
+            text.to_str()
             .filter(is_safe)
             .map(shell::word)
             .ok_or_else(|| {
-                CodedError::new(ErrorCode::Usage, format!("cannot pass {text:?} to Ansible"))
-                    .with_fix(format!(
+                usage(format!("cannot pass {text:?} to Ansible"), format!(
                         "use UTF-8 text without control characters and without any of: {forbidden}"
                     ))
             })
-    };
+        };
     // ssh runs the command with `exec`, after which a shell accepts no assignments.
     let mut words = vec!["env".to_owned()];
     for (name, value) in variables {

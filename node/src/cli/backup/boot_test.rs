@@ -39,7 +39,7 @@ impl BootTest {
     ) -> Result<(), CodedError> {
         let mut failures = Vec::new();
         for backup in backups {
-            session.output.say(&format!("booting {}", describe(backup)));
+            session.say(&format!("booting {}", describe(backup)));
             let request = BootBackup {
                 backup: backup.id.clone(),
                 pool: self.pool.clone(),

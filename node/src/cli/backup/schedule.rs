@@ -3,12 +3,13 @@
 use clap::{Args, Subcommand};
 use godwit_backup::calendar::local_zone_name;
 use godwit_proto::api::{BackupSchedule, CreateBackupSchedule, Retention};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
 use super::select::local_time;
 use super::target::Choice;
 use crate::cli::common::args::{Assignment, map};
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
 use crate::cli::common::session::Session;
@@ -93,22 +94,19 @@ impl Schedule {
             Some(Command::Delete { schedule, confirm }) => {
                 let name = session.find::<BackupSchedule>(schedule, Purpose::End)?;
                 confirm.ask(&format!("Delete backup schedule {name}?"))?;
-                let deleted = session.change(session.client.delete::<BackupSchedule>(&name))?;
-                session.done(
-                    &deleted,
-                    &format!("deleted backup schedule {name}; its backups are kept"),
-                )
+                let call = session.client.delete::<BackupSchedule>(&name);
+                let line = format!("deleted backup schedule {name}; its backups are kept");
+                session.submit(call, &line)
             }
         }
     }
 
     fn create(&self, session: &Session) -> Result<(), CodedError> {
         if map(&self.vms).len() < self.vms.len() {
-            return Err(CodedError::new(
-                ErrorCode::Usage,
+            return Err(usage(
                 "--vms has a label twice, but a VM must have all of its labels",
-            )
-            .with_fix("create one schedule for each value"));
+                "create one schedule for each value",
+            ));
         }
         let zone = self.time_zone.clone().unwrap_or_else(local_zone_name);
         let request = CreateBackupSchedule {

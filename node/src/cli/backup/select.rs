@@ -8,6 +8,8 @@ use godwit_proto::api::{Backup, BackupSource, Time};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use jiff::Timestamp;
 
+use crate::cli::common::error::usage;
+
 const SHORT_ID_DIGITS: usize = 8;
 
 #[derive(Args, Debug)]
@@ -153,11 +155,10 @@ pub(super) fn by_prefix<'a>(
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
         (None, _) => Err(not_found(format!("backup {prefix:?} not found"))),
-        _ => Err(CodedError::new(
-            ErrorCode::Usage,
+        _ => Err(usage(
             format!("several backups begin with {prefix}"),
-        )
-        .with_fix("use the complete ID from `godwit backup list -o json`")),
+            "use the complete ID from `godwit backup list -o json`",
+        )),
     }
 }
 

@@ -1,17 +1,15 @@
 //! `godwit backup target`.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use godwit_backup::{Location, Retries, S3Credentials};
 use godwit_proto::api::{BackupTarget, CreateBackupTarget, SetTargetCredentials};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_system::encoding;
 
-use crate::cli::common::args::absolute;
+use crate::cli::common::args::{absolute, read_value};
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
 use crate::cli::common::session::Session;
@@ -99,11 +97,10 @@ impl Command {
                     secret_key,
                     session_token,
                 };
-                let created = session.change(session.client.create(&request))?;
-                session.done(
-                    &created,
-                    &format!("created backup target {name}; keep its password outside the cluster"),
-                )
+                let call = session.client.create(&request);
+                let line =
+                    format!("created backup target {name}; keep its password outside the cluster");
+                session.submit(call, &line)
             }
             Self::SetCredentials { target } => {
                 let keys = credentials()?.ok_or_else(incomplete_credentials)?;
@@ -113,15 +110,11 @@ impl Command {
                     session_token: keys.session_token,
                 };
                 let target = session.find::<BackupTarget>(target, Purpose::Use)?;
-                let changed = session.change(
-                    session
-                        .client
-                        .set_backup_target_credentials(&target, &request),
-                )?;
-                session.done(
-                    &changed,
-                    &format!("replaced the credentials of backup target {target}"),
-                )
+                let call = session
+                    .client
+                    .set_backup_target_credentials(&target, &request);
+                let line = format!("replaced the credentials of backup target {target}");
+                session.submit(call, &line)
             }
             Self::List => list(session, session.client.list::<BackupTarget>()),
             Self::Delete { target, confirm } => {
@@ -129,11 +122,9 @@ impl Command {
                 confirm.ask(&format!(
                     "Delete backup target {target}? Its backups can then be read only with its password."
                 ))?;
-                let deleted = session.change(session.client.delete::<BackupTarget>(&target))?;
-                session.done(
-                    &deleted,
-                    &format!("deleted backup target {target}; its backups are kept"),
-                )
+                let call = session.client.delete::<BackupTarget>(&target);
+                let line = format!("deleted backup target {target}; its backups are kept");
+                session.submit(call, &line)
             }
         }
     }
@@ -153,10 +144,6 @@ impl Listed for BackupTarget {
             }),
         ]
     }
-}
-
-fn usage(text: String, fix: &str) -> CodedError {
-    CodedError::new(ErrorCode::Usage, text).with_fix(fix)
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -184,7 +171,7 @@ fn credentials() -> Result<Option<S3Credentials>, CodedError> {
 
 fn incomplete_credentials() -> CodedError {
     usage(
-        "the S3 credentials are missing or incomplete".into(),
+        "the S3 credentials are missing or incomplete",
         "set both AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     )
 }
@@ -231,33 +218,10 @@ impl RepositoryArgs {
 
 /// Like restic, ignores a byte-order mark and white space at both ends.
 pub(super) fn read_password(file: &Path) -> Result<String, CodedError> {
-    let failed = |why: String| {
-        usage(
-            format!("cannot read a password from {}: {why}", file.display()),
-            "use a text file that has only the password",
-        )
-    };
-    let source: Box<dyn Read> = match file == Path::new("-") {
-        true => Box::new(io::stdin()),
-        false => Box::new(File::open(file).map_err(|error| failed(error.to_string()))?),
-    };
-    let mut content = Vec::new();
-    source
-        .take(MAX_PASSWORD_BYTES + 1)
-        .read_to_end(&mut content)
-        .map_err(|error| failed(error.to_string()))?;
-    if content.len() as u64 > MAX_PASSWORD_BYTES {
-        return Err(failed(format!(
-            "it has more than {MAX_PASSWORD_BYTES} bytes"
-        )));
-    }
-    match encoding::decode(&content)
-        .map_err(|error| failed(error.to_string()))?
-        .trim()
-    {
-        "" => Err(failed("it is empty".into())),
-        password => Ok(password.into()),
-    }
+    read_value(file, MAX_PASSWORD_BYTES).map_err(|error| {
+        let text = format!("cannot read a password from {}: {error}", file.display());
+        usage(text, "use a text file that has only the password")
+    })
 }
 
 impl Choice {

@@ -44,8 +44,5 @@ impl LabFreeze {
 
 fn exit_code(what: &str, result: io::Result<()>) -> ExitCode {
     let error = |error| CodedError::new(ErrorCode::Other, format!("{what}: {error}"));
-    match result.map_err(error) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => Output::default().fail(&error),
-    }
+    Output::default().finish(result.map_err(error))
 }

@@ -19,8 +19,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 
 use self::outages::OutageArgs;
+use crate::cli::common::error::usage;
 use crate::cli::common::format::{Format, FormatArgs};
-use crate::cli::common::output::Output;
 use crate::cli::common::processor::ProcessorArg;
 use crate::cli::common::session::{default_socket, print};
 
@@ -188,7 +188,7 @@ impl Chaos {
             Self::Run(run) => run.execute(),
             Self::Replay(replay) => common.run_locally(&Plan::Scenario(read(&replay.file)?)),
         });
-        result.unwrap_or_else(|error| common.output().fail(&error))
+        result.unwrap_or_else(|error| common.format.output().fail(&error))
     }
 }
 
@@ -231,8 +231,10 @@ impl Run {
         let is_implicit = self.socket.is_none() && remote_apis.is_empty();
         // Other commands would use that node, so the local one may belong to a cluster that is not meant.
         if is_implicit && std::env::var_os("GODWIT_API").is_some_and(|api| !api.is_empty()) {
-            let error = CodedError::new(ErrorCode::Usage, "--cluster does not support GODWIT_API");
-            return Err(error.with_fix("run it on a node, and unset GODWIT_API or use --socket"));
+            return Err(usage(
+                "--cluster does not support GODWIT_API",
+                "run it on a node, and unset GODWIT_API or use --socket",
+            ));
         }
         if is_implicit
             && std::env::var_os("GODWIT_SOCKET").is_none()
@@ -240,8 +242,10 @@ impl Run {
                 .selected()
                 .is_some()
         {
-            let error = CodedError::new(ErrorCode::Usage, "--cluster does not support contexts");
-            return Err(error.with_fix("run it on a node, and use --socket"));
+            return Err(usage(
+                "--cluster does not support contexts",
+                "run it on a node, and use --socket",
+            ));
         }
         let planned = cluster::Planned::new(cluster::Options {
             socket: self.socket.clone().unwrap_or_else(default_socket),
@@ -275,11 +279,6 @@ impl Run {
 }
 
 impl Common {
-    fn output(&self) -> Output {
-        let format = self.format.format();
-        Output { format }
-    }
-
     /// Finds a bad `--report` before the run instead of after it.
     fn check_reports(&self) -> Result<(), CodedError> {
         self.report.iter().try_for_each(|path| {
@@ -295,7 +294,7 @@ impl Common {
     }
 
     fn run_locally(&self, plan: &Plan) -> Result<ExitCode, CodedError> {
-        let processor = self.processor.for_lab(self.output())?;
+        let processor = self.processor.for_lab(self.format.output())?;
         let options = local::Options {
             program: own_binary()?,
             node_program: match &self.node_binary {
@@ -336,7 +335,8 @@ impl Common {
         shrink::shrink(scenario, |candidate| {
             (!interrupted && Instant::now() < deadline).then_some(())?;
             let steps = candidate.steps.len();
-            self.output()
+            self.format
+                .output()
                 .say(&format!("shrinking: trying {steps} steps (Ctrl-C to stop)"));
             let (tried, _) = local::run(&options, &Plan::Scenario(candidate.clone())).ok()?;
             interrupted = tried
@@ -384,8 +384,10 @@ fn renderer(path: &Path) -> Result<fn(&Report) -> String, CodedError> {
         Some("json") => Ok(|report| Format::Json.document(report) + "\n"),
         _ => {
             let text = format!("--report {}: unknown format", path.display());
-            Err(CodedError::new(ErrorCode::Usage, text)
-                .with_fix("use a file name ending in .html, .json or .xml"))
+            Err(usage(
+                text,
+                "use a file name ending in .html, .json or .xml",
+            ))
         }
     }
 }

@@ -38,21 +38,18 @@ impl CaArgs {
             Command::Status => session.show(session.client.ca_status(), describe),
             Command::Replace(confirm) => {
                 confirm.ask("Replace the CA? Every remote client will need a new credential.")?;
-                let changed = session.change(session.client.replace_ca())?;
                 let text = format!(
                     "replacing the CA; `godwit cluster ca status` shows the progress\n{REISSUE}\nthen run `godwit cluster ca finish`"
                 );
-                session.done(&changed, &text)
+                session.submit(session.client.replace_ca(), &text)
             }
             Command::Finish(confirm) => {
                 confirm.ask("Stop trusting the old CA? Clients with old credentials can no longer connect.")?;
-                let changed = session.change(session.client.finish_ca_replacement())?;
-                session.done(
-                    &changed,
-                    "replaced the CA; clients need credentials that were created once all nodes used the new CA\nold API \
+                let call = session.client.finish_ca_replacement();
+                let line = "replaced the CA; clients need credentials that were created once all nodes used the new CA\nold API \
                      tokens stay valid until you revoke their identities\ntake a new `godwit cluster backup`: older \
-                     ones restore the old CA",
-                )
+                     ones restore the old CA";
+                session.submit(call, line)
             }
         })
     }

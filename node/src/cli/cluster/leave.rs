@@ -9,7 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::cli::common::confirm::Confirm;
 use crate::cli::common::session::{LOOK_EVERY, Reach, Session};
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::common::waiting::{Wait, check_timeout, tell_on_interrupt};
 
 /// Remove this node from the cluster, migrating its VMs and transferring its vote to another node
 ///
@@ -56,8 +56,8 @@ impl Leave {
                         .with_fix("see `godwit event watch` for the user who uncordoned it"));
                 }
             }
-            self.wait
-                .check(since, || format!("node {name} has not left"))?;
+            let what = format!("node {name} has not left");
+            check_timeout(since, self.wait.timeout(), &what)?;
             let text = self.progress(session, name, status.held_up.as_deref());
             if text != told && session.output.is_for_people() {
                 eprintln!("{text}");

@@ -39,7 +39,8 @@ use self::roll::Roll;
 use self::settings::SettingsArgs;
 use self::status::Status;
 use self::upgrade::Upgrade;
-use crate::cli::common::args::{Assignment, DATA_DIR};
+use crate::cli::common::args::{Assignment, DATA_DIR, map};
+use crate::cli::common::error::usage;
 use crate::cli::common::output::Output;
 use crate::cli::common::token;
 use crate::cli::placement::rebalance::RebalanceArgs;
@@ -86,10 +87,7 @@ impl Cluster {
             Self::Client(client) => client.run(),
             Self::Renumber(renumber) => renumber.run(),
         };
-        match done {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => Output::default().fail(&error),
-        }
+        Output::default().finish(done)
     }
 }
 
@@ -134,8 +132,7 @@ impl NodeArgs {
             Some(name) => name.clone(),
             None => host_name()?,
         };
-        let labels = self.labels.iter();
-        let pairs = labels.clone().map(|label| (&*label.id, &*label.value));
+        let pairs = self.labels.iter().map(|label| (&*label.id, &*label.value));
         check_identity(&name, &pairs.collect(), &self.failure_domain)?;
         self.check_addresses(makes_cluster.is_some())?;
         Ok(NodeConfig {
@@ -147,9 +144,7 @@ impl NodeArgs {
             dashboard: Default::default(),
             renumbered: std::collections::BTreeMap::new(),
             failure_domain: self.failure_domain.clone(),
-            labels: labels
-                .map(|label| (label.id.clone(), label.value.clone()))
-                .collect(),
+            labels: map(&self.labels),
             guest_files: None,
             host_shutdown: Default::default(),
             witness: false,
@@ -165,20 +160,22 @@ impl NodeArgs {
             let checked = address::check_reachable(advertised, Some(self.listen.port()));
             return checked.map_err(|error| {
                 let text = format!("--advertise: {error}");
-                CodedError::new(ErrorCode::Usage, text).with_fix(error.fix())
+                usage(text, error.fix())
             });
         }
         if self.listen.ip().is_unspecified() {
-            return Err(CodedError::new(ErrorCode::Usage, unreachable())
-                .with_fix("specify an interface address, or use --advertise"));
+            return Err(usage(
+                unreachable(),
+                "specify an interface address, or use --advertise",
+            ));
         }
         if self.listen.port() == 0 {
             let fix = "specify a port, such as 7400";
             if !makes_cluster {
-                return Err(CodedError::new(ErrorCode::Usage, unreachable()).with_fix(fix));
+                return Err(usage(unreachable(), fix));
             }
             // A cluster of one node needs no other.
-            Output::default().say(&format!("warning: {}; {fix}", unreachable()));
+            Output::default().warn(&format!("{}; {fix}", unreachable()));
         }
         Ok(())
     }
@@ -342,7 +339,7 @@ impl Join {
         }
         let is_worker = joined.node.is_worker();
         if is_worker && (!config.labels.is_empty() || config.listen_api.is_some()) {
-            Output::default().say("warning: ignoring --label and --listen-api: a worker gets its labels from an administrator, and serves no API over TLS");
+            Output::default().warn("ignoring --label and --listen-api: a worker gets its labels from an administrator, and serves no API over TLS");
             config.labels.clear();
             config.listen_api = None;
         }
@@ -373,7 +370,7 @@ fn host_name() -> Result<String, CodedError> {
         Ok(()) => Ok(name),
         Err(_) => {
             let text = format!("the hostname {name:?} is not a valid node name");
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("choose a name with --name"))
+            Err(usage(text, "choose a name with --name"))
         }
     }
 }

@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::cli::backup::{RepositoryArgs, parse_time};
 use crate::cli::common::args::DATA_DIR;
 use crate::cli::common::confirm::MustConfirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::output::Output;
 use crate::cli::common::session::Reach;
 
@@ -165,7 +166,7 @@ fn warn_of_missing(repository: &Repository, is_preferred: impl Fn(&Snapshot) -> 
         ),
         Err(error) => format!("cannot check for missing backups: {}", coded(&error)),
     };
-    Output::default().say(&format!("warning: {warning}"));
+    Output::default().warn(&warning);
 }
 
 fn block_on<T>(work: impl Future<Output = Result<T, CodedError>>) -> Result<T, CodedError> {
@@ -239,8 +240,8 @@ impl Restore {
                 .map_err(|error| coded(&error))?;
         let (mut all, damaged) = repository.snapshots().map_err(|error| coded(&error))?;
         for id in damaged {
-            Output::default().say(&format!(
-                "warning: backup {} is damaged, and may be the latest",
+            Output::default().warn(&format!(
+                "backup {} is damaged, and may be the latest",
                 id.short()
             ));
         }
@@ -274,9 +275,7 @@ impl Restore {
                 "the repository has backups of several clusters: {}",
                 Vec::from_iter(each).join(", ")
             );
-            return Err(
-                CodedError::new(ErrorCode::Usage, text).with_fix("choose one with --cluster")
-            );
+            return Err(usage(text, "choose one with --cluster"));
         }
         let backup = load(&repository, latest).map_err(|error| coded(&error))?;
         let (name, time) = (

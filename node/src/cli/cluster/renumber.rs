@@ -9,6 +9,7 @@ use godwit_peers::peers::Renumbering;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::cli::common::args::DATA_DIR;
+use crate::cli::common::error::usage;
 use crate::cli::common::output::Output;
 
 /// Update this node's configuration after hosts have changed their IP addresses. Run the same command on every node, then
@@ -40,8 +41,10 @@ impl Renumber {
     pub(crate) fn run(&self) -> Result<(), CodedError> {
         let changes: Renumbering = self.changes.iter().copied().collect();
         if changes.len() != self.changes.len() {
-            let error = CodedError::new(ErrorCode::Usage, "an old address is given twice");
-            return Err(error.with_fix("give each host's old and new address once"));
+            return Err(usage(
+                "an old address is given twice",
+                "give each host's old and new address once",
+            ));
         }
         let data = DataDir::existing(&self.data_dir)?;
         let mut config = NodeConfig::load(&data)?;

@@ -73,11 +73,11 @@ fn facts(status: &ClusterStatus) -> String {
         .add("learners", names(&status.learners, ", "))
         .add("slow links", SlowLink::list(&status.slow_links))
         .add_if(is_cut_off, "revision", status.revision.to_string())
-        .add("unknown", unconfirmed.unwrap_or_default())
+        .add_some("unknown", unconfirmed)
         .add("nodes", counts(nodes))
         .add("witnesses", names(&status.witnesses, ", "))
         .add("not joined", not_joined(&status.admitted))
-        .add("without kvm", without_kvm(status).unwrap_or_default())
+        .add_some("without kvm", without_kvm(status))
         .add("vms", counts(guests))
         .add("volumes", volumes(volume_counts, status.resync_percent))
         .add_if(

@@ -1,12 +1,15 @@
 //! Values that the options of several commands take.
 
 use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 use std::str::FromStr;
 
 use godwit_proto::api::LabelMap;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::Queues;
+use godwit_system::encoding;
 
 /// The default directory of a node's files.
 pub(crate) const DATA_DIR: &str = "/var/lib/godwit";
@@ -104,5 +107,22 @@ pub(crate) fn parse_switch(text: &str) -> Result<bool, String> {
         "on" => Ok(true),
         "off" => Ok(false),
         _ => Err(format!("invalid value {text:?}; use on or off")),
+    }
+}
+
+/// Reads a file that has only one value, such as a password. `-` is standard input.
+pub(crate) fn read_value(path: &Path, max_bytes: u64) -> io::Result<String> {
+    let source: Box<dyn Read> = match path == Path::new("-") {
+        true => Box::new(io::stdin()),
+        false => Box::new(File::open(path)?),
+    };
+    let mut bytes = Vec::new();
+    if source.take(max_bytes + 1).read_to_end(&mut bytes)? as u64 > max_bytes {
+        let text = format!("it has more than {max_bytes} bytes");
+        return Err(io::Error::other(text));
+    }
+    match encoding::decode(&bytes).map_err(io::Error::other)?.trim() {
+        "" => Err(io::Error::other("it is empty")),
+        text => Ok(text.into()),
     }
 }

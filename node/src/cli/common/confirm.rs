@@ -5,6 +5,8 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use clap::Args;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::error::usage;
+
 /// Whether to ask first.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Confirm {
@@ -69,7 +71,7 @@ impl MustConfirm {
     pub(crate) fn ask(self, question: &str) -> Result<(), CodedError> {
         if !self.yes && (!io::stdin().is_terminal() || !io::stderr().is_terminal()) {
             let text = format!("there is no terminal to ask: {question}");
-            return Err(CodedError::new(ErrorCode::Usage, text).with_fix("confirm with --yes"));
+            return Err(usage(text, "confirm with --yes"));
         }
         Confirm { yes: self.yes }.ask(question)
     }

@@ -10,6 +10,7 @@ use godwit_proto::api::{Guest, Named, Page, Resource};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::error::usage;
 use super::session::Session;
 
 /// The fewest digits of an id that stand for it. Eight are shown first, up to the dash.
@@ -56,6 +57,15 @@ impl Session {
             false => project_name::DEFAULT.into(),
         };
         choose::<T>(&page.items, typed, by_name.then_some(project.as_str()))
+    }
+
+    /// Fetches the object that [`find`](Self::find) selects.
+    pub(crate) fn lookup<T: Resource>(
+        &self,
+        typed: &str,
+        purpose: Purpose,
+    ) -> Result<T, CodedError> {
+        self.get(&self.find::<T>(typed, purpose)?)
     }
 
     /// The same for an option that names an object, if it is given.
@@ -123,7 +133,7 @@ fn choose<T: Resource>(
             if found.len() > MAX_TOLD {
                 text += ", ...";
             }
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("use a longer prefix"))
+            Err(usage(text, "use a longer prefix"))
         }
     }
 }

@@ -4,6 +4,8 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use serde_saphyr::ser_options;
 
+use super::output::Output;
+
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
@@ -75,6 +77,12 @@ impl FormatArgs {
         match self.json {
             true => Format::Json,
             false => self.output,
+        }
+    }
+
+    pub(crate) fn output(self) -> Output {
+        Output {
+            format: self.format(),
         }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod by_name;
 pub(crate) mod confirm;
 pub(crate) mod console;
 pub(crate) mod current_project;
+pub(crate) mod error;
 pub(crate) mod find;
 pub(crate) mod format;
 pub(crate) mod host_command;

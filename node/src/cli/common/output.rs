@@ -46,6 +46,11 @@ impl Output {
         }
     }
 
+    /// Prints a warning.
+    pub(crate) fn warn(self, text: &str) {
+        self.say(&format!("warning: {text}"));
+    }
+
     /// Writes a document for programs.
     fn write(self, document: &Value) {
         write_line(&self.format.one_of_many(document));
@@ -78,6 +83,12 @@ impl Output {
     pub(crate) fn fail(self, error: &CodedError) -> ExitCode {
         self.error(error);
         ExitCode::from(error.exit_code())
+    }
+
+    /// Prints the error of a command, if any, and returns its exit code.
+    #[must_use]
+    pub(crate) fn finish(self, result: Result<(), CodedError>) -> ExitCode {
+        result.map_or_else(|error| self.fail(&error), |()| ExitCode::SUCCESS)
     }
 
     /// Reports a snapshot.

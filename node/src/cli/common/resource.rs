@@ -103,11 +103,8 @@ impl<T: Managed> ResourceArgs<T> {
                     true => session.client.allowing_open(true),
                     false => open.client(session),
                 };
-                let deleted = session.change(client.delete::<T>(&name))?;
-                session.done(
-                    &deleted,
-                    &format!("deleted {kind} {name}{}", T::AFTER_DELETE),
-                )
+                let call = client.delete::<T>(&name);
+                session.submit(call, &format!("deleted {kind} {name}{}", T::AFTER_DELETE))
             }
         })
     }
@@ -191,7 +188,7 @@ pub(crate) fn list<T: Listed>(session: &Session, call: Call<Page<T>>) -> Result<
         table.row(row);
     }
     if page.stale {
-        session.output.say("this list may be out of date");
+        session.say("this list may be out of date");
     }
     print(&table.to_string())
 }

@@ -7,8 +7,9 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use godwit_image::Seed;
 use godwit_image::seed::{decode_user_data, plain_text};
 use godwit_proto::api::Provisioner;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
+use super::error::usage;
 use super::login::Login;
 
 /// A guest's first-boot configuration.
@@ -85,13 +86,13 @@ fn provisioner() -> impl TypedValueParser<Value = Provisioner> {
 fn read(path: &Path) -> Result<Vec<u8>, CodedError> {
     std::fs::read(path).map_err(|error| {
         let text = format!("cannot read {}: {error}", path.display());
-        CodedError::new(ErrorCode::Usage, text).with_fix("check the path and its permissions")
+        usage(text, "check the path and its permissions")
     })
 }
 
 fn text(path: &Path) -> Result<String, CodedError> {
     String::from_utf8(plain_text(&read(path)?)).map_err(|_| {
         let text = format!("{} is not a text file", path.display());
-        CodedError::new(ErrorCode::Usage, text).with_fix("specify a text file")
+        usage(text, "specify a text file")
     })
 }

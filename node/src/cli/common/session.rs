@@ -87,10 +87,7 @@ impl Reach {
     /// Runs `act`, and reports its error.
     pub(crate) fn run(&self, act: impl FnOnce(&mut Session) -> Result<(), CodedError>) -> ExitCode {
         let run = |mut session| act(&mut session).map_err(|error| session.explain(error));
-        match self.session().and_then(run) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => self.output().fail(&error),
-        }
+        self.output().finish(self.session().and_then(run))
     }
 
     /// For a command about the whole cluster, which must see the VMs and volumes of all projects.
@@ -277,9 +274,24 @@ impl Session {
         Ok(changed.raw().clone())
     }
 
+    /// As [`change`](Self::change), for a command that reads the response.
+    pub(crate) fn written<T>(&self, call: Call<Written<T>>) -> Result<Written<Value>, CodedError> {
+        Ok(parse(self.change(call)?)?)
+    }
+
+    /// Sends a write that completes a command. Prints its response for programs, or `line` for people.
+    pub(crate) fn submit<T>(&self, call: Call<Written<T>>, line: &str) -> Result<(), CodedError> {
+        self.done(&self.change(call)?, line)
+    }
+
+    /// Prints a message.
+    pub(crate) fn say(&self, text: &str) {
+        self.output.say(text);
+    }
+
     pub(crate) fn warn(&self, warnings: &[String]) {
         for text in warnings {
-            self.output.say(&format!("warning: {text}"));
+            self.output.warn(text);
         }
     }
 

@@ -61,6 +61,14 @@ impl Facts {
         self
     }
 
+    /// Adds a fact that may be unknown.
+    pub(crate) fn add_some(self, name: &'static str, value: Option<impl ToString>) -> Self {
+        self.add(
+            name,
+            value.map_or_else(String::new, |value| value.to_string()),
+        )
+    }
+
     /// Adds a fact only if it matters now.
     pub(crate) fn add_if(
         self,

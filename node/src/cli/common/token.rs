@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use godwit_migration::transport::Token;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
 use godwit_peers::identity::JoinToken;
 use godwit_system::encoding;
+
+use super::error::usage;
 
 /// In place of a token: it comes on standard input.
 const STDIN: &str = "-";
@@ -145,7 +147,7 @@ fn told(found: io::Result<Option<String>>, place: &str) -> Result<String, CodedE
         Err(error) => format!("cannot read a token from {place}: {error}"),
     };
     let fix = "use the text that begins with \"godwit1_\" or \"godwit-join1_\", exactly as it was printed";
-    Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix))
+    Err(usage(text, fix))
 }
 
 #[cfg(test)]

@@ -54,24 +54,6 @@ impl Wait {
     pub(crate) fn limit(self, usual: Duration) -> Duration {
         self.timeout.map_or(usual, Duration::from_secs)
     }
-
-    /// Fails when the work takes longer than the user waits. `how_far` says how far it is.
-    ///
-    /// # Errors
-    /// The time since `begun` is up.
-    pub(crate) fn check(
-        self,
-        begun: Instant,
-        how_far: impl FnOnce() -> String,
-    ) -> Result<(), CodedError> {
-        match self.timeout {
-            Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
-                let text = format!("{} after {seconds} s; the operation continues", how_far());
-                Err(CodedError::new(ErrorCode::TimedOut, text))
-            }
-            _ => Ok(()),
-        }
-    }
 }
 
 impl Session {
@@ -112,6 +94,21 @@ pub(crate) fn outcome(record: &OperationRecord, hint: &str) -> Result<(), CodedE
         true => error.with_fix(format!("the operation continues; {hint}")),
         false => error,
     })
+}
+
+/// Fails once the `--timeout` of a command has passed. `what` says how far its operation has come.
+pub(crate) fn check_timeout(
+    begun: Instant,
+    timeout: Option<u64>,
+    what: &str,
+) -> Result<(), CodedError> {
+    match timeout {
+        Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
+            let text = format!("{what} after {seconds} s; the operation continues");
+            Err(CodedError::new(ErrorCode::TimedOut, text))
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(crate) fn describe_step(progress: &JobProgress) -> String {

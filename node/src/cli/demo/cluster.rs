@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_chaos::canary::Canaries;
-use godwit_client::{Client, Endpoint};
+use godwit_client::{Client, Endpoint, StopMode};
 use godwit_lab::processes::Role;
 use godwit_lab::{Lab, Options, Place};
 use godwit_proto::api::{Guest, GuestState};
@@ -90,6 +90,18 @@ impl Cluster {
         self.until("all VMs are running", |cluster| {
             Ok(cluster.missing().is_empty().then_some(()))
         })
+    }
+
+    /// Stops a VM, and waits until it has left its node. `what` names that wait.
+    pub(super) fn force_off(
+        &self,
+        client: &Client,
+        vm: &str,
+        what: &str,
+    ) -> Result<(), CodedError> {
+        client.stop_guest(vm, StopMode::Force).wait()?;
+        let show = client.show::<Guest>(vm);
+        self.until(what, |_| Ok(show.wait()?.node.is_none().then_some(())))
     }
 
     /// The VMs that must run and do not.

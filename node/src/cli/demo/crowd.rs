@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use godwit_client::{Client, StopMode};
+use godwit_client::Client;
 use godwit_proto::api::{
     Configure, CreateGuest, Guest, MoveState, Overcommit, Rebalance, RebalanceMove,
 };
@@ -128,15 +128,7 @@ fn run_busy_vms(
 fn delete_busy_vms(cluster: &Cluster) -> Result<(), CodedError> {
     let client = cluster.client(0);
     for name in VMS {
-        client.stop_guest(name, StopMode::Force).wait()?;
-        cluster.until("a busy VM has stopped", |_| {
-            Ok(client
-                .show::<Guest>(name)
-                .wait()?
-                .node
-                .is_none()
-                .then_some(()))
-        })?;
+        cluster.force_off(&client, name, "a busy VM has stopped")?;
         client.delete::<Guest>(name).wait()?;
     }
     Ok(())

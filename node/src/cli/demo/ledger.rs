@@ -1,7 +1,7 @@
 //! VMs that flush an entry to a replicated disk for each request, and then reply. The observer's client talks to them over
 //! their serial ports.
 
-use godwit_client::{Client, StopMode};
+use godwit_client::Client;
 use godwit_proto::api::{CreateGuest, CreateVolume, Guest, NewDisk, Volume};
 use godwit_proto::codes::CodedError;
 
@@ -39,11 +39,7 @@ pub(super) fn is_ready(cluster: &Cluster, vm: &Guest) -> Result<bool, CodedError
 pub(super) fn delete(cluster: &mut Cluster, name: &str, ask: usize) -> Result<(), CodedError> {
     let client = cluster.client(ask);
     cluster.guests.retain(|other| other != name);
-    client.stop_guest(name, StopMode::Force).wait()?;
-    cluster.until(&format!("{name} has stopped"), |_| {
-        let vm = client.show::<Guest>(name).wait()?;
-        Ok(vm.node.is_none().then_some(()))
-    })?;
+    cluster.force_off(&client, name, &format!("{name} has stopped"))?;
     client.delete::<Guest>(name).wait()?;
     client.delete::<Volume>(name).wait()?;
     Ok(())

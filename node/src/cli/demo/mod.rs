@@ -55,8 +55,7 @@ pub(super) struct Demo {
 
 impl Demo {
     pub(super) fn execute(&self) -> ExitCode {
-        let format = self.format.format();
-        let output = Output { format };
+        let output = self.format.output();
         match self.run(output) {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,

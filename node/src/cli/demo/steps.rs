@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_client::{Client, StopMode};
+use godwit_client::Client;
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Explanation, Failover, Guest, GuestState, MigrateGuest, Migration,
@@ -206,8 +206,7 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
         "Live-migrating VM batch with its local disk while it writes, then rebooting it from the copy.",
     );
     let client = cluster.client(0);
-    let batch = client.show::<Guest>("batch");
-    let id = batch.wait()?.id;
+    let id = client.show::<Guest>("batch").wait()?.id;
     let writes_beyond = |count| {
         cluster.until("batch flushes writes", |cluster| {
             let flushed = cluster.canaries.progress(&id).flushed_writes;
@@ -218,10 +217,7 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
     let migration = migrate_away(cluster, &id)?;
     let flushed = writes_beyond(cluster.canaries.progress(&id).flushed_writes)?;
     let boots = cluster.canaries.progress(&id).boots;
-    client.stop_guest(&id, StopMode::Force).wait()?;
-    cluster.until("batch has stopped", |_| {
-        Ok(batch.wait()?.node.is_none().then_some(()))
-    })?;
+    cluster.force_off(&client, &id, "batch has stopped")?;
     client.start_guest(&id, &StartGuest::default()).wait()?;
     let lost = cluster.until("batch has read its disk", |cluster| {
         let progress = cluster.canaries.progress(&id);

@@ -97,9 +97,6 @@ impl Doctor {
                 Err(CodedError::new(ErrorCode::Other, text).with_number(first))
             }
         });
-        match healthy {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => output.fail(&error),
-        }
+        output.finish(healthy)
     }
 }

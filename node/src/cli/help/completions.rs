@@ -21,10 +21,7 @@ pub(crate) struct Completions {
 
 impl Completions {
     pub(crate) fn execute(&self) -> ExitCode {
-        match print(&script(self.shell)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => Output::default().fail(&error),
-        }
+        Output::default().finish(print(&script(self.shell)))
     }
 }
 

@@ -19,17 +19,13 @@ pub(crate) struct ManPages {
 
 impl ManPages {
     pub(crate) fn execute(&self) -> ExitCode {
-        match clap_mangen::generate_to(program(), &self.directory) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                let text = format!(
-                    "cannot write manual pages to {}: {error}",
-                    self.directory.display()
-                );
-                let error = CodedError::new(ErrorCode::Other, text);
-                Output::default().fail(&error.with_fix("specify an existing, writable directory"))
-            }
-        }
+        let written = clap_mangen::generate_to(program(), &self.directory);
+        Output::default().finish(written.map_err(|error| {
+            let directory = self.directory.display();
+            let text = format!("cannot write manual pages to {directory}: {error}");
+            CodedError::new(ErrorCode::Other, text)
+                .with_fix("specify an existing, writable directory")
+        }))
     }
 }
 

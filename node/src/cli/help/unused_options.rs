@@ -36,7 +36,7 @@ pub(crate) fn parse() -> Cli {
         format: format.copied().unwrap_or_default(),
     };
     for text in used.warnings() {
-        output.say(&format!("warning: {text}"));
+        output.warn(&text);
     }
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut program).exit())
 }

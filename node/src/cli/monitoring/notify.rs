@@ -1,13 +1,11 @@
 //! `godwit notify`.
 
-use std::fs::File;
-use std::io::{self, Read};
-
 use clap::{ArgGroup, Args, Subcommand};
 use godwit_proto::api::{CreateReceiver, Receiver, ReceiverType};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_system::encoding;
 
+use crate::cli::common::args::read_value;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Help, Listed, Managed};
 use crate::cli::common::session::Session;
@@ -135,14 +133,10 @@ impl Add {
 fn test(session: &Session, receiver: Option<&str>) -> Result<(), CodedError> {
     let names = match receiver {
         Some(name) => vec![session.find::<Receiver>(name, Purpose::Use)?],
-        None => session
-            .client
-            .list::<Receiver>()
-            .wait()?
-            .items
-            .into_iter()
-            .map(|one| one.name)
-            .collect(),
+        None => {
+            let all = session.client.list::<Receiver>().wait()?.items;
+            all.into_iter().map(|one| one.name).collect()
+        }
     };
     if names.is_empty() {
         return Err(
@@ -166,24 +160,10 @@ fn test(session: &Session, receiver: Option<&str>) -> Result<(), CodedError> {
 
 /// The text of a file without surrounding white space.
 fn read(path: &str) -> Result<String, CodedError> {
-    let read = || -> io::Result<String> {
-        let source: Box<dyn Read> = match path {
-            "-" => Box::new(io::stdin()),
-            _ => Box::new(File::open(path)?),
-        };
-        let mut bytes = Vec::new();
-        if source.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
-            return Err(io::Error::other(format!(
-                "it has more than {MAX_FILE_BYTES} bytes"
-            )));
-        }
-        match encoding::decode(&bytes).map_err(io::Error::other)?.trim() {
-            "" => Err(io::Error::other("it is empty")),
-            text => Ok(text.into()),
-        }
-    };
-    read().map_err(|error| {
-        CodedError::new(ErrorCode::Usage, format!("cannot read {path}: {error}"))
-            .with_fix("use a text file that has only this value")
+    read_value(path.as_ref(), MAX_FILE_BYTES).map_err(|error| {
+        usage(
+            format!("cannot read {path}: {error}"),
+            "use a text file that has only this value",
+        )
     })
 }

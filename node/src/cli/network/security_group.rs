@@ -103,12 +103,11 @@ impl Set {
             rules: Some(with_rules(rules, &self.allow)),
             revision: Some(group.revision),
         };
-        let changed = session.change(
-            self.open
-                .client(session)
-                .set_security_group(&group.id, &request),
-        )?;
-        session.done(&changed, &format!("changed security group {}", group.name))
+        let call = self
+            .open
+            .client(session)
+            .set_security_group(&group.id, &request);
+        session.submit(call, &format!("changed security group {}", group.name))
     }
 }
 

@@ -72,10 +72,7 @@ impl Daemon {
     /// Runs until it is told to end; the API is at `socket`.
     pub(crate) fn execute(&self, socket: &Path) -> ExitCode {
         if let Some(level) = self.check_restart {
-            return self.check(FeatureLevel(level)).map_or_else(
-                |error| Output::default().fail(&error),
-                |()| ExitCode::SUCCESS,
-            );
+            return Output::default().finish(self.check(FeatureLevel(level)));
         }
         match self.run(socket) {
             Ok(()) => {

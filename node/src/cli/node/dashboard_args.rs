@@ -89,10 +89,7 @@ impl DashboardArgs {
                 || !self.dashboard_trusted_proxy.is_empty()
                 || self.has_oidc_option();
             return match is_used {
-                true => Err(missing(
-                    "the dashboard has no address",
-                    "--dashboard-listen",
-                )),
+                true => missing("the dashboard has no address", "--dashboard-listen"),
                 false => Ok(None),
             };
         };
@@ -103,16 +100,10 @@ impl DashboardArgs {
             (Some(cert), Some(key)) => Some((cert, key)),
             (None, None) => None,
             (Some(_), None) => {
-                return Err(missing(
-                    "the dashboard's certificate has no key",
-                    "--dashboard-key",
-                ));
+                return missing("the dashboard's certificate has no key", "--dashboard-key");
             }
             (None, Some(_)) => {
-                return Err(missing(
-                    "the dashboard's key has no certificate",
-                    "--dashboard-cert",
-                ));
+                return missing("the dashboard's key has no certificate", "--dashboard-cert");
             }
         };
         let oidc = match (
@@ -137,13 +128,10 @@ impl DashboardArgs {
             }),
             (None, None) if !self.has_oidc_option() => None,
             (Some(_), None) => {
-                return Err(missing(
-                    "OpenID Connect needs a client ID",
-                    "--oidc-client-id",
-                ));
+                return missing("OpenID Connect needs a client ID", "--oidc-client-id");
             }
             (None, _) => {
-                return Err(missing("OpenID Connect needs an issuer", "--oidc-issuer"));
+                return missing("OpenID Connect needs an issuer", "--oidc-issuer");
             }
         };
         let dashboard = HttpsDashboard::new(HttpsOptions {
@@ -175,8 +163,7 @@ fn given_or<T: Clone>(given: &[T], stored: Vec<T>) -> Vec<T> {
     }
 }
 
-fn missing(text: &str, option: &str) -> CodedError {
-    CodedError::new(ErrorCode::ConfigInvalid, text).with_fix(format!(
-        "add {option}, or its field of `dashboard` in the node's config.json"
-    ))
+fn missing<T>(text: &str, option: &str) -> Result<T, CodedError> {
+    let fix = format!("add {option}, or its field of `dashboard` in the node's config.json");
+    Err(CodedError::new(ErrorCode::ConfigInvalid, text).with_fix(fix))
 }

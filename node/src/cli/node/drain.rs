@@ -21,7 +21,7 @@ use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{LOOK_EVERY, Session};
 use crate::cli::common::table::Table;
 use crate::cli::common::terms::TransportArg;
-use crate::cli::common::waiting::{Wait, tell_on_interrupt};
+use crate::cli::common::waiting::{Wait, check_timeout, tell_on_interrupt};
 
 /// How long a drain may stand still before the command gives up, if moves have failed: long enough for three tries.
 const STANDSTILL: Duration = Duration::from_secs(18);
@@ -130,16 +130,6 @@ impl Standstill {
     }
 }
 
-fn time_is_up(begun: Instant, timeout: Option<u64>, what: &str) -> Result<(), CodedError> {
-    match timeout {
-        Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
-            let text = format!("{what} after {seconds} s; the operation continues");
-            Err(CodedError::new(ErrorCode::TimedOut, text))
-        }
-        _ => Ok(()),
-    }
-}
-
 impl Drain {
     pub(crate) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
         let name = &session.find::<Node>(&self.node, Purpose::End)?;
@@ -198,16 +188,14 @@ impl Drain {
                         let fix = "wait for that drain or abort it, then use --move-replicas";
                         return Err(CodedError::new(ErrorCode::InUse, text).with_fix(fix));
                     }
-                    session.output.say(&text);
+                    session.say(&text);
                     if request.terms.urgent
                         || request.terms.transport.is_some()
                         || self.parallel.is_some()
                         || self.bandwidth.is_some()
                         || self.skip_stopped
                     {
-                        session
-                            .output
-                            .say("--parallel, --bandwidth, --skip-stopped, --urgent and --transport do not change a drain in progress; use --abort, then drain again");
+                        session.say("--parallel, --bandwidth, --skip-stopped, --urgent and --transport do not change a drain in progress; use --abort, then drain again");
                     }
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }
@@ -276,7 +264,7 @@ pub(crate) fn follow(
             .max(now.guests);
         let standing = left_of(&now, Some(&operation));
         if standing != told {
-            session.output.say(&standing);
+            session.say(&standing);
             told = standing;
         }
         let paused = operation.state == OperationState::Paused;
@@ -289,7 +277,7 @@ pub(crate) fn follow(
         let volumes = operation.volume_blockers.iter().map(|one| &one.failure);
         let failures = operation.blockers.iter().map(|one| &one.failure);
         // First, so that a short --timeout has its exit code also when the answers were slow.
-        time_is_up(begun, timeout, &format!("node {name} is not empty"))?;
+        check_timeout(begun, timeout, &format!("node {name} is not empty"))?;
         if !wait && standstill.has_lasted(all_held || paused, failures.chain(volumes)) {
             return Err(held_up(name, &now, running, &operation));
         }
@@ -589,7 +577,7 @@ pub(crate) fn follow_restore(
         let called = now.guests.len() - count(ReturnState::Elsewhere);
         let standing = format!("VMs back on node {name}: {home} of {called}");
         if standing != told {
-            session.output.say(&standing);
+            session.say(&standing);
             told = standing;
             moved_at = Instant::now();
         }
@@ -616,7 +604,7 @@ pub(crate) fn follow_restore(
                 error.with_fix("resolve the blockers; the VMs then migrate back automatically")
             );
         }
-        time_is_up(
+        check_timeout(
             begun,
             timeout,
             &format!("not all VMs are back on node {name}"),

@@ -22,6 +22,7 @@ use self::drain::{BringBack, Drain, held_up_by};
 use self::prepare_shutdown::PrepareShutdown;
 use crate::cli::common::args::{Assignment, merged};
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
 use crate::cli::common::session::{Reach, Session};
@@ -144,9 +145,8 @@ impl NodeArgs {
             }
             Command::RotateCertificate(node) => {
                 let node = node.find(session, Purpose::Use)?;
-                let changed = session.change(session.client.rotate_certificate(&node))?;
                 let text = format!("asked node {node} to rotate its certificate; see `godwit cluster ca status`");
-                session.done(&changed, &text)
+                session.submit(session.client.rotate_certificate(&node), &text)
             }
             Command::Uncordon(node) => {
                 let node = node.find(session, Purpose::Use)?;
@@ -198,8 +198,7 @@ fn set(
     no_labels: &[String],
 ) -> Result<(), CodedError> {
     if labels.is_empty() && no_labels.is_empty() {
-        let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-        return Err(error.with_fix("use --label or --no-label"));
+        return Err(usage("no changes specified", "use --label or --no-label"));
     }
     let mut tries = 1;
     loop {
@@ -349,6 +348,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             lease.incarnation
         )
     });
+    let usage = node.usage.as_ref();
     let facts = Facts::default()
         .add("name", &node.name)
         .add("id", &node.id)
@@ -357,7 +357,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             confirmed(node.state.name(), node.unconfirmed_since),
         )
         .add("faults", faults(node))
-        .add("lease", lease.unwrap_or_default())
+        .add_some("lease", lease)
         .add("placement", placement(node))
         .add("blocked", held_up_by(drain).collect::<Vec<_>>().join("\n"))
         .add("address", &node.address)
@@ -365,7 +365,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("certificate", &node.certificate);
     if node.witness {
         return facts
-            .add("usage", node.usage.as_ref().map_or_else(String::new, uses))
+            .add_some("usage", usage.map(uses))
             .add("domain", &node.failure_domain)
             .add("labels", labels(&node.labels))
             .add("joined", node.created.to_string())
@@ -387,12 +387,9 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             format!("{} on {} CPUs", node.used_vcpus, node.cpus),
         )
         .add("memory", memory(node))
-        .add(
-            "failover",
-            node.failover.as_ref().map_or_else(String::new, assessment),
-        )
-        .add("usage", node.usage.as_ref().map_or_else(String::new, uses))
-        .add("jail", node.usage.as_ref().map_or_else(String::new, jail))
+        .add_some("failover", node.failover.as_ref().map(assessment))
+        .add_some("usage", usage.map(uses))
+        .add_some("jail", usage.map(jail))
         .add(
             "cpu",
             match &node.cpu_level {
@@ -404,10 +401,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("domain", &node.failure_domain)
         .add("pools", names(&node.pools, ", "))
         .add("networks", names(&node.networks, ", "))
-        .add(
-            "nat path",
-            node.usage.as_ref().map_or_else(String::new, nat_paths),
-        )
+        .add_some("nat path", usage.map(nat_paths))
         .add("labels", labels(&node.labels))
         .add("joined", node.created.to_string());
     facts.to_string()

@@ -24,6 +24,7 @@ use godwit_daemon::vms::host_shutdown::{Outcome, Settings, Shutdown, Step, shut_
 
 use crate::cli::common::args::DATA_DIR;
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::usage;
 use crate::cli::common::output::{Output, log_to};
 use crate::cli::common::session::{LOOK_EVERY, Session};
 use crate::cli::vm::{grace_of, parse_grace};
@@ -163,7 +164,8 @@ fn local_status(
             "this command works only with the local daemon for {}",
             data.path().display()
         );
-        CodedError::new(ErrorCode::Usage, text).with_fix(
+        usage(
+            text,
             "run it on the host that is shutting down, with its node's --data-dir and --socket",
         )
     };
@@ -249,7 +251,7 @@ fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), Co
 
 fn or_warn<T>(output: Output, consequence: &str, result: Result<T, CodedError>) -> Option<T> {
     let warn = |error: &CodedError| {
-        output.say(&format!("warning: {consequence}: {}", error.message));
+        output.warn(&format!("{consequence}: {}", error.message));
     };
     result.inspect_err(warn).ok()
 }

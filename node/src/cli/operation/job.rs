@@ -4,11 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use godwit_client::{Call, Document, Subject, parse};
+use godwit_client::{Call, Document, Subject};
 use godwit_proto::api::{Consistency, Job, JobResult, JobState, Written};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
-use serde_json::Value;
 
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::{Reach, Session};
@@ -52,23 +51,19 @@ impl JobArgs {
     pub(crate) fn execute(&self) -> ExitCode {
         self.reach.run(|session| match &self.command {
             Command::List => session.show(session.client.list::<Job>(), |page| table(&page.items)),
-            Command::Show(name) => session.show(
-                session
-                    .client
-                    .show(&session.find::<Job>(&name.job, Purpose::Use)?),
-                facts,
-            ),
+            Command::Show(name) => {
+                let job = session.find::<Job>(&name.job, Purpose::Use)?;
+                session.show(session.client.show(&job), facts)
+            }
             Command::Wait(name) => {
-                let job: Job = session.get(&session.find::<Job>(&name.job, Purpose::Use)?)?;
+                let job = session.lookup::<Job>(&name.job, Purpose::Use)?;
                 let job = follow(session, &job.id, Duration::MAX)?;
                 session.done(&job, &format!("job {} has succeeded", job.name))
             }
             Command::Cancel(name) => {
                 let job = session.find::<Job>(&name.job, Purpose::End)?;
-                session.done(
-                    &session.change(session.client.cancel_job(&job))?,
-                    &format!("canceled job {job}"),
-                )
+                let line = format!("canceled job {job}");
+                session.submit(session.client.cancel_job(&job), &line)
             }
         })
     }
@@ -91,7 +86,7 @@ pub(crate) fn run_then(
     wait: Wait,
     finish: impl FnOnce(&JobResult) -> Result<String, CodedError>,
 ) -> Result<(), CodedError> {
-    let queued: Written<Value> = parse(session.change(call)?)?;
+    let queued = session.written(call)?;
     if wait.is_detached() {
         return session.done(
             &session.object::<Job>(&queued)?,
@@ -110,7 +105,7 @@ pub(crate) fn complete(
     session: &Session,
     call: Call<Written<Job>>,
 ) -> Result<Document<Job>, CodedError> {
-    let queued: Written<Value> = parse(session.change(call)?)?;
+    let queued = session.written(call)?;
     follow(session, &queued.id, Duration::MAX)
 }
 
@@ -121,7 +116,7 @@ fn follow(session: &Session, id: &str, limit: Duration) -> Result<Document<Job>,
     // A verification or a prune is a job of `default`, whatever the current project.
     let job = session.poll(&session.client.with_project(None).show::<Job>(id).document())?;
     for note in job.result.iter().flat_map(|result| &result.notes) {
-        session.output.say(note);
+        session.say(note);
     }
     Ok(job)
 }
@@ -178,41 +173,23 @@ fn table(jobs: &[Job]) -> String {
 
 fn facts(job: &Job) -> String {
     let result = job.result.clone().unwrap_or_default();
-    let size = |size: u64| {
-        if size == 0 {
-            String::new()
-        } else {
-            bytes(size)
-        }
+    let size = |size: u64| (size > 0).then(|| bytes(size));
+    let stored = if job.kind == "prune" {
+        "freed"
+    } else {
+        "stored"
     };
     let facts = Facts::default()
         .add("name", &job.name)
         .add("id", &job.id)
         .add("state", state(job))
         .add("node", node(job))
-        .add(
-            "progress",
-            job.progress
-                .as_ref()
-                .map_or_else(String::new, describe_step),
-        )
-        .add(
-            "error",
-            job.failure
-                .clone()
-                .map_or_else(String::new, |failure| CodedError::from(failure).to_string()),
-        )
+        .add_some("progress", job.progress.as_ref().map(describe_step))
+        .add_some("error", job.failure.clone().map(CodedError::from))
         .add("consistency", quality(&result))
-        .add("read", size(result.read_bytes))
-        .add(
-            if job.kind == "prune" {
-                "freed"
-            } else {
-                "stored"
-            },
-            size(result.stored_bytes),
-        )
-        .add("backup", result.backup.unwrap_or_default())
+        .add_some("read", size(result.read_bytes))
+        .add_some(stored, size(result.stored_bytes))
+        .add_some("backup", result.backup)
         .add("notes", result.notes.join("\n"))
         .add("created", job.created.to_string());
     facts.to_string()

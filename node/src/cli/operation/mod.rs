@@ -8,9 +8,7 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use godwit_client::{Document, Subject, parse};
-use godwit_proto::api::{
-    Guest, Job, Named, Node, OperationRecord, OperationStatus, Resource, Written,
-};
+use godwit_proto::api::{Guest, Job, Named, Node, OperationRecord, OperationStatus, Resource};
 use godwit_proto::cluster::{FeatureLevel, OperationType};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::{Value, json};
@@ -162,7 +160,7 @@ fn show_notes(session: &Session, record: &OperationRecord) -> Result<(), CodedEr
     match session.fetch(session.client.show::<Job>(&record.id)) {
         Ok(job) => {
             for note in job.result.iter().flat_map(|result| &result.notes) {
-                session.output.say(note);
+                session.say(note);
             }
             Ok(())
         }
@@ -172,8 +170,7 @@ fn show_notes(session: &Session, record: &OperationRecord) -> Result<(), CodedEr
 }
 
 fn cancel(session: &Session, name: &str) -> Result<(), CodedError> {
-    let written: Written<Value> =
-        parse(session.change(session.client.cancel_operation_record(name))?)?;
+    let written = session.written(session.client.cancel_operation_record(name))?;
     let record = follow(session, &written.id, CANCEL_TIMEOUT)?;
     if record.state == OperationStatus::Canceled {
         return session.done(&record, &format!("canceled operation {}", record.name));
@@ -259,25 +256,19 @@ fn facts(record: &OperationRecord) -> String {
         .parent
         .as_ref()
         .map(|parent| format!("{} ({})", parent.name, parent.id));
-    let error = record
-        .failure
-        .clone()
-        .map(|failure| CodedError::from(failure).to_string());
-    let progress = record.progress.as_ref().map(describe_step);
-    let ended = record.ended.map(|ended| ended.to_string());
     Facts::default()
         .add("name", &record.name)
         .add("id", &record.id)
         .add("kind", &record.kind)
         .add("state", sign(&record.state))
         .add("phase", record.stage())
-        .add("progress", progress.unwrap_or_default())
+        .add_some("progress", record.progress.as_ref().map(describe_step))
         .add("waiting", record.waits_for.join("\n"))
-        .add("error", error.unwrap_or_default())
+        .add_some("error", record.failure.clone().map(CodedError::from))
         .add("objects", objects.collect::<Vec<_>>().join(", "))
-        .add("parent", parent.unwrap_or_default())
+        .add_some("parent", parent)
         .add("requester", &record.requester)
         .add("created", record.created.to_string())
-        .add("ended", ended.unwrap_or_default())
+        .add_some("ended", record.ended)
         .to_string()
 }

@@ -77,8 +77,8 @@ impl RebalanceArgs {
                     true => (client.pause_rebalance(&current.id), "paused"),
                     false => (client.abort_rebalance(&current.id), "aborted"),
                 };
-                return session.done(
-                    &session.change(call)?,
+                return session.submit(
+                    call,
                     &format!("{verb} {}; migrations in progress continue", current.name),
                 );
             }
@@ -173,7 +173,7 @@ fn follow(session: &Session, id: &str) -> Result<Document<Rebalance>, CodedError
                 _ => continue,
             };
             if reported.insert(one.guest.id.clone()) {
-                session.output.say(&text);
+                session.say(&text);
             }
         }
         Ok(rebalance)
@@ -183,7 +183,7 @@ fn follow(session: &Session, id: &str) -> Result<Document<Rebalance>, CodedError
         let is_paused = report_moves()?.state == OperationState::Paused;
         if !std::mem::replace(&mut was_paused, is_paused) && is_paused {
             let text = format!("{} is paused; continue it with --resume", record.name);
-            session.output.say(&text);
+            session.say(&text);
         }
         Ok(ControlFlow::Continue(()))
     })?;

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use godwit_vmm::jail::{self, Room};
-use godwit_vmm::processor::Processor;
+use godwit_vmm::jail;
 
 /// Enter a VM process jail, and print one line for each missing protection
 #[derive(Args, Debug)]
@@ -21,14 +20,7 @@ pub(crate) struct CheckJail {
 
 impl CheckJail {
     pub(crate) fn execute(&self) -> ExitCode {
-        let missing = jail::enter(&Room {
-            allows_tcp: false,
-            at: self.at.clone(),
-            user: Some(self.user),
-            processor: Processor::Kvm,
-            sockets: Vec::new(),
-        });
-        for part in missing {
+        for part in jail::enter(&super::room(self.at.clone(), self.user)) {
             println!("{part}");
         }
         ExitCode::SUCCESS

@@ -8,15 +8,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use godwit_network::forwarder::control;
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
 use godwit_system::socket::Socket;
-use godwit_vmm::jail::{self, Room};
-use godwit_vmm::processor::Processor;
 use tracing::level_filters::LevelFilter;
 
-use crate::cli::common::output::{Output, log_to};
+use crate::cli::common::output::log_to;
 
 /// Forward the NAT network's traffic between nodes; the node daemon starts this and sends it the files
 #[derive(Args, Debug)]
@@ -31,12 +28,7 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     pub(crate) fn execute(&self) -> ExitCode {
-        match self.run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                Output::default().fail(&CodedError::from_error(ErrorCode::Other, &*error))
-            }
-        }
+        super::exit_code(self.run())
     }
 
     fn run(&self) -> Result<(), Box<dyn Error>> {
@@ -49,18 +41,7 @@ impl Forwarder {
         // An open directory would lead out of the jail.
         let marker = File::create(self.dir.join("running"))?;
         let socket = Socket::bind(&self.dir.join(control::SOCKET))?;
-        if self.user.is_some() {
-            let room = Room {
-                allows_tcp: false,
-                at: self.dir.clone(),
-                user: self.user,
-                processor: Processor::Kvm,
-                sockets: Vec::new(),
-            };
-            for missing in jail::enter(&room) {
-                tracing::warn!("the jail is incomplete: {missing}");
-            }
-        }
+        super::confine(&self.dir, self.user);
         log.write_behind()?;
         Ok(control::serve(
             socket.listener(),

@@ -10,8 +10,7 @@ use clap::Args;
 use godwit_boot_files::{BootMethod, Limits, detect, interfaces};
 use godwit_guest::guest_process::assignment::FIRST_USER;
 use godwit_proto::api::Startup;
-use godwit_vmm::jail::{self, Room};
-use godwit_vmm::processor::Processor;
+use godwit_vmm::jail;
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// The word for a disk with a Linux kernel that can be taken out of it.
@@ -54,14 +53,8 @@ impl LookAtDisk {
             limit(Resource::Cpu, MAX_CPU_SECONDS);
         }
         // What the jail lacks here is told by `godwit node show`.
-        let _ = jail::enter(&Room {
-            allows_tcp: false,
-            at: std::env::temp_dir(),
-            // A guest may have written the disk.
-            user: Some(FIRST_USER),
-            processor: Processor::Kvm,
-            sockets: Vec::new(),
-        });
+        // It runs as another user, because a guest may have written the disk.
+        let _ = jail::enter(&super::room(std::env::temp_dir(), FIRST_USER));
         let Ok(disk) = disk else {
             return ExitCode::FAILURE;
         };

@@ -11,16 +11,13 @@ use std::time::Instant;
 
 use clap::Parser;
 use godwit_mirror::{ReplicaProcess, control, idle};
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
 use godwit_system::socket::Socket;
 use godwit_system::wait::{self, Watched};
-use godwit_vmm::jail::{self, Room};
-use godwit_vmm::processor::Processor;
 use tracing::level_filters::LevelFilter;
 
-use crate::cli::common::output::{Output, log_to};
+use crate::cli::common::output::log_to;
 
 /// Holds QUIC's whole window while the process waits for its disk.
 const SOCKET_BUFFER_BYTES: usize = 8 << 20;
@@ -52,12 +49,7 @@ impl ReplicaServer {
     }
 
     pub(crate) fn execute(&self) -> ExitCode {
-        match self.run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                Output::default().fail(&CodedError::from_error(ErrorCode::Other, &*error))
-            }
-        }
+        super::exit_code(self.run())
     }
 
     fn run(&self) -> Result<(), Box<dyn Error>> {
@@ -70,17 +62,7 @@ impl ReplicaServer {
         // An open directory would lead out of the jail.
         let marker = File::create(self.dir.join("running"))?;
         let socket = Socket::bind(&self.dir.join(control::SOCKET))?;
-        if self.user.is_some() {
-            for missing in jail::enter(&Room {
-                allows_tcp: false,
-                at: self.dir.clone(),
-                user: self.user,
-                processor: Processor::Kvm,
-                sockets: Vec::new(),
-            }) {
-                tracing::warn!("the jail is incomplete: {missing}");
-            }
-        }
+        super::confine(&self.dir, self.user);
         log.write_behind()?;
         let signals = Signals::install()?;
         let process = ReplicaProcess::start(self.id, udp)?;

@@ -92,12 +92,8 @@ enum Pattern {
 impl BenchMigrate {
     fn execute(&self) -> ExitCode {
         log_to(self.log, None);
-        let format = self.format.format();
-        let output = Output { format };
-        match self.run(output) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => output.fail(&error),
-        }
+        let output = self.format.output();
+        output.finish(self.run(output))
     }
 
     fn run(&self, output: Output) -> Result<(), CodedError> {

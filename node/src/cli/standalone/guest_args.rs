@@ -167,16 +167,11 @@ impl GuestArgs {
         let disks = own.disks.iter().zip(&self.disks);
         let disks = disks.map(|(disk, arg)| (&disk.id, arg.slot, Connection::on(arg.bus)));
         let nets = own.nets.iter().zip(&self.nets);
-        let nets = nets.map(|(net, arg)| {
-            (
-                &net.id,
-                arg.slot,
-                Connection {
-                    name: arg.name,
-                    ..Connection::default()
-                },
-            )
-        });
+        let named = |name| Connection {
+            name,
+            ..Connection::default()
+        };
+        let nets = nets.map(|(net, arg)| (&net.id, arg.slot, named(arg.name)));
         let all = spec.device_set().implied().unwrap_or_default();
         let cdroms = all.iter().filter(|device| device.kind == DeviceKind::Cdrom);
         let cdroms = cdroms.map(|cdrom| (&cdrom.id, None, Connection::on(self.cdrom_bus)));

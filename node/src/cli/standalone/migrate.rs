@@ -76,12 +76,8 @@ pub(crate) struct Migrate {
 
 impl Migrate {
     pub(crate) fn execute(&self) -> ExitCode {
-        let format = self.format.format();
-        let output = Output { format };
-        match self.run(output) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => output.fail(&error),
-        }
+        let output = self.format.output();
+        output.finish(self.run(output))
     }
 
     fn run(&self, output: Output) -> Result<(), CodedError> {
@@ -115,7 +111,7 @@ impl Migrate {
         let ended = migrated.map_err(|error| lost(&error))?;
         let receipt = parse(&ended.receipt)?;
         if format.is_for_people() {
-            warnings(&receipt).for_each(|text| output.say(&format!("warning: {text}")));
+            warnings(&receipt).for_each(|text| output.warn(text));
         }
         if !format.is_for_people() {
             print(&format.one_of_many(&receipt))?;
@@ -130,9 +126,7 @@ impl Migrate {
             Err(stayed(&receipt))
         }
     }
-}
 
-impl Migrate {
     /// The socket of the guest's process, for a target on the same host.
     fn local_socket(&self) -> Result<Option<String>, CodedError> {
         if !self.terms.is_local() {
@@ -261,17 +255,11 @@ pub(crate) fn warnings(receipt: &Value) -> impl Iterator<Item = &str> {
 
 /// The error for a guest that was not moved, from its receipt.
 fn stayed(receipt: &Value) -> CodedError {
-    let outcome = receipt.get("outcome");
-    let errors: Vec<_> = outcome
-        .and_then(|outcome| outcome.get("errors"))
-        .and_then(Value::as_array)
-        .map(|errors| errors.iter().filter_map(Value::as_str).collect())
-        .unwrap_or_default();
-    let code = outcome
-        .and_then(|outcome| outcome.get("codes"))
-        .and_then(Value::as_array)
-        .and_then(|codes| codes.first())
-        .and_then(Value::as_u64)
+    let outcome = &receipt["outcome"];
+    let errors = outcome["errors"].as_array().into_iter().flatten();
+    let errors = Vec::from_iter(errors.filter_map(Value::as_str));
+    let code = outcome["codes"][0].as_u64();
+    let code = code
         .and_then(|code| ErrorCode::from_number(u8::try_from(code).ok()?))
         .unwrap_or(ErrorCode::Other);
     CodedError::new(

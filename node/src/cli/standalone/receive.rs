@@ -10,7 +10,6 @@ use godwit_migration::fault::Side;
 use godwit_migration::transport::Addresses;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::SerialSpec;
-use godwit_proto::process::{DiskOverride, NetOverride};
 
 use godwit_guest::migrate::{self, Door, Here};
 use godwit_system::address;
@@ -18,6 +17,7 @@ use godwit_system::signals::Signals;
 
 use super::chaos;
 use super::guest_args::{SerialArg, check_replaced};
+use super::restore::{disk_override, net_override};
 use super::run::{ForegroundArgs, KEYS};
 use crate::cli::common::args::Assignment;
 use crate::own_addresses::Reached;
@@ -89,22 +89,8 @@ pub(crate) struct Receive {
 impl Receive {
     pub(crate) fn execute(&self) -> ExitCode {
         let here = Here {
-            disks: self
-                .disks
-                .iter()
-                .map(|disk| DiskOverride {
-                    id: disk.id.clone(),
-                    path: disk.value.clone(),
-                })
-                .collect(),
-            nets: self
-                .nets
-                .iter()
-                .map(|net| NetOverride {
-                    id: net.id.clone(),
-                    tap: net.value.clone(),
-                })
-                .collect(),
+            disks: self.disks.iter().map(disk_override).collect(),
+            nets: self.nets.iter().map(net_override).collect(),
             serial: match self.bench {
                 true => Some(SerialSpec::Null),
                 false => self.serial.as_ref().map(|end| end.0.clone()),

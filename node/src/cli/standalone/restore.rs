@@ -88,19 +88,25 @@ impl RestoreArgs {
     }
 
     pub(crate) fn overrides(&self) -> Overrides {
-        let disk = |disk: &Assignment| DiskOverride {
-            id: disk.id.clone(),
-            path: disk.value.clone(),
-        };
-        let net = |net: &Assignment| NetOverride {
-            id: net.id.clone(),
-            tap: net.value.clone(),
-        };
         Overrides {
-            disks: self.disks.iter().map(disk).collect(),
-            nets: self.nets.iter().map(net).collect(),
+            disks: self.disks.iter().map(disk_override).collect(),
+            nets: self.nets.iter().map(net_override).collect(),
             serial: self.serial.as_ref().map(|end| end.0.clone()),
             console: self.console.as_ref().map(|end| end.0.clone()),
         }
+    }
+}
+
+pub(super) fn disk_override(disk: &Assignment) -> DiskOverride {
+    DiskOverride {
+        id: disk.id.clone(),
+        path: disk.value.clone(),
+    }
+}
+
+pub(super) fn net_override(net: &Assignment) -> NetOverride {
+    NetOverride {
+        id: net.id.clone(),
+        tap: net.value.clone(),
     }
 }

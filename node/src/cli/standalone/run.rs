@@ -24,6 +24,7 @@ use super::chaos;
 use super::guest_args::GuestArgs;
 use super::run_firmware::FirmwareArgs;
 use super::run_image::{Disks, ImageArgs};
+use crate::cli::common::error::usage;
 use crate::cli::common::format::FormatArgs;
 use crate::cli::common::output::{Output, log_to};
 use crate::cli::common::processor::ProcessorArg;
@@ -104,15 +105,14 @@ impl Run {
         let may_leave = self.foreground.socket.is_some() || self.foreground.snapshot_dir.is_some();
         if self.image.is_scratch() && may_leave {
             let text = "the image copy is deleted when this process exits, so a snapshot or migration cannot use it";
-            return Err(CodedError::new(ErrorCode::Usage, text)
-                .with_fix("keep the disk in a file, with --keep FILE"));
+            return Err(usage(text, "keep the disk in a file, with --keep FILE"));
         }
         let mut spec = self.guest.spec();
         let is_whole_system = self.image.is_given() || self.firmware.is_given();
         if is_whole_system && !self.guest.has_memory() {
             spec.memory.size_bytes = IMAGE_MEMORY;
         }
-        let output = self.foreground.output();
+        let output = self.foreground.format.output();
         let disks = self
             .image
             .prepare(&mut spec, self.firmware.has_cdrom(), output)?;
@@ -196,7 +196,7 @@ impl ForegroundArgs {
     /// Guests cannot run here.
     pub(crate) fn announce_processor(&self, consequence: &str) -> Result<(), CodedError> {
         if let Some(notice) = self.processor.notice()? {
-            self.output().say(&format!("{notice}{consequence}"));
+            self.format.output().say(&format!("{notice}{consequence}"));
         }
         Ok(())
     }
@@ -205,12 +205,7 @@ impl ForegroundArgs {
     pub(crate) fn begin(&self) -> Output {
         // Without stderr there is no place for messages.
         log_to(self.log, GuestLog::to_stderr().ok().map(Arc::new));
-        self.output()
-    }
-
-    fn output(&self) -> Output {
-        let format = self.format.format();
-        Output { format }
+        self.format.output()
     }
 
     /// Builds a guest with `build`, and runs it to its end. If `spec` is given and names all of the guest's files, the process

@@ -14,6 +14,7 @@ use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
 use godwit_system::random;
 use godwit_system::size::{Size, bytes};
 
+use crate::cli::common::error::{prefixed, usage};
 use crate::cli::common::output::Output;
 use crate::cli::common::seed_args::SeedArgs;
 use crate::cli::storage::images::LARGEST;
@@ -100,7 +101,7 @@ impl ImageArgs {
         let (_, detected) = godwit_image::inspect_system(&system);
         seed.provisioner = self.seed.provisioner(detected.provisioner, spec.nets.len());
         for warning in seed.check()? {
-            output.say(&format!("warning: {warning}"));
+            output.warn(&warning);
         }
         let volume = seed.volume()?;
         let (seed, seed_path) = match &self.keep {
@@ -172,25 +173,19 @@ impl ImageArgs {
         folder: &Path,
         output: Output,
     ) -> Result<(), CodedError> {
-        let about = |error: ImageError| {
-            let mut error = CodedError::from(error);
-            error.message = format!("{}: {}", image.display(), error.message);
-            error
-        };
+        let about = |error: ImageError| prefixed(&image.display().to_string(), error.into());
         let source = Source::open(image)
             .map_err(about)?
             .follow_backing(self.follow_backing);
         let info = inspect(&source).map_err(about)?;
-        if self
-            .disk_size
-            .is_some_and(|size| info.virtual_size > Some(size.0))
+        if let (Some(Size(given)), Some(size)) = (self.disk_size, info.virtual_size)
+            && size > given
         {
-            let size = info.virtual_size.unwrap_or_default();
             let text = format!(
                 "{}: the image's virtual size is {}, but --disk-size is {}",
                 image.display(),
                 bytes(size),
-                bytes(self.disk_size.map_or(0, |size| size.0))
+                bytes(given)
             );
             return Err(CodedError::new(ErrorCode::Disk, text)
                 .with_fix(format!("use --disk-size {size} or larger, or omit it")));
@@ -298,13 +293,13 @@ fn path_of(file: &File) -> String {
 
 fn no_image(why: &str) -> CodedError {
     let example = "specify an OS image, as in: godwit run debian-13-genericcloud-amd64.qcow2";
-    CodedError::new(ErrorCode::Usage, why).with_fix(example)
+    usage(why, example)
 }
 
 pub(crate) fn text(path: &Path) -> Result<String, CodedError> {
     path.to_str().map(str::to_owned).ok_or_else(|| {
         let text = format!("the path {} is not valid UTF-8", path.display());
-        CodedError::new(ErrorCode::Usage, text).with_fix("choose another path")
+        usage(text, "choose another path")
     })
 }
 

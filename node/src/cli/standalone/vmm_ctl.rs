@@ -18,6 +18,7 @@ use godwit_system::signals::Signals;
 
 use super::guest_args::GuestArgs;
 use super::restore::RestoreArgs;
+use crate::cli::common::error::usage;
 use crate::cli::common::format::Format;
 use crate::cli::common::output::{Output, snapshot_json};
 
@@ -93,10 +94,7 @@ enum Request {
 impl VmmCtl {
     pub(crate) fn execute(&self) -> ExitCode {
         let output = Output::default();
-        match self.run(output) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => output.fail(&error),
-        }
+        output.finish(self.run(output))
     }
 
     fn run(&self, output: Output) -> Result<(), CodedError> {
@@ -164,7 +162,7 @@ fn text(path: &Path) -> Result<String, CodedError> {
         .and_then(|path| path.into_os_string().into_string().ok());
     absolute.ok_or_else(|| {
         let message = format!("path {path:?} is not valid UTF-8");
-        CodedError::new(ErrorCode::Usage, message).with_fix("use another name")
+        usage(message, "use another name")
     })
 }
 

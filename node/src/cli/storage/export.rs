@@ -14,7 +14,7 @@ use godwit_system::interrupt::LastWords;
 use godwit_system::size::bytes;
 use serde_json::json;
 
-use super::images::{Line, clear};
+use super::images::Line;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 
@@ -43,7 +43,7 @@ enum Format {
 
 impl Export {
     pub(crate) fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let volume: Volume = session.get(&session.find::<Volume>(&self.volume, Purpose::Use)?)?;
+        let volume = session.lookup::<Volume>(&self.volume, Purpose::Use)?;
         let path = self.file.display();
         if self.file.symlink_metadata().is_ok() || self.file == Path::new("-") {
             return Err(CodedError::new(
@@ -109,11 +109,8 @@ fn read_volume(
     writer: DiskWriter,
     failed: impl Fn(io::Error) -> CodedError,
 ) -> Result<u64, CodedError> {
-    let (client, shows) = (
-        session.client.with_timeout(START_TIMEOUT),
-        session.output.shows_progress(),
-    );
-    let line = Line::new(&volume.name, "read", shows);
+    let client = session.client.with_timeout(START_TIMEOUT);
+    let line = Line::new(session.output, &volume.name, "read");
     let size = client.block_on(async {
         let mut export = client.export_volume(&volume.id).await?;
         loop {
@@ -126,6 +123,6 @@ fn read_volume(
             }
         }
     });
-    clear(shows);
+    session.output.progress("");
     size
 }

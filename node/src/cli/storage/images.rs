@@ -1,7 +1,7 @@
 //! `godwit image`.
 
 use std::fs::File;
-use std::io::{IsTerminal, Seek, SeekFrom, Write};
+use std::io::{IsTerminal, Seek, SeekFrom};
 use std::ops::ControlFlow;
 use std::path::Path;
 
@@ -21,7 +21,9 @@ use serde_json::Value;
 
 use self::content::Content;
 use self::name::name_of;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
+use crate::cli::common::output::Output;
 use crate::cli::common::resource::{Help, Listed, Managed, Show};
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Facts;
@@ -117,18 +119,14 @@ impl Managed for Image {
                     name: name.clone(),
                     disk: disk.clone(),
                 };
-                job::run(
-                    session,
-                    session.client.create_template(&vm, &request),
-                    *wait,
-                    |result| {
-                        format!(
-                            "created image {name} from VM {vm}: {}, {}",
-                            bytes(result.stored_bytes),
-                            job::quality(result)
-                        )
-                    },
-                )
+                let call = session.client.create_template(&vm, &request);
+                job::run(session, call, *wait, |result| {
+                    format!(
+                        "created image {name} from VM {vm}: {}, {}",
+                        bytes(result.stored_bytes),
+                        job::quality(result)
+                    )
+                })
             }
             Command::Import {
                 from,
@@ -170,25 +168,14 @@ impl Listed for Image {
 }
 
 fn facts(image: &Image) -> Facts {
+    let provisioner = image.provisioning.provisioner.map(Provisioner::name);
+    let user = image.provisioning.default_user.as_deref();
     Facts::default()
         .add("name", &image.name)
         .add("id", &image.id)
         .add("size", bytes(image.size_bytes))
-        .add(
-            "provisioner",
-            image
-                .provisioning
-                .provisioner
-                .map_or("unknown", Provisioner::name),
-        )
-        .add(
-            "user",
-            image
-                .provisioning
-                .default_user
-                .as_deref()
-                .unwrap_or("unknown"),
-        )
+        .add("provisioner", provisioner.unwrap_or("unknown"))
+        .add("user", user.unwrap_or("unknown"))
         .add("sha256", &image.sha256)
         .add("node", &image.home.name)
         .add("age", age(image.created))
@@ -201,7 +188,6 @@ pub(crate) fn import(
     name: Option<&str>,
     follow_backing: bool,
 ) -> Result<(Written<Value>, String), CodedError> {
-    let usage = |text: &str, fix: String| CodedError::new(ErrorCode::Usage, text).with_fix(fix);
     let scheme = from.split_once("://").map(|(scheme, _)| scheme);
     let guessed = name_of(from);
     if scheme.is_some_and(|scheme| ["http", "https"].contains(&&*scheme.to_lowercase())) {
@@ -217,17 +203,14 @@ pub(crate) fn import(
         (None, Some(guessed)) if from != "-" => guessed,
         _ => {
             let text = "cannot derive an image name from the file name";
-            return Err(usage(text, "specify one with --name".into()));
+            return Err(usage(text, "specify one with --name"));
         }
     };
     check_new_name(session, &name)?;
-    let shows = session.output.shows_progress();
     let opened = Opened::new(from, follow_backing)?;
-    session
-        .output
-        .say(&format!("{from}: {}", opened.content.line()));
+    session.say(&format!("{from}: {}", opened.content.line()));
     let cd = opened.info.cd_startup();
-    let (disk, size) = opened.into_raw(&name, shows)?;
+    let (disk, size) = opened.into_raw(&name, session.output)?;
     let image = upload(session, &name, from, (disk, size), cd)?;
     Ok((image, format!("imported image {name}, {}", bytes(size))))
 }
@@ -255,27 +238,26 @@ fn upload(
     (mut disk, size): (File, u64),
     cd: Option<Startup>,
 ) -> Result<Written<Value>, CodedError> {
-    let shows = session.output.shows_progress();
     let (startup, mut provisioning) = match cd {
         Some(_) => (cd, Provisioning::default()),
         None => inspect_system(&disk),
     };
     if provisioning.provisioner == Some(Provisioner::Ignition) {
-        session.output.say(&format!(
+        session.say(&format!(
             "{from}: uses Ignition; --ssh-key and --user-data require the distribution's `proxmoxve` image"
         ));
     }
     if !provisioning.is_empty() && session.feature_level()? < FeatureLevel::COMMITTED {
-        session
-            .output
-            .say("warning: the image's provisioner and default user are not recorded below feature level 3");
+        session.output.warn(
+            "the image's provisioner and default user are not recorded below feature level 3",
+        );
         provisioning = Provisioning::default();
     }
     disk.rewind().map_err(|error| unwritable(&error))?;
     if let Some(startup) = startup {
-        session.output.say(&format!("{from}: {}", told(startup)));
+        session.say(&format!("{from}: {}", told(startup)));
     }
-    let line = Line::new(name, "sent", shows);
+    let line = Line::new(session.output, name, "sent");
     let image = NewImage {
         name,
         size_bytes: size,
@@ -286,7 +268,7 @@ fn upload(
         .client
         .import_image(image, disk, move |at| line.tell(at, size));
     let imported = session.client.block_on(upload);
-    clear(shows);
+    session.output.progress("");
     let image: Written<Value> = parse(imported?.raw().clone())?;
     session.warn(&image.warnings);
     Ok(image)
@@ -316,7 +298,7 @@ impl Opened {
             if std::io::stdin().is_terminal() {
                 let text = "standard input is a terminal";
                 let fix = "pipe the image into this command, or specify a file";
-                return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+                return Err(usage(text, fix));
             }
             // The formats of images have to be read from several places.
             let mut file =
@@ -346,7 +328,7 @@ impl Opened {
     }
 
     /// The raw disk in the image, and its size.
-    fn into_raw(mut self, name: &str, shows: bool) -> Result<(File, u64), CodedError> {
+    fn into_raw(mut self, name: &str, output: Output) -> Result<(File, u64), CodedError> {
         if let (ImageFormat::Raw | ImageFormat::Iso, [], Some(size)) = (
             self.info.format,
             &self.info.packed[..],
@@ -360,12 +342,12 @@ impl Opened {
             disk_bytes: LARGEST,
             scratch: scratch_dir(),
         };
-        let line = Line::new(name, "read", shows);
+        let line = Line::new(output, name, "read");
         let size = to_raw(&self.source, &disk, &limits, &mut |at, all| {
             line.tell(at, all);
             ControlFlow::Continue(())
         });
-        clear(shows);
+        output.progress("");
         let size = size?;
         disk.rewind().map_err(|error| unwritable(&error))?;
         Ok((disk, size))
@@ -382,14 +364,14 @@ fn unwritable(error: &std::io::Error) -> CodedError {
 
 /// The line of a terminal that shows how far the import is.
 pub(crate) struct Line {
+    output: Output,
     begin: String,
-    shows: bool,
 }
 
 impl Line {
-    pub(crate) fn new(name: &str, what: &str, shows: bool) -> Self {
-        let begin = format!("\r\x1b[K{name}: {what} ");
-        Self { begin, shows }
+    pub(crate) fn new(output: Output, name: &str, what: &str) -> Self {
+        let begin = format!("{name}: {what} ");
+        Self { output, begin }
     }
 
     pub(crate) fn tell(&self, at: u64, all: u64) {
@@ -397,15 +379,6 @@ impl Line {
     }
 
     fn write(&self, progress: &str) {
-        if self.shows {
-            let line = format!("{}{progress}", self.begin);
-            let _ = std::io::stderr().write_all(line.as_bytes());
-        }
-    }
-}
-
-pub(crate) fn clear(shows: bool) {
-    if shows {
-        let _ = write!(std::io::stderr(), "\r\x1b[K");
+        self.output.progress(&format!("{}{progress}", self.begin));
     }
 }

@@ -10,6 +10,7 @@ use super::pool_space::PoolSpace;
 use super::pool_status::block_sharing;
 use super::rbd::{CephArgs, warn_of_missing_nodes};
 use crate::cli::common::args::absolute;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{DEFAULT, Help, Listed, Managed, await_files, await_nodes};
 use crate::cli::common::session::Session;
@@ -160,10 +161,9 @@ impl Listed for Pool {
             for status in &pool.status {
                 if let Some(failure) = &status.failure {
                     let (pool, node) = (&pool.name, &status.node.name);
-                    session.output.say(&format!(
-                        "warning: pool {pool} on node {node}: {}",
-                        failure.message
-                    ));
+                    session
+                        .output
+                        .warn(&format!("pool {pool} on node {node}: {}", failure.message));
                 }
             }
             let is_direct = pool.direct_io || pool.kind != PoolKind::Local;
@@ -187,8 +187,10 @@ fn set(
 ) -> Result<(), CodedError> {
     let access = ceph.read()?;
     if access.is_none() && *options == SetPool::default() {
-        return Err(CodedError::new(ErrorCode::Usage, "nothing to change")
-            .with_fix("specify --size, --direct-io, or --conf and --keyring"));
+        return Err(usage(
+            "nothing to change",
+            "specify --size, --direct-io, or --conf and --keyring",
+        ));
     }
     let pool = session.find::<Pool>(pool, Purpose::End)?;
     let updated = session.change(match access {
@@ -235,7 +237,7 @@ pub(crate) fn pool_for(session: &mut Session, named: Option<&str>) -> Result<Poo
                 "the cluster has several pools, and none is named {DEFAULT}: {}",
                 names.join(", ")
             );
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("specify one with --pool"))
+            Err(usage(text, "specify one with --pool"))
         }
     }
 }

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use godwit_proto::api::{CephAccess, Node, NodeState, Pool};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
+use crate::cli::common::error::usage;
 use crate::cli::common::resource::await_nodes;
 use crate::cli::common::session::Session;
 
@@ -64,8 +65,8 @@ pub(crate) fn warn_of_missing_nodes(session: &Session, name: &str) {
     let missing = ready.filter(|node| pool.nodes.iter().all(|found| found.id != node.id));
     let names = missing.map(|node| node.name).collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
-        session.output.say(&format!(
-            "warning: these nodes cannot access pool {name} yet: {names}; install librbd1 there, or see their logs"
+        session.output.warn(&format!(
+            "these nodes cannot access pool {name} yet: {names}; install librbd1 there, or see their logs"
         ));
     }
 }
@@ -77,10 +78,9 @@ fn read(path: &Path) -> Result<String, CodedError> {
         false => Ok(text),
     });
     text.map_err(|error| {
-        CodedError::new(
-            ErrorCode::Usage,
+        usage(
             format!("cannot read {}: {error}", path.display()),
+            "specify a readable text file of up to 64 KiB",
         )
-        .with_fix("specify a readable text file of up to 64 KiB")
     })
 }

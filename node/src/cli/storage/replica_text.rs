@@ -86,7 +86,7 @@ pub(crate) fn facts(volume: &Volume) -> String {
     let mut facts = Facts::default()
         .add("name", &volume.name)
         .add("id", &volume.id)
-        .add("file", volume.file_id.clone().unwrap_or_default())
+        .add_some("file", volume.file_id.clone())
         .add("size", bytes(volume.size_bytes))
         .add("pool", &volume.pool.name)
         .add("node", volume.node.as_ref().map_or("", |node| &node.name))
@@ -110,8 +110,8 @@ pub(crate) fn facts(volume: &Volume) -> String {
         facts = facts
             .add("state", summary(found))
             .add("replicas", replicas.join("\n"))
-            .add("last scrub", scrub.unwrap_or_default())
-            .add("damage", damage.unwrap_or_default());
+            .add_some("last scrub", scrub)
+            .add_some("damage", damage);
     }
     facts
         .add(
@@ -163,7 +163,7 @@ pub(crate) fn report_pending_protection(session: &Session, guest: &Guest) {
         .filter_map(|disk| disk.replication.as_ref());
     if guest.failover != Failover::Never && volumes.any(|found| found.in_sync_nodes() < 2) {
         let name = &guest.name;
-        session.output.say(&format!(
+        session.say(&format!(
             "VM {name} is protected against the loss of its node once its disks are in sync on a second node; `godwit vm show {name}` shows the progress"
         ));
     }

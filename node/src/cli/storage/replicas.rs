@@ -95,23 +95,22 @@ impl ReplicaCommand {
             Self::Show { volume } => session.show(client.show(&find(volume, Purpose::Use)?), facts),
             Self::Set { volume, replicas } => {
                 let volume = find(volume, Purpose::End)?;
-                let changed = session.change(client.set_volume_replicas(&volume, *replicas))?;
                 let line = format!(
                     "set the replicas of volume {volume} to {replicas}; `godwit volume show {volume}` shows the progress"
                 );
-                session.done(&changed, &line)
+                session.submit(client.set_volume_replicas(&volume, *replicas), &line)
             }
             Self::Move { volume, pool, wait } => {
                 let volume = session.get(&find(volume, Purpose::Use)?)?;
-                let pool = session.get(&session.find::<Pool>(pool, Purpose::Use)?)?;
+                let pool = session.lookup::<Pool>(pool, Purpose::Use)?;
                 move_to(session, &volume, &pool, *wait)
             }
             Self::Scrub { volume, wait } => scrub(session, &find(volume, Purpose::Use)?, *wait),
             Self::ClearDamage { volume } => {
                 let volume = find(volume, Purpose::End)?;
-                let changed = session.change(client.clear_volume_damage(&volume))?;
-                session.done(
-                    &changed,
+                let call = client.clear_volume_damage(&volume);
+                session.submit(
+                    call,
                     &format!("volume {volume} is no longer marked as damaged"),
                 )
             }
@@ -124,8 +123,8 @@ impl ReplicaCommand {
                 let node = session.find::<Node>(node, Purpose::End)?;
                 let replica = format!("the replica of volume {volume} on node {node}");
                 confirm.ask(&format!("Delete {replica}?"))?;
-                let changed = session.change(client.discard_replica(&volume, &node))?;
-                session.done(&changed, &format!("discarded {replica}"))
+                let call = client.discard_replica(&volume, &node);
+                session.submit(call, &format!("discarded {replica}"))
             }
             Self::Recover {
                 volume,
@@ -141,10 +140,7 @@ impl ReplicaCommand {
                     node,
                     force: *force,
                 };
-                session.done(
-                    &session.change(client.recover_volume(&volume, &request))?,
-                    &line,
-                )
+                session.submit(client.recover_volume(&volume, &request), &line)
             }
         }
     }

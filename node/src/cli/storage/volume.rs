@@ -1,6 +1,5 @@
 //! `godwit volume`.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,6 +22,7 @@ use super::pool::pool_for;
 use super::replica_text::{kept_copies, summary};
 use super::replicas::{ReplicaCommand, check_count};
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::{prefixed, usage};
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{Listed, list};
 use crate::cli::common::session::{Reach, Session};
@@ -150,9 +150,9 @@ impl VolumeArgs {
             VolumeCommand::Resize { volume, size } => {
                 let volume = session.find::<Volume>(volume, Purpose::End)?;
                 let request = api::ResizeVolume { size_bytes: size.0 };
-                let resized = session.change(session.client.resize_volume(&volume, &request))?;
-                session.done(
-                    &resized,
+                let call = session.client.resize_volume(&volume, &request);
+                session.submit(
+                    call,
                     &format!("resized volume {volume} to {}", bytes(size.0)),
                 )
             }
@@ -198,7 +198,7 @@ impl Listed for Volume {
 
     fn rows(volumes: &[Self], session: &Session) -> Vec<Vec<String>> {
         for doubt in volumes.iter().filter_map(|volume| volume.in_doubt.as_ref()) {
-            session.output.say(&format!("warning: {}", doubt.message));
+            session.output.warn(&doubt.message);
         }
         volumes.iter().map(Self::row).collect()
     }
@@ -209,8 +209,8 @@ pub(crate) fn warn_of_newer_copies(session: &mut Session, node: &str) -> Result<
     for volume in session.client.list::<Volume>().wait()?.items {
         let holder = volume.in_doubt.map(|doubt| doubt.node);
         if let Some(holder) = holder.filter(|holder| holder.name == node || holder.id == node) {
-            session.output.say(&format!(
-                "warning: node {} may have the newest copy of volume {}; without that node, the VM restarts from the \
+            session.output.warn(&format!(
+                "node {} may have the newest copy of volume {}; without that node, the VM restarts from the \
                  older, pre-migration copy",
                 holder.name, volume.name
             ));
@@ -225,7 +225,7 @@ fn create(session: &mut Session, mut request: CreateVolume, pool: &Pool) -> Resu
         let status = session.fetch(session.client.cluster_status())?;
         request.node = Some(status.node.id);
     }
-    let made: Written<Value> = parse(session.change(session.client.create(&request))?)?;
+    let made = session.written(session.client.create(&request))?;
     let node = made.object.as_ref();
     let node = node.and_then(|volume| volume["node"]["name"].as_str());
     let place = node.map_or_else(String::new, |node| format!(" on node {node}"));
@@ -241,11 +241,10 @@ fn import(
     from: &Path,
 ) -> Result<(), CodedError> {
     if pool.kind == PoolKind::Rbd {
-        return Err(CodedError::new(
-            ErrorCode::Usage,
+        return Err(usage(
             "--from cannot copy a file into an RBD pool",
-        )
-        .with_fix("import the file with `godwit image import`, and use --image"));
+            "import the file with `godwit image import`, and use --image",
+        ));
     }
     if pool.path.is_empty() {
         let text = "--from writes into the pool's directory, which requires a role in the cluster";
@@ -262,7 +261,7 @@ fn import(
                 from.display()
             );
             let fix = "run this command on that node";
-            return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+            return Err(usage(text, fix));
         }
     }
     if !pool.nodes.contains(&here) {
@@ -270,7 +269,7 @@ fn import(
         let fix = "check that its directory is mounted, or run this on a node that `godwit pool list` shows";
         return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
     }
-    let (name, shows) = (request.name.clone(), session.output.shows_progress());
+    let (name, output) = (request.name.clone(), session.output);
     // Checked before the copy, which can take long.
     check_volume_name(&project_name::qualify(project_name::DEFAULT, &name))?;
     // Replicas are added once the file is in place.
@@ -280,27 +279,16 @@ fn import(
         let text = format!("the name {name:?} is already used by volume {}", taken.id);
         return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix("choose another name"));
     }
-    let mut stderr = std::io::stderr();
-    let progress = |copied: u64, all: u64| {
-        if shows {
-            let _ = write!(
-                stderr,
-                "\r\x1b[K{name}: {} of {}",
-                bytes(copied),
-                bytes(all)
-            );
-        }
+    let progress = |copied, all| {
+        output.progress(&format!("{name}: {} of {}", bytes(copied), bytes(all)));
     };
     // An absolute path replaces the one that it is joined to.
     let directory = Path::new(&status.data_dir.unwrap_or_default()).join(&pool.path);
     let copied = godwit_image::PoolFile::copy(from, &directory, request.size_bytes, progress);
-    if shows {
-        let _ = write!(std::io::stderr(), "\r\x1b[K");
-    }
+    output.progress("");
     let image = copied?;
     request.size_bytes = image.size();
-    let made = session.change(session.client.create(&request));
-    let mut made: Written<Value> = parse(made?)?;
+    let mut made = session.written(session.client.create(&request))?;
     if let Err(error) = image.become_volume(&made.id) {
         // The volume is deleted, because no guest may use it without its image.
         let _ = session
@@ -312,13 +300,8 @@ fn import(
     }
     if let Some(wanted @ 2..) = replicas {
         let changed = session.change(session.client.set_volume_replicas(&made.id, wanted));
-        made = parse(changed.map_err(|mut error| {
-            error.message = format!(
-                "volume {name} was created with one replica: {}",
-                error.message
-            );
-            error
-        })?)?;
+        let context = format!("volume {name} was created with one replica");
+        made = parse(changed.map_err(|error| prefixed(&context, error))?)?;
     }
     let line = format!("created volume {name} from {}", from.display());
     session.done(&made, &line)
@@ -329,7 +312,7 @@ fn status_here(session: &mut Session) -> Result<ClusterStatus, CodedError> {
     if !session.client.is_local() {
         let text = "an image can be copied only on a cluster node";
         let fix = "run this command on a node, without --api";
-        return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+        return Err(usage(text, fix));
     }
     session.fetch(session.client.cluster_status())
 }
@@ -396,9 +379,7 @@ fn await_removal(
         }
         if !told && elapsed >= PATIENCE && session.output.is_for_people() {
             told = true;
-            session
-                .output
-                .say(&format!("waiting until {by} has removed the image file"));
+            session.say(&format!("waiting until {by} has removed the image file"));
         }
         Ok(None)
     })

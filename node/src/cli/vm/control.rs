@@ -1,11 +1,9 @@
 //! `godwit vm reboot`, `reset`, `pause`, `resume` and `rename`.
 
 use clap::Subcommand;
-use godwit_client::parse;
-use godwit_proto::api::{Guest, GuestState, Intent, Written};
+use godwit_proto::api::{Guest, GuestState, Intent};
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
-use serde_json::Value;
 
 use super::selection::Selection;
 use super::{LONGEST, Name, grace_of, state, tell_started, watch};
@@ -62,8 +60,7 @@ impl ControlCommand {
                 })
             }
             Self::Reset { guests } => guests.each(session, Purpose::End, |session, guest| {
-                let written: Written<Value> =
-                    parse(session.change(session.client.reset_guest(guest))?)?;
+                let written = session.written(session.client.reset_guest(guest))?;
                 let guest = session.object::<Guest>(&written)?;
                 session.done(&guest, &format!("reset VM {}", guest.name))
             }),
@@ -76,13 +73,13 @@ impl ControlCommand {
                 })
             }
             Self::Rename { guest, new_name } => {
-                let guest: Guest = session.get(&guest.find(session, Purpose::End)?)?;
+                let guest = guest.lookup(session, Purpose::End)?;
                 let renamed = session.change(session.client.rename_guest(&guest.id, new_name))?;
                 let old = &guest.name;
                 if guest.backup.is_some()
                     && project_name::local(old) != project_name::local(new_name)
                 {
-                    session.output.say(&format!(
+                    session.say(&format!(
                         "the VM's existing backups keep the name {old}; see `godwit backup list {old}`"
                     ));
                 }
@@ -93,7 +90,7 @@ impl ControlCommand {
 }
 
 fn reboot(session: &mut Session, guest: &str, wait: Wait) -> Result<(), CodedError> {
-    let written: Written<Value> = parse(session.change(session.client.reboot_guest(guest))?)?;
+    let written = session.written(session.client.reboot_guest(guest))?;
     let guest = session.object::<Guest>(&written)?;
     if wait.is_detached() {
         return session.done(&guest, &format!("VM {} is rebooting", guest.name));
@@ -112,7 +109,7 @@ fn pause(session: &Session, guest: &str, is_paused: bool, wait: Wait) -> Result<
         true => session.client.pause_guest(guest),
         false => session.client.resume_guest(guest),
     };
-    let written: Written<Value> = parse(session.change(call)?)?;
+    let written = session.written(call)?;
     if wait.is_detached() {
         let guest = session.object::<Guest>(&written)?;
         let verb = if is_paused { "pausing" } else { "resuming" };

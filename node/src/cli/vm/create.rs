@@ -4,6 +4,7 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::cli::common::error::prefixed;
 use crate::cli::common::setting_args::{Declared, SettingArgs};
 use clap::Args;
 use godwit_client::parse;
@@ -149,13 +150,9 @@ impl Create {
             made = parse(protected.map_err(|error| error.causing(failed))?)?;
         }
         if self.make_room {
-            made = start(session, &self.name, node, self.force, true).map_err(|mut error| {
-                error.message = format!(
-                    "VM {} was created but not started: {}",
-                    self.name, error.message
-                );
-                error
-            })?;
+            let context = format!("VM {} was created but not started", self.name);
+            let started = start(session, &self.name, node, self.force, true);
+            made = started.map_err(|error| prefixed(&context, error))?;
         }
         if !self.no_start {
             tell_started(session, &made, self.wait)?;
@@ -180,9 +177,7 @@ impl Create {
             }
             false => "the OS on its disks, or the built-in test guest if none is found",
         };
-        session
-            .output
-            .say(&format!("VM {} boots {source}", self.name));
+        session.say(&format!("VM {} boots {source}", self.name));
     }
 
     fn is_given(&self, setting: &str) -> bool {
@@ -225,14 +220,7 @@ impl FromStr for DiskArg {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = split_commas(text).into_iter();
         let volume = parts.next().filter(|volume| !volume.is_empty());
-        let mut disk = NewDisk {
-            volume: volume.ok_or("the volume is missing")?,
-            id: None,
-            read_only: false,
-            cdrom: false,
-            slot: None,
-            bus: None,
-        };
+        let mut disk = NewDisk::new(volume.ok_or("the volume is missing")?);
         for part in parts {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => disk.id = Some(id.into()),

@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::selection::Selection;
 use super::{LONGEST, watch};
 use crate::cli::common::confirm::Confirm;
+use crate::cli::common::error::prefixed;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::storage::volume::erase;
@@ -146,13 +147,10 @@ fn delete_snapshots(
             }) => {}
         other => return Ok(other.map(drop)?),
     }
-    Ok(snapshots.iter().try_for_each(|snapshot| {
-        session
-            .client
-            .delete::<Snapshot>(&snapshot.id)
-            .wait()
-            .map(drop)
-    })?)
+    for snapshot in snapshots {
+        session.client.delete::<Snapshot>(&snapshot.id).wait()?;
+    }
+    Ok(())
 }
 
 fn snapshots_of(session: &Session, guest: &Guest) -> Result<Vec<Snapshot>, CodedError> {
@@ -163,14 +161,10 @@ fn snapshots_of(session: &Session, guest: &Guest) -> Result<Vec<Snapshot>, Coded
 
 fn delete_with_volumes(session: &mut Session, guest: &Guest) -> Result<Value, CodedError> {
     let deleted = session.client.delete::<Guest>(&guest.id).raw().wait()?;
+    let context = format!("deleted VM {}, but not all of its volumes", guest.name);
     for disk in &guest.disks {
-        erase(session, &disk.volume.id, &disk.volume.name).map_err(|mut error| {
-            error.message = format!(
-                "deleted VM {}, but not all of its volumes: {}",
-                guest.name, error.message
-            );
-            error
-        })?;
+        let erased = erase(session, &disk.volume.id, &disk.volume.name);
+        erased.map_err(|error| prefixed(&context, error))?;
     }
     Ok(deleted)
 }

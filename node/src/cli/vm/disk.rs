@@ -124,16 +124,10 @@ impl Add {
             bus: self.bus,
             ..NewDisk::new(volume)
         };
+        let (force, wait) = (self.force, self.wait);
         if let Some(volume) = &self.volume {
             let volume = session.find::<Volume>(volume, Purpose::Use)?;
-            return attach(
-                session,
-                &guest,
-                &request(&volume),
-                None,
-                self.force,
-                self.wait,
-            );
+            return attach(session, &guest, &request(&volume), None, force, wait);
         }
         let guest: Guest = session.get(&guest)?;
         let content = (
@@ -141,14 +135,8 @@ impl Add {
             self.size.map_or(0, |size| size.0),
         );
         let made = new_volumes::make_later(session, &guest, "disk", self.pool.as_deref(), content)?;
-        attach(
-            session,
-            &guest.id,
-            &request(&made.id),
-            Some(&made),
-            self.force,
-            self.wait,
-        )
+        let request = request(&made.id);
+        attach(session, &guest.id, &request, Some(&made), force, wait)
     }
 }
 
@@ -183,7 +171,7 @@ pub(super) fn attach(
     });
     match made {
         Some(volume) if is_unused => new_volumes::delete(session, std::slice::from_ref(volume)),
-        Some(volume) if reported.is_err() => session.output.say(&format!(
+        Some(volume) if reported.is_err() => session.say(&format!(
             "the new volume {} is kept; `godwit volume list` shows whether the VM has it",
             volume.name
         )),
@@ -194,7 +182,7 @@ pub(super) fn attach(
 
 impl Remove {
     fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest: Guest = session.get(&self.guest.find(session, Purpose::End)?)?;
+        let guest = self.guest.lookup(session, Purpose::End)?;
         let (id, disk) = (self.id.as_str(), find(&guest, &self.id)?);
         let volume = &disk.volume.name;
         if self.delete {
@@ -207,8 +195,8 @@ impl Remove {
         let removed = session.change(remove.force(self.force))?;
         let outcome = Outcome::of(session, removed, self.wait)?;
         if guest.node.is_some() && !disk.read_only && !has_agent(session, &guest) {
-            session.output.say(&format!(
-                "warning: without a guest agent, Godwit cannot check whether disk {id} is mounted; it should have been unmounted first"
+            session.output.warn(&format!(
+                "without a guest agent, Godwit cannot check whether disk {id} is mounted; it should have been unmounted first"
             ));
         }
         let fate = match (outcome.has(id), self.delete) {
@@ -234,7 +222,7 @@ fn has_agent(session: &Session, guest: &Guest) -> bool {
 
 impl Resize {
     fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let guest: Guest = session.get(&self.guest.find(session, Purpose::End)?)?;
+        let guest = self.guest.lookup(session, Purpose::End)?;
         let volume = &find(&guest, &self.id)?.volume.id;
         let size_bytes = match self.size {
             NewSize::To(size) => size,
@@ -265,7 +253,7 @@ impl Resize {
 }
 
 fn list(session: &Session, guest: &Name) -> Result<(), CodedError> {
-    let guest: Guest = session.get(&guest.find(session, Purpose::Use)?)?;
+    let guest = guest.lookup(session, Purpose::Use)?;
     let mut table = Table::new(&["ID", "VOLUME", "POOL", "SIZE", "MODE", "SLOT", "STATUS"]);
     let mut items = Vec::new();
     for disk in &guest.disks {

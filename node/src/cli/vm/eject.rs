@@ -1,7 +1,7 @@
 //! `godwit vm eject`, which is also `godwit vm iso eject`.
 
 use clap::Args;
-use godwit_proto::api::{Disk, Guest};
+use godwit_proto::api::Disk;
 use godwit_proto::codes::CodedError;
 
 use super::Name;
@@ -23,8 +23,7 @@ pub(super) struct Eject {
 
 impl Eject {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let named = self.guest.find(session, Purpose::End)?;
-        let guest: Guest = session.get(&named)?;
+        let guest = self.guest.lookup(session, Purpose::End)?;
         let ejected = session.change(session.client.eject_guest(&guest.id))?;
         let outcome = Outcome::of(session, ejected, self.wait)?;
         let (mut kept, mut is_ejected) = (Vec::new(), true);

@@ -11,10 +11,11 @@ use std::time::Duration;
 use clap::Args;
 use godwit_client::Channel;
 use godwit_proto::api::Guest;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 
 use super::{Name, wait_for_port};
 use crate::cli::common::console;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::output::Output;
 use crate::cli::common::session::{Reach, Session};
@@ -81,12 +82,11 @@ impl Forward {
         let guest: Guest = session.get(&named)?;
         let failed = |error: io::Error| {
             let text = format!("cannot listen on {local}: {error}");
-            CodedError::new(ErrorCode::Usage, text)
-                .with_fix("choose another local port, or 0 for any free port")
+            usage(text, "choose another local port, or 0 for any free port")
         };
         let listener = TcpListener::bind(local).map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
-        session.output.say(&format!(
+        session.say(&format!(
             "forwarding {local} to port {} of VM {}; press Ctrl-C to stop",
             self.port.guest, guest.name
         ));

@@ -17,6 +17,7 @@ use super::new_volumes::{Place, delete, make_for, make_system};
 use super::os::{OsArgs, WINDOWS_DISK};
 use super::ssh_user::{IMAGE_LABEL, USER_LABEL};
 use crate::cli::common::args::absolute;
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::resource::{DEFAULT, DISCOVERY_TIMEOUT};
 use crate::cli::common::seed_args::SeedArgs;
@@ -99,7 +100,7 @@ impl FromImage {
     /// Says how to go on with a guest that was started from a CD.
     pub(super) fn tell_of_cdrom(&self, session: &Session, guest: &str) {
         if !self.cdroms.is_empty() {
-            session.output.say(&format!(
+            session.say(&format!(
                 "`godwit vm screen {guest}` shows its screen; `godwit vm eject {guest}` \
                  ejects the ISO image"
             ));
@@ -123,10 +124,7 @@ impl FromImage {
         let hostname = project_name::local(&guest.name);
         let seed = self.image.as_ref().map(|_| self.seed.read(hostname));
         let seed = seed.transpose()?;
-        let find = |image: &String| {
-            let image = session.find::<Image>(image, Purpose::Use)?;
-            session.get(&image)
-        };
+        let find = |image: &String| session.lookup::<Image>(image, Purpose::Use);
         let system = self.image.as_ref().map(find).transpose()?;
         let seed = seed
             .zip(system.as_ref())
@@ -150,19 +148,17 @@ impl FromImage {
         guest: &CreateGuest,
     ) -> Result<(), CodedError> {
         let has_failover = guest.failover != Failover::Never;
-        let usage =
-            |text: &str, fix: &str| Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
         if has_failover && guest.replicas == Some(1) {
-            return usage(
+            return Err(usage(
                 "failover needs at least two replicas",
                 "omit --replicas or --failover",
-            );
+            ));
         }
         if guest.replicas.is_some() && !self.is_given() && guest.disks.is_empty() {
-            return usage(
+            return Err(usage(
                 "--replicas applies only to a VM with disks",
                 "add --image, --cdrom or --disk",
-            );
+            ));
         }
         let uses_pool = self.image.is_some()
             || self.pool.is_some()
@@ -247,19 +243,17 @@ impl FromImage {
 
     /// Refuses options that do not go together.
     fn check(&self, guest: &CreateGuest) -> Result<(), CodedError> {
-        let usage =
-            |text: &str, fix: &str| Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
         if self.image.is_none() && self.seed.is_given() {
-            return usage(SeedArgs::NEED_IMAGE, "specify one with --image");
+            return Err(usage(SeedArgs::NEED_IMAGE, "specify one with --image"));
         }
         if !self.is_given() && (self.pool.is_some() || self.disk_size.is_some()) {
             let text = "--pool and --disk-size apply only to a VM's system disk";
-            return usage(text, "add --image, --cdrom or --firmware");
+            return Err(usage(text, "add --image, --cdrom or --firmware"));
         }
         let is_empty = self.image.is_none() && self.cdroms.is_empty();
         if self.has_firmware() && is_empty && guest.disks.is_empty() {
             let text = "the firmware has nothing to boot: the VM has no disk";
-            return usage(text, "specify one with --image, --cdrom or --disk");
+            return Err(usage(text, "specify one with --image, --cdrom or --disk"));
         }
         Ok(())
     }
@@ -368,8 +362,10 @@ impl FromImage {
             .map(String::from_utf8)
             .transpose()
             .map_err(|_| {
-                CodedError::new(ErrorCode::Usage, "the user data is not a text file")
-                    .with_fix("encode binary content in base64")
+                usage(
+                    "the user data is not a text file",
+                    "encode binary content in base64",
+                )
             })?;
         let request = Seed {
             hostname: Some(seed.hostname),
@@ -416,10 +412,10 @@ fn start_from(
                 "image {} boots with UEFI firmware and has its own kernel command line",
                 image.name
             );
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("omit --cmdline"))
+            Err(usage(text, "omit --cmdline"))
         }
         Some(Startup::Firmware) if guest.firmware.is_none() => {
-            session.output.say(&format!(
+            session.say(&format!(
                 "VM {} boots with UEFI firmware: cannot extract a Linux kernel from image {}",
                 guest.name, image.name
             ));
@@ -440,7 +436,7 @@ fn default_network(
     let network = loop {
         let network: Network = match session.get(DEFAULT) {
             Err(error) if error.code() == ErrorCode::NotFound => {
-                session.output.say(&format!(
+                session.say(&format!(
                     "VM {guest} has no network: create one with `godwit network create \
                      {DEFAULT} --nat`, or specify one with --net"
                 ));
@@ -456,7 +452,7 @@ fn default_network(
         std::thread::sleep(LOOK_EVERY);
     };
     if network.nodes.is_empty() {
-        session.output.say(&format!(
+        session.say(&format!(
             "VM {guest} has no NIC, because no node provides the network {DEFAULT}, which requires \
              `godwit node` to run as root with nftables installed, and a host that does not use {} otherwise; `godwit doctor` on a node gives the reason. `godwit vm console \
              {guest}` works without a NIC, if the VM has a --password",

@@ -132,9 +132,9 @@ impl Import {
 
         let signals =
             Signals::install().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-        let mut copier = Copier::new(&target, signals);
-        let created = copier.create_vm(session, self, &plan);
-        let created = created.map_err(|error| copier.roll_back(session, &plan, error))?;
+        let mut copier = Copier::new(session, &plan.request.name, &target, signals);
+        let created = copier.create_vm(self, &plan);
+        let created = created.map_err(|error| copier.roll_back(&plan, error))?;
         let created: Written<Value> = parse(created)?;
         let name = plan.request.name.clone();
         // This unlocks the source.

@@ -51,7 +51,7 @@ impl IsoCommand {
 
 impl Insert {
     fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest: Guest = session.get(&self.guest.find(session, Purpose::Use)?)?;
+        let guest = self.guest.lookup(session, Purpose::Use)?;
         let volume = match self.image(session)? {
             Some(image) => self.copy(session, &guest, image)?,
             None => {

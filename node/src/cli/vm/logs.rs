@@ -42,7 +42,7 @@ enum Filter {
 
 impl Logs {
     pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let guest: Guest = session.get(&self.guest.find(session, Purpose::Use)?)?;
+        let guest = self.guest.lookup(session, Purpose::Use)?;
         let mut part = session.client.serial_log(&guest.id, None).wait()?;
         let mut filter = Filter::default();
         loop {
@@ -57,9 +57,7 @@ impl Logs {
                 sleep(LOOK_EVERY);
             }
             let Some(next) = next_part(session, &guest.id, &part)? else {
-                session
-                    .output
-                    .say(&format!("VM {} has stopped", guest.name));
+                session.say(&format!("VM {} has stopped", guest.name));
                 return Ok(());
             };
             part = next;

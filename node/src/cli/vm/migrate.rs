@@ -160,7 +160,7 @@ fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Resu
                 migration.guest.name, migration.target.name
             ))?;
             if follows {
-                session.output.say(&format!(
+                session.say(&format!(
                     "its memory is still arriving from node {}; until then the VM needs both nodes (see `godwit vm show`)",
                     migration.source.name
                 ));
@@ -221,49 +221,32 @@ fn forecast(forecast: &Value) -> String {
         Some(false) => "no",
         None => "",
     };
-    let rate = |key: &str, unit: f64| match number(forecast, key) {
+    let figure = |key: &str| number(forecast, key);
+    let rate = |key: &str, unit: f64| match figure(key) {
         0.0 => String::new(),
         rate => format!("{}/s", bytes((rate * unit) as u64)),
     };
+    let total = match figure("total_ms") {
+        ms if ms < 1e3 => format!("{ms:.0} ms"),
+        ms => format!("{:.1} s", ms / 1e3),
+    };
+    let disk_copy = match figure("disk_bytes") as u64 {
+        0 => String::new(),
+        size => format!("{} in {:.1} s", bytes(size), figure("disk_copy_ms") / 1e3),
+    };
+    let changed = figure("dirty_rate") * figure("again_wire_bytes");
+    let standby = super::standby::forecast(changed, figure("link_rate"));
     let facts = Facts::default()
         .add("mode", text(forecast, "mode"))
         .add("completion", text(forecast, "ending"))
         .add("converges", answer("converges"))
-        .add(
-            "total",
-            match number(forecast, "total_ms") {
-                ms if ms < 1e3 => format!("{ms:.0} ms"),
-                ms => format!("{:.1} s", ms / 1e3),
-            },
-        )
-        .add(
-            "downtime",
-            format!("{:.1} ms", number(forecast, "blackout_ms")),
-        )
-        .add(
-            "disk copy",
-            match number(forecast, "disk_bytes") as u64 {
-                0 => String::new(),
-                size => format!(
-                    "{} in {:.1} s",
-                    bytes(size),
-                    number(forecast, "disk_copy_ms") / 1e3
-                ),
-            },
-        )
-        .add("rounds", format!("{}", number(forecast, "rounds")))
-        .add(
-            "transfer size",
-            bytes(number(forecast, "wire_bytes") as u64),
-        )
+        .add("total", total)
+        .add("downtime", format!("{:.1} ms", figure("blackout_ms")))
+        .add("disk copy", disk_copy)
+        .add("rounds", figure("rounds").to_string())
+        .add("transfer size", bytes(figure("wire_bytes") as u64))
         .add("link rate", rate("link_rate", 1.0))
         .add("dirty rate", rate("dirty_rate", 4096.0))
-        .add(
-            "standby",
-            super::standby::forecast(
-                number(forecast, "dirty_rate") * number(forecast, "again_wire_bytes"),
-                number(forecast, "link_rate"),
-            ),
-        );
+        .add("standby", standby);
     facts.to_string()
 }

@@ -55,8 +55,7 @@ impl Name {
     /// The name or ID that selects the migration in the API.
     fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
         if self.vm {
-            let vm = session.find::<Guest>(&self.name, purpose)?;
-            return Ok(session.get::<Guest>(&vm)?.id);
+            return Ok(session.lookup::<Guest>(&self.name, purpose)?.id);
         }
         let name = session.find::<Migration>(&self.name, purpose)?;
         // Migrations are named `VM-EPOCH`, so `web-2` can be both a VM and a migration of `web`. The migration takes
@@ -66,8 +65,8 @@ impl Name {
             && migration.guest.id != vm.id
         {
             let other = migration.guest.name;
-            session.output.say(&format!(
-                "warning: {name} is a migration of VM {other}; for the latest migration of VM {name}, add --vm"
+            session.output.warn(&format!(
+                "{name} is a migration of VM {other}; for the latest migration of VM {name}, add --vm"
             ));
         }
         Ok(name)
@@ -123,14 +122,7 @@ fn facts(migration: &Migration) -> String {
             Some(RepairCause::Unknown) | None => "rebalancing".into(),
         },
     };
-    let error = migration
-        .failure
-        .clone()
-        .map(|failure| CodedError::from(failure).to_string());
-    let memory = migration
-        .memory_follows
-        .then_some("still arriving from the source");
-    let ended = migration.ended.map(|time| time.to_string());
+    let error = migration.failure.clone().map(CodedError::from);
     let downtime = migration.blackout_ms.map(|ms| format!("{ms:.1} ms"));
     let report = migration
         .has_receipt
@@ -142,14 +134,18 @@ fn facts(migration: &Migration) -> String {
         .add("from", &migration.source.name)
         .add("to", &migration.target.name)
         .add("phase", phase(migration))
-        .add("memory", memory.unwrap_or_default())
-        .add("error", error.unwrap_or_default())
+        .add_if(
+            migration.memory_follows,
+            "memory",
+            "still arriving from the source",
+        )
+        .add_some("error", error)
         .add("reason", reason)
         .add("started", migration.created.to_string())
-        .add("ended", ended.unwrap_or_default())
-        .add("downtime", downtime.unwrap_or_default())
-        .add("sent", migration.sent_bytes.map(bytes).unwrap_or_default())
-        .add("details", report.unwrap_or_default())
+        .add_some("ended", migration.ended)
+        .add_some("downtime", downtime)
+        .add_some("sent", migration.sent_bytes.map(bytes))
+        .add_some("details", report)
         .to_string()
 }
 

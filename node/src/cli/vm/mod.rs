@@ -39,10 +39,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use godwit_client::{Channel, Document, parse};
+use godwit_client::{Channel, Document};
 use godwit_proto::api::{
-    Explanation, Guest, GuestState, GuestUsage, Intent, Node, Processor, StartGuest, VerdictKind,
-    Written,
+    Explanation, Guest, GuestState, GuestUsage, Intent, Node, Processor, StartGuest, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -174,6 +173,10 @@ impl Name {
     pub(super) fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
         session.find::<Guest>(&self.name, purpose)
     }
+
+    pub(super) fn lookup(&self, session: &Session, purpose: Purpose) -> Result<Guest, CodedError> {
+        session.lookup(&self.name, purpose)
+    }
 }
 
 impl Vm {
@@ -263,7 +266,7 @@ fn start(
         .client
         .start_guest(guest, &StartGuest { node })
         .force(force);
-    Ok(parse(session.change(start)?)?)
+    session.written(start)
 }
 
 fn list(
@@ -336,7 +339,7 @@ fn tell_of_slow_nodes(session: &mut Session) {
     }
     let status = session.fetch(session.client.cluster_status());
     if let Some(nodes) = status.ok().as_ref().and_then(without_kvm) {
-        session.output.say(&format!("without KVM: {nodes}"));
+        session.say(&format!("without KVM: {nodes}"));
     }
 }
 
@@ -432,17 +435,13 @@ fn facts(guest: &Guest, agent: &str) -> String {
     };
     let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());
     let cpu = sign(&guest.cpu);
+    let queues = guest.queues.filter(|count| *count > 1);
+    let is_outdated = usage.is_some_and(|usage| usage.outdated);
     let facts = settings::add_others(Facts::default().add("name", &guest.name), guest)
         .add("id", &guest.id)
         .add("state", state(guest))
-        .add(
-            "cause",
-            guest.stall.as_ref().map_or("", |stall| &stall.message),
-        )
-        .add(
-            "failure",
-            failure.map_or_else(String::new, |error| error.to_string()),
-        )
+        .add_some("cause", guest.stall.as_ref().map(|stall| &stall.message))
+        .add_some("failure", failure)
         .add("failed on", names(&guest.failed_on, ", "))
         .add("node", place(guest))
         .add("vcpus", guest.vcpus.to_string())
@@ -453,7 +452,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
             guest.processor.map_or("", Processor::name),
         )
         .add("memory", bytes(guest.memory_bytes))
-        .add("usage", guest.usage.as_ref().map_or_else(String::new, uses))
+        .add_some("usage", guest.usage.as_ref().map(uses))
         .add("in guest", hardware::guest_memory(guest))
         .add(
             "pending",
@@ -468,40 +467,15 @@ fn facts(guest: &Guest, agent: &str) -> String {
         .add("cmdline", boot.cmdline.as_deref().unwrap_or(""))
         .add("disks", disks.collect::<Vec<_>>().join("\n"))
         .add("networks", cards.collect::<Vec<_>>().join("\n"))
-        .add(
-            "queues",
-            guest
-                .queues
-                .filter(|count| *count > 1)
-                .map_or_else(String::new, |count| format!("{count} per disk and NIC")),
-        )
-        .add("warning", port_conflicts(guest).unwrap_or_default())
+        .add_some("queues", queues.map(|n| format!("{n} per disk and NIC")))
+        .add_some("warning", port_conflicts(guest))
         .add("tuning", tuning::describe(&guest.tuning))
-        .add(
-            "warning",
-            usage
-                .and_then(|usage| usage.limits_error.clone())
-                .unwrap_or_default(),
-        )
-        .add(
-            "version",
-            if usage.is_some_and(|usage| usage.outdated) {
-                "old; run `godwit cluster upgrade`"
-            } else {
-                ""
-            },
-        )
+        .add_some("warning", usage.and_then(|it| it.limits_error.as_ref()))
+        .add_if(is_outdated, "version", "old; run `godwit cluster upgrade`")
         .add("failover", failover(guest))
         .add("standby", standby::describe(guest))
         .add("protected", protection(guest))
-        .add(
-            "deletion",
-            if guest.delete_protection {
-                "blocked"
-            } else {
-                ""
-            },
-        )
+        .add_if(guest.delete_protection, "deletion", "blocked")
         .add("backup", backup_status::describe(guest))
         .add("agent", agent)
         .add("firewall", guest.security_groups.join(", "))
@@ -541,11 +515,7 @@ pub(super) fn explained(explanation: &Explanation) -> String {
     for node in &explanation.nodes {
         table.row(vec![
             node.name.clone(),
-            match node.verdict {
-                VerdictKind::Chosen => "chosen".into(),
-                VerdictKind::Fits => "fits".into(),
-                VerdictKind::Rejected => "rejected".into(),
-            },
+            sign(&node.verdict),
             node.score.map_or_else(String::new, |score| {
                 format!("{:.1} %", f64::from(score.load_permille) / 10.0)
             }),
@@ -639,11 +609,9 @@ fn wait_for(
         }
         if !told && began.elapsed() >= PATIENCE && session.output.is_for_people() {
             told = true;
-            session
-                .output
-                .say(&format!("VM {} is {}", guest.name, state(&guest)));
+            session.say(&format!("VM {} is {}", guest.name, state(&guest)));
             if let Some(hint) = hint {
-                session.output.say(hint);
+                session.say(hint);
             }
         }
         if began.elapsed() >= patience {

@@ -60,7 +60,7 @@ impl NicCommand {
                 outcome.report_addition(session, "NIC", id)
             }
             Self::Remove { guest, id, wait } => {
-                let guest: Guest = session.get(&guest.find(session, Purpose::End)?)?;
+                let guest = guest.lookup(session, Purpose::End)?;
                 // The API would remove a disk with this ID too.
                 if guest.networks.iter().all(|nic| nic.id != *id) {
                     let name = &guest.name;
@@ -73,7 +73,7 @@ impl NicCommand {
                 outcome.report(session, &outcome.removal("NIC", id))
             }
             Self::List(guest) => {
-                let guest: Guest = session.get(&guest.find(session, Purpose::Use)?)?;
+                let guest = guest.lookup(session, Purpose::Use)?;
                 session.done(&json!({"items": guest.networks}), &table(&guest))
             }
         }

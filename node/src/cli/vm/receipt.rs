@@ -66,15 +66,9 @@ pub(crate) fn receipt(receipt: &Value) -> String {
         .add("mode", known("mode"))
         .add("requested by", known("asked_by"))
         .add("reason", known("why"))
-        .add("downtime", blackout.unwrap_or_default())
+        .add_some("downtime", blackout)
         .add("sent", sent.collect::<Vec<_>>().join(", "))
-        .add(
-            "throttle",
-            match throttle {
-                0.0 => String::new(),
-                percent => format!("up to {percent} %"),
-            },
-        )
+        .add_if(throttle != 0.0, "throttle", format!("up to {throttle} %"))
         .add("phases", phases.collect::<Vec<_>>().join("\n"))
         .add("warnings", warnings(receipt).collect::<Vec<_>>().join("\n"));
     facts.to_string()

@@ -69,7 +69,7 @@ impl ResizeArgs {
                 "add --migrate to move the VM to node {to} first, or choose a smaller size"
             )));
         }
-        session.output.say(&format!(
+        session.say(&format!(
             "migrating VM {name} from node {from} to node {to}"
         ));
         if session.feature_level()? >= FeatureLevel::OPERATIONS {

@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 
 use clap::Args;
 use godwit_client::Channel;
-use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::Name;
@@ -40,8 +39,7 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
-        let named = self.guest.find(session, Purpose::Use)?;
-        let guest: Guest = session.get(&named)?;
+        let guest = self.guest.lookup(session, Purpose::Use)?;
         if guest.firmware.is_none() {
             let text = format!("VM {} has no screen: it has no firmware", guest.name);
             return Err(CodedError::new(ErrorCode::Console, text)
@@ -49,7 +47,7 @@ impl Screen {
         }
         let port = screen::bind(self.port)?;
         let address = port.address();
-        session.output.say(&format!(
+        session.say(&format!(
             "VNC console of VM {}: vncviewer {}::{}; press Ctrl-C to stop",
             guest.name,
             address.ip(),

@@ -14,6 +14,7 @@ use super::resize::ResizeArgs;
 use super::stop::{grace_label, parse_grace};
 use crate::cli::common::allow_open::AllowOpen;
 use crate::cli::common::args::{parse_switch, split_commas};
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 use crate::cli::common::setting_args::{Declared, SettingArgs};
@@ -65,8 +66,8 @@ impl Set {
         let values = self.values();
         let changes_devices = self.cancel_pending || !self.nics.is_empty();
         if values.is_empty() && !changes_devices {
-            let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-            return Err(error.with_fix(
+            return Err(usage(
+                "no changes specified",
                 "use --vcpus, --memory, --failover, --label or another option; see --help",
             ));
         }

@@ -94,10 +94,8 @@ impl SnapshotCommand {
             } => {
                 let snapshot = find(session, guest, name)?;
                 confirm.ask(&format!("Delete snapshot {}?", snapshot.name))?;
-                session.done(
-                    &session.change(client.delete::<Snapshot>(&snapshot.id))?,
-                    &format!("deleted snapshot {}", snapshot.name),
-                )
+                let line = format!("deleted snapshot {}", snapshot.name);
+                session.submit(client.delete::<Snapshot>(&snapshot.id), &line)
             }
             Self::Snapshot {
                 guest,
@@ -107,13 +105,11 @@ impl SnapshotCommand {
                 ..
             } => {
                 let guest = guest.find(session, Purpose::Use)?;
-                let call = client.create_snapshot(
-                    &guest,
-                    &CreateSnapshot {
-                        name: name.clone(),
-                        memory: *memory,
-                    },
-                );
+                let request = CreateSnapshot {
+                    name: name.clone(),
+                    memory: *memory,
+                };
+                let call = client.create_snapshot(&guest, &request);
                 job::run(session, call, *wait, |result| {
                     format!(
                         "created snapshot {name} of VM {guest}: {}, {}",
@@ -161,13 +157,11 @@ impl SnapshotCommand {
                 wait,
             } => {
                 let guest = guest.find(session, Purpose::Use)?;
-                let call = client.clone_guest(
-                    &guest,
-                    &CloneGuest {
-                        name: name.clone(),
-                        snapshot: snapshot.clone(),
-                    },
-                );
+                let request = CloneGuest {
+                    name: name.clone(),
+                    snapshot: snapshot.clone(),
+                };
+                let call = client.clone_guest(&guest, &request);
                 let name = beside(&guest, name);
                 job::run(session, call, *wait, |_| {
                     format!(
@@ -207,10 +201,7 @@ fn await_restart(session: &Session, id: &str, limit: Duration) -> Result<(), Cod
 
 /// A snapshot of a VM, whose name may be given with or without that of the VM.
 fn find(session: &Session, guest: &Name, name: &str) -> Result<Snapshot, CodedError> {
-    let prefix = session
-        .get::<Guest>(&guest.find(session, Purpose::End)?)?
-        .name
-        + ".";
+    let prefix = guest.lookup(session, Purpose::End)?.name + ".";
     let short = name
         .strip_prefix(&prefix)
         .or_else(|| name.strip_prefix(project_name::local(&prefix)));
@@ -218,10 +209,8 @@ fn find(session: &Session, guest: &Name, name: &str) -> Result<Snapshot, CodedEr
 }
 
 fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {
-    let vm = session
-        .find_given::<Guest>(vm)?
-        .map(|vm| session.get::<Guest>(&vm))
-        .transpose()?;
+    let vm = vm.map(|vm| session.lookup::<Guest>(vm, Purpose::Use));
+    let vm = vm.transpose()?;
     let mut page: Page<Value> = session.fetch(session.client.list::<Snapshot>().parse_as())?;
     page.items
         .retain(|item| vm.as_ref().is_none_or(|vm| item["guest"]["id"] == *vm.id));

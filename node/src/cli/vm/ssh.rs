@@ -4,7 +4,6 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use clap::Args;
-use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use godwit_system::shell;
@@ -37,8 +36,7 @@ pub(super) struct Ssh {
 
 impl Ssh {
     pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
-        let named = self.guest.find(session, Purpose::Use)?;
-        let guest: Guest = session.get(&named)?;
+        let guest = self.guest.lookup(session, Purpose::Use)?;
         if guest.networks.iter().all(|card| card.address.is_none()) {
             let name = &guest.name;
             let text = format!("VM {name} has no NIC on a NAT network for SSH to use");

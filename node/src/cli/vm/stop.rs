@@ -63,8 +63,8 @@ impl Stop {
             guest = wait_for(session, &stopping.id, timeout, hint, has_stopped)?;
             if let Some(grace) = forced_after(session, &guest, stopping.revision) {
                 let (name, seconds) = (&guest.name, grace.as_secs());
-                session.output.say(&format!(
-                    "warning: VM {name} did not shut down within {seconds} s and was forced off; allow more time with \
+                session.output.warn(&format!(
+                    "VM {name} did not shut down within {seconds} s and was forced off; allow more time with \
                      --grace, or with `godwit vm set {name} --stop-grace SECONDS`"
                 ));
             }

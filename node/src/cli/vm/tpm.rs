@@ -6,6 +6,7 @@ use godwit_proto::guest::DiskSpec;
 use godwit_proto::settings::Values;
 
 use super::new_volumes;
+use crate::cli::common::error::usage;
 use crate::cli::common::session::Session;
 
 /// Gives the VM a disk for the TPM state, if `request` needs one. A disk from an earlier TPM is used again.
@@ -28,10 +29,7 @@ pub(super) fn prepare(
         return Ok(());
     }
     if !request.over(guest.pc.over(Default::default())).is_pc() {
-        return Err(
-            CodedError::new(ErrorCode::Usage, "a TPM needs machine type pc")
-                .with_fix("add --machine pc"),
-        );
+        return Err(usage("a TPM needs machine type pc", "add --machine pc"));
     }
     if guest.node.is_some() {
         return Err(CodedError::new(

@@ -41,7 +41,7 @@ pub(super) fn attach(
             )));
         }
         if waited >= next_report {
-            session.output.say(&format!(
+            session.say(&format!(
                 "waiting for port {port} of VM {name} ({} of {} s); `godwit vm console {name}` shows the boot",
                 waited.as_secs(),
                 timeout.as_secs()

@@ -16,6 +16,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::roles::{Roles, describe};
 use crate::cli::cluster::client::load_authority;
 use crate::cli::common::args::DATA_DIR;
+use crate::cli::common::error::usage;
 use crate::cli::common::session::{Session, print};
 use crate::cli::common::text::parse_span;
 
@@ -175,9 +176,7 @@ impl Create {
                 session.done(&created, &line)
             }
             None if session.output.is_for_people() => {
-                session
-                    .output
-                    .say(&format!("{line}; its token cannot be shown again"));
+                session.say(&format!("{line}; its token cannot be shown again"));
                 print(&secret).map_err(lost)
             }
             None => session.print(&created).map_err(lost),
@@ -191,7 +190,7 @@ impl CredentialFile {
         let file = options.write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| {
             let text = format!("cannot create {}: {error}", path.display());
-            CodedError::new(ErrorCode::Usage, text).with_fix("choose a new file with --out")
+            usage(text, "choose a new file with --out")
         })?;
         Ok(Self {
             path: path.into(),

@@ -93,7 +93,7 @@ impl IdentityArgs {
 
 impl Name {
     fn find(&self, session: &Session) -> Result<Identity, CodedError> {
-        session.get(&session.find::<Identity>(&self.name, Purpose::End)?)
+        session.lookup::<Identity>(&self.name, Purpose::End)
     }
 }
 
@@ -112,7 +112,7 @@ impl Command {
                 let roles = roles.grants(session, &name)?;
                 let line = format!("identity {name} now has the roles {}", describe(&roles));
                 let call = client.set_identity_roles(&id, &SetRoles { roles });
-                session.done(&session.change(call)?, &line)
+                session.submit(call, &line)
             }
             Self::Revoke {
                 target,
@@ -130,14 +130,16 @@ impl Command {
                 });
                 let Identity { id, name, .. } = found?;
                 confirm.ask(&format!("Revoke identity {name}? This cannot be undone."))?;
-                let revoked = session.change(client.revoke_identity(&id))?;
-                session.done(&revoked, &format!("revoked identity {name}"))
+                session.submit(
+                    client.revoke_identity(&id),
+                    &format!("revoked identity {name}"),
+                )
             }
             Self::Delete { target, confirm } => {
                 let Identity { id, name, .. } = target.find(session)?;
                 confirm.ask(&format!("Delete identity {name}?"))?;
-                let deleted = session.change(client.delete::<Identity>(&id))?;
-                session.done(&deleted, &format!("deleted identity {name}"))
+                let call = client.delete::<Identity>(&id);
+                session.submit(call, &format!("deleted identity {name}"))
             }
         }
     }
@@ -173,11 +175,8 @@ fn revoke_client(session: &Session, name: &str, confirm: Confirm) -> Result<(), 
         }
         created => created?.id,
     };
-    let revoked = session.change(client.revoke_identity(&id))?;
-    session.done(
-        &revoked,
-        &format!("revoked the certificates of client {name}"),
-    )
+    let call = client.revoke_identity(&id);
+    session.submit(call, &format!("revoked the certificates of client {name}"))
 }
 
 impl Listed for Identity {
@@ -213,7 +212,7 @@ fn facts(identity: &Identity) -> String {
         .add("id", &identity.id)
         .add("state", sign(&identity.state))
         .add("credential", sign(&identity.credential))
-        .add("user", oidc.unwrap_or_default())
+        .add_some("user", oidc)
         .add("roles", describe(&identity.roles))
         .add("expires", identity.expires.to_string())
         .add("created", identity.created.to_string());
@@ -225,7 +224,7 @@ fn caller_facts(caller: &api::WhoAmI) -> String {
     let facts = Facts::default()
         .add("name", &caller.name)
         .add("roles", describe(&caller.roles))
-        .add("project", caller.project.as_deref().unwrap_or_default())
-        .add("expires", expires.unwrap_or_default());
+        .add_some("project", caller.project.as_deref())
+        .add_some("expires", expires);
     facts.to_string()
 }

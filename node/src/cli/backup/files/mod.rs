@@ -145,7 +145,7 @@ fn receive(
                     description,
                     unreplayed,
                 } => {
-                    session.output.say(&format!(
+                    session.say(&format!(
                         "reading {} in {}",
                         escape(description.as_bytes()),
                         select::describe(backup)

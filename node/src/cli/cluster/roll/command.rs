@@ -8,6 +8,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 
 use super::Reboots;
+use crate::cli::common::error::usage;
 use crate::cli::common::host_command::{Command, Outcome};
 use crate::cli::common::session::Session;
 
@@ -18,8 +19,10 @@ pub(super) struct Commands(pub(super) Vec<Command>);
 impl Commands {
     pub(super) fn new(texts: &[String], reboots: Reboots) -> Result<Self, CodedError> {
         if texts.iter().any(|text| text.trim().is_empty()) {
-            let error = CodedError::new(ErrorCode::Usage, "--run has an empty command");
-            return Err(error.with_fix("omit --run to maintain each node manually"));
+            return Err(usage(
+                "--run has an empty command",
+                "omit --run to maintain each node manually",
+            ));
         }
         let commands = texts.iter().enumerate().map(|(index, text)| Command {
             text: text.clone(),
@@ -75,9 +78,7 @@ pub(super) fn run(command: &Command, name: &str, timeout: Duration) -> Result<Ou
 /// Waits for the operator of a roll without commands.
 pub(super) fn wait_for_done(session: &Session) -> Result<(), CodedError> {
     // Not just Enter, which may have been pressed during the drain.
-    session
-        .output
-        .say("type `done` when the maintenance is complete and the nodes are up");
+    session.say("type `done` when the maintenance is complete and the nodes are up");
     let mut lines = io::stdin().lock().lines().map_while(Result::ok);
     if lines.any(|line| line.trim() == "done") {
         return Ok(());

@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use std::thread::{self, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant, SystemTime};
 
-use godwit_client::Follower;
+use godwit_client::{Call, Follower};
 use godwit_control_plane::plan::roll::DOWN_AFTER;
-use godwit_proto::api::{ReportRoll, RollNode, RollReport};
+use godwit_proto::api::{ReportRoll, Roll, RollNode, RollReport, Written};
 use godwit_proto::cluster::RollStep;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -116,7 +116,6 @@ impl Driver<'_> {
         };
         let command = self.commands.0.get(index).ok_or_else(unknown)?;
         self.session
-            .output
             .say(&format!("{name}: running `{}`", command.text));
         // The command line may contain secrets, and stays out of the cluster's log.
         command::run(command, name, self.timeout).inspect_err(|error| {
@@ -137,7 +136,6 @@ impl Driver<'_> {
     fn wait_for_operator(&self, nodes: &[RollNode]) -> Result<(), CodedError> {
         for node in nodes {
             self.session
-                .output
                 .say(&format!("{}: ready for maintenance", node.node.name));
         }
         wait_for_done(self.session).inspect_err(|error| self.stop(error.code(), &error.message))?;
@@ -159,29 +157,18 @@ impl Driver<'_> {
     }
 
     fn report(&self, report: RollReport) -> Result<(), CodedError> {
-        let call = self.session.client.report_roll(
-            self.roll,
-            &ReportRoll {
-                driver: self.id,
-                report,
-            },
-        );
+        let call = self.call(report);
         self.follower().retry(|| Ok(call.clone().wait().map(drop)?))
     }
 
     fn send(&self, report: RollReport) -> Result<(), CodedError> {
-        Ok(self
-            .session
-            .client
-            .report_roll(
-                self.roll,
-                &ReportRoll {
-                    driver: self.id,
-                    report,
-                },
-            )
-            .wait()
-            .map(drop)?)
+        Ok(self.call(report).wait().map(drop)?)
+    }
+
+    fn call(&self, report: RollReport) -> Call<Written<Roll>> {
+        let driver = self.id;
+        let request = ReportRoll { driver, report };
+        self.session.client.report_roll(self.roll, &request)
     }
 }
 

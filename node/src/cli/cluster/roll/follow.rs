@@ -65,7 +65,7 @@ fn show_changes(session: &Session, roll: &Roll, shown: Option<&Roll>) {
     let is_new = |node: &&_| shown.is_none_or(|shown| !shown.nodes.contains(node));
     for node in roll.nodes.iter().filter(is_new) {
         let name = &node.node.name;
-        session.output.say(&match node.step {
+        session.say(&match node.step {
             RollStep::Draining => format!("{name}: draining"),
             RollStep::Restoring => format!("{name}: migrating VMs back"),
             RollStep::Done if roll.upgrade => format!("restarted the daemon of node {name}"),
@@ -79,6 +79,6 @@ fn show_changes(session: &Session, roll: &Roll, shown: Option<&Roll>) {
         && shown.is_none_or(|shown| shown.waits_for.first() != Some(reason))
         && !steps.any(|step| step == RollStep::CommandGranted)
     {
-        session.output.say(&format!("waiting: {reason}"));
+        session.say(&format!("waiting: {reason}"));
     }
 }

@@ -201,7 +201,7 @@ impl Roll {
         let result = if unfinished.uses_labels {
             let progress = &Progress::new(session.client.clone(), driver, timeout);
             progress.claim(&nodes)?;
-            session.output.say(IF_INTERRUPTED);
+            session.say(IF_INTERRUPTED);
             let maintenance = Maintenance {
                 session,
                 progress,
@@ -223,7 +223,7 @@ impl Roll {
                     .retry(|| Ok(session.client.resume_roll(&roll.id, &request).wait()?.id))?,
                 None => follow::start(&session.client, &request)?,
             };
-            session.output.say(IF_INTERRUPTED);
+            session.say(IF_INTERRUPTED);
             Driver {
                 session,
                 roll,

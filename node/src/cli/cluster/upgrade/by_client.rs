@@ -21,7 +21,6 @@ impl Run<'_> {
     pub(super) fn upgrade_by_client(&self, outdated: Outdated) -> Result<Report, CodedError> {
         let mut report = Report::default();
         self.session
-            .output
             .say("if this command is interrupted, run it again to continue");
         for node in outdated.nodes {
             self.restart(&node)?;
@@ -89,7 +88,6 @@ impl Run<'_> {
             },
         )?;
         self.session
-            .output
             .say(&format!("restarted the daemon of node {name}"));
         Ok(())
     }
@@ -178,7 +176,7 @@ impl Run<'_> {
                     .with_fix("fix that, then run this command again"));
             }
             if began.elapsed() >= VM_TIMEOUT && !std::mem::replace(&mut is_reported, true) {
-                self.session.output.say(&format!("waiting: {reason}"));
+                self.session.say(&format!("waiting: {reason}"));
             }
             thread::sleep(LOOK_EVERY / 2);
         }

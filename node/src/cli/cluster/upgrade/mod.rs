@@ -223,7 +223,7 @@ impl Run<'_> {
                 }
             }
         };
-        self.session.output.say(&format!(
+        self.session.say(&format!(
             "the upgrade continues if this command is interrupted; `godwit operation cancel {id}` ends it"
         ));
         self.follow(&id)
@@ -253,7 +253,6 @@ impl Run<'_> {
         let pause =
             downtime_ms.map_or_else(String::new, |ms| format!(" with {ms:.1} ms of downtime"));
         self.session
-            .output
             .say(&format!("upgraded VM {}{pause}", guest.name));
         Upgraded { guest, downtime_ms }
     }

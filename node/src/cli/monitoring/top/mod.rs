@@ -83,10 +83,10 @@ impl Top {
         let guests = client.list::<Guest>().stale(true).wait()?.items;
         let mut rows = Rows::new(usage, &nodes, &guests);
         if self.guests {
-            rows = rows.without_nodes();
+            rows.nodes = None;
         }
         if self.nodes {
-            rows = rows.without_guests();
+            rows.guests = None;
         }
         rows.sort(by);
         Ok(rows)

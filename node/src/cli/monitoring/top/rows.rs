@@ -69,9 +69,9 @@ pub(super) struct GuestRow {
 pub(super) struct Rows {
     at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    nodes: Option<Vec<NodeRow>>,
+    pub(super) nodes: Option<Vec<NodeRow>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    guests: Option<Vec<GuestRow>>,
+    pub(super) guests: Option<Vec<GuestRow>>,
 }
 
 impl Traffic {
@@ -150,20 +150,6 @@ impl Rows {
             at: usage.at.to_string(),
             nodes: Some(nodes.collect()),
             guests: Some(running),
-        }
-    }
-
-    pub(super) fn without_nodes(self) -> Self {
-        Self {
-            nodes: None,
-            ..self
-        }
-    }
-
-    pub(super) fn without_guests(self) -> Self {
-        Self {
-            guests: None,
-            ..self
         }
     }
 

@@ -5,7 +5,7 @@ use godwit_proto::api::{Image, ImagePull, PullImage};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
 
-use super::{Line, clear, name_of, told};
+use super::{Line, name_of, told};
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Table;
 use crate::cli::common::text::sign;
@@ -55,7 +55,7 @@ impl Pull {
             true => wait_for(session, &pull.id),
             false => Ok(pull),
         };
-        clear(session.output.shows_progress());
+        session.output.progress("");
         let pull = finished?;
         if let Some(failure) = pull.error {
             return Err(failure.into());
@@ -63,9 +63,7 @@ impl Pull {
         session.warn(&pull.warnings);
         let image: Image = session.get(&pull.id)?;
         if let Some(startup) = image.startup {
-            session
-                .output
-                .say(&format!("{}: {}", image.name, told(startup)));
+            session.say(&format!("{}: {}", image.name, told(startup)));
         }
         session.done(
             &image,
@@ -92,8 +90,7 @@ fn wait_for(session: &Session, id: &str) -> Result<ImagePull, CodedError> {
         if !pull.phase.is_running() {
             return Ok(Some(pull));
         }
-        let shows = session.output.shows_progress();
-        let line = Line::new(&pull.name, &sign(&pull.phase), shows);
+        let line = Line::new(session.output, &pull.name, &sign(&pull.phase));
         match pull.total_bytes {
             Some(total) => line.tell(pull.done_bytes, total),
             None => line.write(&bytes(pull.done_bytes)),

@@ -25,7 +25,7 @@ use super::target::Target;
 use super::{Import, report};
 use crate::cli::common::current_project::beside;
 use crate::cli::common::session::Session;
-use crate::cli::storage::images::{LARGEST, Line, clear};
+use crate::cli::storage::images::{LARGEST, Line};
 use crate::cli::storage::volume::erase;
 use crate::cli::vm::new_volumes::make_for;
 
@@ -35,6 +35,9 @@ const COPY_TIMEOUT: Duration = Duration::from_hours(6);
 /// Creates the volumes and the VM, and remembers what it has created.
 #[derive(Debug)]
 pub(super) struct Copier<'a> {
+    session: &'a mut Session,
+    /// The name of the new VM.
+    vm: &'a str,
     target: &'a Target,
     signals: Signals,
     volumes: Vec<Volume>,
@@ -43,8 +46,15 @@ pub(super) struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub(super) const fn new(target: &'a Target, signals: Signals) -> Self {
+    pub(super) const fn new(
+        session: &'a mut Session,
+        vm: &'a str,
+        target: &'a Target,
+        signals: Signals,
+    ) -> Self {
         Self {
+            session,
+            vm,
             target,
             signals,
             volumes: Vec::new(),
@@ -55,11 +65,9 @@ impl<'a> Copier<'a> {
     /// Creates the VM last, so that it never exists without its data. Returns the cluster's response.
     pub(super) fn create_vm(
         &mut self,
-        session: &mut Session,
         import: &Import,
         plan: &Plan<'_>,
     ) -> Result<Value, CodedError> {
-        let name = plan.request.name.as_str();
         let mut request = plan.request.clone();
         let mut facts = plan.facts.clone();
         for planned in &plan.disks {
@@ -75,8 +83,8 @@ impl<'a> Copier<'a> {
             let purpose = if cdrom { Disk::CDROM } else { id.as_str() };
             self.examining = (!cdrom && index == 0).then(|| facts.clone());
             let volume = match &planned.open {
-                Some(open) => self.copy_disk(session, name, purpose, open),
-                None => self.blank(session, name, purpose, planned.size_bytes.unwrap_or(0)),
+                Some(open) => self.copy_disk(purpose, open),
+                None => self.blank(purpose, planned.size_bytes.unwrap_or(0)),
             };
             let volume = volume
                 .map_err(|error| error.causing(format!("cannot copy {}", planned.disk.id)))?;
@@ -91,12 +99,12 @@ impl<'a> Copier<'a> {
         let mut hardware = Hardware::choose(import, plan.vm, &facts);
         hardware.apply(&mut request);
         hardware.losses.retain(|loss| !plan.losses.contains(loss));
-        report::warn(session, &hardware.losses);
+        report::warn(self.session, &hardware.losses);
         for (nic, planned) in request.networks.iter().zip(&plan.request.networks) {
             if nic != planned
                 && let (Some(id), Some(name)) = (&nic.id, &nic.interface_name)
             {
-                session.output.say(&format!(
+                self.session.say(&format!(
                     "naming {id} {name}, as in the guest's network configuration"
                 ));
             }
@@ -116,7 +124,7 @@ impl<'a> Copier<'a> {
             ),
         ] {
             if is_present {
-                let volume = self.copy_state(session, name, purpose, state.as_ref())?;
+                let volume = self.copy_state(purpose, state.as_ref())?;
                 request.disks.push(NewDisk {
                     id: Some(id.into()),
                     ..NewDisk::new(volume)
@@ -127,30 +135,25 @@ impl<'a> Copier<'a> {
             open.check_unchanged().map_err(|error| coded(&error))?;
         }
         self.check_signals()?;
-        session.change(session.client.create(&request))
+        self.session.change(self.session.client.create(&request))
     }
 
     /// Deletes the volumes that were created, and returns the error to report.
-    pub(super) fn roll_back(
-        &self,
-        session: &mut Session,
-        plan: &Plan<'_>,
-        error: CodedError,
-    ) -> CodedError {
+    pub(super) fn roll_back(&mut self, plan: &Plan<'_>, error: CodedError) -> CodedError {
         // Ctrl-C also makes `qemu-img` and uploads fail.
         let error = self.check_signals().err().unwrap_or(error);
         for volume in &self.volumes {
             // If the VM was created after all, the cluster rejects this.
-            if let Err(failure) = erase(session, &volume.id, &volume.name) {
+            if let Err(failure) = erase(self.session, &volume.id, &volume.name) {
                 let name = &volume.name;
-                session.warn(&[format!(
+                self.session.warn(&[format!(
                     "volume {name} remains: {}; remove it with `godwit volume delete {name}`",
                     failure.message
                 )]);
             }
         }
         if is_transient(&error) || error.code() == ErrorCode::TimedOut {
-            session.warn(&[format!(
+            self.session.warn(&[format!(
                 "the last request may have succeeded; look for {} in `godwit vm list` and `godwit volume list`",
                 plan.request.name
             )]);
@@ -158,93 +161,62 @@ impl<'a> Copier<'a> {
         error
     }
 
-    fn copy_state(
-        &mut self,
-        session: &mut Session,
-        vm: &str,
-        purpose: &str,
-        state: Option<&State>,
-    ) -> Result<String, CodedError> {
+    fn copy_state(&mut self, purpose: &str, state: Option<&State>) -> Result<String, CodedError> {
         let Some(state) = state else {
-            return self.blank(session, vm, purpose, DiskSpec::STATE_BYTES);
+            return self.blank(purpose, DiskSpec::STATE_BYTES);
         };
-        announce(session, purpose, &state.files);
+        announce(self.session, purpose, &state.files);
         let file = scratch_file()?;
         file.write_all_at(&state.content, 0).map_err(unwritable)?;
         file.set_len(DiskSpec::STATE_BYTES).map_err(unwritable)?;
-        self.copy(
-            session,
-            vm,
-            purpose,
-            &Source::from_file(file)?.declared_raw(DiskSpec::STATE_BYTES),
-        )
+        let source = Source::from_file(file)?.declared_raw(DiskSpec::STATE_BYTES);
+        self.copy(purpose, &source)
     }
 
-    fn copy_disk(
-        &mut self,
-        session: &mut Session,
-        vm: &str,
-        purpose: &str,
-        disk: &OpenDisk,
-    ) -> Result<String, CodedError> {
-        announce(session, purpose, &disk.paths());
+    fn copy_disk(&mut self, purpose: &str, disk: &OpenDisk) -> Result<String, CodedError> {
+        announce(self.session, purpose, &disk.paths());
         if !disk.is_packed() {
-            return self.copy(session, vm, purpose, &source(disk)?);
+            return self.copy(purpose, &source(disk)?);
         }
-        let shows = session.output.shows_progress();
-        let line = Line::new(purpose, "extracted", shows);
+        let line = Line::new(self.session.output, purpose, "extracted");
         let extracted = disk.extract(scratch_file()?, LARGEST, |done| {
             line.tell(done, done.max(disk.image().length));
             self.flow()
         });
-        clear(shows);
+        self.session.output.progress("");
         let extracted = extracted.map_err(|error| coded(&error))?;
-        self.copy(session, vm, purpose, &source(&extracted)?)
+        self.copy(purpose, &source(&extracted)?)
     }
 
     /// Creates a volume with the content of `source`, and returns its ID.
-    fn copy(
-        &mut self,
-        session: &mut Session,
-        vm: &str,
-        purpose: &str,
-        source: &Source,
-    ) -> Result<String, CodedError> {
-        let shows = session.output.shows_progress();
+    fn copy(&mut self, purpose: &str, source: &Source) -> Result<String, CodedError> {
         let target = self.target;
         let Some(directory) = &target.directory else {
             let raw = scratch_file()?;
-            let size = self.convert(purpose, shows, source, &raw)?;
-            return self.upload(session, vm, purpose, raw, size);
+            let size = self.convert(purpose, source, &raw)?;
+            return self.upload(purpose, raw, size);
         };
-        let file =
-            PoolFile::write_with(directory, |raw| self.convert(purpose, shows, source, raw))?;
+        let file = PoolFile::write_with(directory, |raw| self.convert(purpose, source, raw))?;
         let request = CreateVolume {
             content_follows: true,
             ..target.place.volume(String::new(), file.size())
         };
-        let id = self.create_volume(session, vm, purpose, request)?;
+        let id = self.create_volume(purpose, request)?;
         file.become_volume(&id)?;
         Ok(id)
     }
 
-    fn convert(
-        &mut self,
-        purpose: &str,
-        shows: bool,
-        source: &Source,
-        raw: &File,
-    ) -> Result<u64, CodedError> {
+    fn convert(&mut self, purpose: &str, source: &Source, raw: &File) -> Result<u64, CodedError> {
         let limits = Limits {
             disk_bytes: LARGEST,
             scratch: scratch_dir(),
         };
-        let line = Line::new(purpose, "copied", shows);
+        let line = Line::new(self.session.output, purpose, "copied");
         let size = to_raw(source, raw, &limits, &mut |done, all| {
             line.tell(done, all);
             self.flow()
         });
-        clear(shows);
+        self.session.output.progress("");
         let size = size?;
         if let Some(facts) = &mut self.examining {
             examine(raw, size, facts)?;
@@ -255,8 +227,6 @@ impl<'a> Copier<'a> {
     /// The API accepts disk content only as an image, so the volume is created from a temporary one.
     fn upload(
         &mut self,
-        session: &mut Session,
-        vm: &str,
         purpose: &str,
         mut raw: File,
         size_bytes: u64,
@@ -264,7 +234,7 @@ impl<'a> Copier<'a> {
         raw.rewind().map_err(unwritable)?;
         // Random, so that the cleanup can never delete another image.
         let name = format!("import-{:016x}", u64::from_le_bytes(random::bytes()?));
-        let name = beside(vm, &name);
+        let name = beside(self.vm, &name);
         let provisioning = Provisioning::default();
         let image = NewImage {
             name: &name,
@@ -272,29 +242,29 @@ impl<'a> Copier<'a> {
             startup: None,
             provisioning: &provisioning,
         };
-        let shows = session.output.shows_progress();
-        let line = Line::new(purpose, "sent", shows);
+        let line = Line::new(self.session.output, purpose, "sent");
         let content = Interruptible(raw, self.signals);
-        let upload = session
+        let upload = self
+            .session
             .client
             .import_image(image, content, move |done| line.tell(done, size_bytes));
-        let uploaded = session.client.block_on(upload);
-        clear(shows);
+        let uploaded = self.session.client.block_on(upload);
+        self.session.output.progress("");
         let volume = uploaded.map_err(CodedError::from).and_then(|_| {
             let request = CreateVolume {
                 image: Some(name.clone()),
                 ..self.target.place.volume(String::new(), 0)
             };
-            let patient = session.client.with_timeout(COPY_TIMEOUT);
-            let usual = std::mem::replace(&mut session.client, patient);
-            let volume = self.create_volume(session, vm, purpose, request);
-            session.client = usual;
+            let patient = self.session.client.with_timeout(COPY_TIMEOUT);
+            let usual = std::mem::replace(&mut self.session.client, patient);
+            let volume = self.create_volume(purpose, request);
+            self.session.client = usual;
             volume
         });
-        if let Err(error) = session.client.delete::<Image>(&name).wait()
+        if let Err(error) = self.session.client.delete::<Image>(&name).wait()
             && error.code() != ErrorCode::NotFound
         {
-            session.warn(&[format!(
+            self.session.warn(&[format!(
                 "the temporary image {name} may remain: {}; remove it with `godwit image delete {name}`",
                 error.message
             )]);
@@ -302,25 +272,17 @@ impl<'a> Copier<'a> {
         volume
     }
 
-    fn blank(
-        &mut self,
-        session: &mut Session,
-        vm: &str,
-        purpose: &str,
-        size_bytes: u64,
-    ) -> Result<String, CodedError> {
+    fn blank(&mut self, purpose: &str, size_bytes: u64) -> Result<String, CodedError> {
         let request = self.target.place.volume(String::new(), size_bytes);
-        self.create_volume(session, vm, purpose, request)
+        self.create_volume(purpose, request)
     }
 
     fn create_volume(
         &mut self,
-        session: &mut Session,
-        vm: &str,
         purpose: &str,
         request: CreateVolume,
     ) -> Result<String, CodedError> {
-        let volume = make_for(session, vm, purpose, request)?;
+        let volume = make_for(self.session, self.vm, purpose, request)?;
         let id = volume.id.clone();
         self.volumes.push(volume);
         Ok(id)
@@ -359,9 +321,7 @@ impl Read for Interruptible {
 /// An untrusted source chooses these files, so the user must see which ones end up in the VM.
 fn announce(session: &Session, purpose: &str, files: &[PathBuf]) {
     for file in files {
-        session
-            .output
-            .say(&format!("copying {file:?} to {purpose}"));
+        session.say(&format!("copying {file:?} to {purpose}"));
     }
 }
 

@@ -7,6 +7,7 @@ use godwit_proto::api::{Guest, Network, NewNetworkCard};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
 
+use crate::cli::common::error::usage;
 use crate::cli::common::find::Purpose;
 use crate::cli::common::session::Session;
 
@@ -49,9 +50,9 @@ pub(super) fn attach(
         );
         let source = shell::word(&nic.network);
         let fix = format!("add --net {source}=NETWORK, or --skip {}", nic.id);
-        return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+        return Err(usage(text, fix));
     };
-    let network: Network = session.get(&session.find::<Network>(network, Purpose::Use)?)?;
+    let network = session.lookup::<Network>(network, Purpose::Use)?;
     Ok(NewNetworkCard {
         network: network.name,
         id: Some(nic.id.clone()),

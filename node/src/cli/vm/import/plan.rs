@@ -17,6 +17,7 @@ use super::source::{self, coded};
 use super::target::Target;
 use super::{Import, networks};
 use crate::cli::common::args::map;
+use crate::cli::common::error::usage;
 use crate::cli::common::session::Session;
 use crate::cli::vm::new_volumes::make_for;
 
@@ -331,8 +332,10 @@ impl<'a> Plan<'a> {
 fn request(import: &Import, vm: &Vm) -> Result<CreateGuest, CodedError> {
     let name = import.name.clone().or_else(|| vm.valid_name());
     let name = name.ok_or_else(|| {
-        CodedError::new(ErrorCode::Usage, "the source has no usable VM name")
-            .with_fix("specify one with --name")
+        usage(
+            "the source has no usable VM name",
+            "specify one with --name",
+        )
     })?;
     let firmware = match vm.firmware {
         Firmware::Bios => godwit_proto::firmware::Firmware::from("bios"),
@@ -378,7 +381,7 @@ fn check_ids(import: &Import, vm: &Vm) -> Result<(), CodedError> {
         if !known.iter().any(|known| known.eq_ignore_ascii_case(id)) {
             let text = format!("{option}: the source has no device {id:?}");
             let fix = format!("use one of: {}", known.join(", "));
-            return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+            return Err(usage(text, fix));
         }
     }
     Ok(())

@@ -304,7 +304,7 @@ impl Maintenance<'_> {
                 return Ok(());
             };
             if shown.as_ref() != Some(first) {
-                self.session.output.say(&format!("waiting: {first}"));
+                self.session.say(&format!("waiting: {first}"));
                 shown = Some(first.clone());
             }
             if Instant::now() >= deadline {
@@ -327,7 +327,7 @@ impl Maintenance<'_> {
     }
 
     fn say(&self, node: &Named, text: &str) {
-        self.session.output.say(&format!("{}: {text}", node.name));
+        self.session.say(&format!("{}: {text}", node.name));
     }
 }
 

@@ -170,27 +170,18 @@ impl Hardware {
             (Some((_, name)), ..) => name.to_string(),
             _ if self.is_windows => return,
             _ if !self.options().is_pc() => {
-                return self.lose(
-                    id,
-                    &format!("the interface name changes; keeping it {NEEDS_PC}"),
-                    false,
-                );
+                let detail = format!("the interface name changes; keeping it {NEEDS_PC}");
+                return self.lose(id, &detail, false);
             }
             (_, Interface::Exact(name), _) | (.., Some(name)) => name.clone(),
             (_, Interface::Likely(name), _) => {
-                self.lose(
-                    id,
-                    &format!("the interface name was probably {name}; {fix}"),
-                    false,
-                );
+                let detail = format!("the interface name was probably {name}; {fix}");
+                self.lose(id, &detail, false);
                 name.clone()
             }
             (_, Interface::Unknown, _) => {
-                return self.lose(
-                    id,
-                    &format!("the NIC gets a new interface name; {fix}"),
-                    false,
-                );
+                let detail = format!("the NIC gets a new interface name; {fix}");
+                return self.lose(id, &detail, false);
             }
         };
         let free = |slot: u16| {
@@ -260,11 +251,8 @@ impl Hardware {
             } else {
                 continue;
             };
-            self.lose(
-                &disk.id,
-                &format!("the disk's name may change, because {reason}"),
-                false,
-            );
+            let detail = format!("the disk's name may change, because {reason}");
+            self.lose(&disk.id, &detail, false);
         }
     }
 
