@@ -58,7 +58,7 @@ mod tests {
     use godwit_proto::id::NetworkId;
 
     use super::*;
-    use crate::workload::{Size, Workload};
+    use crate::workload::Workload;
 
     const MAC: [u8; 6] = [0x52, 0x54, 0, 0xaa, 0xbb, 0xcc];
 
@@ -82,12 +82,7 @@ mod tests {
 
     #[test]
     fn an_address_that_is_taken_on_its_bridge_is_told_with_who_has_it() {
-        let size = Size {
-            nodes: 1,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = Workload::of_nodes(1, 1);
         let alias = ResourceCommand::CreateNetwork {
             id: NetworkId::from_bytes([9; 16]),
             name: "alias".into(),

@@ -184,11 +184,12 @@ impl<'a> Place<'a> {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Command, GuestCommand, Labels, ResourceCommand};
+    use godwit_proto::cluster::{Command, CpuChoice, GuestCommand, ResourceCommand};
     use godwit_proto::id::RuleId;
 
     use super::*;
-    use crate::workload::{Size, Workload};
+    use crate::state::tests::commands;
+    use crate::workload::Workload;
 
     const APART: RuleKind = RuleKind::AntiAffinity(Scope::Node);
     const TOGETHER: RuleKind = RuleKind::Affinity(Scope::Node);
@@ -201,12 +202,7 @@ mod tests {
     impl World {
         /// Three nodes of one failure domain.
         fn new() -> Self {
-            let size = Size {
-                nodes: 3,
-                guests: 0,
-                services: 0,
-            };
-            let workload = Workload::new(size, 1);
+            let workload = Workload::of_nodes(3, 1);
             Self { workload, rules: 0 }
         }
 
@@ -228,24 +224,14 @@ mod tests {
 
         /// Makes a guest, and starts it on a node; answers the warnings about its rules.
         fn guest(&mut self, labels: &[(&str, &str)], node: Option<usize>) -> String {
-            let mut new = self.workload.guest();
+            let mut new = self.workload.plain_guest(CpuChoice::Cluster);
             new.labels = labels.iter().copied().collect();
-            new.template.volumes.clear();
-            new.template.networks.clear();
-            new.template.node_selector = Labels::none();
-            new.template.cpu = godwit_proto::cluster::CpuChoice::Cluster;
             let guest = new.id;
             let create = GuestCommand::Create(Box::new(new));
             self.workload.apply(Command::Guest(create)).unwrap();
             if let Some(node) = node {
                 let node = self.workload.state.nodes().nth(node).unwrap().id;
-                let start = GuestCommand::Start {
-                    guest,
-                    node,
-                    expected: None,
-                    use_reserve: false,
-                };
-                self.workload.apply(Command::Guest(start)).unwrap();
+                self.workload.apply(commands::start(guest, node)).unwrap();
             }
             let state = &self.workload.state;
             contradictions_over(state, state.guest(guest).unwrap()).join("\n")

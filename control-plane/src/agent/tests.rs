@@ -30,6 +30,18 @@ fn agent(ledger: &Ledger) -> Agent {
     Agent::new(NODE, ClockBound::DEFAULT, ledger)
 }
 
+/// The ledger of a node that has begun the guest under this epoch.
+fn begun(epoch: u64) -> Ledger {
+    Ledger {
+        seen: Revision::new(1),
+        pledges: vec![godwit_proto::cluster::Pledge {
+            guest: GUEST,
+            begun: Epoch::new(epoch),
+            spent: Epoch::new(0),
+        }],
+    }
+}
+
 fn guest(epoch: u64, role: Role) -> DesiredGuest {
     DesiredGuest {
         id: GUEST,
@@ -109,6 +121,13 @@ fn sending(epoch: u64, stage: Stage) -> Found {
     Found {
         sending: Some(Sending { migration, stage }),
         ..found(epoch, Doing::Running)
+    }
+}
+
+fn relinquished(serving: bool) -> Stage {
+    Stage::Relinquished {
+        serving,
+        lost: None,
     }
 }
 
@@ -264,13 +283,9 @@ fn a_copy_whose_epoch_has_passed_is_destroyed_before_the_guest_is_started_anew()
 #[test]
 fn a_copy_that_was_given_up_is_kept_while_its_pages_are_needed() {
     let mut agent = agent(&Ledger::default());
-    let stage = |serving| Stage::Relinquished {
-        serving,
-        lost: None,
-    };
-    let serving = [sending(2, stage(true))];
+    let serving = [sending(2, relinquished(true))];
     assert_eq!(decide(&mut agent, &state(5, Vec::new()), &serving), []);
-    let done = [sending(2, stage(false))];
+    let done = [sending(2, relinquished(false))];
     assert_eq!(again(&mut agent, &done).len(), 1, "destroyed");
 }
 
@@ -417,13 +432,9 @@ fn a_source_sends_when_the_target_is_ready_and_switches_when_the_target_knows_th
     let opened = source(7, Window::Open, Some("t"));
     assert_eq!(decide(&mut agent, &opened, &wants), []);
     let informed = HeartbeatAnswer {
-        sequence: 1,
         lease: LeaseAnswer::Unconfirmed,
-        renew_ms: 2_000,
-        desired: None,
         informed: vec![MIGRATION],
-        extension: None,
-        silent: Vec::new(),
+        ..renewed(1)
     };
     agent.answered(s(1), &informed).unwrap();
     let actions = again(&mut agent, &wants);
@@ -436,18 +447,8 @@ fn a_source_says_what_became_of_its_guest() {
         serving: false,
         lost: Some(error()),
     };
-    let away = Stage::Relinquished {
-        serving: true,
-        lost: None,
-    };
-    let begun = Ledger {
-        seen: Revision::new(1),
-        pledges: vec![godwit_proto::cluster::Pledge {
-            guest: GUEST,
-            begun: Epoch::new(2),
-            spent: Epoch::new(0),
-        }],
-    };
+    let away = relinquished(true);
+    let begun = begun(2);
     let kept = Some(AbortCause::SourceKept);
     let gone = Some(AbortCause::SourceGone);
     let ended = found(2, Doing::Ended(End::Stopped));
@@ -478,14 +479,7 @@ fn a_source_says_what_became_of_its_guest() {
 
 #[test]
 fn a_target_says_what_became_of_the_guest() {
-    let begun = Ledger {
-        seen: Revision::new(1),
-        pledges: vec![godwit_proto::cluster::Pledge {
-            guest: GUEST,
-            begun: Epoch::new(9),
-            spent: Epoch::new(0),
-        }],
-    };
+    let begun = begun(9);
     let nothing = Ledger::default();
     let never = || found(9, Doing::Ended(End::NeverRan(error())));
     let failed = || found(9, Doing::Ended(End::Failed(error())));
@@ -582,10 +576,6 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
         let mut destroys = actions.iter();
         destroys.any(|action| matches!(action, Action::Destroy { .. }))
     };
-    let serving = |serving| Stage::Relinquished {
-        serving,
-        lost: None,
-    };
     let mut in_post_copy = state(5, vec![guest(4, Role::Owner)]);
     in_post_copy.guests[0].lease_pool = Some("/shared".into());
     for desired in [state(5, Vec::new()), in_post_copy] {
@@ -595,10 +585,13 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
             let actions = again(&mut agent, &[sending(2, stage)]);
             assert!(matches!(actions.as_slice(), [Action::CancelSend { .. }]));
         }
-        assert!(!destroys(&again(&mut agent, &[sending(2, serving(true))])));
+        assert!(!destroys(&again(
+            &mut agent,
+            &[sending(2, relinquished(true))]
+        )));
         // A process that is known to have kept its guest, or whose memory is not needed, is
         // destroyed.
-        for stage in [Stage::Copying, Stage::Kept(error()), serving(false)] {
+        for stage in [Stage::Copying, Stage::Kept(error()), relinquished(false)] {
             assert!(destroys(&again(&mut agent, &[sending(2, stage)])));
         }
     }
@@ -606,22 +599,16 @@ fn a_source_that_may_have_switched_is_not_destroyed_before_it_is_known() {
 
 #[test]
 fn only_the_copy_that_never_ran_elsewhere_is_revived() {
-    let relinquished = |serving| {
-        let stage = Stage::Relinquished {
-            serving,
-            lost: None,
-        };
-        [sending(2, stage)]
-    };
+    let given_up = |serving| [sending(2, relinquished(serving))];
     let revived = |revives: Option<u64>| DesiredGuest {
         revives: revives.map(Epoch::new),
         ..guest(5, Role::Owner)
     };
     let mut first = agent(&Ledger::default());
     let desired = state(5, vec![revived(Some(2))]);
-    let actions = decide(&mut first, &desired, &relinquished(false));
+    let actions = decide(&mut first, &desired, &given_up(false));
     assert!(matches!(actions.as_slice(), [Action::Revive { .. }]));
-    assert_eq!(again(&mut first, &relinquished(true)), actions);
+    assert_eq!(again(&mut first, &given_up(true)), actions);
     assert!(
         matches!(
             reported(&again(&mut first, &[])),
@@ -633,7 +620,7 @@ fn only_the_copy_that_never_ran_elsewhere_is_revived() {
     for (revives, serving) in [(None, false), (Some(1), false), (None, true)] {
         let mut agent = agent(&Ledger::default());
         let desired = state(5, vec![revived(revives)]);
-        let actions = decide(&mut agent, &desired, &relinquished(serving));
+        let actions = decide(&mut agent, &desired, &given_up(serving));
         assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
     }
     let mut without = agent(&Ledger::default());
@@ -647,10 +634,7 @@ fn only_the_copy_that_never_ran_elsewhere_is_revived() {
 #[test]
 fn what_was_handed_over_and_lost_there_is_reported() {
     let mut agent = agent(&Ledger::default());
-    let stage = Stage::Relinquished {
-        serving: true,
-        lost: None,
-    };
+    let stage = relinquished(true);
     let desired = state(5, vec![guest(2, Role::Owner)]);
     let actions = decide(&mut agent, &desired, &[sending(2, stage)]);
     assert!(matches!(reported(&actions), Some(ObservedState::Failed(_))));

@@ -1,6 +1,6 @@
 //! Tests how the level rises, and what it keeps out.
 
-use godwit_proto::cluster::{CommittedLevel, GuestCommand, GuestOptions, ImageCommand};
+use godwit_proto::cluster::{CommittedLevel, Desired, GuestCommand, GuestOptions, ImageCommand};
 use godwit_proto::id::ImageId;
 use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, RecordReader, RecordWriter};
 
@@ -194,13 +194,8 @@ fn a_snapshot_has_added_fields_only_from_level_3_and_loses_nothing_below_it() {
     new.template.firmware = Some("auto".into());
     let guest = new.id;
     world.workload.make(new);
-    let mut settings = world.workload.state.settings().unchanged();
-    settings.reserve_failover_capacity = Some(true);
-    let configure = ClusterCommand::Configure {
-        settings,
-        expected: None,
-    };
-    world.workload.apply(Command::Cluster(configure)).unwrap();
+    let reserve = |it: &mut Desired| it.reserve_failover_capacity = Some(true);
+    world.workload.configure(reserve);
     let has_fields = |state: &State| {
         let copy = restored(state);
         assert_eq!(copy.guest(guest), state.guest(guest));

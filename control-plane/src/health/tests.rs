@@ -9,8 +9,8 @@ use godwit_proto::id::{NetworkId, RuleId};
 
 use super::Health;
 use crate::scheduler::{Demand, Purpose, Scheduler, check};
-use crate::state::tests::replicated::{Cluster, VM, node, pool, volume};
-use crate::state::tests::restored;
+use crate::state::tests::replicated::{Cluster, VM, node, pool};
+use crate::state::tests::{commands, restored};
 use crate::{feature_level, plan, problems};
 
 const LAN: NetworkId = NetworkId::from_bytes([0; 16]);
@@ -347,28 +347,18 @@ fn disk_errors_stay_a_problem_until_the_vm_boots() {
 #[test]
 fn a_vm_leaves_a_shared_pool_that_fails_but_not_one_that_hangs() {
     let mut cluster = Cluster::new(0);
-    let create_pool = ResourceCommand::CreatePool {
-        id: pool(3),
-        name: "nfs".into(),
-        kind: godwit_proto::cluster::PoolKind::Shared,
-        path: "/nfs".into(),
-    };
-    cluster.apply(Command::Resource(create_pool)).unwrap();
+    let create_pool = commands::create_pool(
+        pool(3),
+        "nfs",
+        godwit_proto::cluster::PoolKind::Shared,
+        "/nfs",
+    );
+    cluster.apply(create_pool).unwrap();
     for number in 1..=2 {
         cluster.join(number, |report| report.pools.push(pool(3)));
         cluster.grant(number).unwrap();
     }
-    let create_volume = ResourceCommand::CreateVolume {
-        id: volume(1),
-        name: "v1".into(),
-        pool: pool(3),
-        node: None,
-        size_bytes: 1 << 30,
-        content: None,
-        replicas: 0,
-        image: None,
-    };
-    cluster.apply(Command::Resource(create_volume)).unwrap();
+    cluster.create_shared(1, pool(3));
     cluster.create_vm(&[1]);
     cluster.start(1).unwrap();
     for fault in [

@@ -7,8 +7,8 @@ mod replicas;
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, MigrationCommand, MigrationReason, NodeCommand, ObservedState,
-    OperationState, Owner, RunIntent, Scheduling,
+    Command, FailoverPolicy, MigrationCommand, MigrationReason, ObservedState, OperationState,
+    Owner, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, OperationId};
@@ -18,6 +18,7 @@ use proptest::prelude::*;
 use super::{drain, fail_over, restart};
 use crate::invariants;
 use crate::state::State;
+use crate::state::tests::commands;
 use crate::workload::{Random, Size, Workload, plain_drain};
 
 const SMALL: Size = Size {
@@ -27,13 +28,8 @@ const SMALL: Size = Size {
 };
 
 fn lapse(workload: &mut Workload, node: NodeId) {
-    let incarnation = workload.state.lease(node).unwrap().incarnation;
-    let lapse = NodeCommand::LapseLease {
-        node,
-        incarnation,
-        reign: workload.state.reign(),
-    };
-    workload.apply(Command::Node(lapse)).unwrap();
+    let lapse = commands::lapse(&workload.state, node);
+    workload.apply(lapse).unwrap();
 }
 
 fn busiest(state: &State) -> NodeId {
@@ -51,11 +47,7 @@ fn priority(state: &State, guest: godwit_proto::id::GuestId) -> u8 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 16,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(16))]
 
     #[test]
     fn every_guest_of_a_lost_node_is_started_elsewhere_or_says_why_not(seed in any::<u64>()) {
@@ -85,7 +77,7 @@ proptest! {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
         let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = NodeCommand::Drain { node, operation, plan: None, use_reserve: false, stopped_vms: false, move_replicas: false, stop_blocked_s: None };
+        let drain_node = plain_drain(node, operation);
         workload.apply(Command::Node(drain_node)).unwrap();
         let mut round = 0_u32;
         let blocked = loop {
@@ -102,12 +94,7 @@ proptest! {
                 let reason = MigrationReason::Drain(operation);
                 let prepare = step.to_migration(migration, reason, Terms::default());
                 prop_assert!(workload.apply(Command::Migration(prepare)).is_ok());
-                let open = MigrationCommand::OpenWindow { migration };
-                workload.apply(Command::Migration(open)).unwrap();
-                let epoch = workload.state.migration(migration).unwrap().successor;
-                let receipt = None;
-                let complete = MigrationCommand::Complete { migration, epoch, receipt };
-                workload.apply(Command::Migration(complete)).unwrap();
+                workload.hand_over(migration);
                 let node_of = workload.state.node(node).unwrap();
                 let drains = matches!(node_of.scheduling, Scheduling::Draining { .. });
                 prop_assert!(drains, "memory follows from there");

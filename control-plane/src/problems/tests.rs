@@ -431,7 +431,7 @@ fn the_removal_of_a_lost_node_resolves_what_it_may_have_sent() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::state::tests::cases(32))]
 
     #[test]
     fn a_receiver_converges_on_the_list_through_outages_and_leader_changes(

@@ -53,22 +53,15 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Command, GuestCommand, RaiseLevel, ResourceCommand};
+    use godwit_proto::cluster::{Command, GuestCommand, ResourceCommand};
     use godwit_proto::id::NetworkId;
 
     use super::*;
-    use crate::workload::{Size, Workload};
+    use crate::workload::Workload;
 
     #[test]
     fn the_second_of_two_requests_for_one_address_is_rejected() {
-        let mut workload = Workload::new(
-            Size {
-                nodes: 1,
-                guests: 0,
-                services: 0,
-            },
-            1,
-        );
+        let mut workload = Workload::of_nodes(1, 1);
         let network = NetworkId::from_bytes([9; 16]);
         let nat = ResourceCommand::CreateNetwork {
             id: network,
@@ -91,11 +84,7 @@ mod tests {
             [2, 2].map(|number| create(&mut workload, number)),
             [true, true]
         );
-        let raise = RaiseLevel {
-            level: FeatureLevel::COMMITTED,
-            supporters: workload.state.nodes().map(|node| node.id).collect(),
-        };
-        workload.apply(Command::RaiseLevel(raise)).unwrap();
+        workload.raise_level(FeatureLevel::COMMITTED);
         assert_eq!(
             [3, 3].map(|number| create(&mut workload, number)),
             [true, false]

@@ -58,35 +58,25 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{
-        BackupCommand, Command, CpuChoice, FailoverPolicy, Labels, NodeCommand, Task,
-    };
+    use godwit_proto::cluster::{BackupCommand, Command, CpuChoice, FailoverPolicy, Labels};
     use godwit_proto::id::{JobId, NodeId};
 
     use crate::scheduler::Purpose;
     use crate::state::JobPlace;
-    use crate::workload::{Size, Workload};
+    use crate::state::tests::{commands, tasks};
+    use crate::workload::Workload;
 
     #[test]
     fn the_last_node_that_can_vote_stays_while_there_are_workers() {
-        let size = Size {
-            nodes: 1,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = Workload::of_nodes(1, 1);
         let voter = workload.state.nodes().next().unwrap().id;
         assert!(!workload.state.has_workers());
-        let mut report = Box::new(workload.node(1));
+        let mut report = workload.node(1);
         report.id = report.id.for_worker();
         let worker = report.id;
-        let join = NodeCommand::Join {
-            report,
-            lower_baseline: true,
-        };
-        workload.apply(Command::Node(join)).unwrap();
+        workload.apply(commands::join(report, true)).unwrap();
         assert!(workload.state.has_workers());
-        let remove = |node| Command::Node(NodeCommand::Remove { node, force: true });
+        let remove = |node| commands::remove(node, true);
         let refusal = workload.apply(remove(voter)).unwrap_err();
         assert!(refusal.to_string().contains("can vote"), "{refusal}");
         workload.apply(remove(worker)).unwrap();
@@ -94,27 +84,17 @@ mod tests {
 
     #[test]
     fn a_worker_that_claims_a_shared_pool_does_not_roll_back_a_stopped_vm() {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = Workload::of_nodes(0, 1);
         let (worker, host) = (
             NodeId::from_bytes([0; 16]).for_worker(),
             NodeId::from_bytes([1; 16]),
         );
         for (number, node) in [(0, host), (1, worker)] {
-            let mut report = Box::new(workload.node(number));
+            let mut report = workload.node(number);
             report.id = node;
             report.pools = workload.state.pools().map(|pool| pool.id).collect();
-            let join = NodeCommand::Join {
-                report,
-                lower_baseline: true,
-            };
-            for command in [join, NodeCommand::GrantLease { node }] {
-                workload.apply(Command::Node(command)).unwrap();
-            }
+            workload.apply(commands::join(report, true)).unwrap();
+            workload.apply(commands::grant_lease(node)).unwrap();
         }
         let mut new = workload.guest();
         new.template.networks.clear();
@@ -123,33 +103,21 @@ mod tests {
         let guest = new.id;
         workload.make(new);
         let job = JobId::from_bytes([1; 16]);
-        let task = Task::Snapshot {
-            guest,
-            name: "before".into(),
-            memory: false,
-        };
+        let task = tasks::snapshot(guest, "before", false);
         for command in [
             BackupCommand::CreateJob(job, Box::new(task)),
             BackupCommand::BeginJob(job, host),
-            BackupCommand::FinishJob {
-                job,
-                attempt: 1,
-                sizes: vec![1 << 30],
-                result: Box::default(),
-            },
         ] {
             workload.apply(Command::Backup(command)).unwrap();
         }
+        let finish = commands::finish_job(job, vec![1 << 30]);
+        workload.apply(finish).unwrap();
         let state = &workload.state;
         state
             .check_fits(state.guest(guest).unwrap(), worker, Purpose::Start)
             .unwrap();
         let snapshot = state.snapshots_of(guest).next().unwrap().id;
-        let rollback = Task::Rollback {
-            guest,
-            snapshot,
-            start: false,
-        };
+        let rollback = tasks::rollback(guest, snapshot, false);
         assert_eq!(state.place_of_task(job, &rollback), JobPlace::On(host));
     }
 }

@@ -2,8 +2,8 @@
 //! files that an operator has touched.
 
 use godwit_proto::cluster::{
-    AbortCause, Command, GuestCommand, MigrationCommand, MigrationReason, NodeCommand,
-    ObservedState, ResourceCommand, VolumeContent,
+    AbortCause, Command, MigrationCommand, MigrationReason, ObservedState, ResourceCommand,
+    VolumeContent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, VolumeId};
@@ -13,7 +13,7 @@ use super::*;
 use crate::controller::desired;
 use crate::state::tests::moved_volumes::{POOL, VOLUME};
 use crate::state::tests::ownership::World;
-use crate::state::tests::restored;
+use crate::state::tests::{commands, restored};
 
 const SIZE: u64 = 4096;
 
@@ -45,45 +45,24 @@ impl World {
     }
 
     fn migrate(&mut self, number: u8) {
-        self.hand_over(number);
-        let migration = id(number);
-        let epoch = self.workload.state.migration(migration).unwrap().successor;
-        self.run(MigrationCommand::Complete {
-            migration,
-            epoch,
-            receipt: None,
-        });
+        self.begin(number);
+        self.workload.hand_over(id(number));
     }
 
     fn end(&mut self, number: u8, cause: AbortCause) {
-        self.run(MigrationCommand::Abort {
-            migration: id(number),
-            cause,
-            error: CodedError::new(ErrorCode::Other, "it failed"),
-        });
-    }
-
-    fn lose_target(&mut self) {
-        let (state, node) = (&self.workload.state, self.nodes[1]);
-        let lapse = NodeCommand::LapseLease {
-            node,
-            incarnation: state.lease(node).unwrap().incarnation,
-            reign: state.reign(),
-        };
-        self.workload.apply(Command::Node(lapse)).unwrap();
+        let error = CodedError::new(ErrorCode::Other, "it failed");
+        let abort = commands::abort(id(number), cause, error);
+        self.workload.apply(abort).unwrap();
     }
 
     fn remove_target(&mut self) {
-        let (node, force) = (self.nodes[1], true);
-        let remove = Command::Node(NodeCommand::Remove { node, force });
+        let remove = commands::remove(self.nodes[1], true);
         self.workload.apply(remove).unwrap();
     }
 
     /// Deletes the VM, which has no owner, and its volume with the image kept.
     fn delete_volume(&mut self) {
-        let (guest, expected) = (self.guest, None);
-        self.guest_command(GuestCommand::Delete { guest, expected })
-            .unwrap();
+        self.delete().unwrap();
         let delete = ResourceCommand::DeleteVolume { id: VOLUME };
         self.workload.apply(Command::Resource(delete)).unwrap();
     }
@@ -111,6 +90,16 @@ impl World {
             )
         };
         Listing::new(self.nodes[node], files.iter().map(facts)).into_files(VOLUME)
+    }
+
+    fn boot(
+        &self,
+        node: usize,
+        epoch: u64,
+        files: &VolumeFiles,
+    ) -> Result<Vec<FileOp>, VolumeError> {
+        let volume = self.workload.state.volume(VOLUME).unwrap();
+        before_boot(volume, self.nodes[node], Epoch::new(epoch), files)
     }
 
     fn reconciled(&self, node: usize, files: &[(&str, u64)]) -> Reconciliation {
@@ -149,12 +138,7 @@ fn of_two_copies_that_could_be_the_volume_both_are_kept_and_neither_boots() {
     let plan = world.reconciled(1, &files);
     assert_eq!((plan.ops.len(), &plan.unexplained[0].name), (0, &copy));
     let volume = world.workload.state.volume(VOLUME).unwrap();
-    let refused = before_boot(
-        volume,
-        world.nodes[1],
-        Epoch::new(3),
-        &world.files(1, &files),
-    );
+    let refused = world.boot(1, 3, &world.files(1, &files));
     let message = refused.unwrap_err().coded(volume, "/pool").message;
     assert!(message.contains(&copy), "{message}");
 }
@@ -173,7 +157,7 @@ fn the_source_deletes_only_its_own_file_and_only_while_a_member_has_the_volume()
     assert_eq!(plan.ops, [FileOp::remove(&link)]);
     assert_eq!(plan.unexplained[0].name, main);
 
-    world.lose_target();
+    world.lapse(1);
     world.remove_target();
     let plan = world.reconciled(0, &own);
     assert_eq!((plan.ops.len(), plan.unexplained.len()), (0, 1));
@@ -192,13 +176,7 @@ fn a_file_that_the_volume_has_left_is_not_booted_when_the_volume_returns_to_the_
     let (main, link) = (VOLUME.to_string(), world.name(1, Direction::Leaving, 1));
     let files = [(&*main, 1), (&*link, 1)];
     assert_eq!(world.reconciled(1, &files).ops, []);
-    let volume = world.workload.state.volume(VOLUME).unwrap();
-    let booted = before_boot(
-        volume,
-        world.nodes[1],
-        Epoch::new(4),
-        &world.files(1, &files),
-    );
+    let booted = world.boot(1, 4, &world.files(1, &files));
     assert!(
         matches!(booted, Err(VolumeError::Conflict(_))),
         "{booted:?}"
@@ -208,10 +186,9 @@ fn a_file_that_the_volume_has_left_is_not_booted_when_the_volume_returns_to_the_
 #[test]
 fn a_partly_restored_file_is_not_filled_with_zeros() {
     let world = World::with_volume();
-    let volume = world.workload.state.volume(VOLUME).unwrap();
     let mut files = world.files(0, &[(&VOLUME.to_string(), 1)]);
     files.main.as_mut().unwrap().size_bytes = SIZE / 2;
-    let booted = before_boot(volume, world.nodes[0], Epoch::new(2), &files);
+    let booted = world.boot(0, 2, &files);
     assert_eq!(booted, Err(VolumeError::Missing));
 }
 
@@ -247,11 +224,11 @@ fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
 fn a_dead_target_claims_a_marked_copy_and_reports_nothing_while_it_finds_none() {
     let mut world = World::with_volume();
     world.hand_over(1);
-    let gone = Command::Migration(MigrationCommand::Abort {
-        migration: id(1),
-        cause: AbortCause::TargetGone,
-        error: CodedError::new(ErrorCode::Other, "it died"),
-    });
+    let gone = commands::abort(
+        id(1),
+        AbortCause::TargetGone,
+        CodedError::new(ErrorCode::Other, "it died"),
+    );
     let state = &world.workload.state;
     assert_eq!(deciding_volumes(state, world.nodes[1], &gone).len(), 1);
     for files in [None, Some(VolumeFiles::none(VOLUME))] {
@@ -292,7 +269,7 @@ fn old_memory_is_not_revived_when_its_target_is_removed_by_force() {
 
     let mut world = World::with_volume();
     world.hand_over(1);
-    world.lose_target();
+    world.lapse(1);
     let state = &world.workload.state;
     let (node, advice) = doubt(state, state.volume(VOLUME).unwrap()).unwrap();
     assert!(

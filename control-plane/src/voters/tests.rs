@@ -304,11 +304,7 @@ fn check_change(cluster: &Cluster, new: &BTreeSet<NodeId>) -> Result<(), TestCas
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 2000,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(2000))]
 
     #[test]
     fn no_step_from_anywhere_is_even_or_loses_a_majority_and_steps_come_to_an_end(

@@ -1,31 +1,17 @@
 //! The order in which VMs restart.
 
-use godwit_proto::cluster::{BootSettings, Desired, GuestTuning};
+use godwit_proto::cluster::BootSettings;
 
 use super::*;
 
 /// All VMs are down, as after a power cut. The first `important` ones have a higher priority.
 fn after_power_cut(guests: u32, important: usize, boot: BootSettings) -> World {
     let mut world = World::new(1, guests);
-    let settings = Desired {
-        boot: Some(boot),
-        ..world.workload.state.settings().unchanged()
-    };
-    world.apply(Command::Cluster(ClusterCommand::Configure {
-        settings,
-        expected: None,
-    }));
+    world
+        .workload
+        .configure(|settings| settings.boot = Some(boot));
     for (index, guest) in world.guests().into_iter().enumerate() {
-        let start_priority = Some(if index < important { 200 } else { 1 });
-        let tuning = Box::new(GuestTuning {
-            start_priority,
-            ..GuestTuning::default()
-        });
-        world.apply(Command::Guest(GuestCommand::Tune {
-            guest,
-            tuning,
-            expected: None,
-        }));
+        prioritize(&mut world, guest, if index < important { 200 } else { 1 });
     }
     // The important ones are reported last.
     for guest in world.guests().into_iter().rev() {
@@ -41,12 +27,14 @@ fn after_power_cut(guests: u32, important: usize, boot: BootSettings) -> World {
     world
 }
 
+fn prioritize(world: &mut World, guest: GuestId, priority: u8) {
+    let tune = commands::tune(guest, |it| it.start_priority = Some(priority));
+    world.apply(tune);
+}
+
 fn lose(world: &mut World, guest: GuestId) {
     let error = CodedError::new(ErrorCode::Other, "its host restarted");
-    world
-        .workload
-        .report(guest, ObservedState::Failed(error))
-        .unwrap();
+    world.report(guest, ObservedState::Failed(error));
 }
 
 /// The second in which each VM starts.
@@ -87,9 +75,7 @@ fn an_important_vm_that_keeps_crashing_does_not_hold_the_others_back_for_good() 
     let [important, others @ ..] = &world.guests()[..] else {
         unreachable!()
     };
-    let is_owned = |world: &World, guest| {
-        world.workload.state.guest(guest).unwrap().ownership.owner != Owner::Nobody
-    };
+    let is_owned = |world: &World, guest| world.guest(guest).ownership.owner != Owner::Nobody;
     for _ in 0..30 {
         world.pass(1, &[]);
         if is_owned(&world, *important) {
@@ -115,10 +101,7 @@ fn an_important_vm_that_fails_during_every_boot_holds_the_others_back_only_once(
     for _ in 0..3 {
         world.pass(15, &[]);
         // So long after its start, a failure causes no backoff.
-        let later = Command::Node(NodeCommand::Uncordon {
-            node: world.nodes()[0],
-            plan: None,
-        });
+        let later = commands::uncordon(world.nodes()[0]);
         world.workload.apply_after(15_000, later).unwrap();
         world.crash(important);
     }
@@ -132,15 +115,7 @@ fn vms_wait_for_an_important_one_whose_host_is_the_last_to_start() {
         unreachable!()
     };
     for (guest, priority) in [(important, 200), (other, 1)] {
-        let tuning = Box::new(GuestTuning {
-            start_priority: Some(priority),
-            ..GuestTuning::default()
-        });
-        world.apply(Command::Guest(GuestCommand::Tune {
-            guest,
-            tuning,
-            expected: None,
-        }));
+        prioritize(&mut world, guest, priority);
     }
     let late = world.owner(important);
     world.crash(other);

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
-    AbortCause, ClusterCommand, Command, Migration, MigrationCommand, NodeCommand, ObservedState,
-    OperationState, Owner, RunIntent, Scheduling, limits,
+    ClusterCommand, Command, Migration, MigrationCommand, ObservedState, OperationState, Owner,
+    RunIntent, Scheduling, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::{OPERATION, World};
+use crate::state::tests::commands;
 use crate::workload::plain_drain;
 
 /// A cluster in which a node with many guests is being drained, and every move of three of them fails.
@@ -39,10 +40,7 @@ impl Drained {
     /// Lets a second pass, in which all moves end that have begun.
     fn pass(&mut self) {
         self.world.pass(1, &[]);
-        let migrations = self.world.workload.state.migrations();
-        let running = migrations.filter(|migration| !migration.phase.is_finished());
-        let running: Vec<Migration> = running.cloned().collect();
-        for migration in running {
+        for migration in self.world.migrating() {
             match self.failing.contains(&migration.guest) {
                 true => self.fail(&migration),
                 false => self.complete(&migration),
@@ -51,28 +49,15 @@ impl Drained {
     }
 
     fn fail(&mut self, migration: &Migration) {
-        let abort = MigrationCommand::Abort {
-            migration: migration.id,
-            cause: AbortCause::SourceKept,
-            error: CodedError::new(ErrorCode::Disk, "its disk is not there"),
-        };
-        self.world.apply(Command::Migration(abort));
+        self.world
+            .abort(migration.id, ErrorCode::Disk, "its disk is not there");
     }
 
     fn complete(&mut self, migration: &Migration) {
-        let epoch = migration.successor;
         let migration = migration.id;
-        for done in [
-            MigrationCommand::OpenWindow { migration },
-            MigrationCommand::Complete {
-                migration,
-                epoch,
-                receipt: None,
-            },
-            MigrationCommand::MemoryArrived { migration },
-        ] {
-            self.world.apply(Command::Migration(done));
-        }
+        self.world.workload.hand_over(migration);
+        let arrived = MigrationCommand::MemoryArrived { migration };
+        self.world.apply(Command::Migration(arrived));
     }
 
     fn left(&self) -> BTreeSet<GuestId> {
@@ -110,11 +95,8 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
     let mut world = World::new(3, 3);
     let node = world.owner(world.guests()[0]);
     for other in world.nodes().into_iter().filter(|other| *other != node) {
-        world.apply(Command::Node(NodeCommand::Cordon {
-            node: other,
-            reason: "é".repeat(limits::MAX_TEXT_BYTES / 2),
-            use_reserve: false,
-        }));
+        let reason = "é".repeat(limits::MAX_TEXT_BYTES / 2);
+        world.apply(commands::cordon(other, &reason));
     }
     world.apply(Command::Node(plain_drain(node, OPERATION)));
     world.pass(8, &[]);
@@ -143,13 +125,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
     );
     world.controller.set_volume_blocker(None);
     world.pass(2, &[]);
-    assert!(
-        world
-            .workload
-            .state
-            .migrations()
-            .any(|one| one.guest == guest)
-    );
+    assert!(world.state().migrations().any(|one| one.guest == guest));
 }
 
 #[test]

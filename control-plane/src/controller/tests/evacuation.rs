@@ -1,6 +1,6 @@
 //! When VMs leave a node with a fault.
 
-use godwit_proto::cluster::{Desired, Fault, HostFaultPolicy};
+use godwit_proto::cluster::{Fault, GuestControl, HostFaultPolicy};
 
 use super::*;
 use crate::health::tests::{HANGING, UNPLUGGED, report, with_broken_rule};
@@ -73,14 +73,8 @@ fn nothing_moves_for_other_faults_with_alerts_only_or_during_an_ha_pause() {
     paused.apply(Command::Health(
         godwit_proto::cluster::HealthCommand::PauseHa(600),
     ));
-    let settings = Desired {
-        on_host_fault: Some(HostFaultPolicy::Alert),
-        ..world.workload.state.settings().unchanged()
-    };
-    world.apply(Command::Cluster(ClusterCommand::Configure {
-        settings,
-        expected: None,
-    }));
+    let alert = Some(HostFaultPolicy::Alert);
+    world.workload.configure(|it| it.on_host_fault = alert);
     for mut world in [world, paused] {
         world.apply(report(1, &[UNPLUGGED]));
         assert_eq!(world.next_move(30), None);
@@ -167,12 +161,7 @@ fn a_vm_that_has_left_its_own_disk_migrates_or_reboots_on_the_node_of_its_replic
         2
     );
 
-    let reboot = GuestCommand::Control {
-        guest: VM,
-        control: Box::new(godwit_proto::cluster::GuestControl::Reboot),
-        expected: None,
-    };
-    cluster.apply(Command::Guest(reboot)).unwrap();
+    cluster.control(GuestControl::Reboot).unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();
     let mut world = World::of(cluster.workload);
     world.pass(5, &[]);

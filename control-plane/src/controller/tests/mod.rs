@@ -15,17 +15,18 @@ mod standbys;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, ClusterCommand, Command, GuestCommand, Heartbeat, HeartbeatAnswer, LeaseAnswer,
-    MigrationCommand, MigrationPhase, MigrationReason, NodeCommand, ObservedState, OperationState,
-    Owner, Role, RunIntent,
+    AbortCause, ClusterCommand, Command, Guest, GuestCommand, Heartbeat, HeartbeatAnswer,
+    LeaseAnswer, Migration, MigrationPhase, NodeCommand, ObservedState, OperationState, Owner,
+    Role, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Incarnation, MigrationId, NodeId, OperationId, Revision};
-use godwit_proto::migrate::Terms;
 
 use super::{Controller, desired};
 use crate::lease::ClockBound;
-use crate::workload::{Size, Workload, plain_drain};
+use crate::state::State;
+use crate::state::tests::commands;
+use crate::workload::{Workload, plain_drain};
 
 const MIGRATION: MigrationId = MigrationId::from_bytes([7; 16]);
 const OPERATION: OperationId = OperationId::from_bytes([8; 16]);
@@ -43,12 +44,7 @@ struct World {
 
 impl World {
     fn new(nodes: u32, guests: u32) -> Self {
-        let size = Size {
-            nodes,
-            guests,
-            services: 0,
-        };
-        Self::of(Workload::full(size, 1))
+        Self::of(Workload::of_guests(nodes, guests, 1))
     }
 
     fn of(mut workload: Workload) -> Self {
@@ -62,6 +58,22 @@ impl World {
             controller,
             now,
         }
+    }
+
+    const fn state(&self) -> &State {
+        &self.workload.state
+    }
+
+    fn guest(&self, id: GuestId) -> &Guest {
+        self.state().guest(id).unwrap()
+    }
+
+    /// The migrations that have not ended.
+    fn migrating(&self) -> Vec<Migration> {
+        let all = self.state().migrations();
+        all.filter(|one| !one.phase.is_finished())
+            .cloned()
+            .collect()
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -135,8 +147,7 @@ impl World {
     }
 
     fn owner(&self, guest: GuestId) -> NodeId {
-        let owner = self.workload.state.guest(guest).unwrap().ownership.owner;
-        match owner {
+        match self.guest(guest).ownership.owner {
             Owner::Node { node, .. } => node,
             Owner::Moving(handoff) => handoff.source,
             Owner::Nobody => panic!("nobody has it"),
@@ -146,26 +157,27 @@ impl World {
     /// Starts the migration of a guest to the first node that accepts it.
     fn prepare(&mut self, guest: GuestId) -> NodeId {
         for target in self.nodes() {
-            let prepare = MigrationCommand::Prepare {
-                migration: MIGRATION,
-                guest,
-                target,
-                reason: MigrationReason::Asked,
-                terms: Terms::default(),
-                expected: None,
-            };
-            if self.workload.apply(Command::Migration(prepare)).is_ok() {
+            let prepare = commands::prepare(MIGRATION, guest, target);
+            if self.workload.apply(prepare).is_ok() {
                 return target;
             }
         }
         panic!("no node can take it");
     }
 
+    /// Aborts a migration whose source keeps the guest.
+    fn abort(&mut self, migration: MigrationId, code: ErrorCode, message: &str) {
+        let error = CodedError::new(code, message);
+        self.apply(commands::abort(migration, AbortCause::SourceKept, error));
+    }
+
+    fn report(&mut self, guest: GuestId, state: ObservedState) {
+        self.workload.report(guest, state).unwrap();
+    }
+
     fn crash(&mut self, guest: GuestId) {
         let error = CodedError::new(ErrorCode::GuestCrashed, "triple fault");
-        self.workload
-            .report(guest, ObservedState::Failed(error))
-            .unwrap();
+        self.report(guest, ObservedState::Failed(error));
     }
 }
 
@@ -222,7 +234,7 @@ fn a_node_that_comes_back_is_granted_a_lease_and_keeps_what_was_not_taken() {
         LeaseAnswer::NotHeld
     );
     let commands = world.settle();
-    assert_eq!(commands, [Command::Node(NodeCommand::GrantLease { node })]);
+    assert_eq!(commands, [commands::grant_lease(node)]);
     world.controller.confirmed(world.now);
     let answer = world.heartbeat(node, Revision::new(0));
     assert!(matches!(answer.lease, LeaseAnswer::Renewed { .. }));
@@ -261,8 +273,7 @@ fn a_node_that_was_removed_is_told_to_do_nothing_until_it_knows() {
     let mut world = World::new(3, 0);
     let node = world.nodes()[1];
     let seen = world.workload.state.revision();
-    let remove = NodeCommand::Remove { node, force: false };
-    world.workload.apply(Command::Node(remove)).unwrap();
+    world.workload.apply(commands::remove(node, false)).unwrap();
     for _ in 0..2 {
         let answer = world.heartbeat(node, seen);
         assert_eq!(answer.lease, LeaseAnswer::NotMember);
@@ -291,7 +302,7 @@ fn a_guest_that_fails_again_and_again_is_started_less_and_less_often() {
     assert!(waits.is_sorted(), "{waits:?}");
     assert!(waits[0] <= 1 && waits[4] >= 8, "{waits:?}");
     let node = world.owner(guest);
-    let later = Command::Node(NodeCommand::Uncordon { node, plan: None });
+    let later = commands::uncordon(node);
     world.workload.apply_after(10_000, later).unwrap();
     world.crash(guest);
     assert!(world.pass(1, &[]).iter().any(is_start), "it had run well");
@@ -301,10 +312,7 @@ fn a_guest_that_fails_again_and_again_is_started_less_and_less_often() {
 fn a_guest_that_was_stopped_stays_so() {
     let mut world = World::new(4, 4);
     let guest = world.guests()[0];
-    world
-        .workload
-        .report(guest, ObservedState::Stopped)
-        .unwrap();
+    world.report(guest, ObservedState::Stopped);
     assert_eq!(world.pass(30, &[]), []);
 }
 
@@ -316,25 +324,13 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
         let commands = world.pass(1, &[]);
-        let migrations = world.workload.state.migrations();
-        let running: Vec<MigrationId> = migrations
-            .filter(|migration| !migration.phase.is_finished())
-            .map(|migration| migration.id)
-            .collect();
+        let running = world.migrating();
         assert!(running.len() <= limit);
         if commands.is_empty() && running.is_empty() {
             break;
         }
         for migration in running {
-            let successor = world.workload.state.migration(migration).unwrap().successor;
-            world.apply(Command::Migration(MigrationCommand::OpenWindow {
-                migration,
-            }));
-            world.apply(Command::Migration(MigrationCommand::Complete {
-                migration,
-                epoch: successor,
-                receipt: None,
-            }));
+            world.workload.hand_over(migration.id);
         }
     }
     let state = &world.workload.state;
@@ -356,44 +352,26 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
     let node = world.owner(world.guests()[0]);
     world.apply(Command::Node(plain_drain(node, OPERATION)));
     world.settle();
-    let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {
-        let running = world.workload.state.migrations();
-        running
-            .filter(|migration| !migration.phase.is_finished())
-            .map(|migration| (migration.guest, migration.id))
-            .collect()
-    };
-    let first = moving(&world);
+    let first = world.migrating();
     assert!(!first.is_empty());
-    for (_, migration) in &first {
-        world.apply(Command::Migration(MigrationCommand::Abort {
-            migration: *migration,
-            cause: AbortCause::SourceKept,
-            error: CodedError::new(ErrorCode::LinkLost, "link lost"),
-        }));
+    for migration in &first {
+        world.abort(migration.id, ErrorCode::LinkLost, "link lost");
     }
     world.settle();
-    let second = moving(&world);
-    let again = |(guest, _): &(GuestId, MigrationId)| first.iter().any(|(old, _)| old == guest);
+    let second = world.migrating();
+    let again = |new: &Migration| first.iter().any(|old| old.guest == new.guest);
     assert!(!second.iter().any(again), "{first:?} {second:?}");
     for _ in 0..7 {
-        for (_, migration) in moving(&world) {
-            if !first.iter().any(|(_, old)| *old == migration) {
-                let cause = AbortCause::SourceKept;
-                let error = CodedError::new(ErrorCode::LinkLost, "link lost");
-                let abort = MigrationCommand::Abort {
-                    migration,
-                    cause,
-                    error,
-                };
-                world.apply(Command::Migration(abort));
+        for migration in world.migrating() {
+            if !first.iter().any(|old| old.id == migration.id) {
+                world.abort(migration.id, ErrorCode::LinkLost, "link lost");
             }
         }
         world.pass(1, &[]);
     }
     let tried = world.workload.state.migrations();
     let tried = tried
-        .filter(|migration| migration.guest == first[0].0)
+        .filter(|migration| migration.guest == first[0].guest)
         .count();
     assert!(tried > 1, "after a while it is tried again");
 }
@@ -434,17 +412,13 @@ fn a_migration_that_can_never_finish_is_given_up() {
     // The guest is to be stopped.
     let mut world = World::new(6, 6);
     world.prepare(guest);
-    let expected = None;
-    world.apply(Command::Guest(GuestCommand::Stop { guest, expected }));
+    world.apply(commands::stop(guest));
     world.settle();
     assert!(matches!(phase(&world), MigrationPhase::Aborted { .. }));
     // With the window open, only the source or the target can end the migration.
     let mut world = World::new(6, 6);
     let target = world.prepare(guest);
-    let migration = MIGRATION;
-    world.apply(Command::Migration(MigrationCommand::OpenWindow {
-        migration,
-    }));
+    world.apply(commands::open_window(MIGRATION));
     world.pass(200, &[target]);
     assert_eq!(phase(&world), MigrationPhase::WindowOpen);
 }
@@ -460,19 +434,14 @@ fn a_node_is_told_what_to_do_when_that_changes_and_not_again() {
     assert_eq!(world.heartbeat(node, told.revision).desired, None);
     // A change that does not concern the node.
     let other = world.nodes().into_iter().find(|id| *id != node).unwrap();
-    world.apply(Command::Node(NodeCommand::Cordon {
-        node: other,
-        reason: String::new(),
-        use_reserve: false,
-    }));
+    world.apply(commands::cordon(other, ""));
     assert_eq!(world.heartbeat(node, told.revision).desired, None);
     let outdated = |world: &World| {
         let state = &world.workload.state;
         world.controller.outdated(state).collect::<Vec<_>>()
     };
     assert_eq!(outdated(&world), []);
-    let expected = None;
-    world.apply(Command::Guest(GuestCommand::Stop { guest, expected }));
+    world.apply(commands::stop(guest));
     assert_eq!(outdated(&world), [node]);
     let pushed = world.controller.push(node, &world.workload.state).unwrap();
     let found = pushed.guests.iter().find(|found| found.id == guest);
@@ -491,13 +460,11 @@ fn a_guest_with_a_shared_disk_has_its_lease_there_whatever_its_policy_is() {
     };
     let first = pool(&world);
     assert!(first.is_some());
-    world.apply(Command::Guest(GuestCommand::SetPolicy {
+    world.apply(commands::set_policy(
         guest,
-        labels: godwit_proto::cluster::Labels::none(),
-        failover: godwit_proto::cluster::FailoverPolicy::Never,
-        expected: None,
-        options: Default::default(),
-    }));
+        godwit_proto::cluster::Labels::none(),
+        godwit_proto::cluster::FailoverPolicy::Never,
+    ));
     assert_eq!(pool(&world), first);
 }
 
@@ -515,10 +482,7 @@ fn the_source_is_told_of_an_open_window_when_the_target_knows_of_it() {
     assert!(matches!(role(&world, source), Role::Source(_)));
     assert!(matches!(role(&world, target), Role::Target(_)));
     let before = world.workload.state.revision();
-    let migration = MIGRATION;
-    world.apply(Command::Migration(MigrationCommand::OpenWindow {
-        migration,
-    }));
+    world.apply(commands::open_window(MIGRATION));
     world.heartbeat(target, before);
     let now = world.workload.state.revision();
     assert_eq!(world.heartbeat(source, now).informed, []);

@@ -65,17 +65,8 @@ fn a_blocked_vm_is_off_from_the_operators_request_until_the_uncordon() {
             world.workload.report(VM, ObservedState::Stopped).unwrap();
         }
         assert_eq!(world.workload.state.drain_of(node(1)).is_some(), is_slow);
-        let start = GuestCommand::Start {
-            guest: VM,
-            node: node(1),
-            expected: None,
-            use_reserve: false,
-        };
-        assert!(world.workload.apply(Command::Guest(start)).is_err());
-        world.apply(Command::Node(NodeCommand::Uncordon {
-            node: node(1),
-            plan: None,
-        }));
+        assert!(world.workload.apply(commands::start(VM, node(1))).is_err());
+        world.apply(commands::uncordon(node(1)));
         if is_slow {
             assert_eq!(grace::of_stop(&world.workload.state, VM), s(7));
             world.workload.report(VM, ObservedState::Stopped).unwrap();
@@ -99,11 +90,11 @@ fn a_vm_with_a_target_is_shut_down_only_after_three_failed_migrations() {
         assert_eq!(should_run(&world), failures < 3);
         if let Owner::Moving(handoff) = world.workload.state.guest(VM).unwrap().ownership.owner {
             failures += 1;
-            world.apply(Command::Migration(MigrationCommand::Abort {
-                migration: handoff.migration,
-                cause: AbortCause::SourceKept,
-                error: CodedError::new(ErrorCode::TimedOut, "it did not converge"),
-            }));
+            world.abort(
+                handoff.migration,
+                ErrorCode::TimedOut,
+                "it did not converge",
+            );
         }
     }
     assert_eq!(failures, 3);
@@ -117,13 +108,8 @@ fn no_vm_is_parked_without_the_option_or_on_a_lost_node() {
         if is_lost {
             cluster.lapse(1).unwrap();
         }
-        let park = GuestCommand::Control {
-            guest: VM,
-            control: Box::new(GuestControl::Park(node(1))),
-            expected: None,
-        };
         assert_eq!(
-            cluster.apply(Command::Guest(park)).is_ok(),
+            cluster.control(GuestControl::Park(node(1))).is_ok(),
             option.is_some() && !is_lost
         );
     }
@@ -133,12 +119,7 @@ fn no_vm_is_parked_without_the_option_or_on_a_lost_node() {
 fn parked() -> Cluster {
     let mut cluster = Cluster::running(3);
     cluster.apply(drain(Some(7))).unwrap();
-    let park = GuestCommand::Control {
-        guest: VM,
-        control: Box::new(GuestControl::Park(node(1))),
-        expected: None,
-    };
-    cluster.apply(Command::Guest(park)).unwrap();
+    cluster.control(GuestControl::Park(node(1))).unwrap();
     cluster
 }
 

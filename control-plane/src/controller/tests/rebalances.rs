@@ -40,30 +40,12 @@ fn started() -> World {
     world
 }
 
-fn running(world: &World) -> Vec<MigrationId> {
-    let migrations = world.workload.state.migrations();
-    migrations
-        .filter(|found| !found.phase.is_finished())
-        .map(|found| found.id)
-        .collect()
-}
-
 /// Completes migrations until no more start, and returns their number.
 fn complete_all(world: &mut World) -> usize {
     let mut count = 0;
-    while let Some(&migration) = running(world).first() {
-        assert!(
-            running(world).len() <= world.workload.state.settings().migrations_per_node as usize
-        );
-        let epoch = world.workload.state.migration(migration).unwrap().successor;
-        world.apply(Command::Migration(MigrationCommand::OpenWindow {
-            migration,
-        }));
-        world.apply(Command::Migration(MigrationCommand::Complete {
-            migration,
-            epoch,
-            receipt: None,
-        }));
+    while let Some(first) = world.migrating().first() {
+        assert!(world.migrating().len() <= world.state().settings().migrations_per_node as usize);
+        world.workload.hand_over(first.id);
         world.pass(1, &[]);
         count += 1;
     }
@@ -77,7 +59,7 @@ fn rebalance(world: &World) -> &Rebalance {
 #[test]
 fn a_paused_rebalance_starts_no_migration_and_a_new_leader_resumes_it() {
     let mut world = started();
-    let first = running(&world).len();
+    let first = world.migrating().len();
     world.apply(Command::Rebalance(RebalanceCommand::Pause(REBALANCE)));
     assert_eq!(complete_all(&mut world), first);
     let mut world = World::of(world.workload);
@@ -109,17 +91,8 @@ fn an_aborted_rebalance_records_the_migrations_that_were_running() {
 #[test]
 fn a_vm_that_cannot_migrate_is_tried_once_and_the_others_go_on() {
     let mut world = started();
-    let error = CodedError::new(ErrorCode::LinkLost, "link lost");
-    let migration = running(&world)[0];
-    world.apply(Command::Migration(MigrationCommand::Abort {
-        migration,
-        cause: AbortCause::SourceKept,
-        error,
-    }));
-    world
-        .workload
-        .report(world.guests()[4], ObservedState::Stopped)
-        .unwrap();
+    world.abort(world.migrating()[0].id, ErrorCode::LinkLost, "link lost");
+    world.report(world.guests()[4], ObservedState::Stopped);
     world.pass(2, &[]);
     assert_eq!(complete_all(&mut world), 3);
     let failures = rebalance(&world)

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, FeatureLevel, MigrationCommand, ObservedState, ReplicaChange,
-    ResourceCommand, VolumeContent, WriterReport,
+    Command, FailoverPolicy, FeatureLevel, ObservedState, ReplicaChange, ResourceCommand,
+    VolumeContent, WriterReport,
 };
 use godwit_proto::migrate::TimeoutAction;
 
@@ -13,7 +12,8 @@ use crate::controller::{Controller, desired};
 use crate::lease::ClockBound;
 use crate::plan::MAX_COPIES_PER_NODE;
 use crate::scheduler::Space;
-use crate::state::tests::replicated::{Cluster, VM, node, pool, volume};
+use crate::state::tests::commands;
+use crate::state::tests::replicated::{Cluster, VM, node, pool, usage, volume};
 
 const DAY: u64 = 86_400;
 
@@ -65,25 +65,8 @@ impl Leader {
 fn space(cluster: &Cluster, free: &[u64]) -> Space {
     let mut space = Space::at(cluster.state().revision());
     for (number, &free_bytes) in (1..).zip(free) {
-        let measured = HostSpace {
-            pools: [(
-                pool(1).to_string(),
-                PoolSpace {
-                    file_system: 1,
-                    free_bytes,
-                    reserve_bytes: 1,
-                },
-            )]
-            .into(),
-            volumes: [(volume(1).to_string(), if number == 1 { 10 } else { 0 })].into(),
-        };
-        space.add(
-            node(number),
-            &HostUsage {
-                space: Some(measured),
-                ..HostUsage::default()
-            },
-        );
+        let volumes = [(volume(1), if number == 1 { 10 } else { 0 })];
+        space.add(node(number), &usage(free_bytes, volumes.into_iter()));
     }
     space
 }
@@ -519,12 +502,8 @@ fn a_post_copy_migration_ends_without_its_lost_source_unless_its_vm_may_wait() {
         cluster.migrate(2).unwrap();
         cluster.open_window().unwrap();
         let found = cluster.state().migration_of(cluster.vm()).unwrap();
-        let complete = MigrationCommand::Complete {
-            migration: found.id,
-            epoch: found.successor,
-            receipt: None,
-        };
-        cluster.apply(Command::Migration(complete)).unwrap();
+        let complete = commands::complete(found.id, found.successor);
+        cluster.apply(complete).unwrap();
         cluster.lapse(1).unwrap();
         let mut leader = Leader::of(&cluster);
         let mut follows = |cluster: &mut Cluster| {

@@ -8,18 +8,13 @@ use godwit_proto::id::{GuestId, NodeId, Revision};
 
 use crate::controller::Controller;
 use crate::lease::ClockBound;
-use crate::scheduler::tests::speed::cpu_seconds;
-use crate::workload::{Random, Size, Workload};
+use crate::scheduler::tests::speed::{LARGE, cpu_seconds};
+use crate::workload::{Random, Workload};
 
 #[test]
 #[ignore = "a measurement"]
 fn heartbeats_and_desired_states_of_5000_nodes_with_100000_guests() {
-    let size = Size {
-        nodes: 5_000,
-        guests: 100_000,
-        services: 500,
-    };
-    let mut workload = Workload::full(size, 1);
+    let mut workload = Workload::full(LARGE, 1);
     let nodes: Vec<NodeId> = workload.state.nodes().map(|node| node.id).collect();
     let guests: Vec<GuestId> = workload.state.guests().map(|guest| guest.id).collect();
     let lead = ClusterCommand::Lead { node: nodes[0] };

@@ -88,12 +88,7 @@ fn a_new_standby_waits_for_the_other_vms_of_a_silent_node() {
     new.template.networks.clear();
     let guest = new.id;
     world.apply(Command::Guest(GuestCommand::Create(new)));
-    world.apply(Command::Guest(GuestCommand::Start {
-        guest,
-        node: node(1),
-        expected: None,
-        use_reserve: false,
-    }));
+    world.apply(commands::start(guest, node(1)));
     let (first, _) = world.next_standby();
     world.arm_and_take_over(&first);
     while world.workload.state.holds_lease(node(1)) {

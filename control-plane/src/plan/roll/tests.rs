@@ -1,8 +1,8 @@
 //! Rolls and upgrades of three nodes with a replicated VM. The test acts as the leader, the hosts and the driver.
 
 use godwit_proto::cluster::{
-    DriverReport, FeatureLevel, GuestCommand, GuestControl, HostCommand, NodeCommand,
-    ObservedState, OperationRecord, OperationType, RollOptions, Scheduling, VmUpgradeStep,
+    DriverReport, FeatureLevel, GuestControl, HostCommand, NodeCommand, ObservedState,
+    OperationRecord, OperationType, RollOptions, Scheduling, VmUpgradeStep,
 };
 use godwit_proto::id::Timestamp;
 
@@ -612,12 +612,7 @@ fn a_pause_ends_an_upgrade_only_if_no_user_has_asked_for_it() {
     for is_requested in [false, true] {
         let mut world = World::upgrading();
         if is_requested {
-            let pause = GuestCommand::Control {
-                guest: world.cluster.vm().id,
-                control: Box::new(GuestControl::Pause),
-                expected: None,
-            };
-            world.cluster.apply(Command::Guest(pause)).unwrap();
+            world.cluster.control(GuestControl::Pause).unwrap();
         }
         world.until(|world| !world.roll().vms.is_empty());
         world.tick();

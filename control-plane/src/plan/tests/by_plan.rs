@@ -16,6 +16,7 @@ use crate::plan::{Evacuation, Return, Step, drain_round, survival};
 use crate::plan::{call_home, evacuate, fail_over, return_home, returns};
 use crate::scheduler::Space;
 use crate::state::State;
+use crate::state::tests::commands;
 use crate::workload::Workload;
 
 const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
@@ -56,19 +57,9 @@ fn carry_out(workload: &mut Workload, step: Step, number: &mut u32) {
     let migration = MigrationId::from_bytes(bytes);
     let prepare = step.to_migration(migration, MigrationReason::Drain(DRAIN), Terms::default());
     workload.apply(Command::Migration(prepare)).unwrap();
-    let open = MigrationCommand::OpenWindow { migration };
-    workload.apply(Command::Migration(open)).unwrap();
-    let epoch = workload.state.migration(migration).unwrap().successor;
-    for done in [
-        MigrationCommand::Complete {
-            migration,
-            epoch,
-            receipt: None,
-        },
-        MigrationCommand::MemoryArrived { migration },
-    ] {
-        workload.apply(Command::Migration(done)).unwrap();
-    }
+    workload.hand_over(migration);
+    let arrived = MigrationCommand::MemoryArrived { migration };
+    workload.apply(Command::Migration(arrived)).unwrap();
     workload.report(step.guest, ObservedState::Running).unwrap();
 }
 
@@ -117,11 +108,7 @@ fn owner(state: &State, guest: GuestId) -> Option<NodeId> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 12,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(12))]
 
     #[test]
     fn what_a_drain_does_is_what_its_plan_says(seed in any::<u64>()) {
@@ -210,12 +197,8 @@ fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
     let planned = evacuate(&workload.state, &Space::default(), node, false);
     begin(&mut workload, node, &planned);
     let refusing = planned.moves[0].target;
-    let cordon = NodeCommand::Cordon {
-        node: refusing,
-        reason: "a disk smells".into(),
-        use_reserve: false,
-    };
-    workload.apply(Command::Node(cordon)).unwrap();
+    let cordon = commands::cordon(refusing, "a disk smells");
+    workload.apply(cordon).unwrap();
     let went = drain_all(&mut workload, node);
     assert!(went.values().all(|target| *target != refusing));
     let plan = workload.state.drain_plan(node).unwrap();
@@ -246,12 +229,7 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
         Scheduling::Enabled
     );
     assert!(workload.state.drain_plan(node).is_some());
-    let cordon = NodeCommand::Cordon {
-        node,
-        reason: String::new(),
-        use_reserve: false,
-    };
-    workload.apply(Command::Node(cordon)).unwrap();
+    workload.apply(commands::cordon(node, "")).unwrap();
     assert!(workload.state.drain_plan(node).is_none());
 }
 
@@ -270,17 +248,7 @@ fn an_upgrade_in_place_changes_neither_a_drain_plan_nor_a_restore() {
             }))
             .unwrap();
         check(&workload.state);
-        let epoch = workload.state.migration(migration).unwrap().successor;
-        for command in [
-            MigrationCommand::OpenWindow { migration },
-            MigrationCommand::Complete {
-                migration,
-                epoch,
-                receipt: None,
-            },
-        ] {
-            workload.apply(Command::Migration(command)).unwrap();
-        }
+        workload.hand_over(migration);
         check(&workload.state);
     };
     upgrade(&mut workload, 0xf1, &|state| {

@@ -1,28 +1,22 @@
 //! Tests that room for the loss of a node is kept when that is asked for, and what a refusal says.
 
-use godwit_proto::cluster::{
-    ClusterCommand, Command, Desired, FailoverPolicy, GuestCommand, MigrationCommand, NodeCommand,
-};
+use godwit_proto::cluster::{Command, FailoverPolicy, GuestCommand, MigrationCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 use proptest::prelude::*;
 
 use super::SMALL;
 use crate::plan::{check_room, survival};
-use crate::scheduler::tests::speed::cpu_seconds;
+use crate::scheduler::tests::speed::{LARGE, cpu_seconds};
 use crate::scheduler::tests::world::World;
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::state::State;
+use crate::state::tests::commands;
 use crate::workload::{Size, Workload, plain_drain};
 
 /// The command that sets whether the room is kept.
 fn keep_room(state: &State, kept: bool) -> Command {
-    let settings = Desired {
-        reserve_failover_capacity: Some(kept),
-        ..state.settings().unchanged()
-    };
-    let expected = None;
-    Command::Cluster(ClusterCommand::Configure { settings, expected })
+    commands::configure(state, |it| it.reserve_failover_capacity = Some(kept))
 }
 
 /// A cluster of three nodes with 16 GiB each that keeps the room.
@@ -68,27 +62,15 @@ impl Trio {
     }
 
     fn start(&self, guest: GuestId, node: usize) -> Command {
-        Command::Guest(GuestCommand::Start {
-            guest,
-            node: self.nodes[node],
-            expected: None,
-            use_reserve: false,
-        })
+        commands::start(guest, self.nodes[node])
     }
 
     fn cordon(&self, node: usize) -> Command {
-        Command::Node(NodeCommand::Cordon {
-            node: self.nodes[node],
-            reason: String::new(),
-            use_reserve: false,
-        })
+        commands::cordon(self.nodes[node], "")
     }
 
     fn remove(&self, node: usize) -> Command {
-        Command::Node(NodeCommand::Remove {
-            node: self.nodes[node],
-            force: false,
-        })
+        commands::remove(self.nodes[node], false)
     }
 
     fn drain(&self, node: usize) -> Command {
@@ -158,13 +140,7 @@ fn a_guest_without_failover_takes_room_and_needs_none() {
     trio.apply(trio.start(guest, 2));
     let set = |trio: &Trio, failover| {
         let guest = trio.state().guest(guest).unwrap();
-        Command::Guest(GuestCommand::SetPolicy {
-            guest: guest.id,
-            labels: guest.meta.labels.clone(),
-            failover,
-            expected: None,
-            options: Default::default(),
-        })
+        commands::set_policy(guest.id, guest.meta.labels.clone(), failover)
     };
     let restart = FailoverPolicy::Restart { priority: 1 };
     // It would find a place on a or b, whichever is left.
@@ -213,15 +189,7 @@ fn a_cluster_that_lacks_the_room_allows_what_makes_it_no_worse() {
     trio.accepted(&trio.cordon(1));
     trio.apply(trio.cordon(1));
     trio.refused(&trio.cordon(2));
-    let stop = GuestCommand::Stop {
-        guest: large,
-        expected: None,
-    };
-    let uncordon = NodeCommand::Uncordon {
-        node: trio.nodes[1],
-        plan: None,
-    };
-    for command in [Command::Guest(stop), Command::Node(uncordon)] {
+    for command in [commands::stop(large), commands::uncordon(trio.nodes[1])] {
         trio.accepted(&command);
     }
 }
@@ -255,11 +223,7 @@ fn a_guest_that_failed_is_not_enlarged_beyond_the_room() {
     let size = |trio: &Trio, gib: u64| {
         let mut template = trio.state().guest(guest).unwrap().template.clone();
         template.memory_bytes = gib << 30;
-        Command::Guest(GuestCommand::Update {
-            guest,
-            template,
-            expected: None,
-        })
+        commands::update(guest, template)
     };
     let failed = CodedError::new(ErrorCode::Disk, "its disk is not there");
     let failed = godwit_proto::cluster::ObservedState::Failed(failed);
@@ -271,11 +235,7 @@ fn a_guest_that_failed_is_not_enlarged_beyond_the_room() {
     let stopped = trio.guest("stopped", 1);
     let mut template = trio.state().guest(stopped).unwrap().template.clone();
     template.memory_bytes = 12 << 30;
-    trio.accepted(&Command::Guest(GuestCommand::Update {
-        guest: stopped,
-        template,
-        expected: None,
-    }));
+    trio.accepted(&commands::update(stopped, template));
 }
 
 #[test]
@@ -284,11 +244,7 @@ fn the_setting_is_part_of_a_snapshot_and_of_no_older_one() {
     let restored = crate::state::tests::restored(trio.state());
     assert!(restored.keeps_room_for_node_loss());
     // Other settings leave it as it is.
-    let (settings, expected) = (trio.state().settings().unchanged(), None);
-    trio.apply(Command::Cluster(ClusterCommand::Configure {
-        settings,
-        expected,
-    }));
+    trio.apply(commands::configure(trio.state(), |_| {}));
     assert!(trio.state().keeps_room_for_node_loss());
     trio.apply(keep_room(trio.state(), false));
     let restored = crate::state::tests::restored(trio.state());
@@ -308,20 +264,11 @@ fn next_start(workload: &mut Workload) -> Option<Command> {
         Purpose::Start,
     );
     let node = Scheduler::new().choose(state.inventory(), &demand)?;
-    Some(Command::Guest(GuestCommand::Start {
-        guest,
-        node,
-        expected: None,
-        use_reserve: false,
-    }))
+    Some(commands::start(guest, node))
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 12,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(12))]
 
     #[test]
     fn a_cluster_that_survives_every_loss_still_does_after_all_that_is_accepted(seed in any::<u64>()) {
@@ -351,12 +298,7 @@ proptest! {
 #[test]
 #[ignore = "a measurement"]
 fn speed_of_checks_with_5000_nodes_and_100000_guests() {
-    let size = Size {
-        nodes: 5_000,
-        guests: 100_000,
-        services: 500,
-    };
-    let mut workload = Workload::full(size, 1);
+    let mut workload = Workload::full(LARGE, 1);
     let keep = keep_room(&workload.state, true);
     workload.apply(keep).unwrap();
     let starts: Vec<Command> = (0..50).filter_map(|_| next_start(&mut workload)).collect();
@@ -379,11 +321,7 @@ fn a_running_vm_grows_into_the_failover_capacity_only_by_force() {
     let grow = |gib: u64| {
         let guest = trio.state().guest_named("of-a").unwrap();
         let change = crate::workload::change_of(guest, |vm| vm.memory_bytes = gib << 30);
-        Command::Guest(GuestCommand::Control {
-            guest: guest.id,
-            control: Box::new(change),
-            expected: None,
-        })
+        commands::control(guest.id, change)
     };
     check_room(trio.state(), &grow(8)).unwrap();
     trio.refused(&grow(12));

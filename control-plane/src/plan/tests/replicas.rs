@@ -1,7 +1,7 @@
 //! Placement, failover capacity and drain plans with replicated volumes.
 
 use godwit_proto::api::DrainEffect;
-use godwit_proto::cluster::{ClusterCommand, Command, ObservedState, ReplicaChange};
+use godwit_proto::cluster::{ObservedState, ReplicaChange};
 use godwit_proto::id::NodeId;
 
 use crate::plan::{
@@ -102,14 +102,7 @@ fn surviving_a_node_loss_needs_a_replica_capacity_there_and_a_quorum() {
 #[test]
 fn the_reserve_counts_replicas_where_they_will_be() {
     let mut cluster = Cluster::new(3);
-    let mut settings = cluster.state().settings().unchanged();
-    settings.reserve_failover_capacity = Some(true);
-    cluster
-        .apply(Command::Cluster(ClusterCommand::Configure {
-            settings,
-            expected: None,
-        }))
-        .unwrap();
+    cluster.configure(|settings| settings.reserve_failover_capacity = Some(true));
     cluster.create_plain(1, 1, 1).unwrap();
     cluster.create_vm(&[1]);
     let may_start = |cluster: &Cluster| check_room_to_start(cluster.state(), cluster.vm(), node(1));

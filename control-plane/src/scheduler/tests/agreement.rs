@@ -1,8 +1,6 @@
 //! Tests that the fast choice agrees with the slow check in random clusters.
 
-use godwit_proto::cluster::{
-    ClusterCommand, Command, Desired, Guest, GuestCommand, NodeCommand, ObservedState, Strategy,
-};
+use godwit_proto::cluster::{Command, Guest, ObservedState, Strategy};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 use proptest::prelude::*;
@@ -11,6 +9,7 @@ use super::super::choose::has_room;
 use super::super::explain::order;
 use super::super::{Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
+use crate::state::tests::commands;
 use crate::workload::{Random, Size, Workload, plain_drain};
 
 /// A cluster with history: some nodes are cordoned, draining or lost, some guests are stopped, some
@@ -24,19 +23,11 @@ pub(super) fn cluster(seed: u64) -> Workload {
     };
     let mut workload = Workload::full(size, seed);
     let strategy = random.one_of(&[Strategy::Pack, Strategy::Spread, Strategy::Balanced]);
-    let settings = workload.state.settings().clone();
-    let settings = Desired {
-        strategy,
-        migrations_per_node: 1,
-        migrations_per_cluster: 1000,
-        ..settings.unchanged()
-    };
-    workload
-        .apply(Command::Cluster(ClusterCommand::Configure {
-            settings,
-            expected: None,
-        }))
-        .unwrap();
+    workload.configure(|settings| {
+        settings.strategy = strategy;
+        settings.migrations_per_node = 1;
+        settings.migrations_per_cluster = 1000;
+    });
     let nodes: Vec<NodeId> = workload.state.nodes().map(|node| node.id).collect();
     for node in nodes {
         if random.one_in(5) {
@@ -44,20 +35,12 @@ pub(super) fn cluster(seed: u64) -> Workload {
             workload.lose_kvm(node, max_vcpus).unwrap();
         }
         let command = match random.below(12) {
-            0 => NodeCommand::Cordon {
-                node,
-                reason: "test".into(),
-                use_reserve: false,
-            },
-            1 => plain_drain(node, OperationId::from_bytes(*node.as_bytes())),
-            2 => NodeCommand::LapseLease {
-                node,
-                incarnation: workload.state.lease(node).unwrap().incarnation,
-                reign: workload.state.reign(),
-            },
+            0 => commands::cordon(node, "test"),
+            1 => Command::Node(plain_drain(node, OperationId::from_bytes(*node.as_bytes()))),
+            2 => commands::lapse(&workload.state, node),
             _ => continue,
         };
-        workload.apply(Command::Node(command)).unwrap();
+        workload.apply(command).unwrap();
     }
     let guests: Vec<_> = workload.state.guests().map(|guest| guest.id).collect();
     for guest in guests {
@@ -69,10 +52,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
             let _ = workload.report(guest, ObservedState::Failed(error));
         }
         if random.one_in(9) {
-            let _ = workload.apply(Command::Guest(GuestCommand::Delete {
-                guest,
-                expected: None,
-            }));
+            let _ = workload.apply(commands::delete(guest));
         }
     }
     workload
@@ -106,11 +86,7 @@ fn assert_agreement(state: &State, guest: &Guest, purpose: Purpose) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 48,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(48))]
 
     #[test]
     fn the_chosen_node_is_the_best_of_those_that_nothing_speaks_against(seed in any::<u64>()) {

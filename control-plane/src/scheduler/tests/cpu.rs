@@ -1,8 +1,7 @@
 //! Migrations between nodes whose CPUs differ in more than their features.
 
 use godwit_proto::cluster::{
-    ArchCapabilities, Command, CpuChoice, CpuDetails, CpuLevel, HostTsc, MachineCpu, NodeCommand,
-    NodeCpu,
+    ArchCapabilities, CpuChoice, CpuDetails, CpuLevel, HostTsc, MachineCpu, NodeCpu,
 };
 use godwit_proto::id::{GuestId, NodeId};
 
@@ -11,6 +10,7 @@ use crate::controller::machine;
 use crate::plan::drain;
 use crate::scheduler::Purpose;
 use crate::state::as_restarted;
+use crate::state::tests::commands;
 
 /// Adds node `number`, or updates its CPU.
 fn report(world: &mut World, number: u8, change: impl FnOnce(&mut NodeCpu)) -> NodeId {
@@ -20,12 +20,9 @@ fn report(world: &mut World, number: u8, change: impl FnOnce(&mut NodeCpu)) -> N
     (report.id, report.name) = (node, format!("n{number}"));
     report.cpu.details = Some(CpuDetails::default());
     change(&mut report.cpu);
-    world.apply(Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: false,
-    }));
+    world.apply(commands::join(report, false));
     if known.is_none() {
-        world.apply(Command::Node(NodeCommand::GrantLease { node }));
+        world.apply(commands::grant_lease(node));
     }
     node
 }

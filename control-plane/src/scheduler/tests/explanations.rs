@@ -1,8 +1,7 @@
 //! Tests that all reasons are reported at once, with what would help.
 
 use godwit_proto::cluster::{
-    Capacity, Command, CpuChoice, CpuLevel, GuestCommand, NodeCommand, NodeReport, ObservedState,
-    ResourceCommand, RuleKind, Scope, Strength,
+    Capacity, Command, CpuChoice, CpuLevel, GuestCommand, ObservedState, RuleKind, Scope, Strength,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -10,39 +9,24 @@ use godwit_proto::id::{NetworkId, NodeId, PoolId, VolumeId};
 
 use super::world::{World, against};
 use crate::scheduler::{Behind, Verdict};
+use crate::state::report_of;
+use crate::state::tests::commands;
 
 #[test]
 fn a_node_with_everything_against_it_says_all_of_it() {
     let mut world = World::new();
     let node = world.node("small", "", &[("disk", "hdd")]);
     world.node("other", "", &[]);
-    let report = world.workload.state.node(node).unwrap().clone();
-    let mut cpu = report.cpu;
-    cpu.level = Some(CpuLevel::V2);
-    world.apply(Command::Node(NodeCommand::Join {
-        report: Box::new(NodeReport {
-            id: node,
-            name: report.meta.name,
-            labels: report.meta.labels,
-            address: report.address,
-            certificate: report.certificate,
-            capacity: Capacity {
-                memory_bytes: 1 << 30,
-                reserved_bytes: 0,
-                cpus: 1,
-            },
-            cpu,
-            failure_domain: String::new(),
-            pools: Vec::new(),
-            networks: Vec::new(),
-        }),
-        lower_baseline: true,
-    }));
-    world.apply(Command::Node(NodeCommand::Cordon {
-        node,
-        reason: "new disks".into(),
-        use_reserve: false,
-    }));
+    let mut report = report_of(world.workload.state.node(node).unwrap().clone());
+    report.cpu.level = Some(CpuLevel::V2);
+    report.capacity = Capacity {
+        memory_bytes: 1 << 30,
+        reserved_bytes: 0,
+        cpus: 1,
+    };
+    (report.pools, report.networks) = (Vec::new(), Vec::new());
+    world.apply(commands::join(report, true));
+    world.apply(commands::cordon(node, "new disks"));
     world.rule(
         "apart",
         "web",
@@ -51,16 +35,8 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         },
         Strength::Required,
     );
-    world.apply(Command::Resource(ResourceCommand::CreateVolume {
-        replicas: 0,
-        id: VolumeId::from_bytes([9; 16]),
-        name: "shared".into(),
-        pool: PoolId::from_bytes([0; 16]),
-        node: None,
-        size_bytes: 512,
-        content: None,
-        image: None,
-    }));
+    let (volume, pool) = (VolumeId::from_bytes([9; 16]), PoolId::from_bytes([0; 16]));
+    world.apply(commands::create_volume(volume, "shared", pool, None, 512));
     let mut new = world.new_guest("big", &[("service", "web")]);
     new.template.memory_bytes = 2 << 30;
     new.template.vcpus = 9;
@@ -68,7 +44,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
     new.template.node_selector = [("disk", "ssd"), ("gpu", "yes")].into_iter().collect();
     new.template.volumes = vec![godwit_proto::cluster::VolumeAttachment {
         id: "root".into(),
-        volume: VolumeId::from_bytes([9; 16]),
+        volume,
         read_only: false,
     }];
     new.template.networks = vec![godwit_proto::cluster::NetworkAttachment {
@@ -133,11 +109,7 @@ fn what_would_make_it_fit_is_the_smallest_change() {
         explanation.to_error().unwrap().causes,
         ["a, b: insufficient memory (20480 MiB needed, 16384 MiB free)"]
     );
-    world.apply(Command::Node(NodeCommand::Cordon {
-        node: a,
-        reason: String::new(),
-        use_reserve: false,
-    }));
+    world.apply(commands::cordon(a, ""));
     let explanation = world.explain_new(&new);
     assert_eq!(
         explanation.remedies,
@@ -150,18 +122,11 @@ fn what_would_make_it_fit_is_the_smallest_change() {
 fn following_a_remedy_makes_the_guest_fit() {
     let mut world = World::new();
     let a = world.node("a", "", &[]);
-    world.apply(Command::Node(NodeCommand::Cordon {
-        node: a,
-        reason: String::new(),
-        use_reserve: false,
-    }));
+    world.apply(commands::cordon(a, ""));
     let new = world.new_guest("web-1", &[]);
     let explanation = world.explain_new(&new);
     assert_eq!(explanation.remedies, ["uncordon node a"]);
-    world.apply(Command::Node(NodeCommand::Uncordon {
-        node: a,
-        plan: None,
-    }));
+    world.apply(commands::uncordon(a));
     assert_eq!(world.explain_new(&new).chosen, Some(a));
 }
 
@@ -210,12 +175,7 @@ fn where_a_guest_failed_it_is_started_only_when_nothing_else_takes_it() {
     let mut try_on = |node: usize, runs: &[bool]| {
         let explanation = world.explain_start(guest);
         assert_eq!(explanation.chosen, Some(nodes[node]));
-        world.apply(Command::Guest(GuestCommand::Start {
-            guest,
-            node: nodes[node],
-            expected: None,
-            use_reserve: false,
-        }));
+        world.apply(commands::start(guest, nodes[node]));
         for runs in runs {
             world.workload.report(guest, state(*runs)).unwrap();
         }

@@ -3,7 +3,10 @@
 use godwit_proto::cluster::{RuleKind, Scope, Strength};
 
 use super::world::{World, against};
+use crate::state::report_of;
+use crate::state::tests::commands;
 
+const RACKS_APART: RuleKind = RuleKind::AntiAffinity(Scope::FailureDomain);
 const REQUIRED: Strength = Strength::Required;
 const PREFERRED: Strength = Strength::Preferred { weight: 10 };
 
@@ -49,12 +52,7 @@ fn guests_that_must_not_share_a_rack_do_not() {
     let a2 = world.node("a2", "rack-a", &[]);
     let b1 = world.node("b1", "rack-b", &[]);
     let alone = world.node("alone", "", &[]);
-    world.rule(
-        "racks",
-        "web",
-        RuleKind::AntiAffinity(Scope::FailureDomain),
-        REQUIRED,
-    );
+    world.rule("racks", "web", RACKS_APART, REQUIRED);
     let web: &[_] = &[("service", "web")];
     let new = world.new_guest("web-1", web);
     let guest = world.start_on(new, a1);
@@ -127,12 +125,7 @@ fn the_heavier_preference_wins_and_equal_ones_leave_it_to_the_strategy() {
     let zone = |zone| RuleKind::NodeAffinity {
         nodes: [("zone", zone)].into_iter().collect(),
     };
-    world.rule(
-        "light",
-        "web",
-        zone("a"),
-        Strength::Preferred { weight: 10 },
-    );
+    world.rule("light", "web", zone("a"), PREFERRED);
     world.rule(
         "heavy",
         "web",
@@ -159,34 +152,13 @@ fn a_node_that_changes_its_rack_takes_its_guests_along() {
     let mut world = World::new();
     let a = world.node("a", "rack-a", &[]);
     let b = world.node("b", "rack-b", &[]);
-    world.rule(
-        "racks",
-        "web",
-        RuleKind::AntiAffinity(Scope::FailureDomain),
-        REQUIRED,
-    );
+    world.rule("racks", "web", RACKS_APART, REQUIRED);
     let new = world.new_guest("web-1", &[("service", "web")]);
     world.start_on(new, a);
     let new = world.new_guest("web-2", &[("service", "web")]);
     assert!(against(&world.explain_new(&new), b).is_empty());
-    let node = world.workload.state.node(a).unwrap().clone();
-    let report = godwit_proto::cluster::NodeReport {
-        id: a,
-        name: node.meta.name,
-        labels: node.meta.labels,
-        address: node.address,
-        certificate: node.certificate,
-        capacity: node.capacity,
-        cpu: node.cpu,
-        failure_domain: "rack-b".into(),
-        pools: node.pools,
-        networks: node.networks,
-    };
-    world.apply(godwit_proto::cluster::Command::Node(
-        godwit_proto::cluster::NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: false,
-        },
-    ));
+    let mut report = report_of(world.workload.state.node(a).unwrap().clone());
+    report.failure_domain = "rack-b".into();
+    world.apply(commands::join(report, false));
     assert_eq!(against(&world.explain_new(&new), b).len(), 1);
 }

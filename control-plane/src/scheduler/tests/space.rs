@@ -1,15 +1,14 @@
 //! Free space as a constraint on migrations.
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
-use godwit_proto::cluster::{
-    Command, FailoverPolicy, MigrationReason, PoolKind, ResourceCommand, VolumeAttachment,
-};
+use godwit_proto::cluster::{Command, FailoverPolicy, MigrationReason, PoolKind, VolumeAttachment};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, VolumeId};
 use godwit_proto::migrate::Terms;
 
 use super::world::World;
 use crate::plan::{Step, evacuate};
 use crate::scheduler::Space;
+use crate::state::tests::commands;
 
 const GIB: u64 = 1 << 30;
 const POOL: PoolId = PoolId::from_bytes([0x70; 16]);
@@ -21,25 +20,18 @@ fn volume(number: u8) -> VolumeId {
 /// Two nodes. The first has two VMs, each with a local volume of 1 TiB.
 fn world() -> (World, [NodeId; 2], [GuestId; 2]) {
     let mut world = World::new();
-    world.apply(Command::Resource(ResourceCommand::CreatePool {
-        id: POOL,
-        name: "disks".into(),
-        kind: PoolKind::Local,
-        path: "/disks".into(),
-    }));
+    world.apply(commands::create_pool(
+        POOL,
+        "disks",
+        PoolKind::Local,
+        "/disks",
+    ));
     let nodes = ["a", "b"].map(|name| world.node(name, "", &[]));
     let guests = [1, 2].map(|number| {
         let name = format!("vm{number}");
-        world.apply(Command::Resource(ResourceCommand::CreateVolume {
-            replicas: 0,
-            id: volume(number),
-            name: name.clone(),
-            pool: POOL,
-            node: Some(nodes[0]),
-            size_bytes: 1024 * GIB,
-            content: None,
-            image: None,
-        }));
+        let create =
+            commands::create_volume(volume(number), &name, POOL, Some(nodes[0]), 1024 * GIB);
+        world.apply(create);
         let mut new = world.new_guest(&name, &[]);
         new.failover = FailoverPolicy::Never;
         new.template.volumes.push(VolumeAttachment {

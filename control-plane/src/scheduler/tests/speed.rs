@@ -8,9 +8,16 @@
 
 use std::time::Instant;
 
-use godwit_proto::cluster::{ClusterCommand, Command, Desired, Strategy};
+use godwit_proto::cluster::Strategy;
 
 use crate::workload::{Churn, Size, Workload};
+
+/// The cluster of the measurements.
+pub(crate) const LARGE: Size = Size {
+    nodes: 5_000,
+    guests: 100_000,
+    services: 500,
+};
 
 /// The processor time of this thread, in seconds (Linux,
 /// `Documentation/scheduler/sched-stats.rst`).
@@ -23,29 +30,15 @@ pub(crate) fn cpu_seconds() -> f64 {
 #[test]
 #[ignore = "a measurement"]
 fn decisions_a_second_with_5000_nodes_and_100000_guests() {
-    let size = Size {
-        nodes: 5_000,
-        guests: 100_000,
-        services: 500,
-    };
     let start = Instant::now();
-    let mut workload = Workload::full(size, 1);
+    let mut workload = Workload::full(LARGE, 1);
     let entries = workload.state.revision().get();
     println!(
         "{entries} entries applied in {:.1} s",
         start.elapsed().as_secs_f64()
     );
     for strategy in [Strategy::Spread, Strategy::Pack, Strategy::Balanced] {
-        let settings = workload.state.settings();
-        let settings = Desired {
-            strategy,
-            ..settings.unchanged()
-        };
-        let configure = ClusterCommand::Configure {
-            settings,
-            expected: None,
-        };
-        workload.apply(Command::Cluster(configure)).unwrap();
+        workload.configure(|settings| settings.strategy = strategy);
         let mut churn = Churn::new(workload.clone(), 1_000);
         churn.decide(2_000);
         let (start, start_cpu, count) = (Instant::now(), cpu_seconds(), 200_000);

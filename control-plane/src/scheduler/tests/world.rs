@@ -1,13 +1,13 @@
 //! Small clusters for tests, built step by step.
 
 use godwit_proto::cluster::{
-    Command, GuestCommand, NewGuest, NodeCommand, ObservedState, ResourceCommand, RuleKind,
-    Strength,
+    Command, CpuChoice, GuestCommand, NewGuest, ObservedState, ResourceCommand, RuleKind, Strength,
 };
 use godwit_proto::id::{GuestId, NodeId, RuleId};
 
 use crate::scheduler::{Explanation, Purpose, Scheduler, Verdict, explain};
-use crate::workload::{Size, Workload};
+use crate::state::tests::commands;
+use crate::workload::Workload;
 
 /// A cluster of equal nodes with 16 GiB of memory (not overcommitted), 4 processors, and all pools
 /// and networks.
@@ -21,13 +21,8 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new() -> Self {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
         Self {
-            workload: Workload::new(size, 1),
+            workload: Workload::of_nodes(0, 1),
             scheduler: Scheduler::new(),
             nodes: 0,
             guests: 0,
@@ -48,28 +43,20 @@ impl World {
         report.capacity.cpus = 4;
         report.pools = self.workload.state.pools().map(|pool| pool.id).collect();
         report.networks = self.workload.state.networks().map(|net| net.id).collect();
-        let join = NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        };
-        self.apply(Command::Node(join));
-        self.apply(Command::Node(NodeCommand::GrantLease { node: id }));
+        self.apply(commands::join(report, true));
+        self.apply(commands::grant_lease(id));
         id
     }
 
     /// A guest with 1 GiB of memory and 1 vCPU, and no other requirements.
     pub(crate) fn new_guest(&mut self, name: &str, labels: &[(&str, &str)]) -> NewGuest {
         self.guests += 1;
-        let mut new = self.workload.guest();
+        let mut new = self.workload.plain_guest(CpuChoice::Cluster);
         new.id = GuestId::from_bytes([self.guests; 16]);
         new.name = name.into();
         new.labels = labels.iter().copied().collect();
         new.template.vcpus = 1;
         new.template.memory_bytes = 1 << 30;
-        new.template.cpu = godwit_proto::cluster::CpuChoice::Cluster;
-        new.template.node_selector = godwit_proto::cluster::Labels::none();
-        new.template.volumes.clear();
-        new.template.networks.clear();
         new
     }
 
@@ -84,12 +71,7 @@ impl World {
     pub(crate) fn start_on(&mut self, new: NewGuest, node: NodeId) -> GuestId {
         let guest = new.id;
         self.apply(Command::Guest(GuestCommand::Create(Box::new(new))));
-        self.apply(Command::Guest(GuestCommand::Start {
-            guest,
-            node,
-            expected: None,
-            use_reserve: false,
-        }));
+        self.apply(commands::start(guest, node));
         self.workload.report(guest, ObservedState::Running).unwrap();
         guest
     }

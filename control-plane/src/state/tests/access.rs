@@ -3,8 +3,7 @@
 use godwit_proto::cluster::AccessRole::{Admin, Operator, Viewer};
 use godwit_proto::cluster::{
     AccessCommand, BackupCommand, Command, Credential, Grant, GuestCommand, GuestControl, Identity,
-    Image, ImageCommand, Job, NodeCommand, Project, Quota, ResourceCommand, Resources, Task,
-    VmSnapshot, Volume,
+    Image, ImageCommand, Job, Project, Quota, ResourceCommand, Resources, Task, VmSnapshot, Volume,
 };
 use godwit_proto::codes::ErrorCode::{
     self, AlreadyExists, Denied, InUse, NotFound, RequestInvalid, Unauthenticated, WrongState,
@@ -14,16 +13,9 @@ use godwit_proto::id::IdentityId;
 
 use super::changing::nic;
 use super::replicated::node;
-use super::restored;
 use super::teams::{GIB, Teams, VALID_S, grant};
+use super::{commands, rejected, restored, tasks};
 use crate::invariants;
-use crate::state::Refusal;
-
-#[track_caller]
-fn rejected<T>(result: Result<T, Refusal>, code: ErrorCode) {
-    let refusal = result.map(drop).unwrap_err();
-    assert_eq!(refusal.code(), code, "{refusal}");
-}
 
 #[test]
 fn a_command_that_is_applied_after_a_revocation_an_expiry_or_a_change_of_roles_is_rejected() {
@@ -85,8 +77,7 @@ fn the_state_denies_a_member_other_projects_the_host_and_the_commands_of_nodes()
     rejected(teams.edit("red/web", |vm| vm.boot.kernel = kernel), Denied);
     let bridged = teams.edit("red/web", |vm| vm.networks.push(nic(1)));
     assert!(bridged.unwrap_err().to_string().contains("bridged network"));
-    let lease = NodeCommand::GrantLease { node: node(1) };
-    rejected(teams.apply(Command::Node(lease)), Denied);
+    rejected(teams.apply(commands::grant_lease(node(1))), Denied);
     let fail_over = GuestCommand::FailOver {
         guest: teams.vm("red/web"),
         node: node(1),
@@ -269,11 +260,7 @@ fn what_jobs_create_stays_in_the_project_even_with_the_longest_names() {
         run(&mut teams, task);
         let guest = teams.vm(&vm);
         let snapshot = teams.state().snapshots_of(guest).next().unwrap().id;
-        let task = Task::Rollback {
-            guest,
-            snapshot,
-            start: false,
-        };
+        let task = tasks::rollback(guest, snapshot, false);
         run(&mut teams, task);
         let task = teams.clone_task(&vm, &copy);
         run(&mut teams, task);

@@ -1,27 +1,22 @@
 //! Tests machines that were admitted but have not joined.
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Applied, ClusterCommand, Command, Entry, EntryHeader, FeatureLevel,
-    NodeCommand, RaiseLevel, StateHeader, limits,
+    AdmittedMachine, Applied, ClusterCommand, Command, FeatureLevel, NodeCommand, StateHeader,
+    limits,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{NodeId, Timestamp};
 use godwit_proto::record::{Kind, RawRecord, RecordReader};
 
-use super::restored;
+use super::{commands, restored};
 use crate::invariants;
 use crate::state::{Refusal, State, TIME_TO_JOIN};
-use crate::workload::{Size, Workload};
+use crate::workload::Workload;
 
 const DAY: u64 = TIME_TO_JOIN.as_millis() as u64;
 
 fn workload(nodes: u32) -> Workload {
-    let size = Size {
-        nodes,
-        guests: 9,
-        services: 0,
-    };
-    Workload::full(size, 3)
+    Workload::of_guests(nodes, 9, 3)
 }
 
 fn machine(id: NodeId) -> AdmittedMachine {
@@ -33,13 +28,7 @@ fn machine(id: NodeId) -> AdmittedMachine {
 }
 
 fn apply(state: &mut State, now: u64, command: Command) -> Result<Applied, Refusal> {
-    let header = EntryHeader {
-        now: Timestamp::from_millis(now),
-        actor: "test".into(),
-        request: None,
-        identity: None,
-    };
-    state.try_apply(&Entry { header, command })
+    state.try_apply(&commands::entry(Timestamp::from_millis(now), command))
 }
 
 fn admit(state: &mut State, now: u64, id: NodeId) {
@@ -49,7 +38,7 @@ fn admit(state: &mut State, now: u64, id: NodeId) {
 }
 
 fn remove(node: NodeId) -> Command {
-    Command::Node(NodeCommand::Remove { node, force: false })
+    commands::remove(node, false)
 }
 
 #[test]
@@ -69,10 +58,7 @@ fn a_machine_that_was_admitted_is_known_until_it_joins() {
     assert_eq!((known.name.as_str(), known.since.as_millis()), ("new", now));
     assert!(state.node(report.id).is_none());
     let id = report.id;
-    let join = Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: true,
-    });
+    let join = commands::join(report, true);
     apply(&mut state, now, join).unwrap();
     assert!(state.node(id).is_some());
     assert_eq!(state.admitted().len(), 0);
@@ -103,10 +89,7 @@ fn a_machine_that_is_removed_before_it_joins_never_does() {
 
         admit(state, 4, report.id);
         assert_eq!(state.admitted().len(), 0, "it was removed");
-        let join = Command::Node(NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        });
+        let join = commands::join(report, true);
         let refused = apply(state, 5, join).unwrap_err();
         assert_eq!(refused, Refusal::NeverJoined);
         assert_eq!(refused.code(), ErrorCode::NotMember);
@@ -122,18 +105,10 @@ fn from_level_3_an_admission_is_revoked_without_a_stand_in() {
     admit(state, 1, revoked.id);
     admit(state, 1, joining.id);
     assert_eq!(state.removal(revoked.id, false), remove(revoked.id));
-    let raise = RaiseLevel {
-        level: FeatureLevel::COMMITTED,
-        supporters: state.nodes().map(|node| node.id).collect(),
-    };
-    apply(state, 2, Command::RaiseLevel(raise)).unwrap();
+    let raise = commands::raise_level(state, FeatureLevel::COMMITTED);
+    apply(state, 2, raise).unwrap();
     let [revoke, too_late] = [revoked.id, joining.id].map(|id| state.removal(id, false));
-    let join = |report| {
-        Command::Node(NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        })
-    };
+    let join = |report| commands::join(report, true);
 
     apply(state, 3, revoke.clone()).unwrap();
     assert_eq!((state.nodes().len(), state.admitted().len()), (2, 1));
@@ -234,10 +209,7 @@ fn members_of_an_older_build_come_to_the_same_state_but_for_the_notes() {
     let stand_in = new.stand_in(report.id).unwrap();
     both(&mut new, &mut old, stand_in);
     both(&mut new, &mut old, remove(report.id));
-    let join = Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: true,
-    });
+    let join = commands::join(report, true);
     both(&mut new, &mut old, join);
     assert!(new.snapshot().unwrap() == old.snapshot().unwrap());
 }

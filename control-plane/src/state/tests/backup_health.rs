@@ -1,14 +1,13 @@
 //! A backup that stops is noticed, whatever has stopped it.
 
 use godwit_proto::cluster::{
-    AccessCommand, BackupCommand, BackupSchedule, BackupTarget, ClusterCommand, Command,
-    Credential, Entry, EntryHeader, FeatureLevel, Identity, Job, Labels, ObservedState,
-    SchedulePlan, Task,
+    AccessCommand, BackupCommand, BackupSchedule, ClusterCommand, Command, Credential,
+    FeatureLevel, Identity, Job, Labels, ObservedState, SchedulePlan,
 };
 use godwit_proto::id::{IdentityId, JobId, ScheduleId, TargetId, Timestamp};
 
-use super::replicated::{Cluster, VM, node};
-use super::restored;
+use super::replicated::{Cluster, node};
+use super::{commands, restored, tasks};
 use crate::invariants;
 
 const HOUR: u64 = 3_600_000;
@@ -20,14 +19,7 @@ const LEAD: Command = Command::Cluster(ClusterCommand::Lead { node: node(1) });
 /// A VM with a schedule to `FAR`.
 fn scheduled(mut cluster: Cluster, minutes: &[u16], weekdays: u8) -> Cluster {
     cluster.create_target();
-    let access = Box::new(
-        cluster
-            .state()
-            .object::<BackupTarget>(FAR)
-            .unwrap()
-            .access
-            .clone(),
-    );
+    let access = Box::new(cluster.backup_target(FAR).access.clone());
     let plan = Box::new(SchedulePlan {
         target: FAR,
         guests: Labels::none(),
@@ -49,39 +41,30 @@ fn scheduled(mut cluster: Cluster, minutes: &[u16], weekdays: u8) -> Cluster {
             plan,
         },
     ] {
-        cluster.apply(Command::Backup(command)).unwrap();
+        cluster.backup(command).unwrap();
     }
     cluster
 }
 
 fn begin(cluster: &mut Cluster, target: TargetId) -> JobId {
-    cluster
-        .begin(Task::Backup {
-            guest: VM,
-            target,
-            schedule: None,
-            full: false,
-        })
-        .unwrap()
+    cluster.begin(tasks::backup(target, false)).unwrap()
 }
 
 fn back_up(cluster: &mut Cluster, target: TargetId, succeeds: bool) {
     let job = begin(cluster, target);
     match succeeds {
         true => cluster.finish(job).unwrap(),
-        false => cluster
-            .apply(Command::Backup(BackupCommand::CancelJob(job)))
-            .unwrap(),
+        false => cluster.cancel(job).unwrap(),
     }
 }
 
 fn trigger(cluster: &mut Cluster, due: Timestamp) {
     cluster
-        .apply(Command::Backup(BackupCommand::Trigger {
+        .backup(BackupCommand::Trigger {
             schedule: SCHEDULE,
             due,
             missed: None,
-        }))
+        })
         .unwrap();
 }
 
@@ -90,21 +73,12 @@ fn after(cluster: &Cluster, hours: u64) -> Timestamp {
 }
 
 fn set_back(cluster: &mut Cluster, by: u8, clock: Timestamp, leader: Timestamp) -> bool {
-    let header = EntryHeader {
-        now: leader,
-        actor: "test".into(),
-        request: None,
-        identity: None,
-    };
     let command = Command::Cluster(ClusterCommand::SetTimeBack {
         node: node(by),
         clock,
     });
-    cluster
-        .workload
-        .state
-        .try_apply(&Entry { header, command })
-        .is_ok()
+    let entry = commands::entry(leader, command);
+    cluster.workload.state.try_apply(&entry).is_ok()
 }
 
 #[test]
@@ -117,17 +91,14 @@ fn a_failure_lasts_until_a_backup_to_the_same_target_succeeds() {
             failing[step / 2] = step % 2 == 1;
             back_up(&mut cluster, [FAR, NEAR][step / 2], !failing[step / 2]);
         }
-        let has_error =
-            |cluster: &Cluster| cluster.vm().backups.as_ref().unwrap().last_error.is_some();
+        let has_error = |cluster: &Cluster| cluster.backups().last_error.is_some();
         let problems = cluster.state().backup_problems(after(&cluster, 0));
         assert_eq!(
             [FAR, NEAR].map(|id| problems.iter().any(|one| one.target.unwrap().id == id)),
             failing
         );
         assert_eq!(has_error(&cluster), failing.contains(&true));
-        cluster
-            .apply(Command::Backup(BackupCommand::DeleteTarget(NEAR)))
-            .unwrap();
+        cluster.backup(BackupCommand::DeleteTarget(NEAR)).unwrap();
         assert_eq!(has_error(&cluster), failing[0]);
     }
 }
@@ -256,9 +227,7 @@ fn nothing_waits_for_the_future_after_the_time_was_set_back() {
         state.object_named::<Job>(&queued.meta.name).unwrap().id,
         queued.id
     );
-    cluster
-        .apply(Command::Backup(BackupCommand::CancelJob(queued.id)))
-        .unwrap();
+    cluster.cancel(queued.id).unwrap();
     trigger(&mut cluster, future);
     assert_eq!(cluster.state().unfinished_jobs().count(), 1);
 }

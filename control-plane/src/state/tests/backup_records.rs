@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 
 use godwit_proto::api::{Backup, BackupSource};
-use godwit_proto::cluster::{
-    BackupCommand, BackupRef, BackupStatus, BackupTarget, Command, Entry, EntryHeader, JobResult,
-    LostBackup, Task,
-};
+use godwit_proto::cluster::{BackupCommand, BackupRef, BackupStatus, JobResult, LostBackup};
 use godwit_proto::id::{GuestId, JobId, TargetId, Timestamp};
 
 use super::replicated::{Cluster, VM};
+use super::{commands, tasks};
 use crate::state::Refusal;
 use crate::workload::Random;
 
@@ -40,16 +38,11 @@ impl Rig {
     }
 
     fn apply(&mut self, command: BackupCommand) -> Result<(), Refusal> {
-        self.cluster.apply(Command::Backup(command))
+        self.cluster.backup(command)
     }
 
     fn begin_backup(&mut self) -> JobId {
-        let task = Task::Backup {
-            guest: VM,
-            target: self.target,
-            schedule: None,
-            full: false,
-        };
+        let task = tasks::backup(self.target, false);
         self.cluster.begin(task).unwrap()
     }
 
@@ -74,11 +67,7 @@ impl Rig {
     }
 
     fn begin_verification(&mut self) -> JobId {
-        let task = Task::Verify {
-            target: self.target,
-            vm: None,
-            backup: None,
-        };
+        let task = tasks::verify(self.target, None);
         self.cluster.begin(task).unwrap()
     }
 
@@ -130,13 +119,8 @@ impl Rig {
 
     /// The lost backups, and whether the VM's backup status has an error.
     fn losses(&self) -> (Option<String>, bool) {
-        let target = self
-            .cluster
-            .state()
-            .object::<BackupTarget>(self.target)
-            .unwrap();
-        let backups = self.cluster.vm().backups.as_ref().unwrap();
-        (target.describe_lost(), backups.last_error.is_some())
+        let lost = self.cluster.backup_target(self.target).describe_lost();
+        (lost, self.cluster.backups().last_error.is_some())
     }
 }
 
@@ -165,27 +149,12 @@ fn a_lost_backup_is_reported_until_that_is_accepted_and_its_vm_until_a_new_backu
     .unwrap();
     rig.cluster.finish(job).unwrap();
     for (task, lost) in [
+        (tasks::prune(target), Some("3 backups: 1, 2, x".into())),
         (
-            Task::Prune {
-                target,
-                is_forced: false,
-            },
+            tasks::repair(target, false),
             Some("3 backups: 1, 2, x".into()),
         ),
-        (
-            Task::Repair {
-                target,
-                accepts_loss: false,
-            },
-            Some("3 backups: 1, 2, x".into()),
-        ),
-        (
-            Task::Repair {
-                target,
-                accepts_loss: true,
-            },
-            None,
-        ),
+        (tasks::repair(target, true), None),
     ] {
         let job = rig.cluster.begin(task).unwrap();
         rig.cluster.finish(job).unwrap();
@@ -232,11 +201,8 @@ fn a_deletion_applies_to_each_name_of_a_target_but_not_to_its_mirror() {
     for (suffix, remaining) in [("/", 0), ("-mirror", 1)] {
         let mut rig = Rig::new();
         rig.back_up(1);
-        let first = rig.cluster.state().object::<BackupTarget>(rig.target);
-        let (id, mut access) = (
-            TargetId::from_bytes([2; 16]),
-            Box::new(first.unwrap().access.clone()),
-        );
+        let id = TargetId::from_bytes([2; 16]);
+        let mut access = Box::new(rig.cluster.backup_target(rig.target).access.clone());
         access.location.push_str(suffix);
         rig.apply(BackupCommand::PutTarget {
             id,
@@ -283,19 +249,8 @@ fn the_record_of_a_deleted_backup_stays_for_a_day() {
         let job = rig.begin_verification();
         let state = &mut rig.cluster.workload.state;
         let now = Timestamp::from_millis(state.now().as_millis() + hours * 3_600_000);
-        let header = EntryHeader {
-            now,
-            actor: "test".into(),
-            request: None,
-            identity: None,
-        };
-        let command = Command::Backup(BackupCommand::FinishJob {
-            job,
-            attempt: 1,
-            sizes: Vec::new(),
-            result: Box::default(),
-        });
-        state.try_apply(&Entry { header, command }).unwrap();
+        let finish = commands::finish_job(job, Vec::new());
+        state.try_apply(&commands::entry(now, finish)).unwrap();
         assert_eq!(state.backup_records(rig.target, None).count(), records);
     }
 }

@@ -2,13 +2,14 @@
 //! partially, and never cause a panic.
 
 use godwit_proto::cluster::{
-    Capacity, ClusterCommand, Command, Desired, GuestCommand, LeaseProfile, NodeCommand,
-    Overcommit, ResourceCommand, Settings, Strategy, Strength, limits,
+    Capacity, ClusterCommand, Command, Desired, GuestCommand, LeaseProfile, Overcommit,
+    ResourceCommand, Settings, Strategy, Strength, limits,
 };
 use godwit_proto::cluster::{Labels, RuleKind, Scope};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{GuestId, NodeId, RuleId};
 
+use super::commands;
 use crate::state::Refusal;
 use crate::workload::{Size, Workload};
 
@@ -118,12 +119,7 @@ fn a_wiped_node_under_its_old_name_is_told_what_to_do() {
     let mut report = workload.node(0);
     report.name.clone_from(&known.meta.name);
     report.id = NodeId::from_bytes([0xaa; 16]);
-    let join = |report| {
-        Command::Node(NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        })
-    };
+    let join = |report| commands::join(report, true);
     let refusal = refused(&mut workload, join(report.clone()));
     assert!(matches!(refusal, Refusal::NameTaken { .. }));
     report.id = known.id;
@@ -152,11 +148,7 @@ fn absurd_nodes_are_refused() {
     ] {
         let mut report = workload.node(7);
         report.capacity = capacity;
-        let join = NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        };
-        let refusal = refused(&mut workload, Command::Node(join));
+        let refusal = refused(&mut workload, commands::join(report, true));
         assert_eq!(refusal.code(), ErrorCode::RequestInvalid);
     }
 }
@@ -224,11 +216,7 @@ fn rules_about_everybody_or_of_no_weight_are_refused() {
 fn what_is_not_there_is_not_found() {
     let mut workload = workload();
     let guest = GuestId::from_bytes([0xaa; 16]);
-    let stop = GuestCommand::Stop {
-        guest,
-        expected: None,
-    };
-    let refusal = refused(&mut workload, Command::Guest(stop));
+    let refusal = refused(&mut workload, commands::stop(guest));
     assert_eq!(refusal.code(), ErrorCode::NotFound);
     let object = godwit_proto::cluster::ObjectRef::Guest(guest);
     assert_eq!(refusal.to_string(), format!("{object} not found"));
@@ -238,23 +226,14 @@ fn what_is_not_there_is_not_found() {
 fn a_running_guest_is_neither_changed_nor_deleted_nor_started_twice() {
     let mut workload = workload();
     let running = workload.state.guests().next().unwrap().clone();
-    let (guest, expected) = (running.id, None);
+    let guest = running.id;
     let node = running.ownership.hosts().next().unwrap();
     for command in [
-        GuestCommand::Delete { guest, expected },
-        GuestCommand::Update {
-            guest,
-            template: running.template.clone(),
-            expected,
-        },
-        GuestCommand::Start {
-            guest,
-            node,
-            expected,
-            use_reserve: false,
-        },
+        commands::delete(guest),
+        commands::update(guest, running.template.clone()),
+        commands::start(guest, node),
     ] {
-        let refusal = refused(&mut workload, Command::Guest(command));
+        let refusal = refused(&mut workload, command);
         assert_eq!(refusal.code(), ErrorCode::WrongState, "{refusal}");
         assert!(refusal.fix().is_some());
     }

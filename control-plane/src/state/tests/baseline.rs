@@ -1,41 +1,26 @@
 //! Tests the CPU features that guests are promised.
 
-use godwit_proto::cluster::{
-    ClusterCommand, Command, CpuChoice, Labels, NodeCommand, NodeProcessor, NodeReport,
-};
+use godwit_proto::cluster::{ClusterCommand, Command, CpuChoice, NodeProcessor, NodeReport};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::NodeId;
 
+use super::commands;
 use crate::scheduler::Scheduler;
 use crate::state::Refusal;
-use crate::workload::{Size, Workload};
-
-const EMPTY: Size = Size {
-    nodes: 0,
-    guests: 0,
-    services: 0,
-};
+use crate::workload::Workload;
 
 fn report(number: u8, features: &[&str]) -> NodeReport {
-    let mut report = Workload::new(EMPTY, 2).node(0);
+    let mut report = Workload::of_nodes(0, 2).node(0);
     report.id = NodeId::from_bytes([number; 16]);
     report.name = format!("n{number}");
     report.cpu.features.features = features.iter().map(ToString::to_string).collect();
     report
 }
 
-fn tell(workload: &mut Workload, report: NodeReport, lower: bool) -> Result<(), Refusal> {
-    workload.apply(Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: lower,
-    }))?;
-    Ok(())
-}
-
 fn join(workload: &mut Workload, report: NodeReport, lower: bool) -> Result<(), Refusal> {
     let node = report.id;
-    tell(workload, report, lower)?;
-    workload.apply(Command::Node(NodeCommand::GrantLease { node }))?;
+    workload.apply(commands::join(report, lower))?;
+    workload.apply(commands::grant_lease(node))?;
     Ok(())
 }
 
@@ -52,7 +37,7 @@ fn promised(workload: &Workload) -> Vec<String> {
 
 #[test]
 fn a_node_below_the_baseline_is_told_what_it_lacks_and_joins_only_when_that_is_wanted() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["avx", "avx2", "sse2"]), false).unwrap();
     join(
         &mut workload,
@@ -80,7 +65,7 @@ fn promise(workload: &mut Workload) {
 
 #[test]
 fn the_baseline_is_what_all_members_have_until_somebody_was_promised_more() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["avx", "avx2", "sse2"]), false).unwrap();
     join(&mut workload, report(2, &["avx", "sse2"]), false).unwrap();
     assert_eq!(promised(&workload), ["avx", "sse2"]);
@@ -93,13 +78,15 @@ fn the_baseline_is_what_all_members_have_until_somebody_was_promised_more() {
 
 #[test]
 fn a_member_that_lost_kvm_is_taken_as_it_is_and_gets_no_guest_that_was_promised_more() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["avx", "sse2"]), false).unwrap();
     join(&mut workload, report(2, &["avx", "sse2"]), false).unwrap();
     promise(&mut workload);
     let mut weaker = report(1, &["sse2"]);
     weaker.cpu.processor = NodeProcessor::Software { max_vcpus: 8 };
-    tell(&mut workload, weaker.clone(), false).unwrap();
+    workload
+        .apply(commands::join(weaker.clone(), false))
+        .unwrap();
     assert_eq!(workload.state.node(weaker.id).unwrap().cpu, weaker.cpu);
     assert_eq!(promised(&workload), ["avx", "sse2"]);
     let guest = workload.state.guests().next().unwrap().id;
@@ -114,7 +101,7 @@ fn a_member_that_lost_kvm_is_taken_as_it_is_and_gets_no_guest_that_was_promised_
 
 #[test]
 fn a_node_of_another_vendor_never_joins() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["sse2"]), false).unwrap();
     let mut other = report(2, &["sse2"]);
     other.cpu.features.vendor = "AuthenticAMD".into();
@@ -130,14 +117,10 @@ fn a_node_of_another_vendor_never_joins() {
 
 #[test]
 fn a_guest_keeps_what_it_was_promised_when_the_baseline_falls() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["avx", "sse2"]), false).unwrap();
     let guest = |workload: &mut Workload, cpu| {
-        let mut new = workload.guest();
-        new.template.cpu = cpu;
-        new.template.networks.clear();
-        new.template.volumes.clear();
-        new.template.node_selector = Labels::none();
+        let new = workload.plain_guest(cpu);
         let id = new.id;
         workload.make(new);
         id
@@ -146,33 +129,21 @@ fn a_guest_keeps_what_it_was_promised_when_the_baseline_falls() {
     join(&mut workload, report(2, &["sse2"]), true).unwrap();
     let late = guest(&mut workload, CpuChoice::Cluster);
     let first = NodeId::from_bytes([1; 16]);
-    let cordon = NodeCommand::Cordon {
-        node: first,
-        reason: String::new(),
-        use_reserve: false,
-    };
-    workload.apply(Command::Node(cordon)).unwrap();
+    workload.apply(commands::cordon(first, "")).unwrap();
     let mut scheduler = Scheduler::new();
     assert_eq!(workload.start(&mut scheduler, early), None);
     assert!(workload.start(&mut scheduler, late).is_some());
-    let uncordon = NodeCommand::Uncordon {
-        node: first,
-        plan: None,
-    };
-    workload.apply(Command::Node(uncordon)).unwrap();
+    workload.apply(commands::uncordon(first)).unwrap();
     assert_eq!(workload.start(&mut scheduler, early), Some(first));
 }
 
 #[test]
 fn the_baseline_rises_only_when_that_is_asked_for() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     join(&mut workload, report(1, &["avx", "sse2"]), false).unwrap();
     join(&mut workload, report(2, &["sse2"]), true).unwrap();
-    let remove = NodeCommand::Remove {
-        node: NodeId::from_bytes([2; 16]),
-        force: false,
-    };
-    workload.apply(Command::Node(remove)).unwrap();
+    let remove = commands::remove(NodeId::from_bytes([2; 16]), false);
+    workload.apply(remove).unwrap();
     assert_eq!(promised(&workload), ["sse2"]);
     let raise = ClusterCommand::RaiseBaseline;
     workload.apply(Command::Cluster(raise)).unwrap();
@@ -181,7 +152,7 @@ fn the_baseline_rises_only_when_that_is_asked_for() {
 
 #[test]
 fn promises_that_nobody_holds_are_forgotten_when_there_are_many() {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     let all: Vec<String> = (0..200).map(|number| format!("f{number:03}")).collect();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
     join(&mut workload, report(1, &all), false).unwrap();

@@ -1,13 +1,14 @@
 //! A cluster for tests whose VM has hot plug, and the parts of its user and its node.
 
 use godwit_proto::cluster::{
-    ChangeStatus, Command, DesiredGuest, GuestCommand, GuestControl, GuestTemplate, HardwareTarget,
-    NetworkAttachment, ObservedState, ResourceCommand, VolumeAttachment,
+    ChangeStatus, Command, DesiredGuest, GuestControl, GuestTemplate, HardwareTarget,
+    NetworkAttachment, ObservedState, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NetworkId, PoolId};
 use godwit_proto::process::HardwareStatus;
 
+use super::commands;
 use super::replicated::{Cluster, VM, node, volume};
 use crate::agent::hardware::Change;
 use crate::controller::desired;
@@ -79,18 +80,10 @@ impl Cluster {
         self
     }
 
-    pub(super) fn create_shared(&mut self, number: u8, pool: PoolId) {
-        self.apply(Command::Resource(ResourceCommand::CreateVolume {
-            id: volume(number),
-            name: format!("v{number}"),
-            pool,
-            node: None,
-            size_bytes: GIB,
-            content: None,
-            replicas: 0,
-            image: None,
-        }))
-        .unwrap();
+    pub(crate) fn create_shared(&mut self, number: u8, pool: PoolId) {
+        let create =
+            commands::create_volume(volume(number), &format!("v{number}"), pool, None, GIB);
+        self.apply(create).unwrap();
     }
 
     /// Starts another VM of this size on a node.
@@ -102,33 +95,20 @@ impl Cluster {
         );
         new.template.volumes.clear();
         (new.template.memory_bytes, new.template.slots) = (memory_bytes, Default::default());
-        let start = GuestCommand::Start {
-            guest: new.id,
-            node: node(on),
-            expected: None,
-            use_reserve: false,
-        };
+        let start = commands::start(new.id, node(on));
         self.workload.make(new);
-        self.apply(Command::Guest(start)).unwrap();
+        self.apply(start).unwrap();
     }
 
     /// Edits the stopped VM.
     pub(super) fn update(&mut self, edit: impl FnOnce(&mut GuestTemplate)) -> Outcome {
         let mut template = self.vm().template.clone();
         edit(&mut template);
-        self.apply(Command::Guest(GuestCommand::Update {
-            guest: VM,
-            template,
-            expected: None,
-        }))
+        self.apply(commands::update(VM, template))
     }
 
-    pub(super) fn control(&mut self, control: GuestControl) -> Outcome {
-        self.apply(Command::Guest(GuestCommand::Control {
-            guest: VM,
-            control: Box::new(control),
-            expected: None,
-        }))
+    pub(crate) fn control(&mut self, control: GuestControl) -> Outcome {
+        self.apply(commands::control(VM, control))
     }
 
     /// Edits the running VM.
@@ -145,10 +125,7 @@ impl Cluster {
     }
 
     pub(super) fn stop(&mut self) -> Outcome {
-        self.apply(Command::Guest(GuestCommand::Stop {
-            guest: VM,
-            expected: None,
-        }))
+        self.apply(commands::stop(VM))
     }
 
     pub(super) fn crash(&mut self) -> Outcome {
@@ -206,7 +183,7 @@ impl Cluster {
     }
 
     pub(super) fn is_attached(&self, number: u8) -> bool {
-        self.state().volume(volume(number)).unwrap().attached == Some(VM)
+        self.volume(volume(number)).attached == Some(VM)
     }
 
     pub(super) fn is_on(&self, number: u8) -> bool {

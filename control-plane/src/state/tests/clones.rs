@@ -14,13 +14,6 @@ fn stopped(level: FeatureLevel) -> Cluster {
     cluster
 }
 
-fn running() -> Cluster {
-    let mut cluster = stopped(FeatureLevel::SUPPORTED);
-    cluster.start(1).unwrap();
-    cluster.sync();
-    cluster
-}
-
 fn plans(cluster: &Cluster, job: JobId) -> Vec<ClonePlan> {
     cluster.state().clone_plans(cluster.job(job))
 }
@@ -32,7 +25,7 @@ fn only_the_clone_of_a_stopped_vm_needs_the_writers_report() {
         Vec::from_iter(each.map(|one| (one.node, one.source == volume(1), one.needs_report)))
     };
     for (mut cluster, expected) in [
-        (running(), vec![(node(2), true, false)]),
+        (Cluster::running(3), vec![(node(2), true, false)]),
         (
             stopped(FeatureLevel::SUPPORTED),
             vec![(node(2), true, true)],
@@ -42,7 +35,7 @@ fn only_the_clone_of_a_stopped_vm_needs_the_writers_report() {
         let job = cluster.begin_snapshot();
         assert_eq!(summary(plans(&cluster, job)), expected);
     }
-    let mut cluster = running();
+    let mut cluster = Cluster::running(3);
     let snapshot = cluster.snapshot();
     cluster.settle();
     let job = cluster.begin(rollback(snapshot)).unwrap();
@@ -51,7 +44,7 @@ fn only_the_clone_of_a_stopped_vm_needs_the_writers_report() {
 
 #[test]
 fn a_clone_is_invalid_after_its_replica_was_dropped_or_found_to_differ() {
-    let mut cluster = running();
+    let mut cluster = Cluster::running(3);
     let job = cluster.begin_snapshot();
     let before = plans(&cluster, job);
     cluster.drop_replica(1, 2).unwrap();
@@ -65,7 +58,7 @@ fn a_clone_is_invalid_after_its_replica_was_dropped_or_found_to_differ() {
 
 #[test]
 fn a_reported_clone_is_added_only_where_it_was_planned_and_is_not_in_sync() {
-    let mut cluster = running();
+    let mut cluster = Cluster::running(3);
     let job = cluster.begin_snapshot();
     let copy = cluster.job(job).volumes[0];
     let command = Command::Backup(BackupCommand::ReplicateJob {
@@ -76,7 +69,7 @@ fn a_reported_clone_is_added_only_where_it_was_planned_and_is_not_in_sync() {
     });
     cluster.apply(command.clone()).unwrap();
     cluster.apply(command).unwrap();
-    let found = cluster.state().volume(copy).unwrap().mirrored().unwrap();
+    let found = cluster.volume(copy).mirrored().unwrap();
     assert_eq!(
         Vec::from_iter(found.replicas.iter().map(|one| (one.node, one.sync))),
         [(node(1), SyncState::InSync), (node(2), SyncState::New)]

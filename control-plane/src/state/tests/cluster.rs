@@ -6,18 +6,14 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{NodeId, OperationId, PoolId, VolumeId};
 
+use super::{assert_refused, commands};
 use crate::state::Refusal;
-use crate::workload::{Size, Workload, plain_drain};
+use crate::workload::{Workload, plain_drain};
 
 const DRAIN: OperationId = OperationId::from_bytes([1; 16]);
 
 fn workload(guests: u32) -> (Workload, NodeId) {
-    let size = Size {
-        nodes: 2,
-        guests,
-        services: 0,
-    };
-    let workload = Workload::full(size, 8);
+    let workload = Workload::of_guests(2, guests, 8);
     let guests = workload.state.guests();
     let owner = guests
         .filter_map(|guest| guest.ownership.hosts().next())
@@ -89,37 +85,13 @@ fn a_drain_is_paused_resumed_and_given_up() {
 fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
     let (mut workload, node) = workload(0);
     let pool = PoolId::from_bytes([9; 16]);
-    let create = ResourceCommand::CreatePool {
-        id: pool,
-        name: "local".into(),
-        kind: PoolKind::Local,
-        path: "pools/local".into(),
-    };
-    workload.apply(Command::Resource(create)).unwrap();
+    let create = commands::create_pool(pool, "local", PoolKind::Local, "pools/local");
+    workload.apply(create).unwrap();
     let volume = VolumeId::from_bytes([9; 16]);
-    let create = |node| {
-        Command::Resource(ResourceCommand::CreateVolume {
-            replicas: 0,
-            id: volume,
-            name: "root".into(),
-            pool,
-            node,
-            size_bytes: 4096,
-            content: None,
-            image: None,
-        })
-    };
-    let nameless = workload.apply(create(None)).unwrap_err();
-    assert!(
-        nameless.to_string().contains("must be specified"),
-        "{nameless}"
-    );
-    let unreachable = workload.apply(create(Some(node))).unwrap_err();
-    assert!(
-        unreachable
-            .to_string()
-            .contains("has no access to pool local")
-    );
+    let create = |node| commands::create_volume(volume, "root", pool, node, 4096);
+    assert_refused(workload.apply(create(None)), "must be specified");
+    let unreachable = workload.apply(create(Some(node)));
+    assert_refused(unreachable, "has no access to pool local");
     let known = workload.state.node(node).unwrap().clone();
     let mut report = workload.node(0);
     (report.id, report.name) = (node, known.meta.name);
@@ -127,11 +99,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
     report.cpu = known.cpu;
     report.pools = vec![pool];
     report.networks = known.networks;
-    let join = NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: false,
-    };
-    node_command(&mut workload, join).unwrap();
+    workload.apply(commands::join(report, false)).unwrap();
     workload.apply(create(Some(node))).unwrap();
 
     let mut new = workload.guest();
@@ -141,11 +109,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
         let create = GuestCommand::Create(Box::new(new.clone()));
         workload.apply(Command::Guest(create))
     };
-    let refused = made(&mut workload, &new).unwrap_err();
-    assert!(
-        refused.to_string().contains("local to one node"),
-        "{refused}"
-    );
+    assert_refused(made(&mut workload, &new), "local to one node");
     new.failover = FailoverPolicy::Never;
     made(&mut workload, &new).unwrap();
     let other = workload
@@ -154,13 +118,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
         .find(|other| other.id != node)
         .unwrap()
         .id;
-    let start = GuestCommand::Start {
-        guest: new.id,
-        node: other,
-        expected: None,
-        use_reserve: false,
-    };
-    let refused = workload.apply(Command::Guest(start)).unwrap_err();
+    let refused = workload.apply(commands::start(new.id, other)).unwrap_err();
     assert!(matches!(refused, Refusal::DoesNotFit { .. }));
     let causes = refused.to_coded_error().causes.join("; ");
     assert!(causes.contains("volume root is local to node"), "{causes}");
@@ -180,14 +138,10 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
 
     // A volume whose image is being removed cannot be attached, and its deletion can be requested
     // twice.
-    let guest = new.id;
-    let expected = None;
-    let forget = Command::Guest(GuestCommand::Delete { guest, expected });
-    workload.apply(forget).unwrap();
+    workload.apply(commands::delete(new.id)).unwrap();
     workload.apply(Command::Resource(erase(volume))).unwrap();
     workload.apply(Command::Resource(erase(volume))).unwrap();
-    let refused = made(&mut workload, &second).unwrap_err();
-    assert!(refused.to_string().contains("being deleted"), "{refused}");
+    assert_refused(made(&mut workload, &second), "being deleted");
     workload.apply(Command::Resource(delete(volume))).unwrap();
     assert!(workload.state.volume(volume).is_none());
 }

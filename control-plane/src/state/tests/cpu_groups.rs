@@ -1,11 +1,12 @@
 //! Clusters with several CPU vendors and generations, and hosts whose CPU changes (CLU-36).
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, CpuChoice, CpuGrouping, CpuLevel, Desired, FeatureLevel, GuestCommand,
-    NodeCommand, NodeReport, ObservedState, RaiseLevel,
+    ClusterCommand, Command, CpuChoice, CpuGrouping, CpuLevel, FeatureLevel, NodeReport,
+    ObservedState,
 };
 
-use super::replicated::{Cluster, VM, node};
+use super::commands;
+use super::replicated::{Cluster, node};
 use crate::plan;
 use crate::scheduler::cpu_groups;
 
@@ -29,14 +30,7 @@ impl Cluster {
             cluster.add_cpu(number, *cpu);
         }
         cluster.create_vm(&[]);
-        let mut template = cluster.vm().template.clone();
-        template.cpu = CpuChoice::Cluster;
-        let update = GuestCommand::Update {
-            guest: VM,
-            template,
-            expected: None,
-        };
-        cluster.apply(Command::Guest(update)).unwrap();
+        cluster.update(|vm| vm.cpu = CpuChoice::Cluster).unwrap();
         cluster
     }
 
@@ -76,11 +70,7 @@ impl Cluster {
     }
 
     fn restart_on(&mut self, number: u8) {
-        let stop = GuestCommand::Stop {
-            guest: VM,
-            expected: None,
-        };
-        self.apply(Command::Guest(stop)).unwrap();
+        self.stop().unwrap();
         self.observe(ObservedState::Stopped).unwrap();
         self.start(number).unwrap();
     }
@@ -106,16 +96,7 @@ fn an_old_host_holds_back_no_other_and_vms_migrate_only_to_what_is_safe() {
             (features.into(), targets)
         );
     }
-    let settings = Desired {
-        cpu_grouping: Some(CpuGrouping::Vendor),
-        ..cluster.state().settings().unchanged()
-    };
-    cluster
-        .apply(Command::Cluster(ClusterCommand::Configure {
-            settings,
-            expected: None,
-        }))
-        .unwrap();
+    cluster.configure(|settings| settings.cpu_grouping = Some(CpuGrouping::Vendor));
     cluster.start(1).unwrap();
     assert_eq!(cluster.live_targets(), [2, 3]);
 }
@@ -201,12 +182,7 @@ fn a_new_host_lowers_the_baseline_of_existing_vms_only_on_request() {
     assert_eq!(cluster.live_targets(), [2]);
 
     let report = Cluster::report_of(4, |report| set(report, OLD));
-    cluster
-        .apply(Command::Node(NodeCommand::Join {
-            report,
-            lower_baseline: true,
-        }))
-        .unwrap();
+    cluster.apply(commands::join(report, true)).unwrap();
     cluster.restart_on(1);
     assert_eq!(cluster.live_targets(), [2, 3, 4]);
 }
@@ -214,13 +190,7 @@ fn a_new_host_lowers_the_baseline_of_existing_vms_only_on_request() {
 #[test]
 fn an_upgraded_cluster_keeps_its_single_baseline() {
     let mut cluster = Cluster::of_cpus(FeatureLevel::OPERATIONS, &[NEW, NEW, OLD]);
-    let supporters = (1..=3).map(node).collect();
-    cluster
-        .apply(Command::RaiseLevel(RaiseLevel {
-            level: FeatureLevel::HEALTH,
-            supporters,
-        }))
-        .unwrap();
+    cluster.raise_level(FeatureLevel::HEALTH);
     cluster.start(1).unwrap();
     assert_eq!(
         (cluster.groups().len(), cluster.live_targets()),

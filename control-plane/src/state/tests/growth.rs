@@ -7,12 +7,12 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Timestamp;
 
+use super::assert_refused;
 use super::replicated::{Cluster, node, volume};
+use super::resize::file;
 use super::teams::{GIB, Teams};
 use crate::state::{Cancellation, State};
-use crate::volumes::{
-    FileFacts, GrowthStep, VolumeError, check_length, growth_canceled, growth_step,
-};
+use crate::volumes::{GrowthStep, VolumeError, check_length, growth_canceled, growth_step};
 
 const fn begin(volume: &Volume, size_bytes: u64) -> Command {
     Command::Resource(ResourceCommand::BeginGrowth {
@@ -31,8 +31,15 @@ fn end(volume: &Volume, by: u8, error: Option<CodedError>) -> Command {
     })))
 }
 
+fn quota(disk_bytes: u64) -> Quota {
+    Quota {
+        disk_bytes: Some(disk_bytes),
+        ..Quota::default()
+    }
+}
+
 fn first(cluster: &Cluster) -> &Volume {
-    cluster.state().volume(volume(1)).unwrap()
+    cluster.volume(volume(1))
 }
 
 fn records(state: &State) -> Vec<&OperationRecord> {
@@ -42,25 +49,12 @@ fn records(state: &State) -> Vec<&OperationRecord> {
 }
 
 fn step(volume: &Volume, size_bytes: u64) -> GrowthStep {
-    growth_step(
-        volume,
-        false,
-        Some(FileFacts {
-            size_bytes,
-            inode: 7,
-        }),
-        None,
-    )
-    .unwrap()
+    growth_step(volume, false, Some(file(size_bytes)), None).unwrap()
 }
 
 #[test]
 fn a_resize_reserves_its_quota_until_it_ends() {
     let mut teams = Teams::new();
-    let quota = |bytes| Quota {
-        disk_bytes: Some(bytes),
-        ..Quota::default()
-    };
     teams.set_quota("red", quota(3 * GIB)).unwrap();
     let [a, b] = ["red/a", "red/b"].map(|name| {
         teams.create_volume(name, GIB).unwrap();
@@ -69,13 +63,7 @@ fn a_resize_reserves_its_quota_until_it_ends() {
     teams.apply(a.clone()).unwrap();
     teams.apply(a).unwrap();
     assert_eq!(records(teams.state()).len(), 1);
-    assert!(
-        teams
-            .apply(b.clone())
-            .unwrap_err()
-            .to_string()
-            .contains("quota")
-    );
+    assert_refused(teams.apply(b.clone()), "quota");
     for (name, is_reserved) in [("red/a", true), ("red/b", false)] {
         let volume = teams.named(name);
         assert_eq!(check_length(volume, 2 * GIB, 0).is_ok(), is_reserved);
@@ -96,10 +84,6 @@ fn a_resize_reserves_its_quota_until_it_ends() {
 #[test]
 fn the_fix_for_an_oversized_file_works() {
     let mut teams = Teams::new();
-    let quota = |bytes| Quota {
-        disk_bytes: Some(bytes),
-        ..Quota::default()
-    };
     teams.set_quota("red", quota(GIB)).unwrap();
     teams.create_volume("red/a", GIB).unwrap();
     let volume = teams.named::<Volume>("red/a");
@@ -125,13 +109,7 @@ fn a_resize_delays_a_migration_and_follows_a_failover() {
     let mut cluster = Cluster::running(3);
     cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
     cluster.apply(begin(first(&cluster), 3 * GIB)).unwrap_err();
-    assert!(
-        cluster
-            .migrate(2)
-            .unwrap_err()
-            .to_string()
-            .contains("resize-v1")
-    );
+    assert_refused(cluster.migrate(2), "resize-v1");
     cluster.lapse(1).unwrap();
     cluster.fail_over(2).unwrap();
     assert_eq!(cluster.state().growing_on(node(2)).count(), 1);
@@ -169,8 +147,7 @@ fn a_resize_is_canceled_only_if_its_file_has_not_grown() {
     cluster.apply(begin(first(&cluster), 2 * GIB)).unwrap();
     cluster.apply(report).unwrap_err();
     cluster.apply(*cancel).unwrap_err();
-    let erase = ResourceCommand::EraseVolume { id: volume(1) };
-    cluster.apply(Command::Resource(erase)).unwrap();
+    cluster.erase(1).unwrap();
     assert_eq!(cluster.state().open_records().count(), 0);
 }
 

@@ -1,14 +1,13 @@
 //! Pausing, rebooting, renaming and protecting a VM.
 
 use godwit_proto::cluster::{
-    Command, DrainPlan, DrainWay, GuestCommand, GuestControl, ObservedState, Owner, PlannedMove,
-    RunIntent, VmSnapshot,
+    DrainPlan, DrainWay, GuestControl, ObservedState, Owner, PlannedMove, RunIntent, VmSnapshot,
 };
 use godwit_proto::id::OperationId;
 
 use super::changing::{GIB, assert_rejected};
 use super::replicated::{Cluster, VM, node};
-use super::restored;
+use super::{commands, restored};
 use crate::scheduler::Space;
 use crate::state::Refusal;
 use crate::{grace, plan};
@@ -36,14 +35,9 @@ fn a_reboot_stops_the_process_and_starts_another_on_the_same_node_even_if_that_i
 #[test]
 fn a_reboot_uses_a_grace_period_that_is_shorter_than_the_default() {
     let mut cluster = Cluster::with_local_disks();
-    let set_policy = GuestCommand::SetPolicy {
-        guest: VM,
-        labels: [(grace::LABEL, "1")].into_iter().collect(),
-        failover: cluster.vm().failover,
-        expected: None,
-        options: Default::default(),
-    };
-    cluster.apply(Command::Guest(set_policy)).unwrap();
+    let labels = [(grace::LABEL, "1")].into_iter().collect();
+    let set_policy = commands::set_policy(VM, labels, cluster.vm().failover);
+    cluster.apply(set_policy).unwrap();
     assert_eq!(grace::of_stop(cluster.state(), VM), grace::DEFAULT);
     cluster.control(GuestControl::Reboot).unwrap();
     assert_eq!(grace::of_stop(cluster.state(), VM).as_secs(), 1);
@@ -167,10 +161,7 @@ fn a_protected_vm_is_not_deleted() {
     let mut cluster = Cluster::with_shared_disks();
     cluster.control(GuestControl::Protect(true)).unwrap();
     cluster.observe(ObservedState::Stopped).unwrap();
-    let delete = Command::Guest(GuestCommand::Delete {
-        guest: VM,
-        expected: None,
-    });
+    let delete = commands::delete(VM);
     assert_rejected(cluster.apply(delete.clone()), "protected");
     cluster.control(GuestControl::Protect(false)).unwrap();
     cluster.apply(delete).unwrap();

@@ -9,7 +9,7 @@ use godwit_proto::process::HardwareStatus;
 
 use super::changing::{GIB, assert_rejected, disk, nic};
 use super::replicated::{Cluster, VM, node, volume};
-use super::restored;
+use super::{commands, restored};
 use crate::agent::hardware::Change;
 use crate::state::{JobPlace, Refusal, Restore};
 use crate::volumes::{FileFacts, VolumeError, VolumeFiles, before_boot};
@@ -51,16 +51,12 @@ fn removals_leave_the_template_only_when_the_node_reports_them() {
         Some(ChangeStatus::AwaitsGuest(_))
     ));
     assert!(!cluster.desired_vm().controls.is_changing);
-    let erase = Command::Resource(ResourceCommand::EraseVolume { id: volume(2) });
-    assert!(matches!(
-        cluster.apply(erase.clone()),
-        Err(Refusal::InUse { .. })
-    ));
+    assert!(matches!(cluster.erase(2), Err(Refusal::InUse { .. })));
     progress(&mut cluster).unwrap();
     assert!(progress(&mut cluster).is_err());
     cluster.reach_target();
     assert_eq!((cluster.status(), cluster.of(2).writer.epoch), (None, None));
-    cluster.apply(erase).unwrap();
+    cluster.erase(2).unwrap();
 
     cluster.want(|vm| vm.networks.clear()).unwrap();
     let id = NetworkId::from_bytes([0; 16]);
@@ -258,13 +254,8 @@ fn changes_and_migrations_exclude_each_other_until_the_memory_has_arrived() {
     assert_rejected(cluster.add_disk(3), "being migrated");
     assert!(progress(&mut cluster).is_err());
     cluster.open_window().unwrap();
-    let (epoch, receipt) = (cluster.vm().ownership.highest, None);
-    let complete = MigrationCommand::Complete {
-        migration,
-        epoch,
-        receipt,
-    };
-    cluster.apply(Command::Migration(complete)).unwrap();
+    let epoch = cluster.vm().ownership.highest;
+    cluster.apply(commands::complete(migration, epoch)).unwrap();
     assert_rejected(cluster.add_disk(3), "receiving its memory");
     assert_rejected(progress(&mut cluster), "receiving its memory");
     let arrived = MigrationCommand::MemoryArrived { migration };

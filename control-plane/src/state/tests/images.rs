@@ -6,31 +6,18 @@ use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{ImageId, NodeId};
 use godwit_proto::record::{Kind, RecordReader};
 
-use super::restored;
+use super::{commands, restored};
 use crate::state::{Refusal, State};
-use crate::workload::{Size, Workload};
+use crate::workload::Workload;
 
 fn workload() -> (Workload, NodeId) {
-    let size = Size {
-        nodes: 1,
-        guests: 0,
-        services: 0,
-    };
-    let workload = Workload::new(size, 1);
+    let workload = Workload::of_nodes(1, 1);
     let node = workload.state.nodes().next().unwrap().id;
     (workload, node)
 }
 
 fn create(number: u8, name: &str, size_bytes: u64, home: NodeId) -> Command {
-    Command::Image(ImageCommand::Create {
-        id: ImageId::from_bytes([number; 16]),
-        name: name.into(),
-        size_bytes,
-        digest: [7; 32],
-        home,
-        startup: None,
-        provisioning: Default::default(),
-    })
+    commands::create_image(ImageId::from_bytes([number; 16]), name, size_bytes, home)
 }
 
 #[test]

@@ -1,19 +1,19 @@
 //! Snapshots, rollbacks, schedules and recoveries in the state.
 
 use godwit_proto::cluster::{
-    BackupCommand, BackupSchedule, BootTest, Command, FailoverPolicy, GuestCommand, GuestTemplate,
-    ImageContent, Job, JobPhase, Labels, NewGuest, ObservedState, PlannedVolume, ReplicaChange,
-    SchedulePlan, TargetAccess, Task, VmSnapshot, VolumeAttachment,
+    BackupCommand, BackupSchedule, BackupTarget, BootTest, Command, FailoverPolicy, GuestBackups,
+    GuestTemplate, ImageContent, Job, JobPhase, Labels, NewGuest, ObservedState, PlannedVolume,
+    ReplicaChange, SchedulePlan, TargetAccess, Task, VmSnapshot, VolumeAttachment,
 };
 use godwit_proto::id::{GuestId, ImageId, JobId, ScheduleId, SnapshotId, TargetId, Timestamp};
 
 use super::replicated::{Cluster, VM, node, volume};
-use super::restored;
+use super::{commands, restored, tasks};
 use crate::state::{JobPlace, Refusal};
 
 impl Cluster {
     /// The VM runs on node 1, without failover, on a volume with one replica.
-    fn unreplicated() -> Self {
+    pub(super) fn unreplicated() -> Self {
         let mut this = Self::new(3);
         this.failover = FailoverPolicy::Never;
         this.create_volume(1, &[1]);
@@ -31,12 +31,12 @@ impl Cluster {
             repository: "1".into(),
             secret_digest: [0; 32],
         });
-        self.apply(Command::Backup(BackupCommand::PutTarget {
+        self.backup(BackupCommand::PutTarget {
             id,
             name: "offsite".into(),
             access,
             expected: None,
-        }))
+        })
         .unwrap();
         id
     }
@@ -45,17 +45,34 @@ impl Cluster {
         self.state().object(id).unwrap()
     }
 
-    pub(super) fn begin(&mut self, task: Task) -> Result<JobId, Refusal> {
+    pub(super) fn backup_target(&self, id: TargetId) -> &BackupTarget {
+        self.state().object(id).unwrap()
+    }
+
+    pub(super) fn backups(&self) -> &GuestBackups {
+        self.vm().backups.as_ref().unwrap()
+    }
+
+    pub(super) fn backup(&mut self, command: BackupCommand) -> Result<(), Refusal> {
+        self.apply(Command::Backup(command))
+    }
+
+    pub(super) fn queue(&mut self, task: Task) -> Result<JobId, Refusal> {
         let id = JobId::from_bytes(self.new_id());
-        self.apply(Command::Backup(BackupCommand::CreateJob(
-            id,
-            Box::new(task),
-        )))?;
+        self.backup(BackupCommand::CreateJob(id, Box::new(task)))?;
+        Ok(id)
+    }
+
+    pub(super) fn cancel(&mut self, job: JobId) -> Result<(), Refusal> {
+        self.backup(BackupCommand::CancelJob(job))
+    }
+
+    pub(super) fn begin(&mut self, task: Task) -> Result<JobId, Refusal> {
+        let id = self.queue(task)?;
         let JobPlace::On(node) = self.state().place_of(self.job(id)) else {
             panic!("the job has no node")
         };
-        self.apply(Command::Backup(BackupCommand::BeginJob(id, node)))
-            .map(|()| id)
+        self.backup(BackupCommand::BeginJob(id, node)).map(|()| id)
     }
 
     pub(super) fn finish(&mut self, job: JobId) -> Result<(), Refusal> {
@@ -64,21 +81,11 @@ impl Cluster {
             self.replicate(job)?;
             self.settle();
         }
-        self.apply(Command::Backup(BackupCommand::FinishJob {
-            job,
-            attempt: 1,
-            sizes,
-            result: Box::default(),
-        }))
+        self.apply(commands::finish_job(job, sizes))
     }
 
     pub(crate) fn begin_snapshot(&mut self) -> JobId {
-        self.begin(Task::Snapshot {
-            guest: VM,
-            name: "before".into(),
-            memory: false,
-        })
-        .unwrap()
+        self.begin(tasks::snapshot(VM, "before", false)).unwrap()
     }
 
     pub(super) fn snapshot(&mut self) -> SnapshotId {
@@ -88,22 +95,12 @@ impl Cluster {
     }
 
     fn wanted(&self, volume: godwit_proto::id::VolumeId) -> u8 {
-        self.state()
-            .volume(volume)
-            .unwrap()
-            .replication
-            .as_ref()
-            .unwrap()
-            .wanted
+        self.volume(volume).replication.as_ref().unwrap().wanted
     }
 
     fn copy_in(&self, snapshot: SnapshotId) -> godwit_proto::id::VolumeId {
-        self.state()
-            .object::<VmSnapshot>(snapshot)
-            .unwrap()
-            .volumes()
-            .next()
-            .unwrap()
+        let snapshot: &VmSnapshot = self.state().object(snapshot).unwrap();
+        snapshot.volumes().next().unwrap()
     }
 }
 
@@ -118,10 +115,8 @@ fn a_snapshot_that_a_restart_has_overtaken_is_rejected_and_leaves_no_volume() {
         cluster.finish(job),
         Err(Refusal::Unavailable { .. })
     ));
-    cluster
-        .apply(Command::Backup(BackupCommand::CancelJob(job)))
-        .unwrap();
-    assert!(cluster.state().volume(partial).unwrap().erasing);
+    cluster.cancel(job).unwrap();
+    assert!(cluster.volume(partial).erasing);
     assert_eq!(cluster.state().snapshots_of(VM).count(), 0);
 }
 
@@ -131,20 +126,14 @@ fn a_rollback_discards_the_old_volume_only_when_the_vm_is_off_and_keeps_its_repl
     let snapshot = cluster.snapshot();
     cluster.change(1, ReplicaChange::SetWanted(3)).unwrap();
     assert_eq!(cluster.wanted(cluster.copy_in(snapshot)), 3);
-    let job = cluster
-        .begin(Task::Rollback {
-            guest: VM,
-            snapshot,
-            start: true,
-        })
-        .unwrap();
+    let job = cluster.begin(tasks::rollback(VM, snapshot, true)).unwrap();
     assert!(
         cluster
-            .apply(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)))
+            .backup(BackupCommand::DeleteSnapshot(snapshot))
             .is_err()
     );
     assert!(cluster.finish(job).is_err());
-    assert!(!cluster.state().volume(volume(1)).unwrap().erasing);
+    assert!(!cluster.volume(volume(1)).erasing);
     cluster.observe(ObservedState::Stopped).unwrap();
     cluster.finish(job).unwrap();
     let new = cluster
@@ -172,11 +161,7 @@ fn a_vm_whose_node_is_down_is_not_rolled_back() {
     let snapshot = cluster.snapshot();
     cluster.lapse(1).unwrap();
     let refusal = cluster
-        .begin(Task::Rollback {
-            guest: VM,
-            snapshot,
-            start: true,
-        })
+        .begin(tasks::rollback(VM, snapshot, true))
         .unwrap_err();
     assert!(
         refusal.to_coded_error().message.contains("the node of VM"),
@@ -217,11 +202,11 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
         keep: [0; 6],
     });
     cluster
-        .apply(Command::Backup(BackupCommand::PutSchedule {
+        .backup(BackupCommand::PutSchedule {
             id: schedule,
             name: "nightly".into(),
             plan,
-        }))
+        })
         .unwrap();
     let created = cluster
         .state()
@@ -231,11 +216,11 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
         .as_millis();
     let mut trigger = |after: u64| {
         cluster
-            .apply(Command::Backup(BackupCommand::Trigger {
+            .backup(BackupCommand::Trigger {
                 schedule,
                 due: Timestamp::from_millis(created + after),
                 missed: None,
-            }))
+            })
             .is_ok()
     };
     assert_eq!(
@@ -249,22 +234,9 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
             .map(|job| &job.phase)
             .eq([&JobPhase::Queued])
     );
-    assert!(
-        cluster
-            .vm()
-            .backups
-            .as_ref()
-            .unwrap()
-            .last_error
-            .as_ref()
-            .unwrap()
-            .contains("has not finished")
-    );
-    assert!(
-        cluster
-            .apply(Command::Backup(BackupCommand::DeleteTarget(target)))
-            .is_err()
-    );
+    let error = cluster.backups().last_error.as_ref().unwrap();
+    assert!(error.contains("has not finished"));
+    assert!(cluster.backup(BackupCommand::DeleteTarget(target)).is_err());
 }
 
 #[test]
@@ -305,24 +277,9 @@ fn no_backup_builds_on_one_from_before_a_full_read() {
     let mut cluster = Cluster::unreplicated();
     let target = cluster.create_target();
     let [first, second, third] = [false, false, true].map(|full| {
-        let job = cluster
-            .begin(Task::Backup {
-                guest: VM,
-                target,
-                schedule: None,
-                full,
-            })
-            .unwrap();
+        let job = cluster.begin(tasks::backup(target, full)).unwrap();
         cluster.finish(job).unwrap();
-        cluster
-            .vm()
-            .backups
-            .as_ref()
-            .unwrap()
-            .tracking
-            .as_ref()
-            .unwrap()
-            .chain
+        cluster.backups().tracking.as_ref().unwrap().chain
     });
     assert!(first == second && second != third);
 }
@@ -330,11 +287,7 @@ fn no_backup_builds_on_one_from_before_a_full_read() {
 #[test]
 fn a_template_exists_only_if_its_vm_was_undisturbed_and_its_file_is_kept_meanwhile() {
     let mut cluster = Cluster::unreplicated();
-    let task = Task::Template {
-        guest: VM,
-        disk: "disk1".into(),
-        image: "golden".into(),
-    };
+    let task = tasks::template(VM, "disk1", "golden");
     for is_restarted in [true, false] {
         let job = cluster.begin(task.clone()).unwrap();
         let id = ImageId::from_bytes(*job.as_bytes());
@@ -359,16 +312,8 @@ fn a_template_exists_only_if_its_vm_was_undisturbed_and_its_file_is_kept_meanwhi
             result: Box::default(),
             image,
         };
-        assert_eq!(
-            cluster.apply(Command::Backup(finish)).is_err(),
-            is_restarted
-        );
-        assert_eq!(
-            cluster
-                .apply(Command::Backup(BackupCommand::CancelJob(job)))
-                .is_ok(),
-            is_restarted
-        );
+        assert_eq!(cluster.backup(finish).is_err(), is_restarted);
+        assert_eq!(cluster.cancel(job).is_ok(), is_restarted);
         assert_eq!(cluster.state().needs_image_file(id), !is_restarted);
     }
     assert_eq!(cluster.state().image_named("golden").unwrap().home, node(1));
@@ -397,7 +342,7 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         tuning: Default::default(),
         details: Default::default(),
     };
-    let pool = cluster.state().volume(volume(1)).unwrap().pool;
+    let pool = cluster.volume(volume(1)).pool;
     let disks = vec![PlannedVolume {
         pool,
         size_bytes: 1 << 30,
@@ -427,13 +372,9 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         .recover(&[node(3)].into(), false, Timestamp::from_millis(1))
         .unwrap();
     assert!(recovered.volume(written).unwrap().erasing);
-    let prune = Task::Prune {
-        target: cluster.job(job).task.target().unwrap(),
-        is_forced: false,
-    };
     let prune = Job {
         id: JobId::from_bytes([0x78; 16]),
-        task: prune,
+        task: tasks::prune(cluster.job(job).task.target().unwrap()),
         ..cluster.job(job).clone()
     };
     assert_eq!(cluster.state().place_of(&prune), JobPlace::Later);
@@ -443,31 +384,16 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         matches!(cluster.state().place_of(&prune), JobPlace::On(_)),
         "booting does not use the target"
     );
-    cluster
-        .apply(Command::Guest(GuestCommand::Start {
-            guest: TEST_VM,
-            node: node(2),
-            expected: None,
-            use_reserve: false,
-        }))
-        .unwrap();
-    let snapshot = Task::Snapshot {
-        guest: TEST_VM,
-        name: "keep".into(),
-        memory: false,
-    };
+    cluster.apply(commands::start(TEST_VM, node(2))).unwrap();
+    let snapshot = tasks::snapshot(TEST_VM, "keep", false);
     assert!(matches!(
         cluster.begin(snapshot),
         Err(Refusal::InUse { .. })
     ));
 
     let delete = Command::Backup(BackupCommand::DeleteTestVm(job));
-    cluster
-        .apply(Command::Backup(BackupCommand::CancelJob(job)))
-        .unwrap();
-    assert!(
-        cluster.apply(delete.clone()).is_err() && !cluster.state().volume(written).unwrap().erasing
-    );
+    cluster.cancel(job).unwrap();
+    assert!(cluster.apply(delete.clone()).is_err() && !cluster.volume(written).erasing);
     assert_eq!(cluster.state().leftover_test_vms().count(), 1);
 
     cluster
@@ -481,16 +407,9 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
         volume: volume(2),
         read_only: false,
     });
-    cluster
-        .apply(Command::Guest(GuestCommand::Update {
-            guest: TEST_VM,
-            template,
-            expected: None,
-        }))
-        .unwrap();
+    cluster.apply(commands::update(TEST_VM, template)).unwrap();
     cluster.apply(delete).unwrap();
-    let is_erasing =
-        [written, volume(1), volume(2)].map(|id| cluster.state().volume(id).unwrap().erasing);
+    let is_erasing = [written, volume(1), volume(2)].map(|id| cluster.volume(id).erasing);
     assert_eq!(
         (is_erasing, cluster.state().guest(TEST_VM)),
         ([true, false, false], None)
@@ -501,7 +420,7 @@ fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_
 fn new_credentials_do_not_recreate_a_deleted_target() {
     let mut cluster = Cluster::new(1);
     let id = cluster.create_target();
-    let target: godwit_proto::cluster::BackupTarget = cluster.state().object(id).cloned().unwrap();
+    let target = cluster.backup_target(id).clone();
     let put = Command::Backup(BackupCommand::PutTarget {
         id,
         name: target.meta.name,
@@ -509,8 +428,6 @@ fn new_credentials_do_not_recreate_a_deleted_target() {
         expected: Some(target.meta.revision),
     });
     cluster.clone().apply(put.clone()).unwrap();
-    cluster
-        .apply(Command::Backup(BackupCommand::DeleteTarget(id)))
-        .unwrap();
+    cluster.backup(BackupCommand::DeleteTarget(id)).unwrap();
     assert!(matches!(cluster.apply(put), Err(Refusal::NotFound { .. })));
 }

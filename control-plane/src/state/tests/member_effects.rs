@@ -3,13 +3,14 @@
 use godwit_proto::cluster::AccessRole::Operator;
 use godwit_proto::cluster::{
     BackupCommand, Command, FailoverPolicy, FeatureLevel, Grant, GuestCommand, GuestControl,
-    RollChange, RollCommand, RollOptions, Task,
+    RollChange, RollCommand, RollOptions,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{JobId, OperationId};
 
 use super::replicated::{Cluster, node};
 use super::teams::{Teams, grant};
+use super::{commands, tasks};
 
 #[test]
 fn the_log_keeps_its_released_results_while_the_api_checks_effects() {
@@ -68,14 +69,8 @@ fn a_member_begins_nothing_that_maintenance_would_wait_for() {
         }))
         .unwrap();
 
-    let (guest, expected) = (idle.vm().id, None);
-    let control = |control| {
-        Command::Guest(GuestCommand::Control {
-            guest,
-            control: Box::new(control),
-            expected,
-        })
-    };
+    let guest = idle.vm().id;
+    let control = |control| commands::control(guest, control);
     let job = |task| {
         Command::Backup(BackupCommand::CreateJob(
             JobId::from_bytes([1; 16]),
@@ -89,19 +84,9 @@ fn a_member_begins_nothing_that_maintenance_would_wait_for() {
     for (command, rejected) in [
         (control(GuestControl::Reboot), [false, true, false]),
         (control(change), [false, true, false]),
-        (
-            job(Task::Snapshot {
-                guest,
-                name: "s".into(),
-                memory: false,
-            }),
-            [false, true, true],
-        ),
+        (job(tasks::snapshot(guest, "s", false)), [false, true, true]),
         (control(GuestControl::Pause), [false; 3]),
-        (
-            Command::Guest(GuestCommand::Stop { guest, expected }),
-            [false; 3],
-        ),
+        (commands::stop(guest), [false; 3]),
     ] {
         for (cluster, is_rejected) in [&idle, &draining, &upgrading].into_iter().zip(rejected) {
             let code = |grant| {

@@ -1,13 +1,14 @@
 //! A resize that follows a migration.
 
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, Command, EventKind, GuestControl, MigrationCommand, NewSize,
-    ObjectRef, OperationRecord, OperationType, Task,
+    AbortCause, Command, EventKind, GuestControl, MigrationCommand, NewSize, ObjectRef,
+    OperationRecord, OperationType,
 };
-use godwit_proto::id::{JobId, MigrationId, OperationId};
+use godwit_proto::id::{MigrationId, OperationId};
 
 use super::changing::GIB;
 use super::replicated::{Cluster, VM, node};
+use super::{commands, tasks};
 use crate::state::JobPlace;
 
 const MIGRATION: MigrationId = MigrationId::from_bytes([9; 16]);
@@ -37,12 +38,8 @@ fn migrating() -> Cluster {
 fn in_post_copy() -> Cluster {
     let mut cluster = migrating();
     cluster.open_window().unwrap();
-    let complete = MigrationCommand::Complete {
-        migration: MIGRATION,
-        epoch: cluster.vm().ownership.highest,
-        receipt: None,
-    };
-    cluster.apply(Command::Migration(complete)).unwrap();
+    let complete = commands::complete(MIGRATION, cluster.vm().ownership.highest);
+    cluster.apply(complete).unwrap();
     cluster
 }
 
@@ -87,15 +84,8 @@ fn a_resize_that_has_become_impossible_fails_the_operation() {
 #[test]
 fn a_backup_that_is_queued_during_the_migration_waits_for_the_resize() {
     let mut cluster = in_post_copy();
-    let job = JobId::from_bytes(cluster.new_id());
-    let task = Task::Backup {
-        guest: VM,
-        target: cluster.create_target(),
-        schedule: None,
-        full: false,
-    };
-    let create = BackupCommand::CreateJob(job, Box::new(task));
-    cluster.apply(Command::Backup(create)).unwrap();
+    let target = cluster.create_target();
+    let job = cluster.queue(tasks::backup(target, false)).unwrap();
     cluster.apply(ARRIVED).unwrap();
     let place = |cluster: &Cluster| cluster.state().place_of(cluster.job(job));
     assert_eq!(place(&cluster), JobPlace::Later);

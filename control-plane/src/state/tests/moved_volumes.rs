@@ -2,11 +2,12 @@
 
 use godwit_proto::cluster::{
     AbortCause, Command, FailoverPolicy, GuestCommand, Labels, MigrationCommand, MigrationReason,
-    ObservedState, PoolKind, ResourceCommand,
+    ObservedState, PoolKind,
 };
 use godwit_proto::id::{NodeId, PoolId, VolumeId};
 use godwit_proto::migrate::Terms;
 
+use super::commands;
 use super::ownership::{MIGRATION, World, join};
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::state::Refusal;
@@ -23,27 +24,14 @@ impl World {
 
     pub(super) fn with_volume_in(kind: PoolKind, failover: FailoverPolicy) -> Self {
         let mut world = Self::new();
-        let (name, path) = ("disks".into(), "/disks".into());
-        let id = POOL;
-        world.resource(ResourceCommand::CreatePool {
-            id,
-            name,
-            kind,
-            path,
-        });
+        let create = commands::create_pool(POOL, "disks", kind, "/disks");
+        world.workload.apply(create).unwrap();
         for node in [world.nodes[0], world.nodes[1]] {
             join(&mut world.workload, node, vec![POOL]);
         }
-        world.resource(ResourceCommand::CreateVolume {
-            replicas: 0,
-            id: VOLUME,
-            name: "root".into(),
-            pool: POOL,
-            node: (kind == PoolKind::Local).then_some(world.nodes[0]),
-            size_bytes: 4096,
-            content: None,
-            image: None,
-        });
+        let home = (kind == PoolKind::Local).then_some(world.nodes[0]);
+        let create = commands::create_volume(VOLUME, "root", POOL, home, 4096);
+        world.workload.apply(create).unwrap();
         let mut new = world.workload.guest();
         new.template.volumes.truncate(1);
         new.template.volumes[0].volume = VOLUME;
@@ -59,10 +47,6 @@ impl World {
         world.start(world.nodes[0]).unwrap();
         world.report(ObservedState::Running).unwrap();
         world
-    }
-
-    fn resource(&mut self, command: ResourceCommand) {
-        self.workload.apply(Command::Resource(command)).unwrap();
     }
 
     fn prepare_with_volumes(&mut self, target: usize) -> Result<(), Refusal> {

@@ -1,12 +1,12 @@
 //! Migrations of stopped VMs.
 
 use godwit_proto::cluster::{
-    AbortCause, Command, GuestCommand, MigrationCommand, MigrationReason, NodeCommand,
-    ObservedState,
+    AbortCause, Command, MigrationCommand, MigrationReason, NodeCommand, ObservedState,
 };
 use godwit_proto::id::OperationId;
 use godwit_proto::migrate::Terms;
 
+use super::commands;
 use super::ownership::{MIGRATION, World};
 use crate::controller::desired;
 use crate::state::Refusal;
@@ -16,13 +16,7 @@ const DRAIN: OperationId = OperationId::from_bytes([5; 16]);
 
 fn stopped() -> World {
     let mut world = World::with_volume();
-    let guests: Vec<_> = world
-        .workload
-        .state
-        .guests()
-        .map(|guest| guest.id)
-        .collect();
-    for guest in guests {
+    for guest in world.guests() {
         world
             .workload
             .report(guest, ObservedState::Stopped)
@@ -58,12 +52,22 @@ fn claim(world: &mut World) -> Result<(), Refusal> {
     )
 }
 
+/// Drains the first node.
+fn drain(world: &mut World, stopped_vms: bool) {
+    let drain = NodeCommand::Drain {
+        node: world.nodes[0],
+        operation: DRAIN,
+        plan: None,
+        use_reserve: false,
+        stopped_vms,
+        move_replicas: false,
+        stop_blocked_s: None,
+    };
+    apply(world, Command::Node(drain)).unwrap();
+}
+
 fn delete(world: &mut World) -> Result<(), Refusal> {
-    let (guest, expected) = (world.guest, None);
-    apply(
-        world,
-        Command::Guest(GuestCommand::Delete { guest, expected }),
-    )
+    apply(world, commands::delete(world.guest))
 }
 
 #[test]
@@ -95,13 +99,10 @@ fn a_cancellation_or_the_removal_of_the_target_leaves_the_volume_at_the_source()
         let mut world = stopped();
         prepare(&mut world, 1).unwrap();
         claim(&mut world).unwrap();
-        let remove = NodeCommand::Remove {
-            node: world.nodes[1],
-            force: false,
-        };
+        let remove = commands::remove(world.nodes[1], false);
         match cancels {
             true => world.abort(AbortCause::NotOpened).unwrap(),
-            false => apply(&mut world, Command::Node(remove)).unwrap(),
+            false => apply(&mut world, remove).unwrap(),
         }
         world.complete(2).unwrap_err();
         assert_eq!(world.home(), Some(world.nodes[0]));
@@ -124,16 +125,7 @@ fn a_drain_waits_until_a_stopped_vm_has_migrated_or_is_deleted() {
     for (stopped_vms, migrates) in [(false, false), (true, false), (true, true)] {
         let mut world = stopped();
         let node = world.nodes[0];
-        let drain = NodeCommand::Drain {
-            node,
-            operation: DRAIN,
-            plan: None,
-            use_reserve: false,
-            stopped_vms,
-            move_replicas: false,
-            stop_blocked_s: None,
-        };
-        apply(&mut world, Command::Node(drain)).unwrap();
+        drain(&mut world, stopped_vms);
         assert_eq!(is_done(&world), !stopped_vms);
         if migrates {
             assert_eq!(
@@ -156,16 +148,7 @@ fn a_stopped_vm_waits_for_the_running_ones() {
     let mut world = World::with_volume();
     world.report(ObservedState::Stopped).unwrap();
     let node = world.nodes[0];
-    let drain = NodeCommand::Drain {
-        node,
-        operation: DRAIN,
-        plan: None,
-        use_reserve: false,
-        stopped_vms: true,
-        move_replicas: false,
-        stop_blocked_s: None,
-    };
-    apply(&mut world, Command::Node(drain)).unwrap();
+    drain(&mut world, true);
     let state = &world.workload.state;
     assert_eq!(plan::drain(state, node).steps.len(), 2);
     let retried = state.guests_on(node).map(|guest| guest.id).collect();

@@ -1,18 +1,16 @@
 //! The records of operations, and the conflict table.
 
 use godwit_proto::cluster::{
-    AccessRole, BackupCommand, CertificateCommand, Command, FeatureLevel, Grant, GuestCommand,
-    GuestControl, MigrationCommand, MigrationReason, ObjectRef, ObservedState, OperationRecord,
-    OperationType as Type, RaiseLevel, ReplicaChange, RollChange, RollCommand, RollOptions,
-    StandbyChange, Task, limits,
+    AccessRole, BackupCommand, CertificateCommand, Command, FeatureLevel, Grant, GuestControl,
+    MigrationReason, ObjectRef, ObservedState, OperationRecord, OperationType as Type,
+    ReplicaChange, RollChange, RollCommand, RollOptions, StandbyChange, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{JobId, MigrationId, OperationId};
-use godwit_proto::migrate::Terms;
+use godwit_proto::id::{JobId, OperationId};
 
 use super::redundancy::{assert_fixed, rollback};
 use super::replicated::{Cluster, VM, node, pool};
-use super::restored;
+use super::{restored, tasks};
 use crate::plan;
 use crate::scheduler::Space;
 use crate::state::{Cancellation, Refusal};
@@ -35,26 +33,11 @@ fn outcome(cluster: &Cluster, kind: Type) -> Option<Result<(), ErrorCode>> {
     })
 }
 
-fn migrate(cluster: &mut Cluster, reason: MigrationReason) -> Result<(), Refusal> {
-    let prepare = MigrationCommand::Prepare {
-        migration: MigrationId::from_bytes(cluster.new_id()),
-        guest: VM,
-        target: node(2),
-        reason,
-        terms: Terms::default(),
-        expected: None,
-    };
-    cluster.apply(Command::Migration(
-        cluster.state().with_own_volumes(VM, prepare),
-    ))
-}
-
-fn control(cluster: &mut Cluster, control: GuestControl) -> Result<(), Refusal> {
-    cluster.apply(Command::Guest(GuestCommand::Control {
-        guest: VM,
-        control: Box::new(control),
-        expected: None,
-    }))
+/// The number of migrations that the drain of node 1 would begin.
+fn drain_steps(cluster: &Cluster) -> usize {
+    let (state, space) = (cluster.state(), Space::default());
+    let round = plan::drain_round(state, &space, node(1), None, &[].into());
+    round.plan.steps.len()
 }
 
 #[test]
@@ -62,7 +45,9 @@ fn a_migration_names_its_drain_and_both_records_end_with_it() {
     let mut cluster = Cluster::running(3);
     cluster.drain(1, false).unwrap();
     let drain = latest(&cluster, Type::Drain).id;
-    migrate(&mut cluster, MigrationReason::Drain(drain)).unwrap();
+    cluster
+        .migrate_for(2, MigrationReason::Drain(drain))
+        .unwrap();
     let record = latest(&cluster, Type::Migration);
     assert_eq!(
         (record.parent, record.objects[0]),
@@ -94,7 +79,7 @@ fn a_failover_waits_for_no_operation_and_ends_when_the_vm_runs() {
     let mut cluster = Cluster::running(3);
     cluster.begin_snapshot();
     cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
-    control(&mut cluster, GuestControl::Reboot).unwrap();
+    cluster.control(GuestControl::Reboot).unwrap();
     cluster.lapse(1).unwrap();
     let progress = cluster
         .state()
@@ -112,20 +97,12 @@ fn a_failover_waits_for_no_operation_and_ends_when_the_vm_runs() {
 
 #[test]
 fn operations_in_progress_get_records_at_level_4_and_can_be_canceled_once() {
-    let mut cluster = Cluster::at_level(3, FeatureLevel::COMMITTED);
-    cluster.create_volume(1, &[1, 2]);
-    cluster.create_vm(&[1]);
-    cluster.start(1).unwrap();
-    cluster.sync();
+    let mut cluster = Cluster::running_at(3, FeatureLevel::COMMITTED);
     cluster.begin_snapshot();
     cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
     cluster.drain(1, false).unwrap();
     assert_eq!(cluster.state().objects::<OperationRecord>().len(), 0);
-    let raise = RaiseLevel {
-        level: FeatureLevel::OPERATIONS,
-        supporters: (1..=3).map(node).collect(),
-    };
-    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    cluster.raise_level(FeatureLevel::OPERATIONS);
     for kind in [Type::Snapshot, Type::VolumeMove, Type::Drain] {
         let Ok(Cancellation::Command(command)) =
             cluster.state().cancellation(latest(&cluster, kind))
@@ -149,13 +126,7 @@ fn only_finished_records_are_forgotten() {
     for _ in 0..limits::MAX_FINISHED_RECORDS + 2 {
         let id = JobId::from_bytes(cluster.new_id());
         for command in [
-            BackupCommand::CreateJob(
-                id,
-                Box::new(Task::Prune {
-                    target,
-                    is_forced: false,
-                }),
-            ),
+            BackupCommand::CreateJob(id, Box::new(tasks::prune(target))),
             BackupCommand::CancelJob(id),
         ] {
             cluster.workload.apply(Command::Backup(command)).unwrap();
@@ -255,11 +226,7 @@ fn seeding_ends_when_the_standby_is_armed_or_dropped() {
 
 #[test]
 fn resyncs_seedings_and_ca_replacements_get_records_only_at_level_5() {
-    let mut cluster = Cluster::at_level(3, FeatureLevel::OPERATIONS);
-    cluster.create_volume(1, &[1, 2]);
-    cluster.create_vm(&[1]);
-    cluster.start(1).unwrap();
-    cluster.sync();
+    let mut cluster = Cluster::running_at(3, FeatureLevel::OPERATIONS);
     cluster.want_standby();
     cluster.standby(2, StandbyChange::Assign).unwrap();
     cluster.create_volume(2, &[1, 2]);
@@ -269,11 +236,7 @@ fn resyncs_seedings_and_ca_replacements_get_records_only_at_level_5() {
         .apply(Command::Certificate(CertificateCommand::ReplaceCa))
         .unwrap();
     assert_eq!(cluster.state().objects::<OperationRecord>().len(), 0);
-    let raise = RaiseLevel {
-        level: FeatureLevel::HEALTH,
-        supporters: (1..=3).map(node).collect(),
-    };
-    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    cluster.raise_level(FeatureLevel::HEALTH);
     for (kind, phase) in [
         (Type::Resync, "copying"),
         (Type::StandbySeeding, "preparing"),
@@ -295,12 +258,8 @@ fn from_level_5_an_operator_may_start_and_cancel_an_upgrade_of_only_vms() {
     let start = |is_upgrade, batches| {
         let options = RollOptions {
             is_upgrade,
-            driver: 0,
-            commands: Vec::new(),
             timeout_s: 1,
-            settle_s: 0,
-            force: false,
-            stop_blocked_s: None,
+            ..RollOptions::default()
         };
         command(RollChange::Start(options, batches))
     };
@@ -328,7 +287,8 @@ fn from_level_5_an_operator_may_start_and_cancel_an_upgrade_of_only_vms() {
 fn a_rejection_names_the_operation_in_the_way() {
     let mut cluster = Cluster::running(3);
     cluster.migrate(2).unwrap();
-    let error = control(&mut cluster, GuestControl::Pause)
+    let error = cluster
+        .control(GuestControl::Pause)
         .unwrap_err()
         .to_coded_error();
     let record = latest(&cluster, Type::Migration);
@@ -347,12 +307,12 @@ fn a_planned_migration_interrupts_no_snapshot_and_no_rollback() {
     ] {
         assert_fixed(&[&[1, 2]], |cluster| {
             cluster.begin_snapshot();
-            migrate(cluster, reason.clone()).is_err()
+            cluster.migrate_for(2, reason.clone()).is_err()
         });
         assert_fixed(&[&[1, 2]], |cluster| {
             let snapshot = cluster.snapshot();
             cluster.begin(rollback(snapshot)).unwrap();
-            migrate(cluster, reason.clone()).is_err()
+            cluster.migrate_for(2, reason.clone()).is_err()
         });
     }
 }
@@ -362,26 +322,14 @@ fn a_drain_shows_the_snapshot_that_it_waits_for_and_then_continues() {
     let mut cluster = Cluster::running(3);
     let job = cluster.begin_snapshot();
     cluster.drain(1, false).unwrap();
-    let steps = |cluster: &Cluster| {
-        plan::drain_round(
-            cluster.state(),
-            &Space::default(),
-            node(1),
-            None,
-            &[].into(),
-        )
-        .plan
-        .steps
-        .len()
-    };
-    assert_eq!(steps(&cluster), 0);
+    assert_eq!(drain_steps(&cluster), 0);
     let progress = cluster
         .state()
         .progress(latest(&cluster, Type::Drain))
         .unwrap();
     assert!(progress.waits_for[0].contains(&cluster.job(job).meta.name));
     cluster.replicate(job).unwrap();
-    assert_eq!(steps(&cluster), 1);
+    assert_eq!(drain_steps(&cluster), 1);
 }
 
 #[test]
@@ -389,14 +337,7 @@ fn a_drain_waits_for_a_snapshot_only_from_level_4() {
     assert_fixed(&[&[1, 2]], |cluster| {
         cluster.begin_snapshot();
         cluster.drain(1, false).unwrap();
-        let round = plan::drain_round(
-            cluster.state(),
-            &Space::default(),
-            node(1),
-            None,
-            &[].into(),
-        );
-        round.plan.steps.is_empty()
+        drain_steps(cluster) == 0
     });
 }
 
@@ -408,15 +349,8 @@ fn the_disks_of_a_stopped_vm_cannot_be_exchanged_during_its_rollback() {
         cluster.create_volume(2, &[1, 2]);
         cluster.observe(ObservedState::Stopped).unwrap();
         cluster.begin(rollback(snapshot)).unwrap();
-        let mut template = cluster.vm().template.clone();
-        template.volumes[0].volume = super::replicated::volume(2);
-        cluster
-            .apply(Command::Guest(GuestCommand::Update {
-                guest: VM,
-                template,
-                expected: None,
-            }))
-            .is_err()
+        let other = super::replicated::volume(2);
+        cluster.update(|vm| vm.volumes[0].volume = other).is_err()
     });
 }
 

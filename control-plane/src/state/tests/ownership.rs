@@ -1,37 +1,27 @@
 //! Tests each transition of a guest's ownership.
 
-use godwit_proto::api::Configure;
 use godwit_proto::cluster::{
-    AbortCause, ClusterCommand, Command, FailoverPolicy, GuestCommand, GuestReport, Labels,
-    MigrationCommand, MigrationPhase, MigrationReason, NodeCommand, NodeState, ObservedState,
+    AbortCause, ClusterCommand, Command, CpuChoice, FailoverPolicy, Guest, GuestCommand,
+    GuestReport, Labels, MigrationCommand, MigrationPhase, NodeCommand, NodeState, ObservedState,
     Owner, RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, Generation, GuestId, MigrationId, NodeId, PoolId};
-use godwit_proto::migrate::Terms;
 
+use super::commands;
 use crate::scheduler::Scheduler;
 use crate::state::{Refusal, State};
-use crate::workload::{Random, Size, Workload};
+use crate::workload::{Random, Workload};
 
 pub(super) const MIGRATION: MigrationId = MigrationId::from_bytes([1; 16]);
 
 /// Makes a node a member, or reports that it reaches these pools.
 pub(super) fn join(workload: &mut Workload, node: NodeId, pools: Vec<PoolId>) {
-    let size = Size {
-        nodes: 0,
-        guests: 0,
-        services: 0,
-    };
-    let mut report = Workload::new(size, 9).node(0);
+    let mut report = Workload::of_nodes(0, 9).node(0);
     report.id = node;
     report.name = format!("n{}", node.as_bytes()[0]);
     report.pools = pools;
-    let join = NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: false,
-    };
-    workload.apply(Command::Node(join)).unwrap();
+    workload.apply(commands::join(report, false)).unwrap();
 }
 
 /// Three equal nodes, with a guest that runs on the first one.
@@ -43,24 +33,14 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new() -> Self {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 3);
+        let mut workload = Workload::of_nodes(0, 3);
         let nodes = [1, 2, 3].map(|number| {
             let node = NodeId::from_bytes([number; 16]);
             join(&mut workload, node, Vec::new());
-            let grant = NodeCommand::GrantLease { node };
-            workload.apply(Command::Node(grant)).unwrap();
+            workload.apply(commands::grant_lease(node)).unwrap();
             node
         });
-        let mut new = workload.guest();
-        new.template.volumes.clear();
-        new.template.networks.clear();
-        new.template.node_selector = Labels::none();
-        new.template.cpu = godwit_proto::cluster::CpuChoice::Host;
+        let mut new = workload.plain_guest(CpuChoice::Host);
         new.labels = Labels::none();
         let guest = new.id;
         workload.make(new);
@@ -74,13 +54,16 @@ impl World {
         world
     }
 
+    pub(super) fn guests(&self) -> Vec<GuestId> {
+        self.workload.state.guests().map(|guest| guest.id).collect()
+    }
+
+    fn vm(&self) -> &Guest {
+        self.workload.state.guest(self.guest).unwrap()
+    }
+
     fn owner(&self) -> Owner {
-        self.workload
-            .state
-            .guest(self.guest)
-            .unwrap()
-            .ownership
-            .owner
+        self.vm().ownership.owner
     }
 
     fn owned_by(&self, number: usize, epoch: u64) -> bool {
@@ -88,17 +71,20 @@ impl World {
         self.owner() == Owner::Node { node, epoch }
     }
 
+    fn apply(&mut self, command: Command) -> Result<(), Refusal> {
+        self.workload.apply(command).map(drop)
+    }
+
     pub(crate) fn guest_command(&mut self, command: GuestCommand) -> Result<(), Refusal> {
-        self.workload.apply(Command::Guest(command)).map(drop)
+        self.apply(Command::Guest(command))
+    }
+
+    pub(crate) fn delete(&mut self) -> Result<(), Refusal> {
+        self.apply(commands::delete(self.guest))
     }
 
     pub(super) fn start(&mut self, node: NodeId) -> Result<(), Refusal> {
-        self.guest_command(GuestCommand::Start {
-            guest: self.guest,
-            node,
-            expected: None,
-            use_reserve: false,
-        })
+        self.apply(commands::start(self.guest, node))
     }
 
     pub(crate) fn report(&mut self, state: ObservedState) -> Result<(), Refusal> {
@@ -117,21 +103,11 @@ impl World {
     }
 
     pub(super) fn prepare(&mut self, target: usize) -> Result<(), Refusal> {
-        let prepare = MigrationCommand::Prepare {
-            migration: MIGRATION,
-            guest: self.guest,
-            target: self.nodes[target],
-            reason: MigrationReason::Asked,
-            terms: Terms::default(),
-            expected: None,
-        };
-        self.workload.apply(Command::Migration(prepare)).map(drop)
+        self.apply(commands::prepare(MIGRATION, self.guest, self.nodes[target]))
     }
 
     pub(super) fn open(&mut self) -> Result<(), Refusal> {
-        let migration = MIGRATION;
-        let open = MigrationCommand::OpenWindow { migration };
-        self.workload.apply(Command::Migration(open)).map(drop)
+        self.apply(commands::open_window(MIGRATION))
     }
 
     pub(super) fn complete(&mut self, epoch: u64) -> Result<(), Refusal> {
@@ -144,23 +120,13 @@ impl World {
     }
 
     pub(super) fn abort(&mut self, cause: AbortCause) -> Result<(), Refusal> {
-        let abort = MigrationCommand::Abort {
-            migration: MIGRATION,
-            cause,
-            error: CodedError::new(ErrorCode::Cancelled, "cancelled"),
-        };
-        self.workload.apply(Command::Migration(abort)).map(drop)
+        let error = CodedError::new(ErrorCode::Cancelled, "cancelled");
+        self.apply(commands::abort(MIGRATION, cause, error))
     }
 
-    pub(super) fn lapse(&mut self, number: usize) {
-        let node = self.nodes[number];
-        let incarnation = self.workload.state.lease(node).unwrap().incarnation;
-        let lapse = NodeCommand::LapseLease {
-            node,
-            incarnation,
-            reign: self.workload.state.reign(),
-        };
-        self.workload.apply(Command::Node(lapse)).unwrap();
+    pub(crate) fn lapse(&mut self, number: usize) {
+        let lapse = commands::lapse(&self.workload.state, self.nodes[number]);
+        self.apply(lapse).unwrap();
     }
 
     fn fail_over(&mut self, to: usize) -> Result<(), Refusal> {
@@ -224,10 +190,7 @@ fn a_target_that_never_ran_the_guest_gives_it_back_under_a_fresh_epoch() {
     assert!(world.abort(AbortCause::NotOpened).is_err());
     world.abort(AbortCause::TargetNeverRan).unwrap();
     assert!(world.owned_by(0, 3));
-    let revives = |world: &World| {
-        let guest = world.workload.state.guest(world.guest).unwrap();
-        guest.ownership.revives
-    };
+    let revives = |world: &World| world.vm().ownership.revives;
     assert_eq!(revives(&world), Some(Epoch::new(1)));
     world.report(ObservedState::Running).unwrap();
     let crash = CodedError::new(ErrorCode::GuestCrashed, "triple fault");
@@ -247,7 +210,7 @@ fn a_target_that_is_gone_leaves_the_guest_to_the_source_under_the_same_epoch() {
     world.abort(AbortCause::TargetGone).unwrap();
     assert!(world.owned_by(0, 1));
     assert!(world.complete(2).is_err());
-    let guest = world.workload.state.guest(world.guest).unwrap();
+    let guest = world.vm();
     assert_eq!(guest.observed.state, ObservedState::Starting);
     assert_eq!(guest.ownership.revives, None, "what was given up is stale");
     assert!(
@@ -343,21 +306,11 @@ fn with_the_window_closed_the_target_cannot_run_the_guest_and_is_not_waited_for(
 
 #[test]
 fn a_guest_that_may_still_run_on_its_disk_keeps_it_until_it_was_started_elsewhere() {
-    let size = Size {
-        nodes: 6,
-        guests: 6,
-        services: 0,
-    };
-    let full = Workload::full(size, 3);
+    let full = Workload::of_guests(6, 6, 3);
     let taken = full.state.guests().find_map(|guest| {
         let mut tried = full.clone();
         let (node, _) = guest.ownership.runners().next()?;
-        let lapse = NodeCommand::LapseLease {
-            node,
-            incarnation: tried.state.lease(node)?.incarnation,
-            reign: tried.state.reign(),
-        };
-        tried.apply(Command::Node(lapse)).unwrap();
+        tried.apply(commands::lapse(&tried.state, node)).unwrap();
         let steps = crate::plan::fail_over(&tried.state).steps;
         let step = steps.into_iter().find(|step| step.guest == guest.id)?;
         tried.apply(Command::Guest(step.to_fail_over())).unwrap();
@@ -366,39 +319,26 @@ fn a_guest_that_may_still_run_on_its_disk_keeps_it_until_it_was_started_elsewher
     let (mut workload, guest) = taken.expect("one of them fits elsewhere");
     // The guest ends before its process has taken the lease on the disk.
     workload.report(guest, ObservedState::Stopped).unwrap();
-    let expected = None;
-    let delete = || Command::Guest(GuestCommand::Delete { guest, expected });
     assert!(matches!(
-        workload.apply(delete()),
+        workload.apply(commands::delete(guest)),
         Err(Refusal::GuestState { .. })
     ));
     let template = workload.state.guest(guest).unwrap().template.clone();
-    let update = GuestCommand::Update {
-        guest,
-        template,
-        expected,
-    };
-    assert!(workload.apply(Command::Guest(update)).is_err());
+    assert!(workload.apply(commands::update(guest, template)).is_err());
     // The guest is started again and runs, so no other copy can run any more.
     workload.start(&mut Scheduler::new(), guest).unwrap();
     workload.report(guest, ObservedState::Stopped).unwrap();
-    workload.apply(delete()).unwrap();
+    workload.apply(commands::delete(guest)).unwrap();
 }
 
 #[test]
 fn a_guest_whose_owner_never_learned_that_it_needs_a_lease_is_not_taken() {
     let mut world = World::new();
     let guest = world.guest;
-    let policy = |failover| GuestCommand::SetPolicy {
-        guest,
-        labels: Labels::none(),
-        failover,
-        expected: None,
-        options: Default::default(),
-    };
-    world.guest_command(policy(FailoverPolicy::Never)).unwrap();
+    let policy = |failover| commands::set_policy(guest, Labels::none(), failover);
+    world.apply(policy(FailoverPolicy::Never)).unwrap();
     let restart = FailoverPolicy::Restart { priority: 1 };
-    world.guest_command(policy(restart)).unwrap();
+    world.apply(policy(restart)).unwrap();
     world.lapse(0);
     assert!(matches!(
         world.fail_over(1),
@@ -406,8 +346,7 @@ fn a_guest_whose_owner_never_learned_that_it_needs_a_lease_is_not_taken() {
     ));
 
     let node = world.nodes[0];
-    let grant = NodeCommand::GrantLease { node };
-    world.workload.apply(Command::Node(grant)).unwrap();
+    world.workload.apply(commands::grant_lease(node)).unwrap();
     world.report(ObservedState::Running).unwrap();
     world.lapse(0);
     world.fail_over(1).unwrap();
@@ -419,7 +358,7 @@ fn a_guest_that_ends_while_it_is_copied_ends_the_migration() {
     world.prepare(1).unwrap();
     world.report(ObservedState::Stopped).unwrap();
     assert_eq!(world.owner(), Owner::Nobody);
-    let guest = world.workload.state.guest(world.guest).unwrap();
+    let guest = world.vm();
     assert_eq!(guest.intent, RunIntent::Stopped);
     assert_eq!(
         guest.baseline, None,
@@ -433,7 +372,7 @@ fn a_guest_that_crashed_is_still_wanted() {
     let mut world = World::new();
     let crash = CodedError::new(ErrorCode::GuestCrashed, "triple fault");
     world.report(ObservedState::Failed(crash)).unwrap();
-    let guest = world.workload.state.guest(world.guest).unwrap();
+    let guest = world.vm();
     assert_eq!(
         (guest.ownership.owner, guest.intent),
         (Owner::Nobody, RunIntent::Running)
@@ -452,7 +391,7 @@ fn a_lease_that_lapsed_is_granted_anew_and_never_lapses_for_an_older_one() {
         world.workload.state.node(node).unwrap().state,
         NodeState::Lost
     );
-    let grant = || Command::Node(NodeCommand::GrantLease { node });
+    let grant = || commands::grant_lease(node);
     world.workload.apply(grant()).unwrap();
     assert!(world.workload.apply(grant()).is_err());
     let late = NodeCommand::LapseLease {
@@ -495,7 +434,7 @@ fn a_leader_whose_reign_is_over_lapses_nothing() {
 fn a_node_that_is_removed_by_force_leaves_its_guests_to_others() {
     let mut world = World::new();
     let node = world.nodes[0];
-    let remove = |force| Command::Node(NodeCommand::Remove { node, force });
+    let remove = |force| commands::remove(node, force);
     assert!(matches!(
         world.workload.apply(remove(false)),
         Err(Refusal::InUse { .. })
@@ -513,14 +452,9 @@ fn a_node_that_is_removed_by_force_leaves_its_guests_to_others() {
 
 #[test]
 fn a_node_that_was_removed_never_comes_back_and_the_last_one_is_not_removed() {
-    let size = Size {
-        nodes: 3,
-        guests: 0,
-        services: 0,
-    };
-    let mut workload = Workload::full(size, 1);
+    let mut workload = Workload::of_nodes(3, 1);
     let nodes: Vec<_> = workload.state.nodes().cloned().collect();
-    let remove = |node| Command::Node(NodeCommand::Remove { node, force: false });
+    let remove = |node| commands::remove(node, false);
     for node in &nodes[..2] {
         workload.apply(remove(node.id)).unwrap();
         let former = workload.state.former_node(node.id).unwrap();
@@ -535,22 +469,14 @@ fn a_node_that_was_removed_never_comes_back_and_the_last_one_is_not_removed() {
             .map(|number| workload.node(number))
             .find(|report| report.id == nodes[0].id)
             .unwrap();
-        let join = NodeCommand::Join {
-            report: Box::new(report),
-            lower_baseline: true,
-        };
-        let refused = workload.apply(Command::Node(join)).unwrap_err();
+        let refused = workload.apply(commands::join(report, true)).unwrap_err();
         assert!(matches!(refused, Refusal::Former { .. }), "{refused}");
         assert_eq!(refused.code(), ErrorCode::NotMember);
     }
     // The name of the removed node can be used again.
     let mut report = workload.node(7);
     report.name.clone_from(&nodes[0].meta.name);
-    let join = NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: true,
-    };
-    workload.apply(Command::Node(join)).unwrap();
+    workload.apply(commands::join(report, true)).unwrap();
 }
 
 #[test]
@@ -566,38 +492,22 @@ fn no_more_migrations_are_begun_than_the_limits_allow() {
 /// Starts migrations of many guests. Returns the largest number for one node, the total, and the
 /// number of refused ones.
 fn begin_many(per_cluster: Option<u32>) -> (u32, usize, usize) {
-    let size = Size {
-        nodes: 12,
-        guests: 60,
-        services: 0,
-    };
-    let mut workload = Workload::full(size, 5);
+    let mut workload = Workload::of_guests(12, 60, 5);
     if let Some(limit) = per_cluster {
-        let settings = Configure {
-            migrations_per_cluster: Some(limit),
-            ..Configure::default()
-        };
-        let configure = ClusterCommand::Configure {
-            settings: settings.over(workload.state.settings()),
-            expected: None,
-        };
-        workload.apply(Command::Cluster(configure)).unwrap();
+        workload.configure(|settings| settings.migrations_per_cluster = limit);
     }
     let guests: Vec<_> = workload.state.guests().map(|guest| guest.id).collect();
     let nodes: Vec<_> = workload.state.nodes().map(|node| node.id).collect();
     let mut random = Random::new(1);
     let mut refused = 0;
     for (index, guest) in guests.into_iter().enumerate() {
-        let prepare = MigrationCommand::Prepare {
-            migration: MigrationId::from_bytes([index as u8; 16]),
+        let prepare = commands::prepare(
+            MigrationId::from_bytes([index as u8; 16]),
             guest,
-            target: random.one_of(&nodes),
-            reason: MigrationReason::Asked,
-            terms: Terms::default(),
-            expected: None,
-        };
+            random.one_of(&nodes),
+        );
         if let Err(Refusal::TooManyMigrations { .. } | Refusal::DoesNotFit { .. }) =
-            workload.apply(Command::Migration(prepare))
+            workload.apply(prepare)
         {
             refused += 1;
         }

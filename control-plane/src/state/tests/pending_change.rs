@@ -1,12 +1,10 @@
 //! Pending changes when the VM's process ends or is lost.
 
-use godwit_proto::cluster::{
-    ChangeStatus, Command, FailoverPolicy, GuestCommand, GuestControl, JobPhase, ObservedState,
-    Task,
-};
+use godwit_proto::cluster::{ChangeStatus, FailoverPolicy, GuestControl, JobPhase, ObservedState};
 
 use super::changing::{GIB, assert_rejected, nic};
 use super::replicated::{Cluster, VM};
+use super::{commands, tasks};
 
 /// The VM is to have 12 GiB, and has 4 GiB. The nodes in `full` have lost the capacity for that since.
 fn outgrown(full: &[u8]) -> Cluster {
@@ -113,14 +111,8 @@ fn a_forced_removal_frees_a_disk_only_if_no_disk_lease_can_protect_the_old_proce
     ] {
         let mut cluster = Cluster::with_shared_disks();
         cluster.await_removal(2);
-        let set_policy = GuestCommand::SetPolicy {
-            guest: VM,
-            labels: Default::default(),
-            failover,
-            expected: None,
-            options: Default::default(),
-        };
-        cluster.apply(Command::Guest(set_policy)).unwrap();
+        let set_policy = commands::set_policy(VM, Default::default(), failover);
+        cluster.apply(set_policy).unwrap();
         cluster.lapse(1).unwrap();
         cluster.remove(1, true).unwrap();
         cluster.stop().unwrap();
@@ -137,14 +129,7 @@ fn a_rollback_resumes_with_the_headroom_of_its_snapshot_unless_the_nics_have_cha
         cluster.want(|vm| vm.memory_bytes = 2 * GIB).unwrap();
         cluster.reach_target();
         let headroom = cluster.vm().template.hardware.headroom;
-        let (name, memory) = ("before".into(), true);
-        let job = cluster
-            .begin(Task::Snapshot {
-                guest: VM,
-                name,
-                memory,
-            })
-            .unwrap();
+        let job = cluster.begin(tasks::snapshot(VM, "before", true)).unwrap();
         cluster.finish(job).unwrap();
         cluster.add_disk(2).unwrap();
         cluster
@@ -152,13 +137,7 @@ fn a_rollback_resumes_with_the_headroom_of_its_snapshot_unless_the_nics_have_cha
             .unwrap();
         cluster.reach_target();
         let snapshot = cluster.state().snapshots_of(VM).next().unwrap().id;
-        let job = cluster
-            .begin(Task::Rollback {
-                guest: VM,
-                snapshot,
-                start: true,
-            })
-            .unwrap();
+        let job = cluster.begin(tasks::rollback(VM, snapshot, true)).unwrap();
         cluster.observe(ObservedState::Stopped).unwrap();
         cluster.finish(job).unwrap();
         let JobPhase::Succeeded(result) = &cluster.job(job).phase else {

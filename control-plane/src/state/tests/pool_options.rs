@@ -75,11 +75,7 @@ fn deleting_its_volumes_lets_a_lost_pool_file_be_replaced() {
     let mut cluster = Cluster::new(1);
     cluster.create_volume(1, &[1]);
     assert!(cluster.state().has_volumes_in(node(1), pool(1)));
-    cluster
-        .apply(Command::Resource(ResourceCommand::EraseVolume {
-            id: volume(1),
-        }))
-        .unwrap();
+    cluster.erase(1).unwrap();
     assert!(cluster.state().volume(volume(1)).is_some());
     assert!(!cluster.state().has_volumes_in(node(1), pool(1)));
 }

@@ -1,7 +1,7 @@
 //! Published ports, as the log checks them.
 
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, FeatureLevel, GuestCommand, GuestOptions, ObservedState, RaiseLevel,
+    FailoverPolicy, FeatureLevel, GuestCommand, GuestOptions, ObservedState,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -11,12 +11,7 @@ use super::ownership::World;
 fn from_level_3_the_log_rejects_a_second_vm_with_the_same_port_unless_it_is_restarted() {
     // Two VMs run on the first node. The one without a volume is the subject.
     let mut world = World::with_volume();
-    let guests: Vec<_> = world
-        .workload
-        .state
-        .guests()
-        .map(|guest| guest.id)
-        .collect();
+    let guests = world.guests();
     world.guest = *guests.iter().find(|id| **id != world.guest).unwrap();
     for guest in guests {
         let (labels, options) =
@@ -34,11 +29,7 @@ fn from_level_3_the_log_rejects_a_second_vm_with_the_same_port_unless_it_is_rest
     world.report(ObservedState::Stopped).unwrap();
     world.start(taken).expect("as in released versions");
 
-    let raise = RaiseLevel {
-        level: FeatureLevel::COMMITTED,
-        supporters: world.nodes.into(),
-    };
-    world.workload.apply(Command::RaiseLevel(raise)).unwrap();
+    world.workload.raise_level(FeatureLevel::COMMITTED);
     world.report(ObservedState::Stopped).unwrap();
     let start = world.start(taken);
     world.start(free).unwrap();

@@ -2,10 +2,11 @@
 
 use godwit_proto::cluster::{
     AccessRole, BackupCommand, Command, Guest, Image, ImageCommand, Job, JobPhase, Object,
-    ObservedState, Quota, ResourceCommand, Task, project_name,
+    ObservedState, Quota, ResourceCommand, project_name,
 };
 use godwit_proto::codes::ErrorCode;
 
+use super::tasks;
 use super::teams::{GIB, Outcome, Teams, grant};
 use crate::state::Refusal;
 use crate::workload::Random;
@@ -91,11 +92,7 @@ fn a_job_counts_once_from_the_moment_it_is_queued() {
     exceeds(teams.create_vm("red/db", None), "2 of 2 VMs");
     let task = teams.clone_task("red/web", "red/second");
     exceeds(teams.queue(task), "2 of 2 VMs");
-    let template = Task::Template {
-        guest: teams.vm("red/web"),
-        disk: "disk0".into(),
-        image: "red/base".into(),
-    };
+    let template = tasks::template(teams.vm("red/web"), "disk0", "red/base");
     for task in [teams.snapshot_task("red/web", "t"), template] {
         exceeds(teams.queue(task), "3072 of 3072 MiB of disk space");
     }
@@ -106,11 +103,8 @@ fn a_job_counts_once_from_the_moment_it_is_queued() {
         }
     }
     let guest = teams.vm("red/web");
-    let rollback = Task::Rollback {
-        guest,
-        snapshot: teams.state().snapshots_of(guest).next().unwrap().id,
-        start: false,
-    };
+    let snapshot = teams.state().snapshots_of(guest).next().unwrap().id;
+    let rollback = tasks::rollback(guest, snapshot, false);
     exceeds(teams.queue(rollback), "3072 of 3072 MiB of disk space");
 }
 
@@ -129,11 +123,7 @@ fn a_disk_that_a_queued_job_would_copy_must_fit_the_quota_twice() {
 fn a_job_that_has_outgrown_the_quota_fails_before_it_takes_space() {
     let mut teams = with_vm(quota(1, 1, 9, 4));
     teams.start("red/web").unwrap();
-    let snapshot = Task::Snapshot {
-        guest: teams.vm("red/web"),
-        name: "s".into(),
-        memory: true,
-    };
+    let snapshot = tasks::snapshot(teams.vm("red/web"), "s", true);
     let job = teams.queue(snapshot).unwrap();
     teams.observe("red/web", ObservedState::Stopped).unwrap();
     teams
@@ -163,11 +153,7 @@ fn members_cannot_fill_the_tables_of_images_and_jobs() {
     for number in 0..256 {
         teams.create_image(&format!("red/i{number}"), GIB).unwrap();
     }
-    let template = Task::Template {
-        guest: teams.vm("red/web"),
-        disk: "disk0".into(),
-        image: "red/more".into(),
-    };
+    let template = tasks::template(teams.vm("red/web"), "disk0", "red/more");
     for result in [
         teams.create_image("red/more", GIB),
         teams.queue(template).map(drop),
@@ -257,11 +243,7 @@ fn random_step(teams: &mut Teams, random: &mut Random, project: &str) -> Option<
         15 => {
             let guest = idle?.id;
             let snapshot = pick(random, state.snapshots_of(guest))?.id;
-            let rollback = Task::Rollback {
-                guest,
-                snapshot,
-                start: false,
-            };
+            let rollback = tasks::rollback(guest, snapshot, false);
             match random.one_in(2) {
                 true => teams.queue(rollback).map(drop),
                 false => teams.backup(BackupCommand::DeleteSnapshot(snapshot)),

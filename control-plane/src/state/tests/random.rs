@@ -5,8 +5,8 @@ use godwit_proto::api::Startup;
 use godwit_proto::cluster::{
     AbortCause, AdmittedMachine, ClusterCommand, Command, Entry, EntryHeader, FailoverPolicy,
     FeatureLevel, GuestCommand, GuestControl, GuestReport, ImageCommand, MigrationCommand,
-    MigrationReason, NodeCommand, NodeState, ObservedState, Owner, RaiseLevel, ResourceCommand,
-    Response, RuleKind, Scope, Strength,
+    MigrationReason, NodeCommand, NodeState, ObservedState, Owner, ResourceCommand, Response,
+    RuleKind, Scope, Strength,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
@@ -17,7 +17,7 @@ use godwit_proto::migrate::Terms;
 use proptest::prelude::*;
 
 use super::random_controls::control;
-use super::restored;
+use super::{commands, restored};
 use crate::invariants;
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::State;
@@ -110,7 +110,7 @@ impl Commands {
             let busy = state.guests().find(|guest| guest.controls.is_changing());
             let busy = busy.filter(|_| self.random.one_in(2));
             if let Some(guest) = busy.or_else(|| state.guest(self.guest(state))) {
-                return controlling(guest.id, control(&mut self.random, state, guest));
+                return commands::control(guest.id, control(&mut self.random, state, guest));
             }
         }
         match self.random.below(100) {
@@ -396,21 +396,9 @@ impl Commands {
     }
 }
 
-fn controlling(guest: GuestId, control: GuestControl) -> Command {
-    Command::Guest(GuestCommand::Control {
-        guest,
-        control: Box::new(control),
-        expected: None,
-    })
-}
-
 /// Raises the feature level, and reboots the running VMs with hot plug.
 fn enable_hot_plug(workload: &mut Workload) {
-    let raise = RaiseLevel {
-        level: FeatureLevel::COMMITTED,
-        supporters: workload.state.nodes().map(|node| node.id).collect(),
-    };
-    workload.apply(Command::RaiseLevel(raise)).unwrap();
+    workload.raise_level(FeatureLevel::COMMITTED);
     let running = workload
         .state
         .guests()
@@ -420,7 +408,9 @@ fn enable_hot_plug(workload: &mut Workload) {
             change_of(&guest, |vm| vm.hardware.hot_plug = true),
             GuestControl::Reboot,
         ] {
-            workload.apply(controlling(guest.id, control)).unwrap();
+            workload
+                .apply(commands::control(guest.id, control))
+                .unwrap();
         }
         for state in [ObservedState::Stopped, ObservedState::Running] {
             workload.report(guest.id, state).unwrap();
@@ -497,11 +487,7 @@ fn assert_placed_well(before: &State, after: &State, entry: &Entry, seed: u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 12,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::state::tests::cases(12))]
 
     #[test]
     fn invariants_hold_after_every_step_and_a_replayed_log_gives_the_same_state(

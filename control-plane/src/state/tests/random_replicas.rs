@@ -6,8 +6,7 @@ use godwit_proto::cluster::{
 
 use super::replicated::{Cluster, VM, node, pool};
 use super::restored;
-use crate::plan::{self, ReplicaFacts};
-use crate::scheduler::{Purpose, Space, Verdict, explain};
+use crate::scheduler::{Purpose, Verdict, explain};
 use crate::workload::Random;
 
 const KINDS: usize = 30;
@@ -73,11 +72,7 @@ fn step(cluster: &mut Cluster, random: &mut Random, kind: usize) -> bool {
 fn settle(cluster: &mut Cluster) {
     for _ in 0..30 {
         let before = cluster.state().revision();
-        for command in
-            plan::replicas(cluster.state(), &Space::default(), &ReplicaFacts::default()).commands
-        {
-            cluster.apply(Command::Replica(command)).unwrap();
-        }
+        cluster.repair();
         cluster.sync();
         if cluster.state().revision() == before {
             return;

@@ -4,11 +4,13 @@
 
 use godwit_proto::cluster::{
     BackupCommand, Command, FeatureLevel, GuestCommand, ObservedState, Owner, ReplicaChange,
-    ReplicaCommand, ReplicaServer, Task, VolumeAttachment, WriterReport,
+    ReplicaServer, Task, WriterReport,
 };
 use godwit_proto::id::{JobId, SnapshotId};
 
-use super::replicated::{Cluster, VM, node, pool, volume};
+use super::changing::disk;
+use super::replicated::{Cluster, VM, node, pool};
+use super::{commands, tasks};
 use crate::plan::{self, ReplicaFacts};
 use crate::scheduler::Space;
 use crate::state::Refusal;
@@ -16,12 +18,12 @@ use crate::state::Refusal;
 impl Cluster {
     pub(super) fn replicate(&mut self, job: JobId) -> Result<(), Refusal> {
         let sizes = vec![1 << 30; self.job(job).volumes.len()];
-        self.apply(Command::Backup(BackupCommand::ReplicateJob {
+        self.backup(BackupCommand::ReplicateJob {
             job,
             attempt: 1,
             sizes,
             clones: Vec::new(),
-        }))
+        })
     }
 
     /// One round of the leader.
@@ -37,9 +39,13 @@ impl Cluster {
         for command in Vec::from_iter(failovers.chain(releases).chain(starts)) {
             self.apply(Command::Guest(command)).unwrap();
         }
-        for command in
-            plan::replicas(self.state(), &Space::default(), &ReplicaFacts::default()).commands
-        {
+        self.repair();
+    }
+
+    /// One round of the replica planner. The state must accept all that it proposes.
+    pub(super) fn repair(&mut self) {
+        let plan = plan::replicas(self.state(), &Space::default(), &ReplicaFacts::default());
+        for command in plan.commands {
             self.apply(Command::Replica(command)).unwrap();
         }
     }
@@ -59,17 +65,7 @@ impl Cluster {
                 if let Some(found) = volume.mirrored()
                     && let Some(new) = found.replicas.iter().find(|one| !one.is_in_sync())
                 {
-                    let admit = WriterReport::Admit {
-                        replica: new.id,
-                        version: found.version,
-                        bytes: 0,
-                    };
-                    let change = ReplicaChange::Report(found.writer.term, admit);
-                    self.apply(Command::Replica(ReplicaCommand {
-                        volume: volume.id,
-                        change,
-                    }))
-                    .unwrap();
+                    self.admit_to(volume.id, new.id).unwrap();
                 }
             }
         }
@@ -111,11 +107,7 @@ pub(super) fn assert_fixed(nodes: &[&[u8]], goes_well: impl Fn(&mut Cluster) -> 
 }
 
 pub(super) const fn rollback(snapshot: SnapshotId) -> Task {
-    Task::Rollback {
-        guest: VM,
-        snapshot,
-        start: true,
-    }
+    tasks::rollback(VM, snapshot, true)
 }
 
 #[test]
@@ -123,22 +115,9 @@ fn a_rollback_and_a_job_that_reads_the_disks_exclude_each_other() {
     for (kind, is_rollback_first) in (0..3).flat_map(|kind| [(kind, false), (kind, true)]) {
         assert_fixed(&[&[1, 2]], |cluster| {
             let reader = match kind {
-                0 => Task::Snapshot {
-                    guest: VM,
-                    name: "now".into(),
-                    memory: false,
-                },
-                1 => Task::Backup {
-                    guest: VM,
-                    target: cluster.create_target(),
-                    schedule: None,
-                    full: false,
-                },
-                _ => Task::Template {
-                    guest: VM,
-                    disk: cluster.vm().template.volumes[0].id.clone(),
-                    image: "image".into(),
-                },
+                0 => tasks::snapshot(VM, "now", false),
+                1 => tasks::backup(cluster.create_target(), false),
+                _ => tasks::template(VM, &cluster.vm().template.volumes[0].id, "image"),
             };
             let mut tasks = [reader, rollback(cluster.snapshot())];
             tasks.rotate_left(is_rollback_first.into());
@@ -186,12 +165,7 @@ fn a_confirmation_counts_only_for_the_request_that_it_has_seen() {
 #[test]
 fn a_vm_that_is_stopped_on_a_dead_node_can_start_on_its_replica() {
     assert_fixed(&[&[1, 2]], |cluster| {
-        cluster
-            .apply(Command::Guest(GuestCommand::Stop {
-                guest: VM,
-                expected: None,
-            }))
-            .unwrap();
+        cluster.stop().unwrap();
         cluster
             .apply(Command::Guest(GuestCommand::Release { guest: VM }))
             .expect_err("its lease has not expired");
@@ -230,13 +204,9 @@ fn a_vm_that_no_copy_would_help_keeps_its_owner_and_its_replicas() {
 fn a_snapshot_and_a_rollback_succeed_only_with_their_replicas() {
     assert_fixed(&[&[1, 2]], |cluster| {
         let job = cluster.begin_snapshot();
-        let finish = BackupCommand::FinishJob {
-            job,
-            attempt: 1,
-            sizes: vec![1 << 30],
-            result: Box::default(),
-        };
-        cluster.apply(Command::Backup(finish)).is_err()
+        cluster
+            .apply(commands::finish_job(job, vec![1 << 30]))
+            .is_err()
     });
     assert_fixed(&[&[1, 2]], |cluster| {
         let snapshot = cluster.snapshot();
@@ -257,19 +227,7 @@ fn an_added_disk_gets_as_many_replicas_as_the_others() {
     assert_fixed(&[&[1, 2, 3]], |cluster| {
         cluster.observe(ObservedState::Stopped).unwrap();
         cluster.create_plain(2, 1, 1).unwrap();
-        let mut template = cluster.vm().template.clone();
-        template.volumes.push(VolumeAttachment {
-            id: "added".into(),
-            volume: volume(2),
-            read_only: false,
-        });
-        cluster
-            .apply(Command::Guest(GuestCommand::Update {
-                guest: VM,
-                template,
-                expected: None,
-            }))
-            .unwrap();
+        cluster.update(|vm| vm.volumes.push(disk(2))).unwrap();
         cluster.of(2).wanted == 3
     });
 }

@@ -1,8 +1,6 @@
 //! The rules for replicas in the log (`docs/spec/replication.md`).
 
-use godwit_proto::cluster::{
-    AbortCause, Command, ObservedState, Owner, ReplicaChange, ResourceCommand, WriterReport,
-};
+use godwit_proto::cluster::{AbortCause, ObservedState, Owner, ReplicaChange, WriterReport};
 use godwit_proto::id::Epoch;
 
 use super::replicated::{Cluster, node, pool, volume};
@@ -215,11 +213,7 @@ fn a_lost_primary_leaves_the_in_sync_set_when_another_replica_takes_over() {
 fn erasing_a_volume_removes_its_other_replicas() {
     let mut cluster = Cluster::new(3);
     cluster.create_volume(1, &[1, 2]);
-    cluster
-        .apply(Command::Resource(ResourceCommand::EraseVolume {
-            id: volume(1),
-        }))
-        .unwrap();
+    cluster.erase(1).unwrap();
     assert_eq!(cluster.layout(1), "1*");
     assert!(desired(cluster.state(), node(2)).volumes[0].may_erase);
     cluster

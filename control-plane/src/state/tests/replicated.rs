@@ -1,25 +1,23 @@
 //! A cluster with replicated volumes for tests. Nodes, pools and volumes are numbered from 1.
 
+use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, Guest, GuestCommand, Labels,
-    MigrationCommand, MigrationReason, NodeCommand, NodeReport, ObservedState, PoolKind,
-    RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem, Replication,
-    ResourceCommand, VolumeAttachment, WriterReport,
+    AbortCause, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel, Guest, GuestCommand,
+    Labels, MigrationCommand, MigrationReason, NodeCommand, NodeReport, ObservedState, PoolKind,
+    ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem, Replication, ResourceCommand, Volume,
+    WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, PoolId, VolumeId};
 use godwit_proto::migrate::Terms;
 
+use super::changing::disk;
+use super::commands;
 use crate::invariants;
 use crate::state::{Refusal, State};
-use crate::workload::{Size, Workload};
+use crate::workload::Workload;
 
 pub(crate) const VM: GuestId = GuestId::from_bytes([1; 16]);
-const EMPTY: Size = Size {
-    nodes: 0,
-    guests: 0,
-    services: 0,
-};
 
 type Outcome = Result<(), Refusal>;
 
@@ -33,6 +31,23 @@ pub(crate) const fn volume(number: u8) -> VolumeId {
 
 pub(crate) const fn pool(number: u8) -> PoolId {
     PoolId::from_bytes([0x70 + number; 16])
+}
+
+/// What a node measures: the free bytes of pool 1, of which one is reserved, and the bytes of its volumes.
+pub(crate) fn usage(free_bytes: u64, volumes: impl Iterator<Item = (VolumeId, u64)>) -> HostUsage {
+    let free = PoolSpace {
+        file_system: 1,
+        free_bytes,
+        reserve_bytes: 1,
+    };
+    let space = HostSpace {
+        pools: [(pool(1).to_string(), free)].into(),
+        volumes: volumes.map(|(id, bytes)| (id.to_string(), bytes)).collect(),
+    };
+    HostUsage {
+        space: Some(space),
+        ..HostUsage::default()
+    }
 }
 
 #[derive(Clone)]
@@ -50,23 +65,15 @@ impl Cluster {
 
     pub(crate) fn at_level(nodes: u8, level: FeatureLevel) -> Self {
         let mut this = Self {
-            workload: Workload::new(EMPTY, 3),
+            workload: Workload::of_nodes(0, 3),
             terms: Terms::default(),
             failover: FailoverPolicy::Restart { priority: 1 },
         };
-        let raise = RaiseLevel {
-            level,
-            supporters: Vec::new(),
-        };
-        this.apply(Command::RaiseLevel(raise)).unwrap();
+        this.raise_level(level);
         for number in [1, 2] {
-            let create = ResourceCommand::CreatePool {
-                id: pool(number),
-                name: format!("p{number}"),
-                kind: PoolKind::Local,
-                path: format!("/p{number}"),
-            };
-            this.apply(Command::Resource(create)).unwrap();
+            let (name, path) = (format!("p{number}"), format!("/p{number}"));
+            let create = commands::create_pool(pool(number), &name, PoolKind::Local, &path);
+            this.apply(create).unwrap();
         }
         for number in 1..=nodes {
             this.join(number, |_| {});
@@ -77,7 +84,11 @@ impl Cluster {
 
     /// The VM runs on node 1, and volume 1 is in sync on nodes 1 and 2.
     pub(crate) fn running(nodes: u8) -> Self {
-        let mut this = Self::new(nodes);
+        Self::running_at(nodes, FeatureLevel::SUPPORTED)
+    }
+
+    pub(crate) fn running_at(nodes: u8, level: FeatureLevel) -> Self {
+        let mut this = Self::at_level(nodes, level);
         this.create_volume(1, &[1, 2]);
         this.create_vm(&[1]);
         this.start(1).unwrap();
@@ -91,6 +102,10 @@ impl Cluster {
 
     pub(crate) fn vm(&self) -> &Guest {
         self.state().guest(VM).unwrap()
+    }
+
+    pub(crate) fn volume(&self, id: VolumeId) -> &Volume {
+        self.state().volume(id).unwrap()
     }
 
     /// Applies a command, and checks the invariants.
@@ -115,60 +130,46 @@ impl Cluster {
         result
     }
 
-    pub(crate) fn report_of(number: u8, change: impl FnOnce(&mut NodeReport)) -> Box<NodeReport> {
-        let mut report = Box::new(NodeReport {
+    pub(crate) fn raise_level(&mut self, level: FeatureLevel) {
+        self.apply(commands::raise_level(self.state(), level))
+            .unwrap();
+    }
+
+    pub(crate) fn configure(&mut self, edit: impl FnOnce(&mut Desired)) {
+        self.apply(commands::configure(self.state(), edit)).unwrap();
+    }
+
+    pub(crate) fn report_of(number: u8, change: impl FnOnce(&mut NodeReport)) -> NodeReport {
+        let mut report = NodeReport {
             id: node(number),
             name: format!("n{number}"),
             pools: vec![pool(1), pool(2)],
             failure_domain: String::new(),
-            ..Workload::new(EMPTY, 9).node(0)
-        });
+            ..Workload::of_nodes(0, 9).node(0)
+        };
         change(&mut report);
         report
     }
 
     pub(crate) fn join(&mut self, number: u8, change: impl FnOnce(&mut NodeReport)) {
-        self.apply(Command::Node(NodeCommand::Join {
-            report: Self::report_of(number, change),
-            lower_baseline: false,
-        }))
-        .unwrap();
+        let report = Self::report_of(number, change);
+        self.apply(commands::join(report, false)).unwrap();
     }
 
     pub(crate) fn grant(&mut self, number: u8) -> Outcome {
-        self.apply(Command::Node(NodeCommand::GrantLease {
-            node: node(number),
-        }))
+        self.apply(commands::grant_lease(node(number)))
     }
 
     pub(crate) fn lapse(&mut self, number: u8) -> Outcome {
-        let (node, reign) = (node(number), self.state().reign());
-        let incarnation = self
-            .state()
-            .lease(node)
-            .map(|lease| lease.incarnation)
-            .unwrap_or_default();
-        self.apply(Command::Node(NodeCommand::LapseLease {
-            node,
-            incarnation,
-            reign,
-        }))
+        self.apply(commands::lapse(self.state(), node(number)))
     }
 
     pub(crate) fn cordon(&mut self, number: u8) {
-        self.apply(Command::Node(NodeCommand::Cordon {
-            node: node(number),
-            reason: String::new(),
-            use_reserve: false,
-        }))
-        .unwrap();
+        self.apply(commands::cordon(node(number), "")).unwrap();
     }
 
     pub(crate) fn uncordon(&mut self, number: u8) -> Outcome {
-        self.apply(Command::Node(NodeCommand::Uncordon {
-            node: node(number),
-            plan: None,
-        }))
+        self.apply(commands::uncordon(node(number)))
     }
 
     pub(crate) fn drain(&mut self, number: u8, move_replicas: bool) -> Outcome {
@@ -185,10 +186,7 @@ impl Cluster {
     }
 
     pub(crate) fn remove(&mut self, number: u8, force: bool) -> Outcome {
-        self.apply(Command::Node(NodeCommand::Remove {
-            node: node(number),
-            force,
-        }))
+        self.apply(commands::remove(node(number), force))
     }
 
     pub(crate) fn new_id(&self) -> [u8; 16] {
@@ -220,6 +218,11 @@ impl Cluster {
         self.sync();
     }
 
+    pub(crate) fn erase(&mut self, number: u8) -> Outcome {
+        let id = volume(number);
+        self.apply(Command::Resource(ResourceCommand::EraseVolume { id }))
+    }
+
     pub(crate) fn create_vm(&mut self, volumes: &[u8]) {
         let mut new = self.workload.guest();
         (new.id, new.labels, new.failover) = (VM, Labels::none(), self.failover);
@@ -230,23 +233,13 @@ impl Cluster {
             .networks
             .iter_mut()
             .for_each(|nic| nic.network = godwit_proto::id::NetworkId::from_bytes([0; 16]));
-        let attach = |number: &u8| VolumeAttachment {
-            id: format!("disk{number}"),
-            volume: volume(*number),
-            read_only: false,
-        };
-        template.volumes = volumes.iter().map(attach).collect();
+        template.volumes = volumes.iter().copied().map(disk).collect();
         self.apply(Command::Guest(GuestCommand::Create(Box::new(new))))
             .unwrap();
     }
 
     pub(crate) fn start(&mut self, on: u8) -> Outcome {
-        self.apply(Command::Guest(GuestCommand::Start {
-            guest: VM,
-            node: node(on),
-            expected: None,
-            use_reserve: false,
-        }))?;
+        self.apply(commands::start(VM, node(on)))?;
         self.observe(ObservedState::Running)
     }
 
@@ -264,11 +257,15 @@ impl Cluster {
     }
 
     pub(crate) fn migrate(&mut self, to: u8) -> Outcome {
+        self.migrate_for(to, MigrationReason::Asked)
+    }
+
+    pub(crate) fn migrate_for(&mut self, to: u8, reason: MigrationReason) -> Outcome {
         let prepare = MigrationCommand::Prepare {
             migration: MigrationId::from_bytes(self.new_id()),
             guest: VM,
             target: node(to),
-            reason: MigrationReason::Asked,
+            reason,
             terms: self.terms.clone(),
             expected: None,
         };
@@ -312,12 +309,7 @@ impl Cluster {
     }
 
     pub(crate) fn of(&self, number: u8) -> &Replication {
-        self.state()
-            .volume(volume(number))
-            .unwrap()
-            .replication
-            .as_deref()
-            .unwrap()
+        self.volume(volume(number)).replication.as_deref().unwrap()
     }
 
     /// The ID of a volume's replica on a node, or 0.
@@ -345,10 +337,12 @@ impl Cluster {
     }
 
     pub(crate) fn change(&mut self, number: u8, change: ReplicaChange) -> Outcome {
-        self.apply(Command::Replica(ReplicaCommand {
-            volume: volume(number),
-            change,
-        }))
+        self.change_volume(volume(number), change)
+    }
+
+    /// As [`Cluster::change`], also for the volumes of jobs, which have no numbers.
+    pub(crate) fn change_volume(&mut self, volume: VolumeId, change: ReplicaChange) -> Outcome {
+        self.apply(Command::Replica(ReplicaCommand { volume, change }))
     }
 
     pub(crate) fn report(&mut self, number: u8, report: WriterReport) -> Outcome {
@@ -359,14 +353,17 @@ impl Cluster {
     }
 
     pub(crate) fn admit(&mut self, number: u8, replica: ReplicaId) -> Outcome {
-        self.report(
-            number,
-            WriterReport::Admit {
-                replica,
-                version: self.of(number).version,
-                bytes: 0,
-            },
-        )
+        self.admit_to(volume(number), replica)
+    }
+
+    pub(crate) fn admit_to(&mut self, volume: VolumeId, replica: ReplicaId) -> Outcome {
+        let found = self.volume(volume).replication.as_deref().unwrap();
+        let admit = WriterReport::Admit {
+            replica,
+            version: found.version,
+            bytes: 0,
+        };
+        self.change_volume(volume, ReplicaChange::Report(found.writer.term, admit))
     }
 
     pub(crate) fn drop_replica(&mut self, number: u8, on: u8) -> Outcome {
@@ -442,21 +439,13 @@ impl Cluster {
             {
                 let change =
                     ReplicaChange::Report(found.writer.term, WriterReport::Opened(other.id));
-                self.apply(Command::Replica(ReplicaCommand {
-                    volume: volume.id,
-                    change,
-                }))
-                .unwrap();
+                self.change_volume(volume.id, change).unwrap();
             }
             for id in &found.unconfirmed {
                 if self.state().is_replica_working(found.replica(*id).unwrap()) {
                     let change = ReplicaChange::Confirm(*id, found.version);
                     // The first one may have renewed the request.
-                    self.apply(Command::Replica(ReplicaCommand {
-                        volume: volume.id,
-                        change,
-                    }))
-                    .ok();
+                    self.change_volume(volume.id, change).ok();
                 }
             }
         }

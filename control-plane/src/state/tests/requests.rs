@@ -6,6 +6,7 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{PoolId, RequestId, Revision, Timestamp};
 
+use super::commands;
 use crate::state::{Refusal, State, Watch};
 use crate::workload::{Size, Workload};
 
@@ -17,12 +18,12 @@ fn create(number: u8, request: Option<u8>) -> Entry {
             request: request.map(|number| RequestId::from_bytes([number; 16])),
             identity: None,
         },
-        command: Command::Resource(ResourceCommand::CreatePool {
-            id: PoolId::from_bytes([number; 16]),
-            name: format!("pool-{number}"),
-            kind: PoolKind::Local,
-            path: "pools".into(),
-        }),
+        command: commands::create_pool(
+            PoolId::from_bytes([number; 16]),
+            &format!("pool-{number}"),
+            PoolKind::Local,
+            "pools",
+        ),
     }
 }
 
@@ -60,12 +61,7 @@ fn a_key_is_good_for_one_request_and_one_that_was_refused_may_be_tried_again() {
 
 #[test]
 fn what_was_decided_on_an_older_revision_is_refused() {
-    let size = Size {
-        nodes: 1,
-        guests: 0,
-        services: 0,
-    };
-    let mut workload = Workload::new(size, 1);
+    let mut workload = Workload::of_nodes(1, 1);
     let node = workload.state.nodes().next().unwrap().clone();
     let label = |expected| {
         Command::Node(NodeCommand::SetLabels {
@@ -102,12 +98,7 @@ fn a_watcher_learns_of_each_change_and_reads_the_object_as_it_is() {
     let mut workload = Workload::new(size, 1);
     let seen = workload.state.revision();
     let node = workload.state.nodes().next().unwrap().id;
-    let cordon = NodeCommand::Cordon {
-        node,
-        reason: "x".into(),
-        use_reserve: false,
-    };
-    workload.apply(Command::Node(cordon)).unwrap();
+    workload.apply(commands::cordon(node, "x")).unwrap();
     let Watch::Changes { changes, next } = workload.state.changes_since(seen, 100) else {
         panic!("nothing was forgotten");
     };

@@ -1,13 +1,11 @@
 //! The growth of volumes, in the log and in their files (REP-13, REP-14).
 
-use godwit_proto::cluster::{
-    BackupCommand, Command, ObservedState, ReplicaChange, ResourceCommand, Task, Volume,
-};
+use godwit_proto::cluster::{Command, ObservedState, ReplicaChange, ResourceCommand, Volume};
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::id::JobId;
 use godwit_proto::replica_file::ReplicaHeader;
 
 use super::replicated::{Cluster, VM, node, pool, volume};
+use super::tasks;
 use crate::controller::desired;
 use crate::state::Refusal;
 use crate::volumes::{FileFacts, ReplicaAction, VolumeError, before_growth, check_replica};
@@ -16,7 +14,7 @@ const OLD: u64 = 1 << 30;
 const NEW: u64 = 2 << 30;
 
 impl Cluster {
-    fn grow(&mut self, number: u8, size_bytes: u64) -> Result<(), Refusal> {
+    pub(super) fn grow(&mut self, number: u8, size_bytes: u64) -> Result<(), Refusal> {
         self.apply(Command::Resource(ResourceCommand::GrowVolume {
             id: volume(number),
             size_bytes,
@@ -48,7 +46,7 @@ impl Cluster {
     }
 }
 
-const fn file(size_bytes: u64) -> FileFacts {
+pub(super) const fn file(size_bytes: u64) -> FileFacts {
     FileFacts {
         size_bytes,
         inode: 7,
@@ -86,20 +84,13 @@ fn a_volume_does_not_grow_while_it_is_copied_or_deleted() {
     cluster.refuses_growth(1, "another pool");
 
     let mut cluster = Cluster::running(3);
-    let task = Box::new(Task::Snapshot {
-        guest: VM,
-        name: "before".into(),
-        memory: false,
-    });
-    let create = BackupCommand::CreateJob(JobId::from_bytes([1; 16]), task);
-    cluster.apply(Command::Backup(create)).unwrap();
+    cluster.queue(tasks::snapshot(VM, "before", false)).unwrap();
     cluster.refuses_growth(1, "unfinished snapshot");
 
     let mut cluster = Cluster::new(1);
     cluster.create_plain(1, 1, 0).unwrap();
     cluster.create_plain(2, 1, 1).unwrap();
-    let erase = ResourceCommand::EraseVolume { id: volume(2) };
-    cluster.apply(Command::Resource(erase)).unwrap();
+    cluster.erase(2).unwrap();
     cluster.clone().refuses_growth(1, "not been converted");
     cluster.refuses_growth(2, "deleted");
 }

@@ -1,10 +1,10 @@
 //! Tests snapshots: a valid one restores the same state, anything else is refused.
 
-use godwit_proto::cluster::{Command, NodeCommand, Settings, StateHeader};
+use godwit_proto::cluster::{Settings, StateHeader};
 use godwit_proto::id::{BaselineId, Revision, Timestamp};
 use godwit_proto::record::{Kind, RecordReader, RecordWriter};
 
-use super::restored;
+use super::{commands, restored};
 use crate::invariants;
 use crate::state::{Restore, RestoreError, State};
 use crate::workload::{Random, Size, Workload};
@@ -34,13 +34,7 @@ fn a_state_comes_back_from_its_snapshot_and_goes_on_alike() {
     assert!(twin.state.snapshot().unwrap() == workload.state.snapshot().unwrap());
     assert_eq!(invariants::check(&twin.state), []);
     let node = workload.state.nodes().next().unwrap().id;
-    let cordon = || {
-        Command::Node(NodeCommand::Cordon {
-            node,
-            reason: "x".into(),
-            use_reserve: false,
-        })
-    };
+    let cordon = || commands::cordon(node, "x");
     assert_eq!(workload.apply(cordon()), twin.apply(cordon()));
     assert!(twin.state.snapshot().unwrap() == workload.state.snapshot().unwrap());
     assert!(

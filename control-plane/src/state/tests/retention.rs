@@ -2,14 +2,14 @@
 
 use godwit_proto::api::RetentionReason;
 use godwit_proto::cluster::{
-    BackupCommand, Command, GuestCommand, Object, ObservedState, ReplicaChange, ResourceCommand,
-    RetainedCopy, RetentionChange, RetentionPhase, RunIntent, Task, Volume, WriterReport,
+    BackupCommand, Command, Object, ObservedState, ReplicaChange, ResourceCommand, RetainedCopy,
+    RetentionChange, RetentionPhase, RunIntent, Volume, WriterReport,
 };
 use godwit_proto::id::{JobId, Timestamp};
 
 use super::redundancy::{assert_fixed, rollback};
 use super::replicated::{Cluster, VM, node, volume};
-use super::restored;
+use super::{restored, tasks};
 use crate::state::Refusal;
 use crate::volumes::{Evidence, Verdict, has_expired, judge};
 
@@ -26,13 +26,6 @@ impl Cluster {
         job
     }
 
-    fn stop_by_user(&mut self) -> Result<(), Refusal> {
-        self.apply(Command::Guest(GuestCommand::Stop {
-            guest: VM,
-            expected: None,
-        }))
-    }
-
     fn stop_by_job(&mut self, job: JobId) {
         match self.state().has_level_4() {
             true => self
@@ -41,7 +34,7 @@ impl Cluster {
                     attempt: 1,
                 }))
                 .unwrap(),
-            false => drop(self.stop_by_user()),
+            false => drop(self.stop()),
         }
     }
 
@@ -166,11 +159,7 @@ fn a_replica_that_may_differ_is_retained_and_a_possible_last_copy_never_yields()
         assert_eq!(yields(&cluster), [copy.reason == RetentionReason::Stale; 2]);
         cluster.lapse(1).unwrap();
         assert_eq!(yields(&cluster), [false; 2]);
-        cluster
-            .apply(Command::Resource(ResourceCommand::EraseVolume {
-                id: volume(1),
-            }))
-            .unwrap();
+        cluster.erase(1).unwrap();
         assert_eq!(cluster.kept(), []);
     }
 }
@@ -230,7 +219,7 @@ fn a_rollback_waits_only_briefly_for_replicas_while_it_keeps_its_vm_off() {
     assert_eq!(cluster.state().replica_wait_limit(job), None);
     cluster.stop_by_job(job);
     assert!(cluster.state().replica_wait_limit(job).is_some());
-    cluster.stop_by_user().unwrap();
+    cluster.stop().unwrap();
     assert_eq!(cluster.state().replica_wait_limit(job), None);
 }
 
@@ -242,7 +231,7 @@ fn a_stop_during_a_rollback_lasts() {
             if is_late {
                 cluster.stop_by_job(job);
             }
-            cluster.stop_by_user().ok();
+            cluster.stop().ok();
             cluster.stop_by_job(job);
             cluster.observe(ObservedState::Stopped).unwrap();
             cluster.finish(job).unwrap();
@@ -267,9 +256,7 @@ fn a_rollback_that_fails_after_its_stop_starts_the_vm_again() {
                 match step {
                     "exit" => cluster.observe(ObservedState::Stopped).unwrap(),
                     "die" => cluster.lapse(1).unwrap(),
-                    _ => cluster
-                        .apply(Command::Backup(BackupCommand::CancelJob(job)))
-                        .unwrap(),
+                    _ => cluster.cancel(job).unwrap(),
                 }
             }
             cluster.settle();
@@ -281,13 +268,7 @@ fn a_rollback_that_fails_after_its_stop_starts_the_vm_again() {
 #[test]
 fn a_memory_snapshot_of_another_cpu_vendor_is_rejected_before_the_stop() {
     let mut cluster = Cluster::running(3);
-    let job = cluster
-        .begin(Task::Snapshot {
-            guest: VM,
-            name: "warm".into(),
-            memory: true,
-        })
-        .unwrap();
+    let job = cluster.begin(tasks::snapshot(VM, "warm", true)).unwrap();
     cluster.finish(job).unwrap();
     let mut snapshot = cluster.state().snapshots_of(VM).next().unwrap().clone();
     let task = rollback(snapshot.id);
@@ -306,6 +287,6 @@ fn a_restored_volume_has_the_damage_of_its_retained_copy() {
     let copy = cluster.kept().remove(0);
     let restore = RetentionChange::Restore(volume(9), "old".into());
     cluster.change_copy(&copy, restore).unwrap();
-    let damage = cluster.state().volume(volume(9)).unwrap().damage();
+    let damage = cluster.volume(volume(9)).damage();
     assert_eq!(damage.unwrap().offset, 512);
 }

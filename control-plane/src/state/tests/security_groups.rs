@@ -8,12 +8,12 @@ use godwit_proto::cluster::{
     SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource, limits,
 };
 use godwit_proto::codes::ErrorCode::{
-    self, AlreadyExists, Conflict, Denied, InUse, LimitReached, NotFound, RequestInvalid,
+    AlreadyExists, Conflict, Denied, InUse, LimitReached, NotFound, RequestInvalid,
 };
 use godwit_proto::id::SecurityGroupId;
 
-use super::restored;
 use super::teams::{Outcome, Teams, grant};
+use super::{rejected, restored};
 use crate::feature_level::requirement;
 use crate::state::State;
 
@@ -52,12 +52,6 @@ fn set_rules(group: &SecurityGroup, rules: Vec<InboundRule>) -> Command {
 fn delete(teams: &mut Teams, name: &str) -> Outcome {
     let id = teams.named::<SecurityGroup>(name).id;
     teams.apply(Command::SecurityGroup(SecurityGroupCommand::Delete(id)))
-}
-
-#[track_caller]
-fn rejected(outcome: Outcome, code: ErrorCode) {
-    let refusal = outcome.unwrap_err();
-    assert_eq!(refusal.code(), code, "{refusal}");
 }
 
 #[test]

@@ -1,14 +1,13 @@
 //! New replicas start from their relatives (REP-25).
 
-use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{
-    BackupCommand, Command, FailoverPolicy, ImageCommand, NodeCommand, PoolChange, PoolStatus,
-    ReplicaChange, ReplicaCommand, ReplicaProblem, Replication, ResourceCommand, Task,
-    WriterReport,
+    Command, FailoverPolicy, PoolChange, PoolStatus, ReplicaChange, ReplicaProblem, Replication,
+    ResourceCommand, Task, WriterReport,
 };
 use godwit_proto::id::{ImageId, JobId, NodeId, VolumeId};
 
-use super::replicated::{Cluster, VM, node, pool, volume};
+use super::replicated::{Cluster, VM, node, pool, usage, volume};
+use super::{commands, tasks};
 use crate::plan::{self, ReplicaFacts};
 use crate::scheduler::Space;
 use crate::volumes::{Seed, seeds};
@@ -37,9 +36,7 @@ fn cluster(shares_blocks: bool) -> Cluster {
 fn add_worker(cluster: &mut Cluster) -> NodeId {
     let node = node(4).for_worker();
     cluster.join(4, |report| report.id = node);
-    cluster
-        .apply(Command::Node(NodeCommand::GrantLease { node }))
-        .unwrap();
+    cluster.apply(commands::grant_lease(node)).unwrap();
     node
 }
 
@@ -72,11 +69,7 @@ fn create_chain(cluster: &mut Cluster, on: NodeId) -> Vec<VolumeId> {
     let mut chain = vec![volume(1)];
     for number in 0..10 {
         let job = cluster
-            .begin(Task::Snapshot {
-                guest: VM,
-                name: format!("s{number}"),
-                memory: false,
-            })
+            .begin(tasks::snapshot(VM, &format!("s{number}"), false))
             .unwrap();
         chain.insert(1, cluster.job(job).volumes[0]);
         cluster.finish(job).unwrap();
@@ -85,13 +78,7 @@ fn create_chain(cluster: &mut Cluster, on: NodeId) -> Vec<VolumeId> {
 }
 
 fn replication(cluster: &Cluster, id: VolumeId) -> &Replication {
-    cluster
-        .state()
-        .volume(id)
-        .unwrap()
-        .replication
-        .as_ref()
-        .unwrap()
+    cluster.volume(id).replication.as_ref().unwrap()
 }
 
 fn begin_clone(cluster: &mut Cluster) -> (JobId, VolumeId) {
@@ -120,52 +107,23 @@ fn add_replicas(cluster: &mut Cluster, space: &Space) -> Vec<VolumeId> {
 }
 
 fn change(cluster: &mut Cluster, volume: VolumeId, change: ReplicaChange) {
-    cluster
-        .apply(Command::Replica(ReplicaCommand { volume, change }))
-        .unwrap();
+    cluster.change_volume(volume, change).unwrap();
 }
 
 fn admit(cluster: &mut Cluster, id: VolumeId) {
-    let found = cluster.state().volume(id).unwrap().mirrored().unwrap();
-    let report = WriterReport::Admit {
-        replica: 2,
-        version: found.version,
-        bytes: 0,
-    };
-    let report = ReplicaChange::Report(found.writer.term, report);
-    change(cluster, id, report);
+    cluster.admit_to(id, 2).unwrap();
 }
 
 fn seeds_on_second(cluster: &Cluster, id: VolumeId) -> Vec<Seed> {
-    seeds(
-        cluster.state(),
-        cluster.state().volume(id).unwrap(),
-        node(2),
-        pool(1),
-    )
+    seeds(cluster.state(), cluster.volume(id), node(2), pool(1))
 }
 
 /// Each complete copy has 100 bytes, and 20 are free.
 fn tight_space(cluster: &Cluster) -> Space {
     let mut space = Space::at(cluster.state().revision());
     for on in [1, 2, 3].map(node) {
-        let free = PoolSpace {
-            file_system: 1,
-            free_bytes: 20,
-            reserve_bytes: 1,
-        };
-        let volumes = cluster.state().volumes_on(on);
-        let measured = HostSpace {
-            pools: [(pool(1).to_string(), free)].into(),
-            volumes: volumes.map(|one| (one.id.to_string(), 100)).collect(),
-        };
-        space.add(
-            on,
-            &HostUsage {
-                space: Some(measured),
-                ..HostUsage::default()
-            },
-        );
+        let volumes = cluster.state().volumes_on(on).map(|one| (one.id, 100));
+        space.add(on, &usage(20, volumes));
     }
     space
 }
@@ -285,17 +243,8 @@ fn a_clone_shares_its_source_only_before_a_vm_can_use_it() {
 #[test]
 fn the_disk_of_a_vm_starts_only_from_its_image() {
     let (mut cluster, id) = (cluster(true), ImageId::from_bytes([1; 16]));
-    cluster
-        .apply(Command::Image(ImageCommand::Create {
-            id,
-            name: "debian".into(),
-            size_bytes: 512,
-            digest: [0; 32],
-            home: node(1),
-            startup: None,
-            provisioning: Default::default(),
-        }))
-        .unwrap();
+    let import = commands::create_image(id, "debian", 512, node(1));
+    cluster.apply(import).unwrap();
     for number in [1, 2] {
         create(&mut cluster, number, node(2), GIB, Some(id));
     }
@@ -373,13 +322,7 @@ fn a_seeded_replica_is_removed_when_a_vm_gets_its_volume() {
     cluster.replicate(job).unwrap();
     change(&mut cluster, copy, ReplicaChange::Add(node(2)));
     cluster.drop_replica(1, 2).unwrap();
-    let finish = BackupCommand::FinishJob {
-        job,
-        attempt: 1,
-        sizes: vec![GIB],
-        result: Box::default(),
-    };
-    cluster.apply(Command::Backup(finish)).unwrap();
+    cluster.apply(commands::finish_job(job, vec![GIB])).unwrap();
     let found = replication(&cluster, copy);
     assert_eq!((found.replicas.len(), found.removed.len()), (1, 1));
 }

@@ -1,8 +1,6 @@
 //! The PCI slots of a VM.
 
-use godwit_proto::cluster::{Command, GuestCommand};
-
-use super::restored;
+use super::{commands, restored};
 use crate::controller::machine;
 use crate::workload::{Size, Workload};
 
@@ -27,13 +25,7 @@ fn slots_survive_a_snapshot_reach_the_node_and_must_match_the_devices() {
     assert!(!slots.is_implied());
     assert_eq!(slots, template.slots);
 
-    let mut update = |template| {
-        workload.apply(Command::Guest(GuestCommand::Update {
-            guest,
-            template,
-            expected: None,
-        }))
-    };
+    let mut update = |template| workload.apply(commands::update(guest, template));
     template.volumes.clear();
     let rejection = update(template.clone()).unwrap_err().to_string();
     assert!(rejection.starts_with("PCI slots"), "{rejection}");

@@ -2,30 +2,22 @@
 
 use godwit_proto::api::ProblemKind;
 use godwit_proto::cluster::{
-    AccessRole, ClusterCommand, Command, FailoverPolicy, FeatureLevel, Guest, GuestCommand,
-    GuestControl, GuestTuning, MigrationCommand, ObservedState, Owner, Quota, ReplicaChange,
-    ResourceCommand, Role, StandbyChange as Change, StandbyCommand, Task,
+    AccessRole, Command, FailoverPolicy, FeatureLevel, Guest, GuestCommand, GuestControl,
+    MigrationCommand, ObservedState, Owner, Quota, ReplicaChange, Role, StandbyChange as Change,
+    StandbyCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 
-use super::replicated::{Cluster, VM, node, pool, volume};
-use super::restored;
+use super::replicated::{Cluster, VM, node, pool};
 use super::teams::{GIB, Outcome, Teams, grant};
+use super::{commands, restored, tasks};
 use crate::controller::desired;
 use crate::scheduler::Purpose;
 use crate::{feature_level, invariants, plan, problems};
 
 fn tune(guest: GuestId, wants_standby: bool) -> Command {
-    let tuning = Box::new(GuestTuning {
-        wants_standby,
-        ..GuestTuning::default()
-    });
-    Command::Guest(GuestCommand::Tune {
-        guest,
-        tuning,
-        expected: None,
-    })
+    commands::tune(guest, |tuning| tuning.wants_standby = wants_standby)
 }
 
 fn policy(vm: &Guest, failover: FailoverPolicy) -> Command {
@@ -38,28 +30,13 @@ fn policy(vm: &Guest, failover: FailoverPolicy) -> Command {
     })
 }
 
-fn control(control: GuestControl) -> Command {
-    Command::Guest(GuestCommand::Control {
-        guest: VM,
-        control: Box::new(control),
-        expected: None,
-    })
-}
-
 pub(crate) fn command(epoch: Epoch, from: u8, change: Change) -> Command {
-    control(GuestControl::Standby(Box::new(StandbyCommand {
+    let command = Box::new(StandbyCommand {
         epoch,
         node: node(from),
         change,
-    })))
-}
-
-fn snapshot(memory: bool) -> Task {
-    Task::Snapshot {
-        guest: VM,
-        name: "s".into(),
-        memory,
-    }
+    });
+    commands::control(VM, GuestControl::Standby(command))
 }
 
 impl Cluster {
@@ -207,21 +184,11 @@ fn the_entry_that_begins_a_conflict_removes_the_standby() {
                 guest: VM,
             }))
         },
-        |one| {
-            one.apply(Command::Resource(ResourceCommand::GrowVolume {
-                id: volume(1),
-                size_bytes: 2 * GIB,
-            }))
-        },
+        |one| one.grow(1, 2 * GIB),
         |one| one.change(1, ReplicaChange::MovePool(pool(2))),
-        |one| one.begin(snapshot(true)).map(drop),
-        |one| {
-            one.apply(Command::Guest(GuestCommand::Stop {
-                guest: VM,
-                expected: None,
-            }))
-        },
-        |one| one.apply(control(GuestControl::Reboot)),
+        |one| one.begin(tasks::snapshot(VM, "s", true)).map(drop),
+        Cluster::stop,
+        |one| one.control(GuestControl::Reboot),
         |one| one.observe(ObservedState::Stopped),
         |one| one.lapse(1).and_then(|()| one.fail_over(2)),
         |one| one.apply(tune(VM, false)),
@@ -249,8 +216,8 @@ fn the_entry_that_begins_a_conflict_removes_the_standby() {
 #[test]
 fn a_standby_outlasts_a_pause_a_disk_snapshot_a_cordon_and_the_primarys_lease() {
     let mut cluster = Cluster::armed();
-    cluster.apply(control(GuestControl::Pause)).unwrap();
-    cluster.begin(snapshot(false)).unwrap();
+    cluster.control(GuestControl::Pause).unwrap();
+    cluster.begin(tasks::snapshot(VM, "s", false)).unwrap();
     cluster.cordon(2);
     cluster.lapse(1).unwrap();
     cluster.standby(2, Change::TakeOver(1)).unwrap();
@@ -310,27 +277,15 @@ fn a_standby_must_not_take_the_failover_capacity_of_other_vms() {
     let mut new = Box::new(cluster.workload.guest());
     (new.template, new.failover) = (cluster.vm().template.clone(), cluster.failover);
     new.template.networks.clear();
-    let start = GuestCommand::Start {
-        guest: new.id,
-        node: node(2),
-        expected: None,
-        use_reserve: false,
-    };
-    let mut settings = cluster.state().settings().unchanged();
-    settings.reserve_failover_capacity = Some(true);
-    cluster
-        .apply(Command::Cluster(ClusterCommand::Configure {
-            settings,
-            expected: None,
-        }))
-        .unwrap();
+    let start = commands::start(new.id, node(2));
+    cluster.configure(|settings| settings.reserve_failover_capacity = Some(true));
     cluster
         .apply(Command::Guest(GuestCommand::Create(new)))
         .unwrap();
     let turn_on = tune(VM, true);
     assert!(turn_on.takes_room());
     plan::check_room(cluster.state(), &turn_on).unwrap();
-    cluster.apply(Command::Guest(start)).unwrap();
+    cluster.apply(start).unwrap();
     assert_eq!(
         plan::check_room(cluster.state(), &turn_on)
             .unwrap_err()

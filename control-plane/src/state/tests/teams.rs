@@ -1,16 +1,16 @@
 //! A cluster with the projects `red` and `blue`, for the tests of access control and quotas.
 
 use godwit_proto::cluster::{
-    AccessCommand, AccessRole, BackupCommand, Command, CpuChoice, Credential, Entry, EntryHeader,
-    FailoverPolicy, Grant, Guest, GuestCommand, GuestControl, GuestTemplate, ImageCommand, Job,
-    Labels, NewGuest, Object, ObservedState, Project, Quota, ResourceCommand, Task, Volume,
-    VolumeAttachment,
+    AccessCommand, AccessRole, BackupCommand, Command, CpuChoice, Credential, FailoverPolicy,
+    Grant, Guest, GuestCommand, GuestControl, GuestTemplate, Job, Labels, NewGuest, Object,
+    ObservedState, Project, Quota, ResourceCommand, Task, Volume, VolumeAttachment,
 };
 use godwit_proto::id::{
     GuestId, IdentityId, ImageId, JobId, PoolId, ProjectId, Timestamp, VolumeId,
 };
 
 use super::replicated::{Cluster, node};
+use super::{commands, tasks};
 use crate::invariants;
 use crate::state::{Refusal, State};
 
@@ -62,13 +62,9 @@ impl Teams {
     /// Applies a command. It must keep the invariants, and change nothing if it is rejected.
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
         let before = self.state().clone();
-        let header = EntryHeader {
-            now: Timestamp::from_millis(before.now().as_millis() + self.step_ms),
-            actor: "test".into(),
-            request: None,
-            identity: self.author,
-        };
-        let entry = Entry { header, command };
+        let now = Timestamp::from_millis(before.now().as_millis() + self.step_ms);
+        let mut entry = commands::entry(now, command);
+        entry.header.identity = self.author;
         let result = self.cluster.workload.state.try_apply(&entry);
         assert_eq!(invariants::check(self.state()), [], "{entry:?}");
         let is_unchanged = || before.snapshot().unwrap() == self.state().snapshot().unwrap();
@@ -110,16 +106,8 @@ impl Teams {
     }
 
     pub(super) fn create_volume(&mut self, name: &str, size_bytes: u64) -> Outcome {
-        self.apply(Command::Resource(ResourceCommand::CreateVolume {
-            id: VolumeId::from_bytes(self.cluster.new_id()),
-            name: name.into(),
-            pool: SHARED,
-            node: None,
-            size_bytes,
-            content: None,
-            replicas: 0,
-            image: None,
-        }))
+        let id = VolumeId::from_bytes(self.cluster.new_id());
+        self.apply(commands::create_volume(id, name, SHARED, None, size_bytes))
     }
 
     pub(super) fn grow(&mut self, name: &str, size_bytes: u64) -> Outcome {
@@ -129,15 +117,8 @@ impl Teams {
     }
 
     pub(super) fn create_image(&mut self, name: &str, size_bytes: u64) -> Outcome {
-        self.apply(Command::Image(ImageCommand::Create {
-            id: ImageId::from_bytes(self.cluster.new_id()),
-            name: name.into(),
-            size_bytes,
-            digest: [7; 32],
-            home: node(1),
-            startup: None,
-            provisioning: Default::default(),
-        }))
+        let id = ImageId::from_bytes(self.cluster.new_id());
+        self.apply(commands::create_image(id, name, size_bytes, node(1)))
     }
 
     pub(super) fn disk(&self, volume: &str) -> VolumeAttachment {
@@ -150,13 +131,11 @@ impl Teams {
 
     /// A VM with 1 vCPU and 1 GiB of memory, and no NIC.
     pub(super) fn new_vm(&mut self, name: &str, volume: Option<&str>) -> Box<NewGuest> {
-        let mut new = Box::new(self.cluster.workload.guest());
+        let mut new = Box::new(self.cluster.workload.plain_guest(CpuChoice::Host));
         (new.id, new.name) = (GuestId::from_bytes(self.cluster.new_id()), name.into());
         (new.labels, new.failover) = (Labels::none(), FailoverPolicy::Never);
         let template = &mut new.template;
         (template.vcpus, template.memory_bytes) = (1, GIB);
-        (template.cpu, template.node_selector) = (CpuChoice::Host, Labels::none());
-        template.networks.clear();
         template.volumes = Vec::from_iter(volume.map(|volume| self.disk(volume)));
         new
     }
@@ -171,18 +150,12 @@ impl Teams {
     }
 
     pub(super) fn delete_vm(&mut self, name: &str) -> Outcome {
-        let (guest, expected) = (self.vm(name), None);
-        self.apply(Command::Guest(GuestCommand::Delete { guest, expected }))
+        self.apply(commands::delete(self.vm(name)))
     }
 
     pub(super) fn start(&mut self, name: &str) -> Outcome {
         let guest = self.vm(name);
-        self.apply(Command::Guest(GuestCommand::Start {
-            guest,
-            node: node(1),
-            expected: None,
-            use_reserve: false,
-        }))?;
+        self.apply(commands::start(guest, node(1)))?;
         self.observe(name, ObservedState::Running)
     }
 
@@ -192,11 +165,7 @@ impl Teams {
     }
 
     pub(super) fn control(&mut self, name: &str, control: GuestControl) -> Outcome {
-        self.apply(Command::Guest(GuestCommand::Control {
-            guest: self.vm(name),
-            control: Box::new(control),
-            expected: None,
-        }))
+        self.apply(commands::control(self.vm(name), control))
     }
 
     /// Changes a stopped VM, or requests a change of a running one.
@@ -212,19 +181,11 @@ impl Teams {
             };
             return self.control(name, change);
         }
-        self.apply(Command::Guest(GuestCommand::Update {
-            guest,
-            template,
-            expected: None,
-        }))
+        self.apply(commands::update(guest, template))
     }
 
     pub(super) fn snapshot_task(&self, vm: &str, name: &str) -> Task {
-        Task::Snapshot {
-            guest: self.vm(vm),
-            name: name.into(),
-            memory: false,
-        }
+        tasks::snapshot(self.vm(vm), name, false)
     }
 
     pub(super) fn clone_task(&mut self, vm: &str, name: &str) -> Task {
@@ -253,12 +214,7 @@ impl Teams {
         let sizes = volumes
             .map(|id| self.state().volume(*id).unwrap().size_bytes)
             .collect();
-        self.backup(BackupCommand::FinishJob {
-            job,
-            attempt: 1,
-            sizes,
-            result: Box::default(),
-        })
+        self.apply(commands::finish_job(job, sizes))
     }
 
     pub(super) fn backup(&mut self, command: BackupCommand) -> Outcome {

@@ -4,56 +4,31 @@ use std::time::Duration;
 
 use godwit_proto::api::StallReason;
 use godwit_proto::cluster::{
-    BackupCommand, Command, CordonCause, DrainPlan, DrainWay, Entry, EntryHeader, FeatureLevel,
-    Forced, GuestCommand, GuestFact, GuestNote, GuestPreferences, GuestReport, Labels, NodeCommand,
-    Object, ObservedState, OwnCordon, PlannedMove, RaiseLevel, Task, limits,
+    BackupCommand, Command, CordonCause, DrainPlan, DrainWay, FeatureLevel, Forced, GuestCommand,
+    GuestFact, GuestNote, GuestPreferences, GuestReport, Labels, NodeCommand, Object,
+    ObservedState, OwnCordon, PlannedMove, limits,
 };
-use godwit_proto::id::{JobId, OperationId};
+use godwit_proto::id::OperationId;
 use godwit_proto::migrate::Terms;
 
 use super::replicated::{Cluster, VM, node};
-use super::restored;
+use super::{commands, restored, tasks};
 use crate::feature_level::requirement;
 use crate::scheduler::Space;
 use crate::{grace, plan, stall};
 
 const LEVELS: [FeatureLevel; 2] = [FeatureLevel::COMMITTED, FeatureLevel::OPERATIONS];
 const WITH_GRACE: &str = "root, grace period 300 s";
-const STOP: Command = Command::Guest(GuestCommand::Stop {
-    guest: VM,
-    expected: None,
-});
 
 fn running(level: FeatureLevel) -> Cluster {
-    let mut cluster = Cluster::at_level(3, level);
-    cluster.create_volume(1, &[1, 2]);
-    cluster.create_vm(&[1]);
-    cluster.start(1).unwrap();
-    cluster.sync();
-    cluster
+    Cluster::running_at(3, level)
 }
 
 fn apply_as(cluster: &mut Cluster, actor: &str, command: Command) {
     assert_eq!(requirement(cluster.state(), &command), None);
-    let header = EntryHeader {
-        now: cluster.state().now(),
-        actor: actor.into(),
-        request: None,
-        identity: None,
-    };
-    cluster
-        .workload
-        .state
-        .try_apply(&Entry { header, command })
-        .unwrap();
-}
-
-fn cordon(number: u8, reason: &str) -> Command {
-    Command::Node(NodeCommand::Cordon {
-        node: node(number),
-        reason: reason.into(),
-        use_reserve: false,
-    })
+    let mut entry = commands::entry(cluster.state().now(), command);
+    entry.header.actor = actor.into();
+    cluster.workload.state.try_apply(&entry).unwrap();
 }
 
 fn cause(cluster: &Cluster, number: u8) -> Option<CordonCause> {
@@ -97,7 +72,10 @@ fn status(cluster: &Cluster) -> (u64, bool) {
 
 fn roll_over(cluster: &mut Cluster) {
     for _ in 0..limits::MAX_EVENTS {
-        cluster.workload.apply(cordon(1, "")).unwrap();
+        cluster
+            .workload
+            .apply(commands::cordon(node(1), ""))
+            .unwrap();
     }
 }
 
@@ -105,9 +83,11 @@ fn roll_over(cluster: &mut Cluster) {
 fn with_text(level: FeatureLevel) -> Cluster {
     let mut cluster = running(level);
     apply_as(&mut cluster, "node n1", stalled(FeatureLevel::COMMITTED));
-    apply_as(&mut cluster, WITH_GRACE, STOP);
-    cluster.apply(cordon(2, "drained")).unwrap();
-    cluster.apply(cordon(3, "host shutdown")).unwrap();
+    apply_as(&mut cluster, WITH_GRACE, commands::stop(VM));
+    cluster.apply(commands::cordon(node(2), "drained")).unwrap();
+    cluster
+        .apply(commands::cordon(node(3), "host shutdown"))
+        .unwrap();
     cluster
 }
 
@@ -136,11 +116,7 @@ fn text_is_converted_when_the_level_rises() {
     roll_over(&mut released);
     assert_eq!(status(&released), (30, false));
 
-    let raise = RaiseLevel {
-        level: FeatureLevel::OPERATIONS,
-        supporters: (1..=3).map(node).collect(),
-    };
-    cluster.apply(Command::RaiseLevel(raise)).unwrap();
+    cluster.raise_level(FeatureLevel::OPERATIONS);
     roll_over(&mut cluster);
     assert_eq!(status(&cluster), (300, true));
     assert!(cluster.state().is_drained(node(2)));
@@ -219,14 +195,8 @@ fn labels_set_preferences_and_come_back_as_they_were_written() {
             ]
             .into_iter()
             .collect();
-            let set = GuestCommand::SetPolicy {
-                guest: VM,
-                labels: labels.clone(),
-                failover: cluster.failover,
-                expected: None,
-                options: Default::default(),
-            };
-            cluster.apply(Command::Guest(set)).unwrap();
+            let set = commands::set_policy(VM, labels.clone(), cluster.failover);
+            cluster.apply(set).unwrap();
             let vm = cluster.vm();
             assert_eq!((&vm.preferences, vm.meta.labels.len()), (&expected, kept));
             assert_eq!(*vm.labels(), labels);
@@ -240,13 +210,10 @@ fn labels_set_preferences_and_come_back_as_they_were_written() {
 #[test]
 fn an_urgent_drain_waits_for_neither_a_snapshot_nor_a_rollback() {
     let begin = |cluster: &mut Cluster, task| {
-        let job = JobId::from_bytes(cluster.new_id());
-        for command in [
-            BackupCommand::CreateJob(job, Box::new(task)),
-            BackupCommand::BeginJob(job, node(1)),
-        ] {
-            cluster.apply(Command::Backup(command)).unwrap();
-        }
+        let job = cluster.queue(task).unwrap();
+        cluster
+            .backup(BackupCommand::BeginJob(job, node(1)))
+            .unwrap();
         job
     };
     let migrations = |cluster: &Cluster| {
@@ -279,36 +246,14 @@ fn an_urgent_drain_waits_for_neither_a_snapshot_nor_a_rollback() {
             round.plan.steps.len()
         })
     };
-    let mut cluster = Cluster::new(3);
-    cluster.failover = godwit_proto::cluster::FailoverPolicy::Never;
-    cluster.create_volume(1, &[1]);
-    cluster.create_vm(&[1]);
-    cluster.start(1).unwrap();
-    let job = begin(
-        &mut cluster,
-        Task::Snapshot {
-            guest: VM,
-            name: "before".into(),
-            memory: false,
-        },
-    );
+    let mut cluster = Cluster::unreplicated();
+    let job = begin(&mut cluster, tasks::snapshot(VM, "before", false));
     assert_eq!(migrations(&cluster), [0, 1]);
 
-    let finish = BackupCommand::FinishJob {
-        job,
-        attempt: 1,
-        sizes: vec![1 << 30],
-        result: Box::default(),
-    };
-    cluster.apply(Command::Backup(finish)).unwrap();
+    cluster
+        .apply(commands::finish_job(job, vec![1 << 30]))
+        .unwrap();
     let snapshot = cluster.state().snapshots_of(VM).next().unwrap().id;
-    begin(
-        &mut cluster,
-        Task::Rollback {
-            guest: VM,
-            snapshot,
-            start: true,
-        },
-    );
+    begin(&mut cluster, tasks::rollback(VM, snapshot, true));
     assert_eq!(migrations(&cluster), [0, 1]);
 }

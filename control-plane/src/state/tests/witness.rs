@@ -1,39 +1,27 @@
 //! Tests two hosts and a witness.
 
 use godwit_proto::cluster::{
-    ArchCapabilities, ClusterCommand, Command, CpuChoice, CpuDetails, FeatureLevel, GuestCommand,
-    ImageCommand, Labels, NodeCommand, NodeReport, PoolKind, RaiseLevel, ResourceCommand,
+    ArchCapabilities, ClusterCommand, Command, CpuChoice, CpuDetails, FeatureLevel, NodeReport,
+    PoolKind,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{GuestId, ImageId, NodeId, PoolId, VolumeId};
 
-use super::restored;
+use super::{commands, restored};
 use crate::feature_level::{check_new_role, requirement};
 use crate::scheduler::{Purpose, Rejection, Scheduler};
 use crate::state::Refusal;
-use crate::workload::{Size, Workload};
+use crate::workload::Workload;
 
-const EMPTY: Size = Size {
-    nodes: 0,
-    guests: 0,
-    services: 0,
-};
 const CAPABILITIES: Option<ArchCapabilities> = Some(ArchCapabilities(0x44));
 
 fn join(report: NodeReport) -> Command {
-    Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: true,
-    })
-}
-
-fn remove(node: NodeId, force: bool) -> Command {
-    Command::Node(NodeCommand::Remove { node, force })
+    commands::join(report, true)
 }
 
 /// The witness is the last of the nodes.
 fn cluster() -> (Workload, [NodeId; 3]) {
-    let mut workload = Workload::new(EMPTY, 1);
+    let mut workload = Workload::of_nodes(0, 1);
     let mut reports = [workload.node(0), workload.node(1), workload.witness(2)];
     for host in &mut reports[..2] {
         host.cpu.details = Some(CpuDetails {
@@ -44,26 +32,16 @@ fn cluster() -> (Workload, [NodeId; 3]) {
     let nodes = reports.map(|report| {
         let node = report.id;
         workload.apply(join(report)).unwrap();
-        workload
-            .apply(Command::Node(NodeCommand::GrantLease { node }))
-            .unwrap();
+        workload.apply(commands::grant_lease(node)).unwrap();
         node
     });
-    let raise = RaiseLevel {
-        level: FeatureLevel::COMMITTED,
-        supporters: workload.state.nodes().map(|node| node.id).collect(),
-    };
-    workload.apply(Command::RaiseLevel(raise)).unwrap();
+    workload.raise_level(FeatureLevel::COMMITTED);
     (workload, nodes)
 }
 
 /// Creates a VM that fits on every host.
 fn create_vm(workload: &mut Workload) -> GuestId {
-    let mut new = workload.guest();
-    new.template.cpu = CpuChoice::Cluster;
-    new.template.networks.clear();
-    new.template.volumes.clear();
-    new.template.node_selector = Labels::none();
+    let new = workload.plain_guest(CpuChoice::Cluster);
     let id = new.id;
     workload.make(new);
     id
@@ -75,13 +53,7 @@ fn a_witness_gets_no_vm_volume_or_image() {
     workload.state = restored(&workload.state);
     assert!(!workload.state.inventory().is_open(witness));
     let guest = create_vm(&mut workload);
-    let start = GuestCommand::Start {
-        guest,
-        node: witness,
-        expected: None,
-        use_reserve: false,
-    };
-    let started = workload.apply(Command::Guest(start)).unwrap_err();
+    let started = workload.apply(commands::start(guest, witness)).unwrap_err();
     assert_ne!(
         workload.start(&mut Scheduler::new(), guest).unwrap(),
         witness
@@ -96,33 +68,13 @@ fn a_witness_gets_no_vm_volume_or_image() {
     }
 
     let pool = PoolId::from_bytes([99; 16]);
-    let create = ResourceCommand::CreatePool {
-        id: pool,
-        name: "local".into(),
-        kind: PoolKind::Local,
-        path: "pools/local".into(),
-    };
-    workload.apply(Command::Resource(create)).unwrap();
-    let volume = ResourceCommand::CreateVolume {
-        replicas: 0,
-        id: VolumeId::from_bytes([99; 16]),
-        name: "disk".into(),
-        pool,
-        node: Some(witness),
-        size_bytes: 512,
-        content: None,
-        image: None,
-    };
-    let image = ImageCommand::Create {
-        id: ImageId::from_bytes([99; 16]),
-        name: "image".into(),
-        size_bytes: 512,
-        digest: [0; 32],
-        home: witness,
-        startup: None,
-        provisioning: Default::default(),
-    };
-    for command in [Command::Resource(volume), Command::Image(image)] {
+    let create = commands::create_pool(pool, "local", PoolKind::Local, "pools/local");
+    workload.apply(create).unwrap();
+    let volume = VolumeId::from_bytes([99; 16]);
+    for command in [
+        commands::create_volume(volume, "disk", pool, Some(witness), 512),
+        commands::create_image(ImageId::from_bytes([99; 16]), "image", 512, witness),
+    ] {
         let refusal = workload.apply(command).unwrap_err();
         assert!(matches!(refusal, Refusal::Witness { .. }), "{refusal}");
     }
@@ -145,10 +97,10 @@ fn a_witness_does_not_narrow_the_common_cpu_features() {
 #[test]
 fn the_last_host_cannot_be_removed_beside_a_witness() {
     let (mut workload, [first, last, witness]) = cluster();
-    workload.apply(remove(first, false)).unwrap();
+    workload.apply(commands::remove(first, false)).unwrap();
     let is_last = |workload: &mut Workload, force| {
         matches!(
-            workload.apply(remove(last, force)),
+            workload.apply(commands::remove(last, force)),
             Err(Refusal::LastHost { .. })
         )
     };
@@ -157,8 +109,8 @@ fn the_last_host_cannot_be_removed_beside_a_witness() {
     let not_ready = workload.node(3);
     workload.apply(join(not_ready)).unwrap();
     assert!(is_last(&mut workload, false));
-    workload.apply(remove(last, true)).unwrap();
-    workload.apply(remove(witness, false)).unwrap();
+    workload.apply(commands::remove(last, true)).unwrap();
+    workload.apply(commands::remove(witness, false)).unwrap();
 }
 
 #[test]
@@ -174,12 +126,12 @@ fn a_member_keeps_its_role_and_a_witness_reports_no_resources() {
     }
     let again = join(workload.witness(2));
     workload.apply(again.clone()).unwrap();
-    Workload::new(EMPTY, 1).apply(again).unwrap_err();
+    Workload::of_nodes(0, 1).apply(again).unwrap_err();
 }
 
 #[test]
 fn a_witness_needs_feature_level_3() {
-    let mut old = Workload::new(Size { nodes: 2, ..EMPTY }, 1);
+    let mut old = Workload::of_nodes(2, 1);
     let command = join(old.witness(3));
     let error = check_new_role(&old.state, "witness").unwrap_err();
     assert_eq!(error.code(), ErrorCode::FeatureLevel);

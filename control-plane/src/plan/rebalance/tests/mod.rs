@@ -7,13 +7,12 @@ mod waiting;
 use std::collections::BTreeMap;
 
 use godwit_proto::api::{GuestLoad, HostLoad};
-use godwit_proto::cluster::{
-    Command, FailoverPolicy, GuestCommand, GuestTuning, MigrationCommand, RebalanceCommand,
-};
+use godwit_proto::cluster::{Command, FailoverPolicy, MigrationCommand, RebalanceCommand};
 use godwit_proto::id::{GuestId, RebalanceId};
 
 use super::*;
 use crate::scheduler::tests::world::World;
+use crate::state::tests::commands;
 
 /// Nodes with 4 CPUs and 16 GiB, and the CPU demand of their VMs in thousandths.
 struct Cluster {
@@ -63,15 +62,8 @@ impl Cluster {
     }
 
     fn pin(&mut self, guest: GuestId) {
-        let tuning = Box::new(GuestTuning {
-            pinned: true,
-            ..GuestTuning::default()
-        });
-        self.world.apply(Command::Guest(GuestCommand::Tune {
-            guest,
-            tuning,
-            expected: None,
-        }));
+        let pin = commands::tune(guest, |tuning| tuning.pinned = true);
+        self.world.apply(pin);
     }
 
     /// What the nodes would report, after `change`. A node for which it returns `false` does not respond.
@@ -150,10 +142,7 @@ impl Cluster {
                     .migration_of(self.state().guest(guest).unwrap())
                     .unwrap();
                 let (migration, epoch) = (found.id, found.successor);
-                self.world
-                    .apply(Command::Migration(MigrationCommand::OpenWindow {
-                        migration,
-                    }));
+                self.world.apply(commands::open_window(migration));
                 self.world
                     .apply(Command::Migration(MigrationCommand::Complete {
                         migration,

@@ -1,6 +1,6 @@
 //! Migrations for VMs that wait for CPUs or memory.
 
-use godwit_proto::cluster::{MoveReason, NodeCommand, Rebalance, RuleKind, Strength};
+use godwit_proto::cluster::{MoveReason, Rebalance, RuleKind, Strength};
 
 use super::*;
 
@@ -209,12 +209,7 @@ fn unsuitable_nodes_are_no_targets() {
                 .unwrap();
         },
         |cluster| {
-            let cordon = NodeCommand::Cordon {
-                node: cluster.nodes[1],
-                reason: String::new(),
-                use_reserve: false,
-            };
-            cluster.world.apply(Command::Node(cordon));
+            cluster.world.apply(commands::cordon(cluster.nodes[1], ""));
         },
         |cluster| {
             cluster.world.rule(
