@@ -1,26 +1,23 @@
 //! Measuring two hosts, which are one here.
 
 use godwit_testkit::{Load, claim};
-use serde_json::Value;
 
 use crate::moving::receive;
 use crate::support::godwit;
 
-const SMALL: [&str; 6] = ["--memory", "64M", "--dirty", "8M", "--rate", "1000"];
+const SMALL: &str = "--memory 64M --dirty 8M --rate 1000";
 
 #[test]
 fn test_guests_are_moved_as_often_as_asked_and_measured() {
     claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let (target, to, token) = receive(dir, "token", &["--bench", "--patience", "5"]);
-    let bench = |more: &[&str]| {
-        let words = ["bench", "migrate", "--to", &to, "--token", &token];
-        godwit(dir, &[&words[..], &SMALL[..], more].concat())
+    let (target, to, token) = receive(dir, "token", "--bench --patience 5");
+    let bench = |more: &str| {
+        let bench = format!("bench migrate --to {to} --token {token} {SMALL} {more}");
+        godwit(dir, &bench)
     };
-    let measured = bench(&["--times", "3", "--json"]);
-    assert_eq!(measured.code, Some(0), "{}", measured.stderr);
-    let document: Value = serde_json::from_str(measured.stdout.last().unwrap()).unwrap();
+    let document = bench("--times 3 --json").document();
     assert_eq!(document["trips"], 3);
     assert_eq!(document["guest"]["dirty_bytes"], 8 << 20);
     let receipts = document["receipts"].as_array().unwrap();
@@ -37,15 +34,15 @@ fn test_guests_are_moved_as_often_as_asked_and_measured() {
     assert!(sent > 0.1, "{document}");
 
     // By the same token, by another process.
-    let table = bench(&["--times", "1", "--mode", "pre-copy"]);
-    assert_eq!(table.code, Some(0), "{}", table.stderr);
+    let table = bench("--times 1 --mode pre-copy");
+    table.assert_success();
     let mut lines = table.stdout.iter();
     assert!(
         lines.any(|line| line.starts_with("downtime ")),
         "{table:#?}"
     );
     let ended = target.end();
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    ended.assert_success();
     assert!(ended.stderr.contains("received 4 VMs"), "{}", ended.stderr);
 }
 
@@ -53,17 +50,17 @@ fn test_guests_are_moved_as_often_as_asked_and_measured() {
 fn a_measurement_that_cannot_be_made_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let (target, to, token) = receive(dir, "token", &["--bench"]);
-    let words = ["bench", "migrate", "--to", &to, "--token", &token];
+    let (target, to, token) = receive(dir, "token", "--bench");
+    let words = format!("bench migrate --to {to} --token {token}");
     for (more, code) in [
-        (&["--mode", "local"][..], 2),
-        (&["--times", "0"], 2),
-        (&["--memory", "64M", "--dirty", "1G"], 2),
+        ("--mode local", 2),
+        ("--times 0", 2),
+        ("--memory 64M --dirty 1G", 2),
     ] {
-        let refused = godwit(dir, &[&words[..], more].concat());
+        let refused = godwit(dir, &format!("{words} {more}"));
         assert_eq!(refused.code, Some(code), "{more:?}: {}", refused.stderr);
     }
     drop(target);
-    let gone = godwit(dir, &[&words[..], &SMALL[..]].concat());
+    let gone = godwit(dir, &format!("{words} {SMALL}"));
     assert_eq!(gone.code, Some(23), "{}", gone.stderr);
 }

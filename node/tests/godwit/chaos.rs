@@ -13,26 +13,26 @@ use godwit_chaos::scenario::Scenario;
 use godwit_lab::{Lab, Options};
 use godwit_proto::api::{Guest, GuestState, Intent, Migration, Resource, StartGuest, Volume};
 use godwit_testkit::{Load, claim, until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::demo::{Left, processes_in};
-use crate::support::{Ended, GODWIT, Running, godwit, names, say_skipped};
+use crate::support::{Ended, GODWIT, Running, cli, godwit, names, say_skipped, succeed, words};
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
 /// Longer than a run waits for one step, so that it can say which one failed.
 const WHOLE_RUN: Duration = Duration::from_secs(400);
 const NOBODY: u32 = 65534;
 
-fn start(dir: &Path, args: &[&str]) -> Running {
+fn start(dir: &Path, args: &str) -> Running {
     let labs = dir.join("labs");
-    let common = ["--json", "--shrink", "0", "--dir", labs.to_str().unwrap()];
-    Running::start(dir, &[&["chaos"], args, &common].concat())
+    let common = format!("--json --shrink 0 --dir {}", labs.display());
+    Running::start(dir, &format!("chaos {args} {common}"))
 }
 
-fn replay(dir: &Path, scenario: &str, args: &[&str]) -> Running {
+fn replay(dir: &Path, scenario: &str, args: &str) -> Running {
     fs::write(dir.join("test.chaos"), scenario).unwrap();
-    start(dir, &[&["replay", "test.chaos"], args].concat())
+    start(dir, &format!("replay test.chaos {args}"))
 }
 
 fn report(ended: &Ended) -> Value {
@@ -77,7 +77,7 @@ fn slow_every_scenario_passes_and_leaves_nothing_behind() {
 fn check_scenario(file: &str) {
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
-    let run = start(dir.path(), &["replay", &format!("{SCENARIOS}/{file}")]);
+    let run = start(dir.path(), &format!("replay {SCENARIOS}/{file}"));
     let ended = run.end_within(WHOLE_RUN);
     assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
     if ended.stderr.contains("skipped: ") {
@@ -115,31 +115,13 @@ fn a_user_without_access_to_kvm_gets_the_emulator() {
     }
     // That user may not be able to enter the build directory.
     let program = dir.path().join("godwit");
-    assert!(
-        Command::new("cp")
-            .arg(GODWIT)
-            .arg(&program)
-            .status()
-            .unwrap()
-            .success()
-    );
+    succeed(Command::new("cp").arg(GODWIT).arg(&program));
     let scenario = "version 1\nnodes 2\ncreate web disk=local\nwait-writes web\n";
     fs::write(dir.path().join("test.chaos"), scenario).unwrap();
     claim(Load::BUSY);
     let mut command = Command::new(program);
-    command.args([
-        "chaos",
-        "replay",
-        "test.chaos",
-        "--shrink",
-        "0",
-        "--dir",
-        ".",
-    ]);
-    let output = command.current_dir(&dir).uid(NOBODY).gid(NOBODY).output();
-    let output = output.unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{stderr}");
+    command.args(words("chaos replay test.chaos --shrink 0 --dir ."));
+    succeed(command.current_dir(&dir).uid(NOBODY).gid(NOBODY));
 }
 
 #[test]
@@ -149,10 +131,8 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
     let _left = Left(dir.path());
     // The run waits in `wait-writes` until this test has damaged the volume and starts the VM.
     let scenario = "nodes 2\ncreate web disk=shared\nwait-writes web\nstop web\nwait-writes web\n";
-    let reports = [
-        "--report", "r.html", "--report", "r.xml", "--report", "r.json",
-    ];
-    let run = replay(dir.path(), scenario, &reports);
+    let reports = "--report r.html --report r.xml --report r.json";
+    let run = replay(dir.path(), scenario, reports);
     run.until_said("stop web");
     let lab = only_lab(dir.path());
     // With root, the nodes' directories are mounted only in the run's namespace.
@@ -187,7 +167,7 @@ fn a_replica_that_differs_by_one_byte_fails_the_run() {
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
     let scenario = "nodes 2\ncreate db disk=replicated node=a\nrepeat 100\ncheck\nend";
-    let run = replay(dir.path(), scenario, &[]);
+    let run = replay(dir.path(), scenario, "");
     run.until_said("compare replicas");
     let lab = only_lab(dir.path());
     let pool = PathBuf::from(format!(
@@ -221,8 +201,7 @@ fn a_primary_that_does_not_hold_its_output_fails_the_run() {
     let scenario = "nodes 2\ncreate db disk=replicated standby=yes\n\
                     repeat 20\nwait-standby db\nwait 170ms\nkill-vm db\ntry wait-takeover db\nend";
     fs::write(dir.path().join("test.chaos"), scenario).unwrap();
-    let mut command = Command::new(GODWIT);
-    command.args("chaos replay test.chaos --json --shrink 0 --dir labs".split(' '));
+    let mut command = cli("chaos replay test.chaos --json --shrink 0 --dir labs");
     command.env("GODWIT_TEST_UNHELD_OUTPUT", "1");
     let ended = Running::spawn(dir.path(), &mut command).end_within(WHOLE_RUN);
     assert_eq!(ended.code, Some(1), "{}", ended.stderr);
@@ -248,9 +227,9 @@ fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
         let _left = Left(dir.path());
         let scenario =
             "nodes 2\ncreate web disk=replicated node=a\nslow-disk a\nfreeze-node a\nwait 1h";
-        let run = replay(dir.path(), scenario, &[]);
+        let run = replay(dir.path(), scenario, "");
         run.until_said("freeze-node a");
-        kill_process(Pid::from_raw(run.pid()).unwrap(), signal).unwrap();
+        run.signal(signal);
         assert_ne!(run.end().code, Some(0));
         until("all is removed", || is_clean(dir.path()));
     }
@@ -266,47 +245,29 @@ fn bad_input_is_rejected_before_anything_starts() {
         assert!(ended.stderr.contains(message), "{ended:?}");
         assert!(!path.join("labs").exists());
     };
-    rejected(
-        replay(path, "create web\nmeteor a", &[]),
-        2,
-        "line 2: unknown operation or fault",
-    );
-    rejected(
-        replay(path, "\n\nkill-node z", &[]),
-        2,
-        "line 3: unknown node",
-    );
-    rejected(
-        start(path, &["replay", "missing"]),
-        2,
-        "cannot read missing",
-    );
-    rejected(
-        start(path, &["run", "--seed", "7@0"]),
-        2,
-        "different generator version",
-    );
-    rejected(start(path, &["run", "--faults", "meteor"]), 2, "power-cut");
-    rejected(start(path, &["run", "--report", "r.pdf"]), 2, ".html");
-    rejected(
-        start(path, &["run", "--report", "no/r.html"]),
-        2,
-        "cannot write",
-    );
-    rejected(
-        start(path, &["run", "--canaries", "65000"]),
-        19,
-        "of memory",
-    );
+    for (scenario, message) in [
+        ("create web\nmeteor a", "line 2: unknown operation or fault"),
+        ("\n\nkill-node z", "line 3: unknown node"),
+    ] {
+        rejected(replay(path, scenario, ""), 2, message);
+    }
+    for (args, code, message) in [
+        ("replay missing", 2, "cannot read missing"),
+        ("run --seed 7@0", 2, "different generator version"),
+        ("run --faults meteor", 2, "power-cut"),
+        ("run --report r.pdf", 2, ".html"),
+        ("run --report no/r.html", 2, "cannot write"),
+        ("run --canaries 65000", 19, "of memory"),
+    ] {
+        rejected(start(path, args), code, message);
+    }
 }
 
 #[test]
 fn an_rbd_scenario_without_ceph_says_what_to_install() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("test.chaos"), "create db disk=rbd").unwrap();
-    let mut command = Command::new(GODWIT);
-    command.args(["chaos", "replay", "test.chaos", "--dir", "labs"]);
-    let output = command
+    let output = cli("chaos replay test.chaos --dir labs")
         .current_dir(&dir)
         .env("PATH", dir.path())
         .output()
@@ -330,8 +291,7 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     lab.form().unwrap();
     let socket = lab.socket(0);
     let ask = |line: &str| {
-        let mut args: Vec<_> = line.split(' ').collect();
-        args.extend(["-o", "json", "--socket", socket.to_str().unwrap()]);
+        let args = format!("{line} -o json --socket {}", socket.display());
         let ended = Running::start(dir.path(), &args).end_within(WHOLE_RUN);
         (ended.code, ended)
     };
@@ -378,10 +338,7 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
         vms.len() == 1 && vms[0].intent == Intent::Running,
         "{vms:?}"
     );
-    assert_eq!(
-        godwit(dir.path(), &["chaos", "run", "--dry-run"]).code,
-        Some(2)
-    );
+    assert_eq!(godwit(dir.path(), "chaos run --dry-run").code, Some(2));
 
     let other = if vms[0].node.as_ref().unwrap().name == "a" {
         "b"
@@ -406,10 +363,9 @@ fn a_frozen_daemon_continues_when_the_process_that_holds_it_is_killed() {
     let stat = format!("/proc/{}/stat", lab.daemon(0).unwrap().as_raw_nonzero());
     let is_frozen = || fs::read_to_string(&stat).unwrap().contains(") t ");
     let socket = lab.socket(0);
-    let args = ["lab-freeze", socket.to_str().unwrap(), "60000"];
-    let holder = Running::start(lab.dir(), &args);
+    let holder = Running::start(lab.dir(), &format!("lab-freeze {} 60000", socket.display()));
     until("the daemon is frozen", is_frozen);
-    kill_process(Pid::from_raw(holder.pid()).unwrap(), Signal::KILL).unwrap();
+    holder.signal(Signal::KILL);
     assert_eq!(holder.end().code, None);
     assert!(!is_frozen());
     until("it responds", || lab.api(0).cluster_status().wait().is_ok());

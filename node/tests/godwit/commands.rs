@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -12,14 +12,13 @@ use std::time::Duration;
 use godwit_api as api;
 use godwit_api::{UnixSocket, router, serve};
 use godwit_proto::cluster::{MigrationPhase, ObservedState, Owner, RunIntent};
-use godwit_system::wait::{self, Watched};
-use rustix::fs::{Mode, OFlags};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::support::{GODWIT, PATIENCE, Running, until_exit};
+use crate::support::{Running, assert_contains, cli, items, until_exit};
+use crate::terminal::{read_until, terminal};
 use fake::Fake;
 
 mod doctor;
@@ -80,23 +79,22 @@ impl Daemon {
         }
     }
 
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(GODWIT);
+    fn command(&self, args: &str) -> Command {
+        let mut command = cli(args);
         command
-            .args(args)
             .current_dir(self.dir.path())
             .env("GODWIT_SOCKET", &self.socket)
             .stdin(Stdio::null());
         command
     }
 
-    fn run(&self, args: &[&str]) -> Ran {
+    fn run(&self, args: &str) -> Ran {
         Ran::of(self.command(args).output().unwrap())
     }
 
     /// Runs a command that succeeds; answers what it wrote.
     #[track_caller]
-    fn ok(&self, args: &[&str]) -> String {
+    fn ok(&self, args: &str) -> String {
         let ran = self.run(args);
         assert_eq!(ran.code, 0, "{args:?}: {}", ran.stderr);
         ran.stdout
@@ -104,14 +102,21 @@ impl Daemon {
 
     /// Runs a command that succeeds; answers the document that it wrote.
     #[track_caller]
-    fn json(&self, args: &[&str]) -> Value {
-        let args = [args, &["-o", "json"]].concat();
-        serde_json::from_str(&self.ok(&args)).unwrap()
+    fn json(&self, args: &str) -> Value {
+        serde_json::from_str(&self.ok(&format!("{args} -o json"))).unwrap()
+    }
+
+    /// Starts a command whose streams are all a terminal.
+    fn at_terminal(&self, args: &str, terminal: &File) -> Child {
+        let end = || terminal.try_clone().unwrap();
+        let mut command = self.command(args);
+        command.stdin(end()).stdout(end()).stderr(end());
+        command.spawn().unwrap()
     }
 
     /// Runs a command that fails with `code`, in one line; answers the line.
     #[track_caller]
-    fn fails(&self, code: i32, args: &[&str]) -> String {
+    fn fails(&self, code: i32, args: &str) -> String {
         let ran = self.run(args);
         assert_eq!(ran.code, code, "{args:?}: {} {}", ran.stdout, ran.stderr);
         assert!(ran.stderr.starts_with("error: "), "{}", ran.stderr);
@@ -191,11 +196,9 @@ async fn obey(fake: Arc<Fake>, hold: Arc<AtomicBool>, stop: watch::Receiver<bool
 #[test]
 fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     let daemon = Daemon::start();
-    let made = daemon.ok(&[
-        "vm", "create", "web", "--vcpus", "2", "--memory", "1G", "--label", "tier=web",
-    ]);
+    let made = daemon.ok("vm create web --vcpus 2 --memory 1G --label tier=web");
     assert_eq!(made.trim(), "VM web is running on node a");
-    let table = daemon.ok(&["vm", "list"]);
+    let table = daemon.ok("vm list");
     let lines: Vec<&str> = table.lines().collect();
     assert!(
         lines[0].starts_with("NAME  STATE    NODE  VCPUS  MEMORY"),
@@ -205,71 +208,55 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
         lines[1].starts_with("web   running  a     2      1 GiB"),
         "{table}"
     );
-    assert_eq!(
-        daemon
-            .ok(&["vm", "list", "--label", "tier=db"])
-            .lines()
-            .count(),
-        1
-    );
-    assert_eq!(daemon.ok(&["vm", "list", "--node", "a"]).lines().count(), 2);
-    let shown = daemon.ok(&["vm", "show", "web"]);
+    assert_eq!(daemon.ok("vm list --label tier=db").lines().count(), 1);
+    assert_eq!(daemon.ok("vm list --node a").lines().count(), 2);
+    let shown = daemon.ok("vm show web");
     assert!(shown.contains("labels     tier=web\n"), "{shown}");
     let uses =
         "usage      1.25 CPUs, 300 MiB of memory, 296 MiB in huge pages, dirty rate 12 MiB/s\n";
     assert!(shown.contains(uses), "{shown}");
-    let old_news = daemon.ok(&["vm", "show", "web", "--stale"]);
+    let old_news = daemon.ok("vm show web --stale");
     assert!(!old_news.contains("usage "), "{old_news}");
-    let json = daemon.json(&["vm", "show", "web"]);
-    assert_eq!(
-        (&json["name"], &json["memory_bytes"]),
-        (&"web".into(), &(1 << 30).into())
-    );
-    assert_eq!(
-        daemon.ok(&["vm", "stop", "web"]).trim(),
-        "VM web has stopped"
-    );
-    daemon.ok(&["vm", "set", "web", "--vcpus", "4", "--memory", "3G"]);
-    let json = daemon.json(&["vm", "show", "web"]);
-    assert_eq!(
-        (&json["vcpus"], &json["memory_bytes"]),
-        (&4.into(), &(3_u64 << 30).into())
-    );
-    daemon.fails(24, &["vm", "stop", "web", "--force"]);
-    let refused = daemon.fails(24, &["vm", "stop", "web"]);
+    let json = daemon.json("vm show web");
+    assert_eq!(json["name"], "web");
+    assert_eq!(json["memory_bytes"], 1 << 30);
+    assert_eq!(daemon.ok("vm stop web").trim(), "VM web has stopped");
+    daemon.ok("vm set web --vcpus 4 --memory 3G");
+    let json = daemon.json("vm show web");
+    assert_eq!(json["vcpus"], 4);
+    assert_eq!(json["memory_bytes"], 3_u64 << 30);
+    daemon.fails(24, "vm stop web --force");
+    let refused = daemon.fails(24, "vm stop web");
     assert!(refused.contains("stopped"), "{refused}");
     assert_eq!(
-        daemon.ok(&["vm", "start", "web", "--node", "b"]).trim(),
+        daemon.ok("vm start web --node b").trim(),
         "VM web is running on node b"
     );
-    let refused = daemon.fails(24, &["vm", "delete", "web"]);
+    let refused = daemon.fails(24, "vm delete web");
     assert!(refused.contains("(stop it first)"), "{refused}");
-    let refused = daemon.fails(24, &["vm", "set", "web", "--vcpus", "1"]);
+    let refused = daemon.fails(24, "vm set web --vcpus 1");
     assert!(refused.contains("stop it first"), "{refused}");
-    daemon.ok(&["vm", "stop", "web", "--force"]);
-    daemon.ok(&["vm", "delete", "web"]);
-    let refused = daemon.fails(60, &["vm", "show", "web"]);
+    daemon.ok("vm stop web --force");
+    daemon.ok("vm delete web");
+    let refused = daemon.fails(60, "vm show web");
     assert_eq!(refused.trim(), "error: VM \"web\" not found");
 }
 
 #[test]
 fn a_guest_that_cannot_be_started_fails_its_command() {
     let daemon = Daemon::start();
-    let refused = daemon.fails(11, &["vm", "create", "bad"]);
+    let refused = daemon.fails(11, "vm create bad");
     assert!(refused.contains("there is no kernel"), "{refused}");
-    let refused = daemon.fails(63, &["vm", "create", "big", "--memory", "64G"]);
-    assert!(
-        refused.contains("a, b: insufficient memory (65536 MiB needed"),
-        "{refused}"
-    );
-    daemon.fails(65, &["vm", "create", "Web"]);
-    daemon.ok(&["vm", "create", "web", "--no-start"]);
-    daemon.fails(61, &["vm", "create", "web"]);
-    let ran = daemon.run(&["vm", "create", "web", "--vcpus", "two"]);
+    let refused = daemon.fails(63, "vm create big --memory 64G");
+    assert_contains(&refused, "a, b: insufficient memory (65536 MiB needed");
+    daemon.fails(65, "vm create Web");
+    daemon.ok("vm create web --no-start");
+    daemon.fails(61, "vm create web");
+    let ran = daemon.run("vm create web --vcpus two");
     assert_eq!(ran.code, 2);
-    let ran = daemon.run(&["-o", "json"]);
+    let ran = daemon.run("-o json");
     assert_eq!(ran.code, 2);
-    let ran = daemon.run(&["vm", "show", "nobody", "-o", "json"]);
+    let ran = daemon.run("vm show nobody -o json");
     let error: Value = serde_json::from_str(&ran.stderr).unwrap();
     assert_eq!(
         (ran.code, &error["code"], &error["name"]),
@@ -280,53 +267,36 @@ fn a_guest_that_cannot_be_started_fails_its_command() {
 #[test]
 fn placement_is_explained_by_commands() {
     let daemon = Daemon::start();
-    daemon.ok(&["node", "cordon", "b", "--reason", "fan"]);
-    let nodes = daemon.ok(&["node", "list"]);
+    daemon.ok("node cordon b --reason fan");
+    let nodes = daemon.ok("node list");
     assert!(nodes.contains("cordoned (fan)"), "{nodes}");
-    let explained = daemon.ok(&[
-        "vm",
-        "create",
-        "web",
-        "--dry-run",
-        "--node-selector",
-        "zone=a",
-    ]);
+    let explained = daemon.ok("vm create web --dry-run --node-selector zone=a");
     assert!(
         explained.starts_with("VM web would be placed on node a\n"),
         "{explained}"
     );
     assert!(explained.contains("it is cordoned (fan)"), "{explained}");
-    assert!(
-        daemon.json(&["vm", "list"])["items"]
-            .as_array()
-            .unwrap()
-            .is_empty()
-    );
-    daemon.ok(&["vm", "create", "web"]);
-    let explained = daemon.ok(&["vm", "explain", "web"]);
+    assert!(items(&daemon.json("vm list")).is_empty());
+    daemon.ok("vm create web");
+    let explained = daemon.ok("vm explain web");
     assert!(
         explained.starts_with("VM web cannot be placed\n"),
         "{explained}"
     );
-    assert!(
-        explained.contains("suggestion: uncordon node b"),
-        "{explained}"
-    );
-    daemon.ok(&["node", "uncordon", "b"]);
-    daemon.ok(&[
-        "node", "set", "b", "--label", "rack=7", "--label", "ssd=yes",
-    ]);
-    daemon.ok(&["node", "set", "b", "--no-label", "ssd"]);
-    let shown = daemon.ok(&["node", "show", "b"]);
+    assert_contains(&explained, "suggestion: uncordon node b");
+    daemon.ok("node uncordon b");
+    daemon.ok("node set b --label rack=7 --label ssd=yes");
+    daemon.ok("node set b --no-label ssd");
+    let shown = daemon.ok("node show b");
     assert!(
         shown.contains("rack=7,") && !shown.contains("ssd"),
         "{shown}"
     );
-    let shown = daemon.ok(&["node", "show", "b"]);
+    let shown = daemon.ok("node show b");
     assert!(shown.contains("placement    enabled"), "{shown}");
     let uses = "load average 2.50, 5 GiB of memory available\n";
     assert!(shown.contains(uses), "{shown}");
-    let explained = daemon.ok(&["vm", "explain", "web"]);
+    let explained = daemon.ok("vm explain web");
     assert!(
         explained.starts_with("VM web would be placed on node b\n"),
         "{explained}"
@@ -336,21 +306,11 @@ fn placement_is_explained_by_commands() {
 #[test]
 fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     let daemon = Daemon::start();
-    let shown = daemon.ok(&["cluster", "settings"]);
+    let shown = daemon.ok("cluster settings");
     assert!(shown.contains("memory-overcommit        1\n"), "{shown}");
-    let changed = daemon.ok(&[
-        "cluster",
-        "settings",
-        "--strategy",
-        "pack",
-        "--memory-overcommit",
-        "1.5",
-        "--migrations-per-cluster",
-        "7",
-        "--leases",
-        "fast",
-        "--raise-cpu-baseline",
-    ]);
+    let placement = "--strategy pack --memory-overcommit 1.5 --raise-cpu-baseline";
+    let others = "--migrations-per-cluster 7 --leases fast";
+    let changed = daemon.ok(&format!("cluster settings {placement} {others}"));
     for fact in [
         "pack (Prefer the most",
         "memory-overcommit        1.5\n",
@@ -359,36 +319,36 @@ fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     ] {
         assert!(changed.contains(fact), "{fact}: {changed}");
     }
-    let json = daemon.json(&["cluster", "settings"]);
+    let json = daemon.json("cluster settings");
     assert_eq!(json["overcommit"]["memory_permille"], 1500);
     for wrong in ["0", "x", "-1", "nan", "1e30"] {
         let ratio = format!("--cpu-overcommit={wrong}");
-        assert_eq!(daemon.run(&["cluster", "settings", &ratio]).code, 2);
+        assert_eq!(daemon.run(&format!("cluster settings {ratio}")).code, 2);
     }
-    daemon.fails(65, &["cluster", "settings", "--migrations-per-node", "0"]);
+    daemon.fails(65, "cluster settings --migrations-per-node 0");
 }
 
 #[test]
 fn a_node_is_emptied_and_removed_by_commands() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let begun = daemon.ok(&["node", "drain", "a", "--no-wait"]);
+    daemon.ok("vm create web --node a");
+    let begun = daemon.ok("node drain a --no-wait");
     assert_eq!(begun.trim(), "node a is being drained");
-    let shown = daemon.ok(&["node", "show", "a"]);
+    let shown = daemon.ok("node show a");
     assert!(shown.contains("placement    draining"), "{shown}");
-    let refused = daemon.fails(66, &["node", "remove", "a"]);
+    let refused = daemon.fails(66, "node remove a");
     assert!(refused.contains("VM web"), "{refused}");
-    let done = daemon.ok(&["node", "drain", "b"]);
+    let done = daemon.ok("node drain b");
     assert_eq!(done.trim(), "node b is empty");
-    daemon.ok(&["node", "remove", "b"]);
-    daemon.fails(60, &["node", "show", "b"]);
+    daemon.ok("node remove b");
+    daemon.fails(60, "node show b");
 }
 
 #[test]
 fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let moved = daemon.ok(&["vm", "migrate", "web"]);
+    daemon.ok("vm create web --node a");
+    let moved = daemon.ok("vm migrate web");
     for part in [
         "VM web is running on node b",
         "completed in 361.1 ms",
@@ -397,90 +357,60 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     ] {
         assert!(moved.contains(part), "{part}: {moved}");
     }
-    let table = daemon.ok(&["migration", "list"]);
+    let table = daemon.ok("migration list");
     assert!(table.contains("web-2  web  a     b   completed"), "{table}");
-    let receipt = daemon.json(&["migration", "receipt", "web-2"]);
+    let receipt = daemon.json("migration receipt web-2");
     assert_eq!(receipt["rounds_total"], 3);
-    let back = daemon.json(&["vm", "migrate", "web", "--to", "a"]);
+    let back = daemon.json("vm migrate web --to a");
     assert_eq!(back["migration"]["phase"], "completed");
     assert_eq!(back["receipt"]["mode"], "hybrid");
     daemon.hold.store(true, Ordering::SeqCst);
-    let begun = daemon.ok(&["vm", "migrate", "web", "--no-wait"]);
-    assert!(
-        begun.contains("migrating VM web from node a to node b"),
-        "{begun}"
-    );
-    let cancelled = daemon.ok(&["migration", "cancel", "web-4"]);
+    let begun = daemon.ok("vm migrate web --no-wait");
+    assert_contains(&begun, "migrating VM web from node a to node b");
+    let cancelled = daemon.ok("migration cancel web-4");
     assert!(cancelled.contains("web-4"), "{cancelled}");
-    let failed = daemon.fails(43, &["migration", "watch", "web-4"]);
-    assert!(
-        failed.contains("VM web was not migrated: somebody cancelled it"),
-        "{failed}"
-    );
-    let forecast = daemon.ok(&["vm", "forecast", "web"]);
+    let failed = daemon.fails(43, "migration watch web-4");
+    assert_contains(&failed, "VM web was not migrated: somebody cancelled it");
+    let forecast = daemon.ok("vm forecast web");
     assert!(forecast.contains("converges      yes"), "{forecast}");
-    daemon.fails(60, &["migration", "receipt", "web-9"]);
+    daemon.fails(60, "migration receipt web-9");
 }
 
 #[test]
 fn resources_and_rules_are_made_listed_and_deleted_by_commands() {
     let daemon = Daemon::start();
-    daemon.ok(&[
-        "pool", "create", "fast", "--path", "pool", "--kind", "shared",
-    ]);
+    daemon.ok("pool create fast --path pool --kind shared");
     let path = daemon.dir.path().join("pool");
-    let pools = daemon.json(&["pool", "list"]);
+    let pools = daemon.json("pool list");
     let pools = pools["items"].as_array().unwrap();
     let fast = pools.iter().find(|pool| pool["name"] == "fast").unwrap();
     assert_eq!(fast["path"], path.to_str().unwrap());
-    daemon.ok(&["volume", "create", "root", "--pool", "fast", "--size", "1G"]);
-    daemon.ok(&["network", "create", "dmz", "--bridge", "br1"]);
-    daemon.ok(&[
-        "rule", "create", "apart", "--guests", "app=db", "--apart", "node",
-    ]);
-    daemon.ok(&[
-        "rule", "create", "near", "--guests", "app=db", "--on", "zone=a", "--prefer", "7",
-    ]);
-    let rules = daemon.ok(&["rule", "list"]);
+    daemon.ok("volume create root --pool fast --size 1G");
+    daemon.ok("network create dmz --bridge br1");
+    daemon.ok("rule create apart --guests app=db --apart node");
+    daemon.ok("rule create near --guests app=db --on zone=a --prefer 7");
+    let rules = daemon.ok("rule list");
     assert!(rules.contains("app=db  apart, node  required"), "{rules}");
-    assert!(
-        rules.contains("app=db  on zone=a    preferred=7"),
-        "{rules}"
-    );
-    daemon.ok(&[
-        "vm",
-        "create",
-        "db",
-        "--no-start",
-        "--disk",
-        "root,readonly",
-        "--net",
-        "dmz",
-        "--label",
-        "app=db",
-    ]);
-    let volumes = daemon.ok(&["volume", "list"]);
+    assert_contains(&rules, "app=db  on zone=a    preferred=7");
+    daemon.ok("vm create db --no-start --disk root,readonly --net dmz --label app=db");
+    let volumes = daemon.ok("volume list");
     assert!(volumes.contains("root  fast  -     1 GiB  db"), "{volumes}");
-    daemon.fails(66, &["volume", "delete", "root"]);
-    daemon.ok(&["vm", "delete", "db"]);
-    let kept = daemon.ok(&["volume", "delete", "root", "--keep-image"]);
+    daemon.fails(66, "volume delete root");
+    daemon.ok("vm delete db");
+    let kept = daemon.ok("volume delete root --keep-image");
     assert!(kept.contains("kept its image file"), "{kept}");
     for (kind, name) in [("network", "dmz"), ("pool", "fast"), ("rule", "near")] {
-        daemon.ok(&[kind, "delete", name]);
-        daemon.fails(60, &[kind, "delete", name]);
+        daemon.ok(&format!("{kind} delete {name}"));
+        daemon.fails(60, &format!("{kind} delete {name}"));
     }
-    assert!(
-        daemon
-            .ok(&["network", "list"])
-            .contains("lan   br0     a,b")
-    );
+    assert!(daemon.ok("network list").contains("lan   br0     a,b"));
 }
 
 #[test]
 fn what_may_not_work_is_told_by_the_command_that_asks_for_it() {
     let daemon = Daemon::start();
     let card = "lan,mac=52:54:00:aa:bb:cc";
-    let make = |name| daemon.run(&["vm", "create", name, "--no-start", "--net", card]);
+    let make = |name| daemon.run(&format!("vm create {name} --no-start --net {card}"));
     assert_eq!(make("one").stderr, "");
     let second = make("two");
     assert_eq!(second.code, 0, "{}", second.stderr);
@@ -491,48 +421,40 @@ fn what_may_not_work_is_told_by_the_command_that_asks_for_it() {
     );
     assert!(second.stderr.contains("VM one"), "{}", second.stderr);
 
-    assert_eq!(daemon.run(&["vm", "list"]).stderr, "");
+    assert_eq!(daemon.run("vm list").stderr, "");
     daemon.fake.lose_kvm(1, "b");
-    let listed = daemon.run(&["vm", "list"]);
-    assert!(
-        listed.stderr.contains("without KVM: b"),
-        "{}",
-        listed.stderr
-    );
-    assert!(
-        daemon
-            .ok(&["node", "list"])
-            .contains("software (no KVM, slow)")
-    );
-    assert!(daemon.ok(&["cluster", "status"]).contains("without kvm"));
+    let listed = daemon.run("vm list");
+    assert_contains(&listed.stderr, "without KVM: b");
+    assert!(daemon.ok("node list").contains("software (no KVM, slow)"));
+    assert!(daemon.ok("cluster status").contains("without kvm"));
 }
 
 #[test]
 fn without_a_majority_commands_say_so_and_read_old_news_when_asked() {
     let daemon = Daemon::start();
     daemon.fake.quorum.store(false, Ordering::SeqCst);
-    let refused = daemon.fails(71, &["vm", "list"]);
+    let refused = daemon.fails(71, "vm list");
     assert!(refused.contains("1 of 3 voters"), "{refused}");
-    daemon.fails(71, &["vm", "create", "web"]);
-    let ran = daemon.run(&["node", "list", "--stale"]);
+    daemon.fails(71, "vm create web");
+    let ran = daemon.run("node list --stale");
     assert_eq!(ran.code, 0);
     assert!(ran.stderr.contains("may be out of date"), "{}", ran.stderr);
-    let status = daemon.ok(&["cluster", "status"]);
+    let status = daemon.ok("cluster status");
     assert!(status.contains("  NOT reachable"), "{status}");
-    assert_eq!(daemon.json(&["cluster", "status"])["quorum"], false);
+    assert_eq!(daemon.json("cluster status")["quorum"], false);
 }
 
 #[test]
 fn a_daemon_that_is_not_there_is_told_with_what_would_help() {
     let daemon = Daemon::start();
     let nowhere = daemon.dir.path().join("no.sock");
-    let refused = daemon.fails(74, &["vm", "list", "--socket", nowhere.to_str().unwrap()]);
+    let refused = daemon.fails(74, &format!("vm list --socket {}", nowhere.display()));
     assert!(
         refused.contains("no.sock") && refused.contains("godwit node"),
         "{refused}"
     );
     std::fs::write(&nowhere, "no socket").unwrap();
-    daemon.fails(74, &["vm", "list", "--socket", nowhere.to_str().unwrap()]);
+    daemon.fails(74, &format!("vm list --socket {}", nowhere.display()));
 }
 
 #[test]
@@ -540,7 +462,7 @@ fn a_reader_that_has_enough_ends_a_command_without_a_word() {
     let daemon = Daemon::start();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut list = daemon.command(&["node", "list"]);
+    let mut list = daemon.command("node list");
     let ran = list.stdout(writer).stderr(Stdio::piped()).spawn().unwrap();
     let ran = Ran::of(ran.wait_with_output().unwrap());
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
@@ -551,11 +473,11 @@ fn events_are_told_as_they_happen() {
     let daemon = Daemon::start();
     let mut watching = Running::spawn(
         daemon.dir.path(),
-        &mut daemon.command(&["event", "watch", "--from", "0"]),
+        &mut daemon.command("event watch --from 0"),
     );
     let joined = watching.line("1970-01-01T00:00:00.00");
     assert!(joined.contains("created pool shared"), "{joined}");
-    daemon.ok(&["vm", "create", "web"]);
+    daemon.ok("vm create web");
     loop {
         if watching.line("1970").contains("starting VM web on node a") {
             break;
@@ -563,7 +485,7 @@ fn events_are_told_as_they_happen() {
     }
     let mut documents = Running::spawn(
         daemon.dir.path(),
-        &mut daemon.command(&["event", "watch", "-o", "json"]),
+        &mut daemon.command("event watch -o json"),
     );
     let first: Value = serde_json::from_str(&documents.line("{")).unwrap();
     assert_eq!(first["type"], "heartbeat");
@@ -572,8 +494,8 @@ fn events_are_told_as_they_happen() {
 #[test]
 fn a_console_carries_bytes_both_ways() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web"]);
-    let mut command = daemon.command(&["vm", "console", "web"]);
+    daemon.ok("vm create web");
+    let mut command = daemon.command("vm console web");
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -597,39 +519,19 @@ fn a_console_carries_bytes_both_ways() {
     drop(quits.join().unwrap());
     let ran = Ran::of(child.wait_with_output().unwrap());
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    daemon.ok(&["vm", "stop", "web"]);
-    daemon.fails(24, &["vm", "console", "web"]);
-}
-
-/// A terminal: the end of who sits at it, and that of programs.
-fn terminal() -> (File, File) {
-    use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-
-    let control = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-    grantpt(&control).unwrap();
-    unlockpt(&control).unwrap();
-    let name = ptsname(&control, Vec::new()).unwrap();
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let terminal = rustix::fs::open(name, flags, Mode::empty()).unwrap();
-    (File::from(control), File::from(terminal))
+    daemon.ok("vm stop web");
+    daemon.fails(24, "vm console web");
 }
 
 #[test]
 fn how_far_a_migration_is_is_shown_on_a_terminal() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    daemon.ok("vm create web --node a");
     let (mut control, terminal) = terminal();
-    let mut command = daemon.command(&["vm", "migrate", "web"]);
+    let mut command = daemon.command("vm migrate web");
     daemon.hold.store(true, Ordering::SeqCst);
     let mover = thread::spawn(move || command.stderr(terminal).output().unwrap());
-    let (mut shown, mut chunk) = (String::new(), [0; 4096]);
-    let deadline = std::time::Instant::now() + PATIENCE;
-    while !shown.contains("web: copying round 2") {
-        let [is_readable] = wait::ready([Watched::readable(&control)], Some(deadline)).unwrap();
-        assert!(is_readable && deadline.elapsed().is_zero(), "{shown:?}");
-        let length = control.read(&mut chunk).unwrap();
-        shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
-    }
+    read_until(&mut control, &mut String::new(), "web: copying round 2");
     daemon.hold.store(false, Ordering::SeqCst);
     let moved = mover.join().unwrap();
     assert!(moved.status.success(), "{moved:?}");
@@ -641,24 +543,12 @@ fn a_console_on_a_terminal_is_left_by_keys_or_a_signal_and_leaves_it_as_it_was()
     use rustix::termios::{LocalModes, tcgetattr};
 
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web"]);
+    daemon.ok("vm create web");
     for by_keys in [true, false] {
         let (mut control, terminal) = terminal();
         let before = tcgetattr(&terminal).unwrap().local_modes;
-        let end = || Stdio::from(terminal.try_clone().unwrap());
-        let mut command = daemon.command(&["vm", "console", "web"]);
-        let mut child = command
-            .stdin(end())
-            .stdout(end())
-            .stderr(end())
-            .spawn()
-            .unwrap();
-        let mut shown = String::new();
-        while !shown.contains("Serial console") {
-            let mut chunk = [0; 4096];
-            let length = control.read(&mut chunk).unwrap();
-            shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
-        }
+        let mut child = daemon.at_terminal("vm console web", &terminal);
+        read_until(&mut control, &mut String::new(), "Serial console");
         let raw = tcgetattr(&terminal).unwrap().local_modes;
         assert!(!raw.intersects(LocalModes::ICANON | LocalModes::ISIG));
         match by_keys {

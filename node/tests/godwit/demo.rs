@@ -22,7 +22,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     let lab = dir.path().join("lab");
     let _left = Left(&lab);
     let place = lab.to_str().unwrap();
-    let mut demo = Running::start(dir.path(), &["demo", "--json", "--keep", "--dir", place]);
+    let mut demo = Running::start(dir.path(), &format!("demo --json --keep --dir {place}"));
     demo.close_stdin();
     let ended = demo.end_within(WHOLE_DEMO);
     let document: serde_json::Value = serde_json::from_str(&ended.stdout.join("\n")).unwrap();
@@ -64,7 +64,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     let socket = socket.next().expect("how to go on");
     // On a busy machine a guest may pause for a moment, until its node is heard again.
     until("all VMs run", || {
-        let shown = godwit(dir.path(), &["vm", "list", "--socket", socket]);
+        let shown = godwit(dir.path(), &format!("vm list --socket {socket}"));
         let running = shown.stdout.iter().filter(|line| line.contains("running"));
         observed(running.count() == 4, &shown.stdout)
     });
@@ -144,14 +144,14 @@ fn a_demo_that_is_interrupted_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab");
     let left = Left(&lab);
-    let mut demo = Running::start(dir.path(), &["demo", "--dir", lab.to_str().unwrap()]);
+    let mut demo = Running::start(dir.path(), &format!("demo --dir {}", lab.display()));
     // On a busy machine, the steps before may together take longer than the wait for one line.
     while !demo.line("").contains("Creating four VMs") {}
     // Each guest is explained.
     for guest in ["web-1", "web-2", "db"] {
         demo.line(&format!("         {guest} is placed on "));
     }
-    kill_process(Pid::from_raw(demo.pid()).unwrap(), Signal::INT).unwrap();
+    demo.signal(Signal::INT);
     let ended = demo.end();
     assert_ne!(ended.code, Some(0));
     assert!(!lab.exists(), "its files are still there");

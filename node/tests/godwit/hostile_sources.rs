@@ -360,9 +360,7 @@ fn real_offer() -> Offer {
         hear_out(&mut link.control).await;
         *offer
     });
-    let refused = migrate(dir.path(), "a.sock", &to, &token);
-    let code = Some(i32::from(ErrorCode::Refused.exit_code()));
-    assert_eq!(refused.code, code, "{}", refused.stderr);
+    migrate(dir.path(), "a.sock", &to, &token, "").assert_failure(ErrorCode::Refused);
     assert_healthy(&mut source);
     runtime.block_on(within(PATIENCE, told)).unwrap()
 }
@@ -374,7 +372,7 @@ fn lie_to_a_target(lie: Lie, expected: ErrorCode, offer: Offer) -> Vec<String> {
         Lie::SaysNothing => "10",
         _ => "30",
     };
-    let (target, to, token) = receive(dir.path(), "token", &["--patience", patience]);
+    let (target, to, token) = receive(dir.path(), "token", &format!("--patience {patience}"));
     let watched = watch_peak(target.pid());
     let runtime = runtime();
     let reasons = runtime.block_on(within(2 * PATIENCE, async {

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use godwit_guest::guest_process::client::Moved;
 use godwit_migration::transport::{CloseCode, TargetLink};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
@@ -13,13 +12,13 @@ use godwit_proto::version::VersionRange;
 use tokio::time::timeout;
 
 use crate::moving::{
-    Hold, assert_healthy, assert_memory_intact, migrate, mover, receive, request, run, run_idle,
-    run_with_chaos, until_progress,
+    Hold, assert_healthy, assert_memory_intact, migrate, mover, receipt_of, receive, request, run,
+    run_idle, run_with_chaos, until_progress,
 };
 use crate::peer::{
     FakeTarget, answer, drain_bulk, greet, hear_out, hear_source, peak_bytes, runtime, send, within,
 };
-use crate::support::{PATIENCE, godwit};
+use crate::support::{PATIENCE, assert_contains, godwit};
 
 const GUEST: &str = "heartbeat=20 every=50 check=16M,rate:5000,verify:50000 regs";
 /// What a source may come to use: the guest touches some 20 MiB, copies of pages for deltas are at most
@@ -195,8 +194,7 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
             let mut link = target.accept().await;
             lie.tell(&mut link).await;
         });
-        let words = ["--from", "a.sock", "--to", &to, "--token", &token];
-        let words = [&["migrate", "--timeout", "7"], &words[..]].concat();
+        let words = format!("migrate --timeout 7 --from a.sock --to {to} --token {token}");
         let before = peak_bytes(source.pid()).unwrap();
         let moved = godwit(dir, &words);
         runtime.block_on(within(PATIENCE, told)).unwrap();
@@ -214,9 +212,8 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    let (mut target, to, token) = receive(dir, "token", "");
+    migrate(dir, "a.sock", &to, &token, "").assert_success();
     assert_memory_intact(&mut target);
 }
 
@@ -278,10 +275,9 @@ fn a_confused_target_that_never_ran_the_guest_gives_it_back() {
         }
         hear_out(&mut link.control).await;
     });
-    let moved = migrate(dir, "a.sock", &to, &token);
+    let moved = migrate(dir, "a.sock", &to, &token, "");
     runtime.block_on(within(PATIENCE, told)).unwrap();
-    let never = i32::from(ErrorCode::NeverStarted.exit_code());
-    assert_eq!(moved.code, Some(never), "{}", moved.stderr);
+    moved.assert_failure(ErrorCode::NeverStarted);
     assert!(moved.stderr.contains("no disk"), "{}", moved.stderr);
     assert_healthy(&mut source);
 }
@@ -294,22 +290,16 @@ fn a_token_lets_one_source_in_and_the_second_waits_for_nothing() {
     let mut first = run_with_chaos(dir, "a.sock", quiet);
     assert_healthy(&mut first);
     let mut second = run(dir, "b.sock", "1", quiet);
-    let (mut target, to, token) = receive(dir, "token", &[]);
+    let (mut target, to, token) = receive(dir, "token", "");
     let hold = Hold::before_handover(&dir.join("a.sock"));
     let mover = mover(dir, "a.sock", request(&to, &token));
     until_progress(dir, "a.sock", |_| true);
-    let refused = migrate(dir, "b.sock", &to, &token);
-    let code = Some(i32::from(ErrorCode::PeerProtocol.exit_code()));
-    assert_eq!(refused.code, code, "{}", refused.stderr);
-    assert!(
-        refused.stderr.contains("already used"),
-        "{}",
-        refused.stderr
-    );
+    let refused = migrate(dir, "b.sock", &to, &token, "");
+    refused.assert_failure(ErrorCode::PeerProtocol);
+    assert_contains(&refused.stderr, "already used");
     assert_healthy(&mut second);
     drop(hold);
-    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
-    assert!(moved, "{receipt}");
+    receipt_of(mover, true);
     assert_eq!(first.end().code, Some(0));
     assert_healthy(&mut target);
 }

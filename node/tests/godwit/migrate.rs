@@ -1,16 +1,17 @@
 //! Guests that move between two processes, over real sockets.
 
-use godwit_guest::guest_process::client::{Client, ClientError, Moved};
+use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::pci::PciDeviceState;
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 
 use crate::moving::{
-    CHECK, Hold, SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, mover,
-    receive, report, request, run, run_idle, run_with_chaos, until_progress, wait_for, with_disk,
+    CHECK, Hold, SMALL_CHECK, assert_disk_intact, assert_healthy, assert_memory_intact,
+    assert_refused, launch, migrate, move_on, move_slowly, mover, receipt_of, receive, report,
+    request, run, run_idle, run_with_chaos, until_progress, with_disk,
 };
-use crate::support::{Running, field, godwit, names};
+use crate::support::{Running, assert_contains, field, godwit, names};
 
 #[test]
 fn a_moved_guest_goes_on_and_finds_its_memory_right() {
@@ -19,20 +20,14 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
         let dir = dir.path();
         let mut source = run(dir, "a.sock", cpus, CHECK);
         assert_healthy(&mut source);
-        let (mut target, to, token) = receive(dir, "token", &[]);
+        let (mut target, to, token) = receive(dir, "token", "");
         let beat = source.line("heartbeat ");
-        let moved = migrate(dir, "a.sock", &to, &token);
-        assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-        let receipt: serde_json::Value = serde_json::from_str(&moved.stdout[0]).unwrap();
+        let receipt = migrate(dir, "a.sock", &to, &token, "").document();
         assert_eq!(receipt["outcome"]["result"], "completed");
         assert!(receipt["blackout"]["total_ms"].as_f64().unwrap() > 0.0);
         let left = source.end();
         assert_eq!(left.code, Some(0));
-        assert!(
-            left.stderr.contains("VM migrated to the target"),
-            "{}",
-            left.stderr
-        );
+        assert_contains(&left.stderr, "VM migrated to the target");
 
         let first = target.line("heartbeat ");
         assert!(
@@ -57,8 +52,7 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
             target.seen()
         );
         assert_healthy(&mut target);
-        target.type_keys(b"\x01x");
-        assert_eq!(target.end().code, Some(0));
+        target.quit();
         assert_eq!(names(dir), ["token"]);
     }
 }
@@ -71,19 +65,14 @@ fn a_guest_goes_round_in_circles_unharmed() {
     assert_healthy(&mut guest);
     for turn in 0..5 {
         let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, address, token) = receive(dir, &format!("token{turn}"), &["--socket", &to]);
-        let moved = migrate(dir, &from, &address, &token);
+        let (target, address, token) =
+            receive(dir, &format!("token{turn}"), &format!("--socket {to}"));
+        let moved = migrate(dir, &from, &address, &token, "");
         assert_eq!(moved.code, Some(0), "turn {turn}: {}", moved.stderr);
         guest = target;
         assert_healthy(&mut guest);
         // Where it is, it does not go.
-        let itself = migrate(dir, &to, &address, &token);
-        assert_eq!(
-            itself.code,
-            Some(i32::from(ErrorCode::AlreadyMigrating.exit_code())),
-            "{}",
-            itself.stderr
-        );
+        migrate(dir, &to, &address, &token, "").assert_failure(ErrorCode::AlreadyMigrating);
     }
 }
 
@@ -92,23 +81,14 @@ fn a_vm_with_a_gap_in_its_slots_migrates() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     std::fs::write(dir.join("disk"), vec![0; 2 << 20]).unwrap();
-    let rejected = godwit(dir, &["run", "--disk", "disk,slot=0"]);
-    let invalid = i32::from(ErrorCode::ConfigInvalid.exit_code());
-    assert_eq!(rejected.code, Some(invalid), "{}", rejected.stderr);
+    godwit(dir, "run --disk disk,slot=0").assert_failure(ErrorCode::ConfigInvalid);
 
-    let run = "run --socket a.sock --memory 64M --disk disk,slot=9 --cmdline";
-    let mut args: Vec<_> = run.split(' ').collect();
-    args.push("every=50 blk=size:1M,flush:7");
-    let mut source = Running::start(dir, &args);
-    wait_for(&dir.join("a.sock"));
+    let options = "--memory 64M --disk disk,slot=9";
+    let mut source = launch(dir, "a.sock", options, "every=50 blk=size:1M,flush:7");
     let before = report(&mut source, "blk writes=", "writes");
-    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-    for _ in 0..3 {
-        let line = target.line("blk writes=");
-        assert_eq!(field(&line, "lost") + field(&line, "errors"), 0, "{line}");
-    }
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
+    migrate(dir, "a.sock", &to, &token, "").assert_success();
+    assert_disk_intact(&mut target);
     assert!(report(&mut target, "blk writes=", "writes") > before);
 
     let mut client = Client::connect(&dir.join("b.sock")).unwrap();
@@ -126,25 +106,10 @@ fn a_disk_goes_with_its_guest_and_no_write_is_lost_or_repeated() {
     let mut guest = with_disk(dir, "0.sock", "every=50 blk=size:8M,flush:7 check=8M,cpu:0");
     assert_eq!(report(&mut guest, "blk writes=", "lost"), 0);
     for turn in 0..3 {
-        let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, address, token) = receive(dir, &format!("token{turn}"), &["--socket", &to]);
-        let moved = migrate(dir, &from, &address, &token);
-        assert_eq!(moved.code, Some(0), "turn {turn}: {}", moved.stderr);
-        guest = target;
-        for _ in 0..3 {
-            let line = guest.line("blk writes=");
-            for counter in ["lost", "repeated", "errors"] {
-                assert_eq!(field(&line, counter), 0, "turn {turn}: {line}");
-            }
-        }
+        (guest, _) = move_on(dir, turn, "", "");
+        assert_disk_intact(&mut guest);
         // Nobody else has the disk, and nobody else gets it.
-        let other = godwit(dir, &["run", "--disk", "disk"]);
-        assert_eq!(
-            other.code,
-            Some(i32::from(ErrorCode::Disk.exit_code())),
-            "{}",
-            other.stderr
-        );
+        godwit(dir, "run --disk disk").assert_failure(ErrorCode::Disk);
     }
 }
 
@@ -153,23 +118,11 @@ fn a_target_that_cannot_have_the_guest_leaves_it_where_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = with_disk(dir, "a.sock", SMALL_CHECK);
-    let (target, to, token) = receive(dir, "token", &["--disk", "disk0=missing"]);
-    let refused = migrate(dir, "a.sock", &to, &token);
-    assert_eq!(
-        refused.code,
-        Some(i32::from(ErrorCode::Disk.exit_code())),
-        "{}",
-        refused.stderr
-    );
-    assert!(
-        refused.stderr.contains("does not exist"),
-        "{}",
-        refused.stderr
-    );
-    assert_eq!(
-        target.end().code,
-        Some(i32::from(ErrorCode::Disk.exit_code()))
-    );
+    let (target, to, token) = receive(dir, "token", "--disk disk0=missing");
+    let refused = migrate(dir, "a.sock", &to, &token, "");
+    refused.assert_failure(ErrorCode::Disk);
+    assert_contains(&refused.stderr, "does not exist");
+    target.end().assert_failure(ErrorCode::Disk);
     assert_healthy(&mut source);
 }
 
@@ -182,21 +135,12 @@ fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
     // The target is to use a copy, which a third guest uses already: it learns that when the guest is
     // to run, after the source has given it up.
     std::fs::copy(dir.join("disk"), dir.join("copy")).unwrap();
-    let mut third = Running::start(dir, &["run", "--disk", "copy"]);
+    let mut third = Running::start(dir, "run --disk copy");
     third.line("heartbeat ");
-    let (target, to, token) = receive(dir, "token", &["--disk", "disk0=copy"]);
-    let failed = migrate(dir, "a.sock", &to, &token);
-    assert_eq!(
-        failed.code,
-        Some(i32::from(ErrorCode::NeverStarted.exit_code())),
-        "{}",
-        failed.stderr
-    );
-    assert!(
-        failed.stderr.contains("in use by another VM"),
-        "{}",
-        failed.stderr
-    );
+    let (target, to, token) = receive(dir, "token", "--disk disk0=copy");
+    let failed = migrate(dir, "a.sock", &to, &token, "");
+    failed.assert_failure(ErrorCode::NeverStarted);
+    assert_contains(&failed.stderr, "in use by another VM");
     assert_ne!(target.end().code, Some(0));
     assert_healthy(&mut source);
     third.line("heartbeat ");
@@ -207,10 +151,10 @@ fn a_wrong_token_moves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
-    let (_other, _, of_another) = receive(dir, "other", &[]);
-    let (mut target, to, token) = receive(dir, "token", &[]);
+    let (_other, _, of_another) = receive(dir, "other", "");
+    let (mut target, to, token) = receive(dir, "token", "");
     for wrong in [of_another.as_str(), "nonsense", ""] {
-        let refused = migrate(dir, "a.sock", &to, wrong);
+        let refused = migrate(dir, "a.sock", &to, wrong, "");
         assert!(
             !matches!(refused.code, Some(0) | None),
             "{wrong}: {}",
@@ -220,7 +164,7 @@ fn a_wrong_token_moves_nothing() {
     }
     assert_healthy(&mut source);
     // The right one still does.
-    assert_eq!(migrate(dir, "a.sock", &to, &token).code, Some(0));
+    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
     assert_healthy(&mut target);
 }
 
@@ -229,9 +173,9 @@ fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run_idle(dir, "a.sock", 48);
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     drop(target);
-    let failed = migrate(dir, "a.sock", &to, &token);
+    let failed = migrate(dir, "a.sock", &to, &token, "");
     assert!(!matches!(failed.code, Some(0) | None), "{}", failed.stderr);
     assert_memory_intact(&mut source);
 }
@@ -242,27 +186,22 @@ fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
     let dir = dir.path();
     let mut source = run_with_chaos(dir, "a.sock", CHECK);
     assert_healthy(&mut source);
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     let _hold = Hold::before_handover(&dir.join("a.sock"));
     let mover = mover(dir, "a.sock", request(&to, &token));
     until_progress(dir, "a.sock", |_| true);
     let mut client = Client::connect(&dir.join("a.sock")).unwrap();
     // While it moves, nobody else changes it, nor moves it.
-    let refused = |error: ClientError, code: ErrorCode| match error {
-        ClientError::Refused(error) => assert_eq!(error.code(), code),
-        other => panic!("{other}"),
-    };
-    refused(client.pause().unwrap_err(), ErrorCode::WrongState);
-    let another = client.migrate(request(&to, &token)).unwrap_err();
-    refused(another, ErrorCode::AlreadyMigrating);
+    assert_refused(client.pause(), ErrorCode::WrongState);
+    let another = client.migrate(request(&to, &token));
+    assert_refused(another, ErrorCode::AlreadyMigrating);
     client.cancel_migration().unwrap();
-    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
-    assert!(!moved, "{receipt}");
+    receipt_of(mover, false);
     assert_ne!(target.end().code, Some(0));
     assert_healthy(&mut source);
 
-    let (mut target, to, token) = receive(dir, "token2", &[]);
-    assert_eq!(migrate(dir, "a.sock", &to, &token).code, Some(0));
+    let (mut target, to, token) = receive(dir, "token2", "");
+    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
     assert_healthy(&mut target);
 }
 
@@ -271,12 +210,11 @@ fn a_target_that_is_killed_while_memory_is_copied_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run_idle(dir, "a.sock", 48);
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
     // Dropping kills it with SIGKILL.
     drop(target);
-    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
-    assert!(!moved, "{receipt}");
+    receipt_of(mover, false);
     assert_memory_intact(&mut source);
 }
 
@@ -285,48 +223,35 @@ fn a_source_that_stalls_keeps_its_vm_and_the_target_names_the_silence() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run_idle(dir, "a.sock", 48);
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
     // Before the first round, the target may still be in its handshake, which has other errors.
     until_progress(dir, "a.sock", |now| now["round"] != 0);
-    let pid = Pid::from_raw(source.pid()).unwrap();
-    rustix::process::kill_process(pid, Signal::STOP).unwrap();
+    source.signal(Signal::STOP);
     let ended = target.end();
-    rustix::process::kill_process(pid, Signal::CONT).unwrap();
-    let link_lost = Some(i32::from(ErrorCode::LinkLost.exit_code()));
-    assert_eq!(ended.code, link_lost, "{}", ended.stderr);
+    source.signal(Signal::CONT);
+    ended.assert_failure(ErrorCode::LinkLost);
     let cause = "peer is dead or unreachable";
     assert!(ended.stderr.contains(cause), "{}", ended.stderr);
-    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
-    assert!(!moved, "{receipt}");
+    receipt_of(mover, false);
     assert_memory_intact(&mut source);
-}
-
-fn terminate(process: &Running) {
-    let pid = Pid::from_raw(process.pid()).unwrap();
-    rustix::process::kill_process(pid, Signal::TERM).unwrap();
 }
 
 #[test]
 fn a_target_that_is_told_to_stop_ends_at_once_and_the_guest_stays() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cancelled = Some(i32::from(ErrorCode::Cancelled.exit_code()));
-    let (idle, ..) = receive(dir, "idle", &[]);
-    terminate(&idle);
-    let ended = idle.end();
-    assert_eq!(ended.code, cancelled, "{}", ended.stderr);
+    let (idle, ..) = receive(dir, "idle", "");
+    idle.signal(Signal::TERM);
+    idle.end().assert_failure(ErrorCode::Cancelled);
 
     let mut source = run(dir, "a.sock", "1", CHECK);
     assert_healthy(&mut source);
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
-    terminate(&target);
-    let ended = target.end();
-    assert_eq!(ended.code, cancelled, "{}", ended.stderr);
-    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
-    assert!(!moved, "{receipt}");
-    let receipt: serde_json::Value = serde_json::from_str(&receipt).unwrap();
+    target.signal(Signal::TERM);
+    target.end().assert_failure(ErrorCode::Cancelled);
+    let receipt = receipt_of(mover, false);
     let code = ErrorCode::Cancelled.exit_code();
     assert_eq!(receipt["outcome"]["codes"][0], code, "{receipt}");
     assert_healthy(&mut source);
@@ -337,16 +262,11 @@ fn a_token_is_read_from_a_file_or_standard_input() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let _guest = run(dir, "a.sock", "1", "heartbeat=20");
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    let migrate = ["migrate", "--from", "a.sock", "--to", &to];
-    let mut forecast = Running::start(
-        dir,
-        &[&migrate[..], &["--token", "-", "--forecast=1"]].concat(),
-    );
+    let (mut target, to, token) = receive(dir, "token", "");
+    let migrate = format!("migrate --from a.sock --to {to}");
+    let mut forecast = Running::start(dir, &format!("{migrate} --token - --forecast=1"));
     forecast.type_keys(format!("{token}\n").as_bytes());
-    let forecast = forecast.end();
-    assert_eq!(forecast.code, Some(0), "{}", forecast.stderr);
-    let moved = godwit(dir, &[&migrate[..], &["--token-file", "token"]].concat());
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    forecast.end().assert_success();
+    godwit(dir, &format!("{migrate} --token-file token")).assert_success();
     target.line("heartbeat ");
 }

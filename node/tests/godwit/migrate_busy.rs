@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use godwit_testkit::{Load, claim, until};
 
-use crate::migrate_modes::{has_post_copy, migrate, phases};
-use crate::moving::{assert_healthy, receive, wait_for};
-use crate::reach::{in_own_namespaces, shell};
-use crate::support::{Running, field};
+use crate::migrate_modes::{has_post_copy, phases};
+use crate::moving::{assert_disk_intact, assert_healthy, launch, move_on};
+use crate::reach::{in_own_namespaces, make_bridge_with_taps};
 
 const MAC: &str = "02:00:00:00:00:67";
 /// Bytes of a datagram.
@@ -102,42 +101,16 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
     if !in_own_namespaces() || !has_post_copy() {
         return;
     }
-    shell(
-        "ip link set lo up
-         ip link add br0 type bridge
-         ip addr add 10.66.0.1/24 dev br0
-         ip link set br0 up
-         for tap in gwa gwb; do
-             ip tuntap add $tap mode tap multi_queue
-             ip link set $tap master br0 up
-         done",
-    );
+    make_bridge_with_taps("multi_queue");
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let disk = std::fs::File::create(dir.join("disk")).unwrap();
     disk.set_len(64 << 20).unwrap();
-    let net = format!("tap=gwa,mac={MAC}");
-    let mut guest = Running::start(
-        dir,
-        &[
-            "run",
-            "--socket",
-            "0.sock",
-            "--memory",
-            "64M",
-            "--cpus",
-            "4",
-            "--queues",
-            "auto",
-            "--disk",
-            "disk",
-            "--net",
-            &net,
-            "--cmdline",
-            "heartbeat=20 every=50 blk=size:8M,flush:7 net=ip:10.66.0.2/24 check=32M,rate:20000,verify:50000 regs",
-        ],
-    );
-    wait_for(&dir.join("0.sock"));
+    let options =
+        format!("--memory 64M --cpus 4 --queues auto --disk disk --net tap=gwa,mac={MAC}");
+    let cmdline = "heartbeat=20 every=50 blk=size:8M,flush:7 net=ip:10.66.0.2/24 \
+                   check=32M,rate:20000,verify:50000 regs";
+    let mut guest = launch(dir, "0.sock", &options, cmdline);
     let flood = Flood::start("10.66.0.2:7");
     flood.await_answers();
     assert_healthy(&mut guest);
@@ -145,30 +118,17 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
         .into_iter()
         .enumerate()
     {
-        let tap = format!("net0={}", ["gwb", "gwa"][turn % 2]);
-        let next = format!("{}.sock", turn + 1);
-        let (target, to, token) = receive(
-            dir,
-            &format!("token{turn}"),
-            &["--socket", &next, "--net", &tap],
-        );
+        let tap = format!("--net net0={}", ["gwb", "gwa"][turn % 2]);
         // Slow enough for requests of the devices to meet missing pages.
-        let wishes: &[&str] = match mode {
-            "pre-copy" => &["--verify"],
-            _ => &["--bandwidth=32M", "--downtime-limit=1"],
+        let wishes = match mode {
+            "pre-copy" => "--verify",
+            _ => "--bandwidth=32M --downtime-limit=1",
         };
-        let options = [&["--mode", mode], wishes].concat();
-        let (moved, receipt) = migrate(dir, &format!("{turn}.sock"), &to, &token, &options);
-        assert_eq!(moved.code, Some(0), "{mode}: {}", moved.stderr);
+        let (target, receipt) = move_on(dir, turn, &tap, &format!("--mode {mode} {wishes}"));
         assert_eq!(phases(&receipt).contains(&"post-copy"), mode != "pre-copy");
         guest = target;
         flood.await_answers();
-        for _ in 0..3 {
-            let line = guest.line("blk writes=");
-            for counter in ["lost", "repeated", "errors"] {
-                assert_eq!(field(&line, counter), 0, "{mode}: {line}");
-            }
-        }
+        assert_disk_intact(&mut guest);
         assert_healthy(&mut guest);
     }
 }

@@ -3,24 +3,23 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 
-use godwit_guest::guest_process::client::Moved;
 use godwit_migration::transport::{CloseCode, Dialer, Token, TransportError, Tuning};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::VERSIONS;
 use serde_json::Value;
 
-use crate::migrate_modes::{await_post_copy, has_post_copy, migrate, slow_post_copy};
+use crate::migrate_modes::{await_post_copy, has_post_copy, slow_post_copy};
 use crate::moving::{
-    CHECK, assert_healthy, assert_memory_intact, move_slowly, mover, receive, request, run,
-    run_idle, until_progress,
+    CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, mover, page_bytes,
+    receipt_of, receive, request, run, run_idle, until_progress,
 };
 use crate::peer::{dial, runtime};
 use crate::relay::Relay;
 use crate::support::{Running, godwit};
 
 /// A process that waits for a guest at two addresses, which are these.
-fn receive_at_two(dir: &Path, name: &str, more: &[&str]) -> (Running, [String; 2], String) {
-    let options = [&["--listen", "127.0.0.2:0"], more].concat();
+fn receive_at_two(dir: &Path, name: &str, more: &str) -> (Running, [String; 2], String) {
+    let options = format!("--listen 127.0.0.2:0 {more}");
     let (target, to, token) = receive(dir, name, &options);
     let (one, other) = to.split_once(',').expect("both addresses are told");
     (target, [one.to_owned(), other.to_owned()], token)
@@ -60,12 +59,11 @@ fn memory_goes_over_both_addresses_in_every_mode_that_copies_it() {
     ];
     for (turn, [mode, cap]) in modes.into_iter().enumerate() {
         let (here, there) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let more = ["--socket", &there];
-        let (target, to, token) = receive_at_two(dir, &format!("token{turn}"), &more);
+        let (target, to, token) =
+            receive_at_two(dir, &format!("token{turn}"), &format!("--socket {there}"));
         // What memory weighs is to differ from one stream to the other by little.
-        let options = [mode, cap, "--compression=off"];
-        let (moved, receipt) = migrate(dir, &here, &to.join(","), &token, &options);
-        assert_eq!(moved.code, Some(0), "{mode}: {}", moved.stderr);
+        let options = format!("{mode} {cap} --compression=off");
+        let receipt = migrate(dir, &here, &to.join(","), &token, &options).document();
         assert!(warnings(&receipt).is_empty(), "{mode}: {receipt}");
         let sent = sent(&receipt);
         let used: Vec<_> = sent.iter().map(|&(address, _)| address).collect();
@@ -87,17 +85,10 @@ fn without_an_address_the_guest_goes_where_the_token_says() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let source = run(dir, "a.sock", "1", CHECK);
-    let (mut target, to, token) = receive_at_two(dir, "token", &[]);
-    let args = [
-        "migrate",
-        "--from",
-        "a.sock",
-        "--token",
-        &token,
-        "--receipt",
-    ];
+    let (mut target, to, token) = receive_at_two(dir, "token", "");
+    let args = format!("migrate --from a.sock --token {token} --receipt");
     let moved = godwit(dir, &args);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    moved.assert_success();
     for address in to {
         let told = |line: &String| line.starts_with("path ") && line.ends_with(&address);
         assert!(moved.stdout.iter().any(told), "{:?}", moved.stdout);
@@ -115,13 +106,13 @@ fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands
     let mut guest = run(dir, "0.sock", "1", CHECK);
     for (turn, first) in [false, true].into_iter().enumerate() {
         let (here, there) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, to, token) = receive(dir, &format!("token{turn}"), &["--socket", &there]);
+        let (target, to, token) =
+            receive(dir, &format!("token{turn}"), &format!("--socket {there}"));
         let order = match first {
             true => [missing.as_str(), &to],
             false => [to.as_str(), &missing],
         };
-        let (moved, receipt) = migrate(dir, &here, &order.join(","), &token, &[]);
-        assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+        let receipt = migrate(dir, &here, &order.join(","), &token, "").document();
         let used: Vec<_> = sent(&receipt).iter().map(|&(address, _)| address).collect();
         assert_eq!(used, [&to]);
         let told = warnings(&receipt);
@@ -138,15 +129,13 @@ fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_o
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run_idle(dir, "a.sock", 48);
-    let (target, [one, other], token) = receive_at_two(dir, "token", &[]);
+    let (target, [one, other], token) = receive_at_two(dir, "token", "");
     let relay = Relay::start(&other);
     let to = format!("{one},{}", relay.address());
     let moving = move_slowly(dir, "a.sock", &to, &token);
     until_progress(dir, "a.sock", |now| now["round"] != 0);
     relay.cut();
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(!moved, "{receipt}");
-    let receipt: Value = serde_json::from_str(&receipt).unwrap();
+    let receipt = receipt_of(moving, false);
     assert_eq!(
         receipt["outcome"]["result"], "stayed-at-source",
         "{receipt}"
@@ -156,10 +145,9 @@ fn a_guest_stays_when_one_of_its_ways_is_cut_before_the_switch_and_goes_by_the_o
     assert_ne!(target.end().code, Some(0));
     assert_memory_intact(&mut source);
 
-    let (mut target, to, token) = receive_at_two(dir, "again", &[]);
+    let (mut target, to, token) = receive_at_two(dir, "again", "");
     let cut = format!("{},{}", relay.address(), to[0]);
-    let (moved, receipt) = migrate(dir, "a.sock", &cut, &token, &[]);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    let receipt = migrate(dir, "a.sock", &cut, &token, "").document();
     assert_eq!(warnings(&receipt).len(), 1, "{receipt}");
     assert_eq!(source.end().code, Some(0));
     assert_memory_intact(&mut target);
@@ -176,7 +164,7 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
         let name = if cut_first { "first" } else { "second" };
         let mut source = run(dir, name, "2", CHECK);
         assert_healthy(&mut source);
-        let (mut target, [one, other], token) = receive_at_two(dir, &format!("{name} token"), &[]);
+        let (mut target, [one, other], token) = receive_at_two(dir, &format!("{name}.token"), "");
         let relay = Relay::start(if cut_first { &one } else { &other });
         let to = match cut_first {
             true => format!("{},{other}", relay.address()),
@@ -186,9 +174,7 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
         await_post_copy(dir, name);
         target.line("heartbeat ");
         relay.cut();
-        let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-        assert!(moved, "{receipt}");
-        let receipt: Value = serde_json::from_str(&receipt).unwrap();
+        let receipt = receipt_of(moving, true);
         assert!(receipt["recoveries"].as_u64().unwrap() >= 1, "{receipt}");
         let told = warnings(&receipt);
         let told = matches!(told[..], [one] if one.contains(&relay.address()));
@@ -212,17 +198,11 @@ fn the_cap_holds_for_all_addresses_together() {
         "heartbeat=100 check=48M,rate:100,verify:100",
     );
     source.line("check id=");
-    let (mut target, to, token) = receive_at_two(dir, "token", &[]);
-    let options = ["--bandwidth=16M", "--compression=off", "--mode=pre-copy"];
-    let (moved, receipt) = migrate(dir, "a.sock", &to.join(","), &token, &options);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-    let bytes: u64 = receipt["bytes"]
-        .as_object()
-        .unwrap()
-        .values()
-        .map(|kind| kind.as_u64().unwrap())
-        .sum();
-    let least_ms = bytes as f64 / f64::from(16 << 20) * 1e3;
+    let (mut target, to, token) = receive_at_two(dir, "token", "");
+    let options = "--bandwidth=16M --compression=off --mode=pre-copy";
+    let receipt = migrate(dir, "a.sock", &to.join(","), &token, options).document();
+    let bytes = page_bytes(&receipt);
+    let least_ms = bytes / f64::from(16 << 20) * 1e3;
     let took_ms = receipt["total_ms"].as_f64().unwrap();
     // Less a burst, and what QUIC still had to send.
     assert!(took_ms > least_ms * 0.8, "{took_ms} ms for {bytes} bytes");
@@ -236,7 +216,7 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", CHECK);
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive_at_two(dir, "token", &[]);
+    let (mut target, to, token) = receive_at_two(dir, "token", "");
     let mut slow = request(&to.join(","), &token);
     slow.terms.bandwidth_cap = Some(12 << 20);
     let moving = mover(dir, "a.sock", slow);
@@ -268,8 +248,7 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
             assert!(is_told, "{refused:?}");
         }
     });
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(moved, "{receipt}");
+    receipt_of(moving, true);
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);
 }
@@ -277,12 +256,10 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
 #[test]
 fn addresses_that_are_too_many_or_twice_the_same_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let nine = ["--listen=127.0.0.1:0"; 9];
-    let twice = ["--listen=127.0.0.1:7", "--listen=127.0.0.1:7"];
-    for listen in [&nine[..], &twice] {
-        let args = [&["receive"], listen].concat();
-        let refused = godwit(dir.path(), &args);
-        let usage = i32::from(ErrorCode::Usage.exit_code());
-        assert_eq!(refused.code, Some(usage), "{}", refused.stderr);
+    for listen in [
+        "--listen=127.0.0.1:0 ".repeat(9),
+        "--listen=127.0.0.1:7 ".repeat(2),
+    ] {
+        godwit(dir.path(), &format!("receive {listen}")).assert_failure(ErrorCode::Usage);
     }
 }

@@ -17,8 +17,9 @@ use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{Load, claim, observed, until};
 use tempfile::TempDir;
 
-use crate::moving::{receive, wait_for};
-use crate::support::{Running, field, godwit, say_skipped};
+use crate::migrate_modes::has_post_copy;
+use crate::moving::{launch, migrate, receive};
+use crate::support::{Running, field, godwit};
 
 /// Cases that run at once. Most of their time they wait until a dead peer is taken for dead.
 const LANES: usize = 12;
@@ -26,12 +27,12 @@ const LANES: usize = 12;
 const GUEST: &str = "heartbeat=20 every=200 check=2M,rate:2000,verify:20000";
 /// Lets a dozen guests idle cheaply. Not for post-copy, where a guest must touch pages before they arrive.
 const SLOW_TICK: &str = "tick=10000";
-const PRE_COPY: &[&str] = &["--mode", "pre-copy"];
+const PRE_COPY: &str = "--mode pre-copy";
 /// Long enough to be more than the noise of a loaded machine, shorter than any limit of a peer.
 const DELAY: &str = "delay:300ms";
 
 /// How long a side waits for one that is gone: longer than that is not noticed, and short for a test.
-const WINDOW: [&str; 2] = ["--recovery-window", "6"];
+const WINDOW: &str = "--recovery-window 6";
 
 /// When a step is taken in a migration by pre-copy.
 enum Taken {
@@ -120,16 +121,17 @@ struct Case {
     /// Whether what leads there, and a cancel there, changes nothing.
     too_late: bool,
     /// How it is moved.
-    how: &'static [&'static str],
+    how: &'static str,
     occurrence: u32,
 }
 
 impl Case {
-    /// What is injected at `side`.
-    fn injections(&self, side: Side) -> Vec<String> {
+    /// The options that inject the faults of `side`.
+    fn injections(&self, side: Side) -> String {
         let own = format!("{}@{}={}", self.step, self.occurrence, self.fault);
         let all = self.cause.map(str::to_owned).into_iter().chain([own]);
         all.filter(|text| text.starts_with(&side.to_string()))
+            .map(|text| format!(" --inject {text}"))
             .collect()
     }
 
@@ -157,19 +159,19 @@ impl Case {
 fn cases(plain: bool, faults: &[&str]) -> Vec<Case> {
     let mut cases = Vec::new();
     for &step in Step::ALL {
-        let post_copy: &[&str] = &["--mode", "post-copy"];
+        let post_copy = "--mode post-copy";
         let (after, too_late, cause, how) = match taken(step) {
             // A target that is ready waits for the source's word, whatever its user wants.
             Taken::Before => (false, step == Step::SendReady, None, PRE_COPY),
             Taken::After => (true, true, None, PRE_COPY),
             Taken::Unwinding(cause) => (false, false, Some(cause), PRE_COPY),
             Taken::UnwindingAfter(cause) => (true, false, Some(cause), PRE_COPY),
-            Taken::Compared => (false, false, None, &["--verify"][..]),
+            Taken::Compared => (false, false, None, "--verify"),
             Taken::BeforeItFollows => (false, false, None, post_copy),
             Taken::Following(_) => (true, true, None, post_copy),
             Taken::FollowingAfter(cause) => (true, true, Some(cause), post_copy),
             // A sixteenth of what the guest writes: it outruns that on a starved machine too.
-            Taken::Outrun => (false, false, None, &["--bandwidth", "500K"][..]),
+            Taken::Outrun => (false, false, None, "--bandwidth 500K"),
             Taken::Elsewhere => continue,
         };
         if (how == PRE_COPY) != plain {
@@ -276,18 +278,7 @@ impl Guest {
         };
         let dir = tempfile::tempdir().unwrap();
         let socket = format!("{name}.sock");
-        let words = [
-            "run",
-            "--chaos",
-            "--socket",
-            &socket,
-            "--memory",
-            "16M",
-            "--cmdline",
-            &cmdline,
-        ];
-        let process = Running::start(dir.path(), &words);
-        wait_for(&dir.path().join(&socket));
+        let process = launch(dir.path(), &socket, "--chaos --memory 16M", &cmdline);
         let mut guest = Self {
             dir,
             socket,
@@ -298,11 +289,9 @@ impl Guest {
         guest
     }
 
-    fn receiver(dir: &Path, name: &str, inject: &[String]) -> (Running, String, String, String) {
+    fn receiver(dir: &Path, name: &str, inject: &str) -> (Running, String, String, String) {
         let socket = format!("{name}.sock");
-        let mut words = vec!["--chaos", "--socket", &socket, "--patience", "60"];
-        words.extend(WINDOW);
-        words.extend(inject.iter().flat_map(|fault| ["--inject", fault]));
+        let words = format!("--chaos --socket {socket} --patience 60 {WINDOW} {inject}");
         let (process, to, token) = receive(dir, &format!("{name}.token"), &words);
         (process, socket, to, token)
     }
@@ -320,12 +309,8 @@ impl Lane {
         let inject = case.injections(Side::Target);
         let at = format!("{name}t");
         let (mut target, socket, to, token) = Guest::receiver(guest.dir.path(), &at, &inject);
-        let mut words = vec!["migrate", "--from", &guest.socket, "--json"];
-        words.extend(WINDOW.iter().chain(case.how));
-        words.extend(["--to", &to, "--token", &token]);
-        let inject = case.injections(Side::Source);
-        words.extend(inject.iter().flat_map(|fault| ["--inject", fault]));
-        let moved = godwit(guest.dir.path(), &words);
+        let options = format!("{WINDOW} {} {}", case.how, case.injections(Side::Source));
+        let moved = migrate(guest.dir.path(), &guest.socket, &to, &token, &options);
         let code = moved.code.expect("`godwit migrate` is not killed");
         let text = &moved.stderr;
 
@@ -347,7 +332,7 @@ impl Lane {
             let heals = matches!(case.fault, Fault::Cut(Some(_)));
             assert!(case.after || case.moves() || heals, "moved in spite of it");
             let left = guest.process.end();
-            assert_eq!(left.code, Some(0), "{}", left.stderr);
+            left.assert_success();
             // Nobody else has said any of it before.
             guest
                 .beats
@@ -387,19 +372,8 @@ impl Lane {
 
     fn migrate_without_fault(&mut self, mut guest: Guest) {
         let at = format!("{}r", self.made);
-        let (mut target, socket, to, token) = Guest::receiver(guest.dir.path(), &at, &[]);
-        let moved = godwit(
-            guest.dir.path(),
-            &[
-                "migrate",
-                "--from",
-                &guest.socket,
-                "--to",
-                &to,
-                "--token",
-                &token,
-            ],
-        );
+        let (mut target, socket, to, token) = Guest::receiver(guest.dir.path(), &at, "");
+        let moved = migrate(guest.dir.path(), &guest.socket, &to, &token, "");
         let (at_source, at_target) = (guest.process.said(), target.said());
         assert_eq!(
             moved.code,
@@ -435,16 +409,8 @@ impl Lane {
         let more = guest.beats.take(&mut guest.process);
         assert_eq!(more, 0, "it runs at the source, which gave it up");
         assert!(!guest.process.is_over(), "the source keeps the memory");
-        let resumed = godwit(
-            guest.dir.path(),
-            &["vmm-ctl", "--socket", &guest.socket, "resume"],
-        );
-        assert_eq!(
-            resumed.code,
-            Some(i32::from(ErrorCode::WrongState.exit_code())),
-            "{}",
-            resumed.stderr
-        );
+        let resume = format!("vmm-ctl --socket {} resume", guest.socket);
+        godwit(guest.dir.path(), &resume).assert_failure(ErrorCode::WrongState);
         self.silent.push(guest.process);
         for mut process in self.silent.drain(..) {
             assert_eq!(guest.beats.take(&mut process), 0);
@@ -522,19 +488,10 @@ fn a_network_outage_of_four_seconds_in_pre_copy_does_not_abort_the_migration() {
     assert_eq!(lane.guest.unwrap().socket, "1t.sock", "the first target");
 }
 
-/// Whether memory can follow a guest here. Says so loudly when not.
-fn memory_can_follow() -> bool {
-    let can = godwit_vmm::memory::post_copy::check();
-    if let Err(error) = &can {
-        say_skipped(&format!("memory cannot follow a guest: {error}"));
-    }
-    can.is_ok()
-}
-
 #[test]
 #[ignore = "slow"]
 fn slow_memory_that_is_compared_or_follows_survives_faults_or_is_told_as_lost() {
-    if memory_can_follow() {
+    if has_post_copy() {
         run(cases(false, &["error", "cut", "kill"]));
     }
 }
@@ -542,7 +499,7 @@ fn slow_memory_that_is_compared_or_follows_survives_faults_or_is_told_as_lost() 
 #[test]
 #[ignore = "minutes: the long form of the other two"]
 fn long_form_of_every_fault_at_every_step() {
-    if !memory_can_follow() {
+    if !has_post_copy() {
         return;
     }
     let rarer = ["disk-full", "out-of-memory", "cut:1s", "cut:4s"];

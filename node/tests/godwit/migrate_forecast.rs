@@ -11,18 +11,13 @@ use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
 use crate::moving::{
-    CHECK, SMALL_CHECK, assert_healthy, receive, report, request, run, until_progress, with_disk,
+    CHECK, SMALL_CHECK, assert_healthy, page_bytes, receive, report, request, run, until_progress,
+    with_disk,
 };
 use crate::support::{Ended, PATIENCE, godwit};
 
-fn migrate(dir: &Path, to: &str, token: &str, more: &[&str]) -> Ended {
-    let words = ["migrate", "--from", "a.sock", "--to", to, "--token", token];
-    godwit(dir, &[&words[..], &["--json"], more].concat())
-}
-
-fn document(ended: &Ended) -> Value {
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    serde_json::from_str(ended.stdout.last().unwrap()).unwrap()
+fn migrate(dir: &Path, to: &str, token: &str, more: &str) -> Ended {
+    crate::moving::migrate(dir, "a.sock", to, token, more)
 }
 
 fn number(document: &Value, key: &str) -> f64 {
@@ -37,23 +32,23 @@ fn assert_near(what: &str, said: f64, was: f64, factor: f64, ms: f64) {
 }
 
 /// A forecast for `words` and the move that follows, by the same token. The guest goes on undisturbed.
-fn forecast_and_move(cmdline: &str, words: &[&str]) -> (Value, Value) {
+fn forecast_and_move(cmdline: &str, words: &str) -> (Value, Value) {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", cmdline);
     report(&mut source, "check id=", "filled");
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    let with = |more: &[&str]| migrate(dir, &to, &token, &[words, more].concat());
+    let (mut target, to, token) = receive(dir, "token", "");
+    let with = |more: &str| migrate(dir, &to, &token, &format!("{words} {more}"));
     let mut forecast = Value::Null;
     for _ in 0..2 {
         let begun = Instant::now();
-        forecast = document(&with(&["--forecast=1"]));
+        forecast = with("--forecast=1").document();
         assert!(begun.elapsed() >= Duration::from_secs(1));
         assert!(!target.is_over());
         assert_healthy(&mut source);
     }
-    let receipt = document(&with(&[]));
+    let receipt = with("").document();
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);
     // A forecast leaves the target's threads behind guests, and a vCPU has the priority of the thread that built it.
@@ -97,11 +92,11 @@ fn assert_came_true(forecast: &Value, receipt: &Value) {
 
 /// An eighth of what the link takes.
 const CALM: &str = "heartbeat=20 every=50 check=48M,rate:2000,verify:100000 regs";
-const CALMLY: [&str; 4] = ["--mode", "pre-copy", "--bandwidth", "64M"];
+const CALMLY: &str = "--mode pre-copy --bandwidth 64M";
 
 #[test]
 fn a_forecast_leaves_the_guest_alone_and_the_move_can_follow_by_the_same_token() {
-    let (forecast, receipt) = forecast_and_move(CALM, &CALMLY);
+    let (forecast, receipt) = forecast_and_move(CALM, CALMLY);
     assert_eq!(forecast["mode"], "pre-copy");
     assert!(number(&forecast, "/total_ms") > 0.0 && number(&forecast, "/wire_bytes") > 0.0);
     assert!(number(&receipt, "/blackout/total_ms") > 0.0);
@@ -110,15 +105,10 @@ fn a_forecast_leaves_the_guest_alone_and_the_move_can_follow_by_the_same_token()
 #[test]
 #[ignore = "a measurement: a busy machine makes it anything"]
 fn long_form_a_forecast_is_near_the_move_that_follows() {
-    let (forecast, receipt) = forecast_and_move(CALM, &CALMLY);
+    let (forecast, receipt) = forecast_and_move(CALM, CALMLY);
     assert_came_true(&forecast, &receipt);
     assert_eq!(forecast["ending"], "switch");
-    let sent: f64 = receipt["bytes"]
-        .as_object()
-        .unwrap()
-        .values()
-        .filter_map(Value::as_f64)
-        .sum();
+    let sent = page_bytes(&receipt);
     let said = number(&forecast, "/wire_bytes");
     assert!(said < sent * 4.0 && sent < said * 4.0, "{said} {sent}");
 }
@@ -135,12 +125,11 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
         dirty=8M,rate:40000,entropy:100,pattern:random";
     let mut source = run(dir, "a.sock", "2", cmdline);
     report(&mut source, "check id=", "filled");
-    let (_target, to, token) = receive(dir, "token", &[]);
-    let words = ["--bandwidth", "2M", "--forecast=1"];
+    let (_target, to, token) = receive(dir, "token", "");
     let begun = Instant::now();
     // In a second in which it gets no processor the guest writes little, and that is what is told then.
     let forecast = loop {
-        let forecast = document(&migrate(dir, &to, &token, &words));
+        let forecast = migrate(dir, &to, &token, "--bandwidth 2M --forecast=1").document();
         if forecast["ending"] != "switch" {
             break forecast;
         }
@@ -157,18 +146,15 @@ fn a_token_that_was_used_for_a_forecast_is_good_for_that_guest_only() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let mut other = run(dir, "b.sock", "1", SMALL_CHECK);
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    document(&migrate(dir, &to, &token, &["--forecast=1"]));
-    for more in [&[][..], &["--forecast=1"]] {
-        let words = [
-            "migrate", "--from", "b.sock", "--to", &to, "--token", &token,
-        ];
-        let refused = godwit(dir, &[&words[..], more].concat());
+    let (mut target, to, token) = receive(dir, "token", "");
+    migrate(dir, &to, &token, "--forecast=1").assert_success();
+    for more in ["", "--forecast=1"] {
+        let refused = crate::moving::migrate(dir, "b.sock", &to, &token, more);
         assert_eq!(refused.code, Some(23), "{}", refused.stderr);
     }
     assert_healthy(&mut other);
     assert_healthy(&mut source);
-    document(&migrate(dir, &to, &token, &[]));
+    migrate(dir, &to, &token, "").document();
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);
 }
@@ -178,12 +164,10 @@ fn a_forecast_by_a_table_says_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let _source = run(dir, "a.sock", "1", CHECK);
-    let (_target, to, token) = receive(dir, "token", &[]);
-    let words = [
-        "migrate", "--from", "a.sock", "--to", &to, "--token", &token,
-    ];
-    let told = godwit(dir, &[&words[..], &["--forecast=1"]].concat());
-    assert_eq!(told.code, Some(0), "{}", told.stderr);
+    let (_target, to, token) = receive(dir, "token", "");
+    let words = format!("migrate --from a.sock --to {to} --token {token}");
+    let told = godwit(dir, &format!("{words} --forecast=1"));
+    told.assert_success();
     for title in ["result ", "converges ", "total ", "downtime ", "link "] {
         let mut lines = told.stdout.iter();
         assert!(lines.any(|line| line.starts_with(title)), "{told:#?}");
@@ -195,8 +179,8 @@ fn a_target_that_cannot_take_the_guest_says_so_to_a_forecast() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = with_disk(dir, "a.sock", "heartbeat=20 every=50 blk=0");
-    let (target, to, token) = receive(dir, "token", &["--disk", "vda=nowhere"]);
-    let refused = migrate(dir, &to, &token, &["--forecast=1"]);
+    let (target, to, token) = receive(dir, "token", "--disk vda=nowhere");
+    let refused = migrate(dir, &to, &token, "--forecast=1");
     assert!(
         !matches!(refused.code, Some(0) | None),
         "{}",
@@ -205,9 +189,9 @@ fn a_target_that_cannot_take_the_guest_says_so_to_a_forecast() {
     assert_eq!(target.end().code, refused.code);
     report(&mut source, "blk ", "lost");
     // The one that can has the disk open, and gives it back.
-    let (mut target, to, token) = receive(dir, "token2", &[]);
-    document(&migrate(dir, &to, &token, &["--forecast=1"]));
-    document(&migrate(dir, &to, &token, &[]));
+    let (mut target, to, token) = receive(dir, "token2", "");
+    migrate(dir, &to, &token, "--forecast=1").document();
+    migrate(dir, &to, &token, "").document();
     assert_eq!(source.end().code, Some(0));
     assert_eq!(report(&mut target, "blk ", "lost"), 0);
 }
@@ -218,11 +202,11 @@ fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     for more in ["--forecast=0", "--forecast=3601"] {
-        let refused = migrate(dir, "127.0.0.1:1", "godwit1_AAAA", &[more]);
+        let refused = migrate(dir, "127.0.0.1:1", "godwit1_AAAA", more);
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);
     }
-    let (target, to, token) = receive(dir, "token", &[]);
-    let local = migrate(dir, &to, &token, &["--mode", "local", "--forecast=1"]);
+    let (target, to, token) = receive(dir, "token", "");
+    let local = migrate(dir, &to, &token, "--mode local --forecast=1");
     assert_eq!(local.code, Some(2), "{}", local.stderr);
 
     let socket = dir.join("a.sock");
@@ -258,19 +242,19 @@ fn an_urgent_migration_keeps_its_priority_at_both_ends() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", "check=2M,rate:10,verify:10");
     report(&mut source, "check id=", "filled");
-    let (target, to, token) = receive(dir, "token", &[]);
+    let (target, to, token) = receive(dir, "token", "");
     let usual = rustix::process::getpriority_process(None).unwrap();
     let mut ends = [source.pid(), target.pid()].map(|pid| (pid, Vec::new()));
     thread::scope(|scope| {
-        let options = ["--urgent", "--mode", "pre-copy", "--bandwidth", "2M"];
-        let mover = scope.spawn(move || migrate(dir, &to, &token, &options));
+        let options = "--urgent --mode pre-copy --bandwidth 2M";
+        let mover = scope.spawn(move || migrate(dir, &to, &token, options));
         while !mover.is_finished() {
             for (pid, seen) in &mut ends {
                 seen.extend(priorities(*pid, "migration"));
             }
             thread::sleep(Duration::from_millis(20));
         }
-        document(&mover.join().unwrap());
+        mover.join().unwrap().document();
     });
     for (_, seen) in ends {
         assert_eq!(seen.into_iter().max(), Some(usual));

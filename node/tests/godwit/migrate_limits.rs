@@ -1,10 +1,9 @@
 //! Moves to where there is too little: memory, time, room, permission. Some of it is injected, some real.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{observed, until};
@@ -12,21 +11,11 @@ use godwit_testkit::{observed, until};
 use crate::moving::{
     SMALL_CHECK, assert_healthy, migrate, receive, receive_by, report, run, start,
 };
-use crate::support::{Ended, GODWIT, Running, godwit, say_skipped};
-
-fn assert_code(ended: &Ended, code: ErrorCode) {
-    let expected = Some(i32::from(code.exit_code()));
-    assert_eq!(ended.code, expected, "{code:?}: {}", ended.stderr);
-}
+use crate::support::{GODWIT, Running, godwit, say_skipped};
 
 /// A guest that takes faults.
 fn chaotic(dir: &Path, cmdline: &str) -> Running {
-    start(dir, "a.sock", &["--chaos", "--memory", "64M"], cmdline)
-}
-
-fn migrate_with(dir: &Path, to: &str, token: &str, more: &[&str]) -> Ended {
-    let words = ["migrate", "--from", "a.sock", "--to", to, "--token", token];
-    godwit(dir, &[&words[..], more].concat())
+    start(dir, "a.sock", "--chaos --memory 64M", cmdline)
 }
 
 #[test]
@@ -49,21 +38,19 @@ fn what_lacks_room_or_memory_says_so_at_both_ends_and_the_retry_succeeds() {
     .enumerate()
     {
         let name = format!("token{number}");
-        let here = ["--inject", inject];
-        let (target, moved) = if inject.starts_with("target") {
-            let more = [&["--chaos"], &here[..]].concat();
-            let (target, to, token) = receive(dir, &name, &more);
-            (target, migrate_with(dir, &to, &token, &[]))
-        } else {
-            let (target, to, token) = receive(dir, &name, &[]);
-            (target, migrate_with(dir, &to, &token, &here))
+        let inject = format!("--inject {inject}");
+        let (here, there) = match inject.contains("target:") {
+            true => (String::new(), format!("--chaos {inject}")),
+            false => (inject, String::new()),
         };
-        assert_code(&moved, code);
-        assert_code(&target.end(), code);
+        let (target, to, token) = receive(dir, &name, &there);
+        let moved = migrate(dir, "a.sock", &to, &token, &here);
+        moved.assert_failure(code);
+        target.end().assert_failure(code);
         assert_healthy(&mut source);
     }
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    assert_eq!(migrate(dir, "a.sock", &to, &token).code, Some(0));
+    let (mut target, to, token) = receive(dir, "token", "");
+    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
     assert_healthy(&mut target);
 }
 
@@ -72,22 +59,17 @@ fn a_process_takes_faults_only_if_it_was_started_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
-    let (target, to, token) = receive(dir, "token", &[]);
-    let fault = ["--inject", "source:pause-guest=kill"];
-    assert_code(
-        &migrate_with(dir, &to, &token, &fault),
-        ErrorCode::WrongState,
-    );
+    let (target, to, token) = receive(dir, "token", "");
+    let fault = "--inject source:pause-guest=kill";
+    migrate(dir, "a.sock", &to, &token, fault).assert_failure(ErrorCode::WrongState);
     assert_healthy(&mut source);
     drop(target);
-    let fault = ["--inject", "target:prepare=kill"];
-    let receive_words = ["receive", "--listen", "127.0.0.1:0"];
-    let refused = godwit(dir, &[&receive_words[..], &fault].concat());
-    assert_code(&refused, ErrorCode::Usage);
+    let listen = "receive --listen 127.0.0.1:0";
+    let refused = godwit(dir, &format!("{listen} --inject target:prepare=kill"));
+    refused.assert_failure(ErrorCode::Usage);
     for nonsense in ["target:nowhere=kill", "source:finish=kill", "kill", ""] {
-        let words = ["--chaos", "--inject", nonsense];
-        let refused = godwit(dir, &[&receive_words[..], &words].concat());
-        assert_code(&refused, ErrorCode::Usage);
+        godwit(dir, &format!("{listen} --chaos --inject '{nonsense}'"))
+            .assert_failure(ErrorCode::Usage);
     }
 }
 
@@ -109,17 +91,16 @@ fn a_guest_that_was_slowed_for_a_move_has_all_its_time_back_when_it_fails() {
     .enumerate()
     {
         let name = format!("token{number}");
-        let inject = ["--inject", fault];
+        let inject = format!("--inject {fault}");
         let (here, there) = match fault.starts_with("source") {
-            true => (&inject[..], &[][..]),
-            false => (&[][..], &inject[..]),
+            true => (&*inject, ""),
+            false => ("", &*inject),
         };
-        let (target, to, token) = receive(dir, &name, &[&["--chaos"], there].concat());
+        let (target, to, token) = receive(dir, &name, &format!("--chaos {there}"));
         // A quarter of what the guest writes.
-        let words = ["--mode", "pre-copy", "--bandwidth", "4M"];
-        let slow = ["--throttle-start", "70", "--downtime-limit", downtime_limit];
-        let words = [&words[..], &slow].concat();
-        let moved = migrate_with(dir, &to, &token, &[&words[..], here].concat());
+        let slow = "--mode pre-copy --bandwidth 4M --throttle-start 70";
+        let options = format!("{slow} --downtime-limit {downtime_limit} {here}");
+        let moved = migrate(dir, "a.sock", &to, &token, &options);
         assert!(!matches!(moved.code, Some(0) | None), "{}", moved.stderr);
         let ended = target.end();
         assert_ne!(ended.code, Some(0));
@@ -146,14 +127,13 @@ fn steady_rate(guest: &mut Running) -> u64 {
 fn a_target_that_may_not_map_the_guest_refuses_it() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = start(dir, "a.sock", &["--memory", "4G"], SMALL_CHECK);
+    let mut source = start(dir, "a.sock", "--memory 4G", SMALL_CHECK);
     let mut limited = Command::new("sh");
     // Address space, in KiB: enough for the program, not for the guest.
     limited.args(["-c", "ulimit -v 3000000; exec \"$@\"", "sh", GODWIT]);
-    let (target, to, token) = receive_by(dir, "token", &["--overcommit"], limited);
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_code(&moved, ErrorCode::Memory);
-    assert_code(&target.end(), ErrorCode::Memory);
+    let (target, to, token) = receive_by(dir, "token", "--overcommit", limited);
+    migrate(dir, "a.sock", &to, &token, "").assert_failure(ErrorCode::Memory);
+    target.end().assert_failure(ErrorCode::Memory);
     assert_healthy(&mut source);
 }
 
@@ -216,25 +196,25 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
         shell.arg(group.0.join("cgroup.procs")).arg(GODWIT);
         shell
     };
-    let (target, to, token) = receive_by(dir, "token", &[], limited());
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_code(&moved, ErrorCode::Memory);
+    let (target, to, token) = receive_by(dir, "token", "", limited());
+    let moved = migrate(dir, "a.sock", &to, &token, "");
+    moved.assert_failure(ErrorCode::Memory);
     assert!(moved.stderr.contains("--overcommit"), "{}", moved.stderr);
-    assert_code(&target.end(), ErrorCode::Memory);
+    target.end().assert_failure(ErrorCode::Memory);
     assert_healthy(&mut source);
 
     // It takes its chance, and the kernel kills it when memory has run out.
-    let (target, to, token) = receive_by(dir, "token2", &["--overcommit"], limited());
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_code(&moved, ErrorCode::LinkLost);
+    let (target, to, token) = receive_by(dir, "token2", "--overcommit", limited());
+    let moved = migrate(dir, "a.sock", &to, &token, "");
+    moved.assert_failure(ErrorCode::LinkLost);
     for told in ["peer is dead or unreachable", "the target's log"] {
         assert!(moved.stderr.contains(told), "{}", moved.stderr);
     }
     assert_eq!(target.end().code, None, "killed");
     assert_healthy(&mut source);
 
-    let (mut target, to, token) = receive(dir, "token3", &[]);
-    assert_eq!(migrate(dir, "a.sock", &to, &token).code, Some(0));
+    let (mut target, to, token) = receive(dir, "token3", "");
+    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
     assert_healthy(&mut target);
 }
 
@@ -245,16 +225,14 @@ fn a_target_whose_disk_for_the_consoles_output_is_full_runs_the_guest_all_the_sa
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     assert_healthy(&mut source);
     // The kernel answers each write to it that the device is full.
-    let more = ["--serial", "file:/dev/full", "--socket", "b.sock"];
-    let (silent, to, token) = receive(dir, "token", &more);
-    let moved = migrate(dir, "a.sock", &to, &token);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    let (silent, to, token) = receive(dir, "token", "--serial file:/dev/full --socket b.sock");
+    let moved = migrate(dir, "a.sock", &to, &token, "");
+    moved.assert_success();
     let before = source.end();
     assert_eq!(before.code, Some(0));
 
-    let (mut target, to, token) = receive(dir, "token2", &["--serial", "stdio"]);
-    let moved = migrate(dir, "b.sock", &to, &token);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    let (mut target, to, token) = receive(dir, "token2", "--serial stdio");
+    migrate(dir, "b.sock", &to, &token, "").assert_success();
     assert_eq!(silent.end().code, Some(0));
     assert_healthy(&mut target);
 }

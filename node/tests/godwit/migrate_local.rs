@@ -3,18 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use godwit_guest::guest_process::client::{Client, ClientError};
+use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 
-use crate::moving::{CHECK, assert_healthy, receive, report, run, with_disk};
-use crate::support::{Ended, field, godwit, say_skipped};
+use crate::moving::{
+    CHECK, assert_healthy, assert_refused, migrate, move_on, page_bytes, receive, report, run,
+    with_disk,
+};
+use crate::support::{Ended, field, say_skipped};
 
 fn migrate_locally(dir: &Path, socket: &str, to: &str, token: &str) -> Ended {
-    let mode = ["migrate", "--mode", "local", "--json"];
-    godwit(
-        dir,
-        &[&mode[..], &["--from", socket, "--to", to, "--token", token]].concat(),
-    )
+    migrate(dir, socket, to, token, "--mode local")
 }
 
 #[test]
@@ -25,21 +24,11 @@ fn a_guest_goes_to_another_process_and_back_without_a_page_on_the_wire() {
         let mut guest = run(dir, "0.sock", cpus, CHECK);
         assert_healthy(&mut guest);
         for turn in 0..4 {
-            let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-            let token = format!("token{turn}");
-            let (mut target, address, token) = receive(dir, &token, &["--socket", &to]);
             let beat = guest.line("heartbeat ");
-            let moved = migrate_locally(dir, &from, &address, &token);
-            assert_eq!(moved.code, Some(0), "turn {turn}: {}", moved.stderr);
-            let receipt: serde_json::Value = serde_json::from_str(&moved.stdout[0]).unwrap();
+            let (mut target, receipt) = move_on(dir, turn, "", "--mode local");
             assert_eq!(receipt["outcome"]["result"], "completed");
             assert_eq!(receipt["mode"], "local");
-            let sent: f64 = receipt["bytes"]
-                .as_object()
-                .unwrap()
-                .values()
-                .filter_map(serde_json::Value::as_f64)
-                .sum();
+            let sent = page_bytes(&receipt);
             assert!(sent < 1.0, "{sent} bytes of pages went over the wire");
             assert_eq!(guest.end().code, Some(0));
             let first = target.line("heartbeat ");
@@ -56,9 +45,8 @@ fn a_disk_goes_along_and_no_write_is_lost_or_repeated() {
     let dir = dir.path();
     let mut source = with_disk(dir, "a.sock", "every=50 blk=size:8M,flush:7 check=8M,cpu:0");
     report(&mut source, "blk writes=", "lost");
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    let moved = migrate_locally(dir, "a.sock", &to, &token);
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    let (mut target, to, token) = receive(dir, "token", "");
+    migrate_locally(dir, "a.sock", &to, &token).assert_success();
     assert_eq!(source.end().code, Some(0));
     for key in ["lost", "repeated", "errors"] {
         assert_eq!(report(&mut target, "blk writes=", key), 0);
@@ -72,10 +60,7 @@ fn memory_is_handed_over_only_to_a_local_move() {
     let dir = dir.path();
     let mut guest = run(dir, "a.sock", "1", CHECK);
     let client = Client::connect(&dir.join("a.sock")).unwrap();
-    match client.take_over() {
-        Err(ClientError::Refused(error)) => assert_eq!(error.code(), ErrorCode::WrongState),
-        other => panic!("{other:?}"),
-    }
+    assert_refused(client.take_over(), ErrorCode::WrongState);
     assert_healthy(&mut guest);
 }
 
@@ -130,13 +115,12 @@ fn a_target_that_dies_with_the_memory_in_hand_leaves_the_guest_unharmed() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", CHECK);
     assert_healthy(&mut source);
-    let fault = ["--chaos", "--inject", "target:restore-state=kill"];
-    let (target, to, token) = receive(dir, "token", &fault);
+    let (target, to, token) = receive(dir, "token", "--chaos --inject target:restore-state=kill");
     let moved = migrate_locally(dir, "a.sock", &to, &token);
     assert_ne!(moved.code, Some(0), "{:?}", moved.stdout);
     assert_eq!(target.end().code, None, "killed");
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "again", &[]);
+    let (mut target, to, token) = receive(dir, "again", "");
     assert_eq!(migrate_locally(dir, "a.sock", &to, &token).code, Some(0));
     assert_healthy(&mut target);
 }

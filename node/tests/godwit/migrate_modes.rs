@@ -5,7 +5,7 @@ use std::path::Path;
 use std::thread::{self};
 use std::time::Duration;
 
-use godwit_guest::guest_process::client::{Client, ClientError, Moved};
+use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{ExitReason, MigrateRequest};
@@ -13,10 +13,11 @@ use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{
-    CHECK, assert_healthy, mover, receive, report, request, run, until_progress, with_disk,
+    CHECK, assert_disk_intact, assert_healthy, assert_refused, migrate, move_on, mover, receipt_of,
+    receive, report, request, run, until_progress, with_disk,
 };
 use crate::relay::Relay;
-use crate::support::{Ended, Running, field, godwit, say_skipped};
+use crate::support::{Running, field, say_skipped};
 
 /// Whether memory can follow a guest here. Says so loudly when not.
 pub(crate) fn has_post_copy() -> bool {
@@ -27,28 +28,8 @@ pub(crate) fn has_post_copy() -> bool {
     possible.is_ok()
 }
 
-/// `godwit migrate` with options, to its end, and the receipt.
-pub(crate) fn migrate(
-    dir: &Path,
-    socket: &str,
-    to: &str,
-    token: &str,
-    options: &[&str],
-) -> (Ended, Value) {
-    let mut args = vec![
-        "migrate", "--from", socket, "--to", to, "--token", token, "--json",
-    ];
-    args.extend(options);
-    let ended = godwit(dir, &args);
-    let receipt = ended
-        .stdout
-        .first()
-        .map(|line| serde_json::from_str(line).unwrap());
-    (ended, receipt.unwrap_or_default())
-}
-
 /// A guest with everything that can be said about it.
-fn start(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
+fn start(dir: &Path, socket: &str, options: &str, cmdline: &str) -> Running {
     claim(Load::BUSY);
     crate::moving::start(dir, socket, options, cmdline)
 }
@@ -76,7 +57,7 @@ pub(crate) fn slow_post_copy(to: &str, token: &str, bytes_per_second: u64) -> Mi
 }
 
 /// A guest that writes its memory in one pattern is moved in all modes, one after the other.
-fn moves_in_all_modes(options: &[&str], check: &str, dirty: &str) {
+fn moves_in_all_modes(options: &str, check: &str, dirty: &str) {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cmdline = format!("heartbeat=20 every=50 {check} {dirty} regs");
@@ -85,23 +66,19 @@ fn moves_in_all_modes(options: &[&str], check: &str, dirty: &str) {
     assert_healthy(&mut guest);
     // No round leaves so little that a switch takes a millisecond: hybrid falls to post-copy.
     for (turn, (mode, more)) in [
-        ("pre-copy", &["--verify", "--compression=1"][..]),
-        ("post-copy", &["--verify", "--streams=2"]),
+        ("pre-copy", "--verify --compression=1"),
+        ("post-copy", "--verify --streams=2"),
         (
             "hybrid",
-            &["--downtime-limit=1", "--bandwidth=48M", "--compression=off"],
+            "--downtime-limit=1 --bandwidth=48M --compression=off",
         ),
     ]
     .into_iter()
     .enumerate()
     {
-        let name = format!("{mode} {options:?} {dirty}");
-        let next = format!("{}.sock", turn + 1);
-        let (target, to, token) = receive(dir, &format!("token{turn}"), &["--socket", &next]);
+        let name = format!("{mode} {options} {dirty}");
         let beat = guest.line("heartbeat ");
-        let options = [&["--mode", mode], more].concat();
-        let (moved, receipt) = migrate(dir, &format!("{turn}.sock"), &to, &token, &options);
-        assert_eq!(moved.code, Some(0), "{name}: {}", moved.stderr);
+        let (target, receipt) = move_on(dir, turn, "", &format!("--mode {mode} {more}"));
         assert_eq!(receipt["outcome"]["result"], "completed", "{name}");
         let followed = phases(&receipt).contains(&"post-copy");
         assert_eq!(followed, mode != "pre-copy", "{name}: {receipt}");
@@ -126,7 +103,7 @@ fn a_guest_is_moved_in_every_mode_whatever_it_writes_and_finds_its_memory_right(
     // The long form has every combination.
     for (cpus, pattern) in [("1", "seq"), ("4", "random"), ("1", "zipf")] {
         moves_in_all_modes(
-            &["--memory", "64M", "--cpus", cpus],
+            &format!("--memory 64M --cpus {cpus}"),
             "check=8M,rate:5000,verify:50000",
             &format!("dirty=24M,pattern:{pattern},rate:12000,entropy:100"),
         );
@@ -139,29 +116,11 @@ fn huge_pages_and_rings_change_nothing_about_it() {
         return;
     }
     for options in [
-        [
-            "--memory",
-            "256M",
-            "--cpus",
-            "4",
-            "--huge-pages",
-            "transparent",
-            "--dirty-log",
-            "ring",
-        ],
-        [
-            "--memory",
-            "64M",
-            "--cpus",
-            "2",
-            "--huge-pages",
-            "none",
-            "--dirty-log",
-            "bitmap",
-        ],
+        "--memory 256M --cpus 4 --huge-pages transparent --dirty-log ring",
+        "--memory 64M --cpus 2 --huge-pages none --dirty-log bitmap",
     ] {
         moves_in_all_modes(
-            &options,
+            options,
             "check=16M,rate:5000,verify:50000",
             "dirty=24M,pattern:random,rate:12000,entropy:100",
         );
@@ -178,7 +137,7 @@ fn huge_pages_of_the_hosts_reserve_follow_whole() {
         return say_skipped("fewer than 64 free huge pages of 2 MiB (sysctl vm.nr_hugepages)");
     }
     moves_in_all_modes(
-        &["--memory", "64M", "--cpus", "2", "--huge-pages", "2m"],
+        "--memory 64M --cpus 2 --huge-pages 2m",
         "check=8M,rate:5000,verify:50000",
         "dirty=24M,pattern:zipf,rate:12000,entropy:100",
     );
@@ -202,17 +161,9 @@ fn a_guest_is_moved_in_every_mode_long_form() {
         for cpus in ["1", "4"] {
             for pattern in ["seq", "random", "zipf"] {
                 for (huge_pages, log) in [("none", "bitmap"), ("transparent", "ring")] {
+                    let size = format!("--memory {memory} --cpus {cpus}");
                     moves_in_all_modes(
-                        &[
-                            "--memory",
-                            memory,
-                            "--cpus",
-                            cpus,
-                            "--huge-pages",
-                            huge_pages,
-                            "--dirty-log",
-                            log,
-                        ],
+                        &format!("{size} --huge-pages {huge_pages} --dirty-log {log}"),
                         "check=16M,rate:5000,verify:50000",
                         &format!("dirty=24M,pattern:{pattern},rate:12000,entropy:100"),
                     );
@@ -235,21 +186,12 @@ fn a_disk_is_written_through_memory_that_is_not_there_yet_and_no_write_is_lost_o
     assert_eq!(report(&mut guest, "blk writes=", "lost"), 0);
     assert_healthy(&mut guest);
     for (turn, mode) in ["post-copy", "hybrid", "post-copy"].into_iter().enumerate() {
-        let next = format!("{}.sock", turn + 1);
-        let (target, to, token) = receive(dir, &format!("token{turn}"), &["--socket", &next]);
         // A second and more in which requests of the disk need pages that are missing.
-        let options = ["--mode", mode, "--bandwidth=24M", "--downtime-limit=1"];
-        let here = format!("{turn}.sock");
-        let (moved, receipt) = migrate(dir, &here, &to, &token, &options);
-        assert_eq!(moved.code, Some(0), "{mode}: {}", moved.stderr);
+        let options = format!("--mode {mode} --bandwidth=24M --downtime-limit=1");
+        let (target, receipt) = move_on(dir, turn, "", &options);
         assert!(phases(&receipt).contains(&"post-copy"), "{receipt}");
         guest = target;
-        for _ in 0..3 {
-            let line = guest.line("blk writes=");
-            for counter in ["lost", "repeated", "errors"] {
-                assert_eq!(field(&line, counter), 0, "{mode}: {line}");
-            }
-        }
+        assert_disk_intact(&mut guest);
         assert_healthy(&mut guest);
     }
 }
@@ -265,7 +207,7 @@ fn a_guest_goes_to_and_fro_many_times_in_changing_modes_unharmed() {
     let mut guest = start(
         dir,
         "0.sock",
-        &["--memory", "32M", "--cpus", "2"],
+        "--memory 32M --cpus 2",
         "heartbeat=20 every=50 check=8M,rate:20000,verify:100000 regs",
     );
     assert_healthy(&mut guest);
@@ -277,8 +219,8 @@ fn a_guest_goes_to_and_fro_many_times_in_changing_modes_unharmed() {
             format!("{}.sock", (turn + 1) % 2),
         );
         let name = format!("token{turn}");
-        let (target, to, token) = receive(dir, &name, &["--socket", &there]);
-        let (moved, _) = migrate(dir, &here, &to, &token, &["--mode", mode]);
+        let (target, to, token) = receive(dir, &name, &format!("--socket {there}"));
+        let moved = migrate(dir, &here, &to, &token, &format!("--mode {mode}"));
         assert_eq!(
             moved.code,
             Some(0),
@@ -310,7 +252,7 @@ fn a_guest_that_resets_while_its_memory_follows_starts_anew_where_it_is() {
     let cmdline = "heartbeat=20 every=100 dirty=24M,rate:100,entropy:100 for=6000 end=reset";
     let mut source = run(dir, "a.sock", "2", cmdline);
     source.line("dirty id=0 cpu=1 filled=");
-    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let request = slow_post_copy(&to, &token, 3 << 20);
     let moving = mover(dir, "a.sock", request);
     await_post_copy(dir, "a.sock");
@@ -334,7 +276,7 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", CHECK);
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let relay = Relay::start(&to);
     let moving = mover(
         dir,
@@ -348,9 +290,7 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     // The outage outlasts the first attempts to reconnect.
     thread::sleep(Duration::from_millis(500));
     relay.mend();
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(moved, "{receipt}");
-    let receipt: Value = serde_json::from_str(&receipt).unwrap();
+    let receipt = receipt_of(moving, true);
     assert_eq!(receipt["recoveries"], 1, "{receipt}");
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);
@@ -366,15 +306,14 @@ fn a_source_that_dies_in_post_copy_takes_the_guest_with_it_and_that_is_said() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", CHECK);
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "token", &["--recovery-window", "1"]);
+    let (mut target, to, token) = receive(dir, "token", "--recovery-window 1");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 4 << 20));
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     drop(source);
     assert!(moving.join().unwrap().is_err());
     let ended = target.end();
-    let lost = ErrorCode::PagesLost.exit_code();
-    assert_eq!(ended.code, Some(lost.into()), "{}", ended.stderr);
+    ended.assert_failure(ErrorCode::PagesLost);
     let wrong = ended
         .stdout
         .iter()
@@ -392,7 +331,7 @@ fn a_link_that_stays_cut_leaves_nobody_waiting_and_no_guest_on_either_side() {
     let mut source = run(dir, "a.sock", "1", CHECK);
     assert_healthy(&mut source);
     // Both ends keep to what the source was told.
-    let (mut target, to, token) = receive(dir, "token", &[]);
+    let (mut target, to, token) = receive(dir, "token", "");
     let relay = Relay::start(&to);
     let mut request = slow_post_copy(&relay.address(), &token, 4 << 20);
     request.terms.recovery_window_ms = Some(2000);
@@ -400,18 +339,12 @@ fn a_link_that_stays_cut_leaves_nobody_waiting_and_no_guest_on_either_side() {
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     relay.cut();
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(!moved);
-    let receipt: Value = serde_json::from_str(&receipt).unwrap();
+    let receipt = receipt_of(moving, false);
     assert_eq!(receipt["outcome"]["result"], "unconfirmed", "{receipt}");
-    let ended = target.end();
-    assert_eq!(ended.code, Some(ErrorCode::PagesLost.exit_code().into()));
+    target.end().assert_failure(ErrorCode::PagesLost);
     // The source never runs it again.
     let mut client = Client::connect(&dir.join("a.sock")).unwrap();
-    match client.resume() {
-        Err(ClientError::Refused(error)) => assert_eq!(error.code(), ErrorCode::WrongState),
-        other => panic!("{other:?}"),
-    }
+    assert_refused(client.resume(), ErrorCode::WrongState);
 }
 
 #[test]
@@ -423,22 +356,11 @@ fn when_time_is_up_the_round_under_way_is_cut_short_and_memory_follows_the_guest
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", "heartbeat=20 every=50 check=40M regs");
     source.line("check ");
-    let (mut target, to, token) = receive(dir, "token", &[]);
+    let (mut target, to, token) = receive(dir, "token", "");
     // To send all that it writes would take ten seconds. The source gives up if the shortened round takes another five.
-    let options = [
-        "--mode",
-        "pre-copy",
-        "--bandwidth",
-        "4M",
-        "--compression",
-        "off",
-        "--timeout",
-        "5",
-        "--timeout-action",
-        "post-copy",
-    ];
-    let (ended, receipt) = migrate(dir, "a.sock", &to, &token, &options);
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let options =
+        "--mode pre-copy --bandwidth 4M --compression off --timeout 5 --timeout-action post-copy";
+    let receipt = migrate(dir, "a.sock", &to, &token, options).document();
     assert_eq!(receipt["outcome"]["result"], "completed", "{receipt}");
     let mut rounds = receipt["rounds"].as_array().unwrap().iter();
     assert!(
@@ -458,33 +380,19 @@ fn a_guest_whose_memory_still_follows_is_not_changed_nor_moved_on() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", CHECK);
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
-    let (_third, onward, onward_token) = receive(dir, "token2", &[]);
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
+    let (_third, onward, onward_token) = receive(dir, "token2", "");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 16 << 20));
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     let mut client = Client::connect(&dir.join("b.sock")).unwrap();
-    for refused in [
-        client.pause().unwrap_err(),
-        client.reset().unwrap_err(),
-        client
-            .snapshot(dir.join("snapshot").to_str().unwrap())
-            .map(drop)
-            .unwrap_err(),
-        client
-            .migrate(request(&onward, &onward_token))
-            .map(drop)
-            .unwrap_err(),
-    ] {
-        match refused {
-            ClientError::Refused(error) => {
-                assert_eq!(error.code(), ErrorCode::WrongState, "{error}");
-            }
-            other => panic!("{other}"),
-        }
-    }
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(moved, "{receipt}");
+    assert_refused(client.pause(), ErrorCode::WrongState);
+    assert_refused(client.reset(), ErrorCode::WrongState);
+    let snapshot = client.snapshot(dir.join("snapshot").to_str().unwrap());
+    assert_refused(snapshot, ErrorCode::WrongState);
+    let onward = client.migrate(request(&onward, &onward_token));
+    assert_refused(onward, ErrorCode::WrongState);
+    receipt_of(moving, true);
     client.pause().unwrap();
     client.resume().unwrap();
     assert_healthy(&mut target);
@@ -499,14 +407,13 @@ fn a_guest_that_ends_while_its_memory_follows_is_not_held_up_and_its_source_goes
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", CHECK);
     assert_healthy(&mut source);
-    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 2 << 20));
     await_post_copy(dir, "a.sock");
     target.line("heartbeat ");
     let client = Client::connect(&dir.join("b.sock")).unwrap();
     assert_eq!(client.stop().unwrap(), ExitReason::Stopped);
     assert_eq!(target.end().code, Some(0));
-    let Moved { moved, receipt, .. } = moving.join().unwrap().unwrap();
-    assert!(moved, "{receipt}");
+    receipt_of(moving, true);
     assert_eq!(source.end().code, Some(0));
 }

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::{Load, claim, has_kvm_or_skip};
+use godwit_testkit::has_kvm_or_skip;
 use godwit_vmm::cpu::{Baseline, CpuProfile, HostCpu};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
-use crate::moving::{assert_healthy, migrate, receive, wait_for};
+use crate::moving::{assert_healthy, migrate, move_on, receive, start};
 use crate::support::{Running, godwit, say_skipped};
 
 /// A guest that finds wrong pages and registers, and leaves a slow machine time for the rest.
@@ -19,13 +19,8 @@ fn kvm() -> Option<Hypervisor> {
 }
 
 fn run_on_kvm(dir: &Path, profile: &str, cpus: &str) -> Running {
-    claim(Load::VM);
-    let options = ["run", "--processor", "kvm", "--socket", "0.sock"];
-    let guest = ["--memory", "32M", "--cpus", cpus, "--cmdline", CHECK];
-    let profile = ["--cpu-profile", profile];
-    let guest = Running::start(dir, &[&options[..], &guest, &profile].concat());
-    wait_for(&dir.join("0.sock"));
-    guest
+    let options = format!("--processor kvm --memory 32M --cpus {cpus} --cpu-profile {profile}");
+    start(dir, "0.sock", &options, CHECK)
 }
 
 #[test]
@@ -42,12 +37,7 @@ fn a_guest_moves_between_kvm_and_software_when_its_profile_allows() {
         let mut guest = run_on_kvm(dir, &profile, cpus);
         assert_healthy(&mut guest);
         for (turn, processor) in ["software", "kvm", "software"].into_iter().enumerate() {
-            let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-            let options = ["--socket", &to, "--processor", processor];
-            let (target, address, token) = receive(dir, &format!("token{turn}"), &options);
-            let moved = migrate(dir, &from, &address, &token);
-            assert_eq!(moved.code, Some(0), "to {processor}: {}", moved.stderr);
-            guest = target;
+            (guest, _) = move_on(dir, turn, &format!("--processor {processor}"), "");
             assert_healthy(&mut guest);
         }
     }
@@ -60,14 +50,10 @@ fn a_host_without_kvm_says_so_before_it_offers_a_token() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let listen = ["receive", "--listen", "127.0.0.1:0"];
-    for more in [
-        &["--processor", "kvm"][..],
-        &["--processor", "kvm", "--bench"],
-    ] {
-        let ended = godwit(dir.path(), &[&listen[..], more].concat());
-        let code = ErrorCode::KvmUnavailable.exit_code();
-        assert_eq!(ended.code, Some(code.into()), "{}", ended.stderr);
+    for more in ["", "--bench"] {
+        let receive = format!("receive --listen 127.0.0.1:0 --processor kvm {more}");
+        let ended = godwit(dir.path(), &receive);
+        ended.assert_failure(ErrorCode::KvmUnavailable);
         assert!(!ended.stderr.contains("token"), "{}", ended.stderr);
     }
 }
@@ -86,10 +72,9 @@ fn a_guest_that_has_seen_more_than_the_software_processor_stays_on_kvm() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut guest = run_on_kvm(dir, "host", "1");
-    let (_target, address, token) = receive(dir, "token", &["--processor", "software"]);
-    let refused = migrate(dir, "0.sock", &address, &token);
-    let code = ErrorCode::CpuIncompatible.exit_code();
-    assert_eq!(refused.code, Some(code.into()), "{}", refused.stderr);
+    let (_target, address, token) = receive(dir, "token", "--processor software");
+    let refused = migrate(dir, "0.sock", &address, &token, "");
+    refused.assert_failure(ErrorCode::CpuIncompatible);
     let mut words = refused.stderr.split([' ', ',']);
     let is_named = words.any(|word| beyond.iter().any(|feature| feature == word));
     assert!(is_named, "{beyond:?}: {}", refused.stderr);

@@ -1,56 +1,46 @@
 //! Guests that go back where they came from, whose memory was kept there.
 
-use std::fs;
 use std::io::Read;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
+use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::retained_memory;
 use godwit_testkit::{Load, claim, until};
 use serde_json::Value;
 
-use crate::moving::{assert_healthy, receive, run, wait_for};
-use crate::support::{GODWIT, Running, godwit};
+use crate::moving::{assert_healthy, migrate, page_bytes, receive, run, wait_for};
+use crate::reach::shell_succeeds;
+use crate::support::{GODWIT, Running, godwit, words};
 
 /// A guest that writes little of its memory, and finds every wrong page. Rewriting half of it takes a minute.
 const CALM: &str = "heartbeat=20 every=50 check=48M,rate:100,verify:100000 regs";
 
 /// Moves the guest, whose memory is kept for a minute, and returns its new process and the receipt.
 fn go(dir: &Path, from: &str, to: &str) -> (Running, Value) {
-    let (target, address, token) = receive(dir, &format!("{to}.token"), &["--socket", to]);
-    let moved = godwit(
-        dir,
-        &[
-            "migrate", "--verify", "--retain", "60", "--json", "--from", from, "--to", &address,
-            "--token", &token,
-        ],
-    );
-    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
-    let receipt: Value = serde_json::from_str(&moved.stdout[0]).unwrap();
+    let (target, address, token) = receive(dir, &format!("{to}.token"), &format!("--socket {to}"));
+    let receipt = migrate(dir, from, &address, &token, "--verify --retain 60").document();
     assert_eq!(receipt["outcome"]["result"], "completed");
     (target, receipt)
 }
 
-fn bytes(receipt: &Value) -> f64 {
-    let kinds = receipt["bytes"].as_object().unwrap();
-    kinds.values().filter_map(Value::as_f64).sum()
+/// The socket of the process that keeps what was left by the migration of `receipt`.
+fn keeper_socket(receipt: &Value) -> PathBuf {
+    let left_by = receipt["migration"].as_str().unwrap().parse().unwrap();
+    retained_memory::socket_of(left_by).unwrap()
 }
 
 /// Ends the process that keeps what was left by the migration of `receipt`.
 fn forget(receipt: &Value) {
-    let left_by = receipt["migration"].as_str().unwrap().parse().unwrap();
-    if let Ok(client) = godwit_guest::guest_process::client::Client::connect(
-        &retained_memory::socket_of(left_by).unwrap(),
-    ) {
+    if let Ok(client) = Client::connect(&keeper_socket(receipt)) {
         let _ = client.take_over();
     }
 }
 
 fn await_keeper(receipt: &Value) {
-    let left_by = receipt["migration"].as_str().unwrap().parse().unwrap();
-    crate::moving::wait_for(&retained_memory::socket_of(left_by).unwrap());
+    wait_for(&keeper_socket(receipt));
 }
 
 #[test]
@@ -66,24 +56,23 @@ fn a_guest_that_goes_back_sends_only_what_changed() {
     assert_healthy(&mut back);
     await_keeper(&second);
     assert!(
-        bytes(&second) < 0.5 * bytes(&first),
+        page_bytes(&second) < 0.5 * page_bytes(&first),
         "{} bytes there, {} back",
-        bytes(&first),
-        bytes(&second)
+        page_bytes(&first),
+        page_bytes(&second)
     );
     // And once more: what was kept at the other end is as good.
     let (mut again, third) = go(dir, "back.sock", "again.sock");
     assert_healthy(&mut again);
     assert!(
-        bytes(&third) < 0.5 * bytes(&first),
+        page_bytes(&third) < 0.5 * page_bytes(&first),
         "{} bytes, then {}",
-        bytes(&first),
-        bytes(&third)
+        page_bytes(&first),
+        page_bytes(&third)
     );
     await_keeper(&third);
     forget(&third);
-    again.type_keys(b"\x01x");
-    assert_eq!(again.end().code, Some(0));
+    again.quit();
 }
 
 #[test]
@@ -99,11 +88,10 @@ fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
     assert_healthy(&mut there);
     let (mut back, second) = go(dir, "there.sock", "back.sock");
     assert_healthy(&mut back);
-    assert!(bytes(&second) > 0.5 * bytes(&first));
+    assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
-    back.type_keys(b"\x01x");
-    assert_eq!(back.end().code, Some(0));
+    back.quit();
 }
 
 /// The ids of the processes that keep what was left by the migration of `receipt`.
@@ -141,8 +129,7 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
     await_keeper(&first);
     kill_keeper(&first);
     // In its place one that dies when it has heard the first words.
-    let left_by = first["migration"].as_str().unwrap().parse().unwrap();
-    let socket = retained_memory::socket_of(left_by).unwrap();
+    let socket = keeper_socket(&first);
     fs::remove_file(&socket).unwrap();
     let listener = UnixListener::bind(&socket).unwrap();
     let dying = thread::spawn(move || {
@@ -153,12 +140,11 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
     let (mut back, second) = go(dir, "there.sock", "back.sock");
     assert_eq!(dying.join().unwrap(), 1, "it was asked");
     assert_healthy(&mut back);
-    assert!(bytes(&second) > 0.5 * bytes(&first));
+    assert!(page_bytes(&second) > 0.5 * page_bytes(&first));
     await_keeper(&second);
     forget(&second);
     let _ = fs::remove_file(&socket);
-    back.type_keys(b"\x01x");
-    assert_eq!(back.end().code, Some(0));
+    back.quit();
 }
 
 #[test]
@@ -166,45 +152,33 @@ fn memory_that_is_not_kept_as_asked_is_told_to_who_asked() {
     claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let words = [
-        "run",
-        "--socket",
-        "a.sock",
-        "--memory",
-        "64M",
-        "--cmdline",
-        CALM,
-    ];
-    for (turn, more) in [&["--json"][..], &[]].into_iter().enumerate() {
+    let run = format!("run --socket a.sock --memory 64M --cmdline '{CALM}'");
+    for (turn, more) in ["--json", ""].into_iter().enumerate() {
         // A keeper has no place for its socket: the file system is full, or not there where none can be mounted.
         let mut source = Command::new("unshare");
         source
             .args(["--mount", "sh", "-c"])
             .arg("mkdir full && mount -t tmpfs -o size=4k,nr_inodes=1 none full; exec \"$@\"");
-        source.arg("sh").arg(GODWIT).args(words);
+        source.arg("sh").arg(GODWIT).args(words(&run));
         source.env("XDG_RUNTIME_DIR", dir.join("full"));
-        let can = Command::new("unshare").args(["--mount", "true"]).status();
-        if !can.is_ok_and(|status| status.success()) {
+        if !shell_succeeds("unshare --mount true") {
             source = Command::new(GODWIT);
-            source.args(words).env("XDG_RUNTIME_DIR", dir.join("full"));
+            source
+                .args(words(&run))
+                .env("XDG_RUNTIME_DIR", dir.join("full"));
         }
         let _ = fs::remove_dir(dir.join("full"));
         let _ = fs::remove_file(dir.join("a.sock"));
         let mut source = Running::spawn(dir, &mut source);
         wait_for(&dir.join("a.sock"));
         assert_healthy(&mut source);
-        let (mut target, to, token) = receive(dir, &format!("token{turn}"), &[]);
-        let asked = [
-            "migrate", "--from", "a.sock", "--to", &to, "--token", &token,
-        ];
-        let moved = godwit(dir, &[&asked[..], &["--retain", "60"], more].concat());
-        assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+        let (mut target, to, token) = receive(dir, &format!("token{turn}"), "");
+        let asked = format!("migrate --from a.sock --to {to} --token {token}");
+        let moved = godwit(dir, &format!("{asked} --retain 60 {more}"));
+        moved.assert_success();
         let told = match more {
-            [] => moved.stderr,
-            _ => {
-                let receipt: Value = serde_json::from_str(&moved.stdout[0]).unwrap();
-                receipt["warnings"][0].as_str().unwrap().to_owned()
-            }
+            "" => moved.stderr,
+            _ => moved.document()["warnings"][0].to_string(),
         };
         assert!(told.contains("cannot retain guest memory"), "{told}");
         assert_eq!(source.end().code, Some(0));
@@ -222,20 +196,17 @@ fn a_guest_that_was_restored_lazily_is_moved_with_all_its_memory() {
     let mut guest = run(dir, "a.sock", "2", CALM);
     assert_healthy(&mut guest);
     let snapshot = dir.join("snapshot");
-    let snap = ["vmm-ctl", "--socket", "a.sock", "snapshot", "snapshot"];
-    let taken = godwit(dir, &snap);
-    assert_eq!(taken.code, Some(0), "{}", taken.stderr);
+    godwit(dir, "vmm-ctl --socket a.sock snapshot snapshot").assert_success();
     drop(guest);
     for mode in ["pre-copy", "post-copy"] {
         let socket = format!("{mode}.sock");
-        let words = ["restore", snapshot.to_str().unwrap(), "--socket", &socket];
+        let words = format!("restore {} --socket {socket}", snapshot.display());
         // At once, while most of its memory is still in the file.
         let restored = Running::start(dir, &words);
         wait_for(&dir.join(&socket));
-        let (mut target, to, token) = receive(dir, &format!("{mode}.token"), &[]);
-        let asked = ["migrate", "--from", &socket, "--to", &to, "--token", &token];
-        let moved = godwit(dir, &[&asked[..], &["--mode", mode, "--verify"]].concat());
-        assert_eq!(moved.code, Some(0), "{mode}: {}", moved.stderr);
+        let (mut target, to, token) = receive(dir, &format!("{mode}.token"), "");
+        let options = format!("--mode {mode} --verify");
+        migrate(dir, &socket, &to, &token, &options).assert_success();
         assert_eq!(restored.end().code, Some(0));
         assert_healthy(&mut target);
     }

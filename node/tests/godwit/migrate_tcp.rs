@@ -1,9 +1,6 @@
 //! Migration with `--transport tcp` (MIG-100).
 
-use serde_json::Value;
-
-use crate::moving::{SMALL_CHECK, assert_healthy, receive, report, run};
-use crate::support::godwit;
+use crate::moving::{SMALL_CHECK, assert_healthy, migrate, receive, report, run};
 
 #[test]
 fn a_vm_migrates_over_tcp() {
@@ -11,21 +8,9 @@ fn a_vm_migrates_over_tcp() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "2", SMALL_CHECK);
     report(&mut source, "check id=", "filled");
-    let (mut target, to, token) = receive(dir, "token", &[]);
-    let command = [
-        "migrate", "--from", "a.sock", "--to", &to, "--token", &token,
-    ];
-    let options = [
-        "--transport",
-        "tcp",
-        "--mode",
-        "pre-copy",
-        "--verify",
-        "--json",
-    ];
-    let ended = godwit(dir, &[&command[..], &options].concat());
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    let report: Value = serde_json::from_str(ended.stdout.last().unwrap()).unwrap();
+    let (mut target, to, token) = receive(dir, "token", "");
+    let options = "--transport tcp --mode pre-copy --verify";
+    let report = migrate(dir, "a.sock", &to, &token, options).document();
     assert!(!report["warnings"].to_string().contains("TCP"), "{report}");
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);

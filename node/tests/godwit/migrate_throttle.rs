@@ -6,8 +6,8 @@ use godwit_guest::guest_process::client::Client;
 use godwit_proto::migrate::{Mode, Terms};
 use godwit_testkit::{Load, claim};
 
-use crate::moving::{receive, report, request, until_progress, wait_for};
-use crate::support::{Running, field};
+use crate::moving::{launch, mover, receipt_of, receive, report, request, until_progress};
+use crate::support::field;
 
 /// Starts a guest whose second vCPU writes more than the link takes, moves it until it is slowed by 95 %,
 /// and returns the median of the gaps that its first vCPU, which writes next to nothing, sees in its clock.
@@ -16,14 +16,10 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cmdline = "heartbeat=300 tick=1000 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";
-    let words = [
-        "run", "--socket", "a.sock", "--memory", "64M", "--cpus", "2",
-    ];
-    let more = ["--dirty-log", dirty_log, "--cmdline", cmdline];
-    let mut source = Running::start(dir, &[&words[..], &more].concat());
-    wait_for(&dir.join("a.sock"));
+    let options = format!("--memory 64M --cpus 2 --dirty-log {dirty_log}");
+    let mut source = launch(dir, "a.sock", &options, cmdline);
     report(&mut source, "dirty id=", "rate");
-    let (_target, to, token) = receive(dir, "token", &[]);
+    let (_target, to, token) = receive(dir, "token", "");
     let mut slow = request(&to, &token);
     slow.terms = Terms {
         mode: Some(Mode::PreCopy),
@@ -34,12 +30,8 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
         throttle_max: Some(95),
         ..Terms::default()
     };
-    let socket = dir.join("a.sock");
-    let mover = {
-        let socket = socket.clone();
-        std::thread::spawn(move || Client::connect(&socket).unwrap().migrate(slow))
-    };
-    let mut client = Client::connect(&socket).unwrap();
+    let mover = mover(dir, "a.sock", slow);
+    let mut client = Client::connect(&dir.join("a.sock")).unwrap();
     until_progress(dir, "a.sock", |now| now["throttle_percent"] == 95);
     source.lines_so_far();
     source.line("heartbeat ");
@@ -47,7 +39,7 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
     let mut gaps: Vec<u64> = gaps.collect();
     gaps.sort_unstable();
     client.cancel_migration().unwrap();
-    assert!(!mover.join().unwrap().unwrap().moved);
+    receipt_of(mover, false);
     Duration::from_nanos(gaps[3])
 }
 

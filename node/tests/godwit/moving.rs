@@ -5,11 +5,12 @@ use std::process::Command;
 use std::thread::{self, JoinHandle};
 
 use godwit_guest::guest_process::client::{Client, ClientError, Moved};
+use godwit_proto::codes::ErrorCode;
 use godwit_proto::process::MigrateRequest;
 use godwit_testkit::{Load, claim, until};
 use serde_json::Value;
 
-use crate::support::{Ended, GODWIT, Running, field, godwit};
+use crate::support::{Ended, GODWIT, Running, field, godwit, words};
 
 /// A guest that finds every wrong page and register.
 pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verify:100000 regs";
@@ -28,38 +29,40 @@ pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
 
 /// A guest of 128 MiB that can be moved.
 pub(crate) fn run(dir: &Path, socket: &str, cpus: &str, cmdline: &str) -> Running {
-    start(dir, socket, &["--memory", "128M", "--cpus", cpus], cmdline)
+    let options = format!("--memory 128M --cpus {cpus}");
+    start(dir, socket, &options, cmdline)
 }
 
 /// As [`run`] with one vCPU, for a [`Hold`].
 pub(crate) fn run_with_chaos(dir: &Path, socket: &str, cmdline: &str) -> Running {
-    start(dir, socket, &["--memory", "128M", "--chaos"], cmdline)
+    start(dir, socket, "--memory 128M --chaos", cmdline)
 }
 
 /// A guest whose vCPU mostly sleeps, for tests that wait for a timeout. It checks `mib` of its 128 MiB, and no registers.
 pub(crate) fn run_idle(dir: &Path, socket: &str, mib: u32) -> Running {
     claim(Load::IDLE_VM);
     let cmdline = format!("heartbeat=20 tick=10000 every=50 check={mib}M,rate:500,verify:30000");
-    let mut guest = launch(dir, socket, &["--memory", "128M"], &cmdline);
+    let mut guest = launch(dir, socket, "--memory 128M", &cmdline);
     report(&mut guest, "check id=", "wrong");
     guest
 }
 
 /// A guest with these options of `godwit run`.
-pub(crate) fn start(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
+pub(crate) fn start(dir: &Path, socket: &str, options: &str, cmdline: &str) -> Running {
     claim(Load::VM);
     launch(dir, socket, options, cmdline)
 }
 
-fn launch(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
-    let run = ["run", "--socket", socket, "--cmdline", cmdline];
-    let guest = Running::start(dir, &[&run, options].concat());
+/// As [`start`], for a test that claims its own load.
+pub(crate) fn launch(dir: &Path, socket: &str, options: &str, cmdline: &str) -> Running {
+    let run = format!("run --socket {socket} --cmdline '{cmdline}' {options}");
+    let guest = Running::start(dir, &run);
     wait_for(&dir.join(socket));
     guest
 }
 
 /// A process that waits for a guest, and where and with which token it does.
-pub(crate) fn receive(dir: &Path, name: &str, more: &[&str]) -> (Running, String, String) {
+pub(crate) fn receive(dir: &Path, name: &str, more: &str) -> (Running, String, String) {
     receive_by(dir, name, more, Command::new(GODWIT))
 }
 
@@ -67,11 +70,11 @@ pub(crate) fn receive(dir: &Path, name: &str, more: &[&str]) -> (Running, String
 pub(crate) fn receive_by(
     dir: &Path,
     name: &str,
-    more: &[&str],
+    more: &str,
     mut program: Command,
 ) -> (Running, String, String) {
     program.args(["receive", "--listen", "127.0.0.1:0", "--token-file", name]);
-    let receiver = Running::spawn(dir, program.args(more));
+    let receiver = Running::spawn(dir, program.args(words(more)));
     wait_for(&dir.join(name));
     let text = std::fs::read_to_string(dir.join(name)).unwrap();
     let mut lines = text.lines().map(str::to_owned);
@@ -82,14 +85,31 @@ pub(crate) fn wait_for(path: &Path) {
     until(&format!("{} exists", path.display()), || path.exists());
 }
 
-/// `godwit migrate`, to its end.
-pub(crate) fn migrate(dir: &Path, socket: &str, to: &str, token: &str) -> Ended {
-    godwit(
-        dir,
-        &[
-            "migrate", "--from", socket, "--to", to, "--token", token, "--json",
-        ],
-    )
+/// `godwit migrate --json` with more options, to its end.
+pub(crate) fn migrate(dir: &Path, socket: &str, to: &str, token: &str, options: &str) -> Ended {
+    let migrate = format!("migrate --from {socket} --to {to} --token '{token}' --json");
+    godwit(dir, &format!("{migrate} {options}"))
+}
+
+/// Migrates the guest at `TURN.sock` to a new process at the next turn's socket. Returns that process and the receipt.
+#[track_caller]
+pub(crate) fn move_on(
+    dir: &Path,
+    turn: usize,
+    receive_options: &str,
+    migrate_options: &str,
+) -> (Running, Value) {
+    println!("turn {turn}: {receive_options} {migrate_options}");
+    let options = format!("--socket {}.sock {receive_options}", turn + 1);
+    let (target, to, token) = receive(dir, &format!("token{turn}"), &options);
+    let moved = migrate(dir, &format!("{turn}.sock"), &to, &token, migrate_options);
+    (target, moved.document())
+}
+
+/// The bytes of all kinds of pages that a migration has sent.
+pub(crate) fn page_bytes(receipt: &Value) -> f64 {
+    let kinds = receipt["bytes"].as_object().unwrap();
+    kinds.values().map(|bytes| bytes.as_f64().unwrap()).sum()
 }
 
 /// A move without wishes.
@@ -119,14 +139,24 @@ pub(crate) fn assert_memory_intact(guest: &mut Running) {
     assert_eq!(report(guest, "check id=", "wrong"), 0);
 }
 
+/// The guest goes on, and its next three reports have no lost, repeated or failed write.
+#[track_caller]
+pub(crate) fn assert_disk_intact(guest: &mut Running) {
+    for _ in 0..3 {
+        let line = guest.line("blk writes=");
+        for counter in ["lost", "repeated", "errors"] {
+            assert_eq!(field(&line, counter), 0, "{line}");
+        }
+    }
+}
+
 /// A guest of 64 MiB with the disk `disk`.
 pub(crate) fn with_disk(dir: &Path, socket: &str, cmdline: &str) -> Running {
     std::fs::File::create(dir.join("disk"))
         .unwrap()
         .set_len(64 << 20)
         .unwrap();
-    let options = ["--memory", "64M", "--cpus", "2", "--disk", "disk"];
-    start(dir, socket, &options, cmdline)
+    start(dir, socket, "--memory 64M --cpus 2 --disk disk", cmdline)
 }
 
 /// A move so slow that it is under way until something is done about it.
@@ -171,6 +201,23 @@ pub(crate) fn mover(
 ) -> JoinHandle<Result<Moved, ClientError>> {
     let socket = dir.join(socket);
     thread::spawn(move || Client::connect(&socket).unwrap().migrate(request))
+}
+
+/// Waits for the end of a background migration, checks whether it has moved the guest, and returns its receipt.
+#[track_caller]
+pub(crate) fn receipt_of(mover: JoinHandle<Result<Moved, ClientError>>, has_moved: bool) -> Value {
+    let Moved { moved, receipt, .. } = mover.join().unwrap().unwrap();
+    assert_eq!(moved, has_moved, "{receipt}");
+    serde_json::from_str(&receipt).unwrap()
+}
+
+/// Checks that a VM process has refused a request with `code`.
+#[track_caller]
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, code: ErrorCode) {
+    match result {
+        Err(ClientError::Refused(error)) => assert_eq!(error.code(), code, "{error}"),
+        other => panic!("{other:?} in place of {code:?}"),
+    }
 }
 
 /// Waits until a migration reports progress that `is_reached` accepts, and returns that report.

@@ -5,20 +5,19 @@ use std::path::Path;
 
 use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{observed, until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use crate::support::{Ended, Running, godwit};
+use crate::support::{Ended, Running, assert_contains, godwit};
 
-pub const NODE: [&str; 5] = ["node", "--data-dir", "data", "--socket", "socket"];
+pub const NODE: &str = "node --data-dir data --socket socket";
 
 pub fn make_node(dir: &Path, listen: &str) {
-    let init = ["cluster", "init", "--data-dir", "data", "--name", "a"];
-    let made = godwit(dir, &[&init[..], &["--listen", listen]].concat());
-    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let init = "cluster init --data-dir data --name a";
+    godwit(dir, &format!("{init} --listen {listen}")).assert_success();
 }
 
 fn ask(dir: &Path) -> Ended {
-    godwit(dir, &["vm", "list", "--socket", "socket"])
+    godwit(dir, "vm list --socket socket")
 }
 
 pub fn until_it_answers(dir: &Path, daemon: &Running) {
@@ -33,17 +32,12 @@ fn an_address_that_is_taken_is_an_error_at_once_and_every_command_says_so() {
     let dir = dir.path();
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     make_node(dir, &taken.local_addr().unwrap().to_string());
-    let ended = godwit(dir, &NODE);
+    let ended = godwit(dir, NODE);
     assert_eq!(ended.code, Some(1), "{}", ended.stderr);
     assert!(!ended.stderr.contains("waiting"), "{}", ended.stderr);
     let said = ask(dir);
-    let no_daemon = ErrorCode::NoDaemon.exit_code();
-    assert_eq!(said.code, Some(no_daemon.into()));
-    assert!(
-        said.stderr.contains("cannot listen on 127.0.0.1"),
-        "{}",
-        said.stderr
-    );
+    said.assert_failure(ErrorCode::NoDaemon);
+    assert_contains(&said.stderr, "cannot listen on 127.0.0.1");
 }
 
 #[test]
@@ -52,7 +46,7 @@ fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() 
     let dir = dir.path();
     // RFC 5737: for documentation, on no machine.
     make_node(dir, "192.0.2.1:7400");
-    let daemon = Running::start(dir, &NODE);
+    let daemon = Running::start(dir, NODE);
     until("commands name the missing address", || {
         let said = ask(dir).stderr;
         observed(
@@ -60,9 +54,9 @@ fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() 
             said,
         )
     });
-    kill_process(Pid::from_raw(daemon.pid()).unwrap(), Signal::TERM).unwrap();
+    daemon.signal(Signal::TERM);
     let ended = daemon.end();
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    ended.assert_success();
     assert_eq!(
         ended.stderr.matches("waiting up to").count(),
         1,

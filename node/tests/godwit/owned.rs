@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use godwit_guest::guest_process::assignment::Assignment;
-use godwit_guest::guest_process::client::{Client, ClientError};
+use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::mandate::boot_time;
 use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
 use godwit_guest::migrate::Described;
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
+use godwit_proto::guest::{GuestSpec, SerialSpec};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{
@@ -23,36 +23,15 @@ use godwit_testkit::{observed, stays_true};
 
 use godwit_vmm::processor::ProcessorChoice;
 
-use crate::moving::request;
+use crate::moving::{assert_refused, request};
 use crate::support::{GODWIT, PATIENCE};
 
 const MOVE: MigrationId = MigrationId::from_bytes([3; 16]);
 
 fn spec() -> GuestSpec {
-    GuestSpec {
-        name: "owned".into(),
-        vcpus: 1,
-        memory: MemorySpec {
-            size_bytes: 64 << 20,
-            huge_pages: HugePages::None,
-        },
-        cpu_profile: "host".into(),
-        boot: BootSpec {
-            kernel: Kernel::BuiltIn,
-            initrd: None,
-            cmdline: Some("heartbeat=20 check=16M,rate:2000,verify:10000".into()),
-        },
-        serial: SerialSpec::Null,
-        disks: Vec::new(),
-        nets: Vec::new(),
-        rng: false,
-        console: None,
-        slots: Default::default(),
-        uuid: None,
-        fallback_firmware: None,
-        guest_agent: false,
-        hardware: Default::default(),
-    }
+    let mut spec = GuestSpec::new("owned", 64 << 20);
+    spec.boot.cmdline = Some("heartbeat=20 check=16M,rate:2000,verify:10000".into());
+    spec
 }
 
 fn mandate(epoch: u64, origin: Origin) -> Mandate {
@@ -79,6 +58,25 @@ fn process(dir: &Path, name: &str) -> (GuestProcess, Client) {
     let process = GuestProcess::spawn(Path::new(GODWIT), &dir).unwrap();
     let client = process.client().unwrap();
     (process.kill_on_drop(true), client)
+}
+
+/// A process in a jail, which is assigned a guest and does not have it yet.
+fn jailed(dir: &Path, name: &str, spec: GuestSpec) -> (GuestProcess, Client) {
+    let dir = dir.join(name);
+    std::fs::create_dir(&dir).unwrap();
+    let program = GuestProgram {
+        allows_tcp: false,
+        chaos: false,
+        path: GODWIT.into(),
+        processor: ProcessorChoice::Auto,
+        jail: true,
+    };
+    let (guest, moves) = (GuestId::from_bytes([1; 16]), Vec::new());
+    let assignment = Assignment::new(guest, Described { spec, moves }, None, program.jail);
+    let process = program.spawn(&dir, &assignment, &[]).unwrap();
+    let process = process.kill_on_drop(true);
+    let client = process.client().unwrap();
+    (process, client)
 }
 
 /// One that runs a guest under epoch 5.
@@ -108,6 +106,23 @@ fn leaving(client: &mut Client) -> Option<Leaving> {
     Some(departure.stage)
 }
 
+/// Waits until a migration has ended at its source, and returns how.
+fn parting(source: &mut Client) -> Parting {
+    godwit_testkit::until("the migration ends", || match leaving(source) {
+        Some(Leaving::Ended { parting, .. }) => Ok(parting),
+        stage => Err(format!("{stage:?}")),
+    })
+}
+
+/// Waits until a migration has ended with the guest at its source, for this reason.
+#[track_caller]
+fn until_kept(source: &mut Client, reason: &str) {
+    until(
+        source,
+        |source| matches!(parting(source), Parting::Kept(error) if error.to_string().contains(reason)),
+    );
+}
+
 /// A process that awaits the guest under epoch 6: where, and with which token.
 fn awaiting(dir: &Path) -> (GuestProcess, Client, String, String) {
     awaiting_with(dir, mandate(6, Origin::Moved(MOVE)))
@@ -119,48 +134,38 @@ fn awaiting_described(
     name: &str,
     change: fn(&mut GuestSpec),
 ) -> (GuestProcess, Client, String, String) {
-    let dir = dir.join(name);
-    std::fs::create_dir(&dir).unwrap();
-    let serial = SerialSpec::File(dir.join("serial.log").to_str().unwrap().into());
+    let log = dir.join(name).join("serial.log");
+    let serial = SerialSpec::File(log.to_str().unwrap().into());
     let mut spec = GuestSpec {
         serial: serial.clone(),
         ..spec()
     };
     change(&mut spec);
-    let moves = Vec::new();
-    let program = GuestProgram {
-        allows_tcp: false,
-        chaos: false,
-        path: GODWIT.into(),
-        processor: ProcessorChoice::Auto,
-        jail: true,
+    let overrides = Overrides {
+        serial: Some(serial),
+        ..Overrides::default()
     };
-    let guest = GuestId::from_bytes([1; 16]);
-    let assignment = Assignment::new(guest, Described { spec, moves }, None, program.jail);
-    let process = program.spawn(&dir, &assignment, &[]).unwrap();
-    let process = process.kill_on_drop(true);
-    let mut client = process.client().unwrap();
-    client.mandate(mandate(6, Origin::Moved(MOVE))).unwrap();
-    let request = AwaitRequest {
-        listen: "127.0.0.1:0".into(),
-        patience_ms: 60_000,
-        overrides: Overrides {
-            serial: Some(serial),
-            ..Overrides::default()
-        },
-        overcommit: true,
-    };
-    let (to, token) = client.await_guest(request).unwrap();
-    (process, client, to, token)
+    await_guest(
+        jailed(dir, name, spec),
+        mandate(6, Origin::Moved(MOVE)),
+        overrides,
+    )
 }
 
 fn awaiting_with(dir: &Path, mandate: Mandate) -> (GuestProcess, Client, String, String) {
-    let (process, mut client) = process(dir, "target");
+    await_guest(process(dir, "target"), mandate, Overrides::default())
+}
+
+fn await_guest(
+    (process, mut client): (GuestProcess, Client),
+    mandate: Mandate,
+    overrides: Overrides,
+) -> (GuestProcess, Client, String, String) {
     client.mandate(mandate).unwrap();
     let request = AwaitRequest {
         listen: "127.0.0.1:0".into(),
         patience_ms: 60_000,
-        overrides: Overrides::default(),
+        overrides,
         overcommit: true,
     };
     let (to, token) = client.await_guest(request).unwrap();
@@ -219,10 +224,8 @@ fn a_later_epoch_destroys_a_copy_and_an_earlier_one_does_not() {
     let (_process, mut client) = running(dir.path(), "one");
     client.revoke(Epoch::new(5)).unwrap();
     assert_eq!(state(&mut client), GuestState::Running);
-    match client.mandate(mandate(4, Origin::Fresh)) {
-        Err(ClientError::Refused(error)) => assert_eq!(error.code(), ErrorCode::WrongState),
-        other => panic!("{other:?}"),
-    }
+    let earlier = client.mandate(mandate(4, Origin::Fresh));
+    assert_refused(earlier, ErrorCode::WrongState);
     client.revoke(Epoch::new(6)).unwrap();
     match client.wait_exit(PATIENCE).unwrap() {
         ExitReason::Failed(error) => assert_eq!(error.code(), ErrorCode::StaleEpoch),
@@ -256,15 +259,7 @@ fn a_guest_is_handed_over_when_the_window_is_open_and_not_before() {
     });
     assert_eq!(state(&mut source), GuestState::Running);
     source.open_window().unwrap();
-    until(&mut source, |source| {
-        matches!(
-            leaving(source),
-            Some(Leaving::Ended {
-                parting: Parting::Moved,
-                ..
-            })
-        )
-    });
+    assert!(matches!(parting(&mut source), Parting::Moved));
     assert_eq!(state(&mut source), GuestState::Paused);
     source.prove(proof(5, PATIENCE)).unwrap();
     assert_eq!(state(&mut source), GuestState::Paused);
@@ -281,19 +276,7 @@ fn a_target_takes_the_guest_that_its_node_describes_and_no_other() {
     let another = |spec: &mut GuestSpec| spec.memory.size_bytes = 32 << 20;
     let (_other, _client, to, token) = awaiting_described(dir.path(), "other", another);
     source.leave(MOVE, request(&to, &token)).unwrap();
-    until(&mut source, |source| {
-        match leaving(source) {
-            Some(Leaving::Ended {
-                parting: Parting::Kept(error),
-                ..
-            }) => {
-                assert!(error.to_string().contains("mismatch in memory)"), "{error}");
-                Some(())
-            }
-            _ => None,
-        }
-        .is_some()
-    });
+    until_kept(&mut source, "mismatch in memory)");
     assert_eq!(state(&mut source), GuestState::Running);
 
     // Nor does it take the memory of whoever listens where the source says.
@@ -303,13 +286,7 @@ fn a_target_takes_the_guest_that_its_node_describes_and_no_other() {
     let socket = dir.path().join("source/guest.sock");
     local.local = Some(socket.to_str().unwrap().into());
     source.leave(MOVE, local).unwrap();
-    until(&mut source, |source| {
-        let kept = |parting: &Parting| match parting {
-            Parting::Kept(error) => error.to_string().contains("local mode only in an upgrade"),
-            _ => false,
-        };
-        matches!(leaving(source), Some(Leaving::Ended { parting, .. }) if kept(&parting))
-    });
+    until_kept(&mut source, "local mode only in an upgrade");
 
     let (_target, mut target, to, token) = awaiting_described(dir.path(), "target", |_| {});
     target.prove(proof(6, PATIENCE)).unwrap();
@@ -330,15 +307,7 @@ fn a_target_without_a_proof_never_runs_the_guest_and_the_source_does_under_a_lat
     let (_target, _client, to, token) = awaiting(dir.path());
     source.leave(MOVE, request(&to, &token)).unwrap();
     source.open_window().unwrap();
-    until(&mut source, |source| {
-        matches!(
-            leaving(source),
-            Some(Leaving::Ended {
-                parting: Parting::NeverRan(_),
-                ..
-            })
-        )
-    });
+    assert!(matches!(parting(&mut source), Parting::NeverRan(_)));
     let standing = source.standing().unwrap();
     assert_eq!(standing.state, MandateState::Over);
     // It gave the guest up: a proof of the same epoch is worth nothing.
@@ -368,8 +337,6 @@ fn that_a_guest_never_ran_in_a_process_is_what_the_process_says_at_its_end() {
     source.leave(MOVE, request(&to, &token)).unwrap();
     source.open_window().unwrap();
     until(&mut target, |target| target.standing().unwrap().ran);
-    until(&mut source, |source| {
-        matches!(leaving(source), Some(Leaving::Ended { .. }))
-    });
+    parting(&mut source);
     assert_eq!(target.stop().unwrap(), ExitReason::Stopped);
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::not_running::{NODE, make_node, until_it_answers};
-use crate::support::{GODWIT, Running, say_skipped};
+use crate::support::{GODWIT, Running, say_skipped, words};
 
 /// The priority of a process's session, on a kernel that shares the processors by session.
 fn nice_of_session(process: &str) -> Option<i32> {
@@ -27,7 +27,7 @@ fn started_by(starter: &[&str]) -> Option<i32> {
     let dir = dir.path();
     make_node(dir, "127.0.0.1:0");
     let mut command = at_usual_priority();
-    let daemon = Running::spawn(dir, command.args(starter).arg(GODWIT).args(NODE));
+    let daemon = Running::spawn(dir, command.args(starter).arg(GODWIT).args(words(NODE)));
     until_it_answers(dir, &daemon);
     nice_of_session(&daemon.pid().to_string())
 }

@@ -51,6 +51,5 @@ fn what_a_guest_writes_and_remembers_is_for_its_user_alone() {
     guest.type_keys(b"\x01s");
     crate::moving::wait_for(&dir.path().join("snapshots/0001"));
     assert_eq!(open_to_others(dir.path()), [] as [PathBuf; 0]);
-    guest.type_keys(b"\x01x");
-    assert_eq!(guest.end().code, Some(0));
+    guest.quit();
 }

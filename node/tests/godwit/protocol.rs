@@ -9,50 +9,24 @@ use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::{GuestProcess, SpawnError};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::frame::{self, FrameKind};
-use godwit_proto::guest::{BootSpec, GuestSpec, HugePages, Kernel, MemorySpec, SerialSpec};
+use godwit_proto::guest::{GuestSpec, SerialSpec};
 use godwit_proto::process::{ConsoleKind, ExitReason, GuestState, Overrides, Request, VERSIONS};
 use godwit_proto::version::VersionRange;
 use godwit_testkit::until;
 
-use crate::support::{GODWIT, PATIENCE, field, godwit, names};
+use crate::moving::assert_refused;
+use crate::support::{GODWIT, PATIENCE, assert_contains, cli, field, godwit, names};
 
 fn spec() -> GuestSpec {
     GuestSpec {
-        name: "test".into(),
-        vcpus: 1,
-        memory: MemorySpec {
-            size_bytes: 32 << 20,
-            huge_pages: HugePages::None,
-        },
-        cpu_profile: "host".into(),
-        boot: BootSpec {
-            kernel: Kernel::BuiltIn,
-            initrd: None,
-            cmdline: None,
-        },
-        serial: SerialSpec::Null,
-        disks: Vec::new(),
-        nets: Vec::new(),
         rng: true,
-        console: None,
-        slots: Default::default(),
-        uuid: None,
-        fallback_firmware: None,
-        guest_agent: false,
-        hardware: Default::default(),
+        ..GuestSpec::new("test", 32 << 20)
     }
 }
 
 fn process(dir: &Path) -> GuestProcess {
     let process = GuestProcess::spawn(Path::new(GODWIT), dir);
     process.unwrap().kill_on_drop(true)
-}
-
-fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, code: ErrorCode) {
-    match result {
-        Err(ClientError::Refused(error)) => assert_eq!(error.code(), code, "{error}"),
-        other => panic!("{other:?} in place of {code:?}"),
-    }
 }
 
 fn exit_code(mut process: GuestProcess) -> Option<i32> {
@@ -87,14 +61,14 @@ fn a_guest_lives_from_create_to_stop() {
     let dir = tempfile::tempdir().unwrap();
     let process = process(dir.path());
     let mut client = process.client().unwrap();
-    refused(client.stats(), ErrorCode::WrongState);
+    assert_refused(client.stats(), ErrorCode::WrongState);
     client.create(&spec()).unwrap();
     assert_eq!(client.stats().unwrap().state, GuestState::Created);
-    refused(client.create(&spec()), ErrorCode::WrongState);
-    refused(client.pause(), ErrorCode::WrongState);
+    assert_refused(client.create(&spec()), ErrorCode::WrongState);
+    assert_refused(client.pause(), ErrorCode::WrongState);
     client.start().unwrap();
-    refused(client.start(), ErrorCode::WrongState);
-    refused(client.save(), ErrorCode::WrongState);
+    assert_refused(client.start(), ErrorCode::WrongState);
+    assert_refused(client.save(), ErrorCode::WrongState);
     client.pause().unwrap();
     let paused = client.stats().unwrap();
     assert_eq!(paused.state, GuestState::Paused);
@@ -119,14 +93,14 @@ fn a_create_that_fails_leaves_room_for_another() {
     let process = process(dir.path());
     let mut client = process.client().unwrap();
     let bad = GuestSpec { vcpus: 0, ..spec() };
-    refused(client.create(&bad), ErrorCode::ConfigInvalid);
+    assert_refused(client.create(&bad), ErrorCode::ConfigInvalid);
     let serial = dir.path().join("new.log").to_str().unwrap().to_owned();
     let bad = GuestSpec {
         serial: SerialSpec::File(serial),
         cpu_profile: "none".into(),
         ..spec()
     };
-    refused(client.create(&bad), ErrorCode::ConfigInvalid);
+    assert_refused(client.create(&bad), ErrorCode::ConfigInvalid);
     assert_eq!(names(dir.path()), ["guest.log", "guest.sock"]);
     client.create(&spec()).unwrap();
     client.stop().unwrap();
@@ -170,7 +144,7 @@ fn a_restored_guest_continues_its_heartbeat() {
     client.pause().unwrap();
     let snap = dir.path().join("snap").to_str().unwrap().to_owned();
     client.snapshot(&snap).unwrap();
-    refused(client.snapshot(&snap), ErrorCode::SnapshotWrite);
+    assert_refused(client.snapshot(&snap), ErrorCode::SnapshotWrite);
     // More heartbeats, or part of one, may have come before the pause. Discard them.
     stream
         .set_read_timeout(Some(Duration::from_millis(300)))
@@ -292,8 +266,7 @@ fn a_client_that_is_killed_leaves_the_guest_alone() {
     client.create(&spec()).unwrap();
     client.start().unwrap();
     let socket = process.socket().to_str().unwrap();
-    let mut other = std::process::Command::new(GODWIT)
-        .args(["vmm-ctl", "--socket", socket, "console"])
+    let mut other = cli(&format!("vmm-ctl --socket {socket} console"))
         .stdout(std::process::Stdio::null())
         .stdin(std::process::Stdio::piped())
         .spawn()
@@ -323,13 +296,9 @@ fn a_process_is_found_again_through_its_socket() {
 #[test]
 fn a_process_that_nobody_wants_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let ended = godwit(dir.path(), &["vmm", "--socket", "g.sock", "--idle", "0"]);
+    let ended = godwit(dir.path(), "vmm --socket g.sock --idle 0");
     assert_eq!(ended.code, Some(1), "{ended:?}");
-    assert!(
-        ended.stderr.contains("had no VM and no client"),
-        "{}",
-        ended.stderr
-    );
+    assert_contains(&ended.stderr, "had no VM and no client");
     assert!(names(dir.path()).is_empty());
 }
 

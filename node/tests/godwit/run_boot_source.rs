@@ -70,8 +70,7 @@ fn system_uuid(structure: &[u8]) -> String {
 fn snapshot_and_stop(mut guest: Running, snapshot: &Path) {
     guest.type_keys(b"\x01s");
     wait_for(snapshot);
-    guest.type_keys(b"\x01x");
-    assert_eq!(guest.end().code, Some(0));
+    guest.quit();
 }
 
 #[test]
@@ -84,35 +83,35 @@ fn a_disk_without_a_readable_kernel_boots_with_firmware_also_after_a_restore() {
     let Some(disk) = uefi_disk_and_firmware(dir) else {
         return;
     };
-    let run = ["run", "--keep", &disk, "--memory", "128M"];
+    let run = format!("run --keep {disk} --memory 128M");
     let mut jailed = Running::start(dir, &run);
     let uuid = printed_uuid(&jailed.line("="));
     jailed.type_keys(b"\x01x");
     let stderr = jailed.end().stderr;
     assert!(stderr.contains("booting with UEFI firmware"), "{stderr}");
 
-    let mut again = Running::start(dir, &[&run[..], &["--snapshot-dir", "s"]].concat());
+    let mut again = Running::start(dir, &format!("{run} --snapshot-dir s"));
     assert_eq!(printed_uuid(&again.line("=")), uuid);
     snapshot_and_stop(again, &dir.join("s/0001"));
-    let mut restored = Running::start(dir, &["restore", "s/0001"]);
+    let mut restored = Running::start(dir, "restore s/0001");
     restored.type_keys(b"\x01r");
     assert_eq!(printed_uuid(&restored.line("=")), uuid);
     restored.type_keys(b"\x01x");
     restored.end();
 
-    let fails = |options: &[&str], fix: &str| {
-        let ended = godwit(dir, &[&run[..], options].concat());
+    let fails = |options: &str, fix: &str| {
+        let ended = godwit(dir, &format!("{run} {options}"));
         assert!(
             ended.code != Some(0) && ended.stderr.contains(fix),
             "{}",
             ended.stderr
         );
     };
-    fails(&["--cmdline", "quiet"], "omit --cmdline");
+    fails("--cmdline quiet", "omit --cmdline");
     fs::remove_file(OVMF).unwrap();
-    fails(&[], "install the package ovmf");
+    fails("", "install the package ovmf");
     fs::write(format!("{disk}.uuid"), "none").unwrap();
-    fails(&[], "generate a new UUID");
+    fails("", "generate a new UUID");
 }
 
 #[test]
@@ -122,9 +121,11 @@ fn a_directly_booted_kernel_finds_its_uuid_after_a_reset() {
         return;
     };
     let uuid = "00112233-4455-6677-8899-aabbccddeeff";
-    let options = ["--memory", "32M", "--snapshot-dir", "s"];
-    let run = ["run", "--disk", &disk, "--uuid", uuid];
-    let mut guest = Running::start(dir.path(), &[&run[..], &options].concat());
+    let options = "--memory 32M --snapshot-dir s";
+    let mut guest = Running::start(
+        dir.path(),
+        &format!("run --disk {disk} --uuid {uuid} {options}"),
+    );
     guest.line("godwit-payload");
     guest.reset();
     snapshot_and_stop(guest, &dir.path().join("s/0001"));

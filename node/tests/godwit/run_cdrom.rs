@@ -91,17 +91,8 @@ fn a_system_on_a_cd_is_seen_and_typed_at() {
         return say_skipped(&format!("{missing} is not installed"));
     }
     let dir = tempfile::tempdir().unwrap();
-    let args = [
-        "run",
-        "--cdrom",
-        CD,
-        "--memory",
-        "128M",
-        "--processor",
-        "software",
-        "--screen=0",
-        "--no-reboot",
-    ];
+    let args =
+        format!("run --cdrom {CD} --memory 128M --processor software --screen=0 --no-reboot");
     claim(Load::BUSY);
     let mut guest = Running::start(dir.path(), &args);
     guest.line("BdsDxe: starting");

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{GODWIT, Running, godwit, say_skipped};
+use crate::support::{Running, cli, godwit, say_skipped};
 
 const CONFIG: &str =
     "set default=0\nmenuentry 'Test guest' {\n  linux /boot/vmlinuz heartbeat=20\n}\n";
@@ -36,10 +36,8 @@ pub fn image(dir: &Path) -> Option<String> {
     }
 }
 
-fn started(dir: &Path, args: &[&str]) -> Running {
-    let mut command = Command::new(GODWIT);
-    command.arg("run").args(args).env("TMPDIR", dir);
-    Running::spawn(dir, &mut command)
+fn started(dir: &Path, args: &str) -> Running {
+    Running::spawn(dir, cli(&format!("run {args}")).env("TMPDIR", dir))
 }
 
 #[test]
@@ -50,7 +48,7 @@ fn a_system_boots_its_own_kernel_at_each_start_and_leaves_nothing() {
         return;
     };
     let before = fs::read(&image).unwrap();
-    let mut guest = started(scratch.path(), &[&image, "--memory", "64M"]);
+    let mut guest = started(scratch.path(), &format!("{image} --memory 64M"));
     let first = guest.line("godwit-payload");
     assert!(first.contains("memory_bytes=6"), "{first}");
     guest.line("heartbeat seq=3");
@@ -58,8 +56,7 @@ fn a_system_boots_its_own_kernel_at_each_start_and_leaves_nothing() {
     guest.reset();
     guest.line("heartbeat seq=1");
     assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0);
-    guest.type_keys(b"\x01x");
-    assert_eq!(guest.end().code, Some(0));
+    guest.quit();
     assert!(before == fs::read(&image).unwrap(), "the image was changed");
 }
 
@@ -71,10 +68,7 @@ fn the_seed_is_written_for_the_provisioner_in_the_image() {
     let Some(image) = image(dir.path()) else {
         return;
     };
-    let mut guest = started(
-        dir.path(),
-        &[&image, "--memory", "64M", "--keep", "web.img"],
-    );
+    let mut guest = started(dir.path(), &format!("{image} --memory 64M --keep web.img"));
     guest.line("godwit-payload");
     let seed = fs::read(dir.path().join("web.img.seed")).unwrap();
     assert!(String::from_utf8_lossy(&seed).contains("{\"ignition\":"));
@@ -87,18 +81,17 @@ fn a_disk_that_is_kept_is_used_again() {
         return;
     };
     let kept = dir.path().join("web.img");
-    let run = |image: &[&str]| {
-        let args = ["--memory", "64M", "--disk-size", "1G", "--keep", "web.img"];
-        let mut guest = started(dir.path(), &[image, &args[..]].concat());
+    let run = |image: &str| {
+        let args = "--memory 64M --disk-size 1G --keep web.img";
+        let mut guest = started(dir.path(), &format!("{image} {args}"));
         guest.line("heartbeat seq=1");
-        guest.type_keys(b"\x01x");
-        assert_eq!(guest.end().code, Some(0));
+        guest.quit();
         fs::metadata(&kept).unwrap()
     };
-    let first = run(&[&image]);
+    let first = run(&image);
     assert_eq!(first.len(), 1 << 30);
     assert!(first.blocks() * 512 < 32 << 20, "zeros were written");
-    assert_eq!(run(&[]).ino(), first.ino());
+    assert_eq!(run("").ino(), first.ino());
     let seed = fs::metadata(dir.path().join("web.img.seed")).unwrap();
     assert_eq!(seed.mode() & 0o777, 0o600);
 }
@@ -107,24 +100,18 @@ fn a_disk_that_is_kept_is_used_again() {
 fn an_image_that_cannot_run_is_refused_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    fs::write(at("empty.img"), vec![0; 1 << 20]).unwrap();
+    let empty = at("empty.img");
+    fs::write(&empty, vec![0; 1 << 20]).unwrap();
     fs::write(at("cut.qcow2"), b"QFI\xfb\0\0\0\x03").unwrap();
     fs::write(at("key"), "-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNz\n").unwrap();
     for (args, said) in [
-        (vec![at("absent.qcow2")], "absent.qcow2"),
-        (
-            vec![at("empty.img"), "--snapshot-dir".into(), at("snaps")],
-            "--keep FILE",
-        ),
-        (vec![at("empty.img")], "cannot boot from the VM's disk"),
-        (vec![at("cut.qcow2")], "cut.qcow2"),
-        (
-            vec![at("empty.img"), "--ssh-key".into(), at("key")],
-            "private key",
-        ),
+        (at("absent.qcow2"), "absent.qcow2"),
+        (format!("{empty} --snapshot-dir snaps"), "--keep FILE"),
+        (empty.clone(), "cannot boot from the VM's disk"),
+        (at("cut.qcow2"), "cut.qcow2"),
+        (format!("{empty} --ssh-key {}", at("key")), "private key"),
     ] {
-        let args: Vec<_> = args.iter().map(String::as_str).collect();
-        let ended = godwit(dir.path(), &[&["run"], &args[..]].concat());
+        let ended = godwit(dir.path(), &format!("run {args}"));
         assert_ne!(ended.code, Some(0));
         assert!(ended.stderr.contains(said), "{}", ended.stderr);
     }

@@ -10,8 +10,11 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use godwit_lab::ReservedPort;
+use godwit_proto::codes::ErrorCode;
 pub use godwit_testkit::say_skipped;
 use godwit_testkit::{until, until_within};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 
 /// Longer than anything here takes, even on a loaded machine.
 pub const PATIENCE: Duration = godwit_testkit::TIMEOUT;
@@ -35,12 +38,64 @@ pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
+/// The words of a command line. As in a shell, a word in single quotes may have spaces or be empty.
+pub fn words(line: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (index, part) in line.split('\'').enumerate() {
+        match index % 2 {
+            0 => words.extend(part.split_whitespace()),
+            _ => words.push(part),
+        }
+    }
+    words
+}
+
+/// The program under test, with the [`words`] of `line` as its arguments.
+pub fn cli(line: &str) -> Command {
+    let mut command = Command::new(GODWIT);
+    command.args(words(line));
+    command
+}
+
+/// Runs a command that must succeed, and returns its output.
+#[track_caller]
+pub fn succeed(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text}");
+}
+
 /// How a program ended.
 #[derive(Debug)]
 pub struct Ended {
     pub code: Option<i32>,
     pub stdout: Vec<String>,
     pub stderr: String,
+}
+
+impl Ended {
+    #[track_caller]
+    pub fn assert_success(&self) {
+        assert_eq!(self.code, Some(0), "{}", self.stderr);
+    }
+
+    #[track_caller]
+    pub fn assert_failure(&self, code: ErrorCode) {
+        let expected = Some(code.exit_code().into());
+        assert_eq!(self.code, expected, "{code:?}: {}", self.stderr);
+    }
+
+    /// The JSON document that a successful command has printed last.
+    #[track_caller]
+    pub fn document(&self) -> Value {
+        self.assert_success();
+        serde_json::from_str(self.stdout.last().unwrap()).unwrap()
+    }
 }
 
 /// A running program, killed when dropped.
@@ -54,8 +109,8 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn start(dir: &Path, args: &[&str]) -> Self {
-        Self::spawn(dir, Command::new(GODWIT).args(args))
+    pub fn start(dir: &Path, line: &str) -> Self {
+        Self::spawn(dir, &mut cli(line))
     }
 
     /// Starts it by way of another program that becomes it.
@@ -101,6 +156,10 @@ impl Running {
 
     pub fn pid(&self) -> i32 {
         self.child.id() as i32
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Types at it.
@@ -175,6 +234,15 @@ impl Running {
         &self.seen
     }
 
+    /// Stops its guest with Ctrl-A x, after which it must exit successfully.
+    #[track_caller]
+    pub fn quit(mut self) -> Ended {
+        self.type_keys(b"\x01x");
+        let ended = self.end();
+        ended.assert_success();
+        ended
+    }
+
     /// Waits for its end.
     pub fn end(self) -> Ended {
         self.end_within(PATIENCE)
@@ -213,8 +281,8 @@ pub fn until_exit(child: &mut Child) -> ExitStatus {
 }
 
 /// Runs the program to its end, without input.
-pub fn godwit(dir: &Path, args: &[&str]) -> Ended {
-    let mut running = Running::start(dir, args);
+pub fn godwit(dir: &Path, line: &str) -> Ended {
+    let mut running = Running::start(dir, line);
     running.close_stdin();
     running.end()
 }
@@ -226,6 +294,12 @@ pub fn field(line: &str, name: &str) -> u64 {
     value
         .and_then(|value| value.parse().ok())
         .unwrap_or_else(|| panic!("no {name} in {line:?}"))
+}
+
+/// The items of a list.
+#[track_caller]
+pub fn items(list: &Value) -> &[Value] {
+    list["items"].as_array().unwrap()
 }
 
 /// The names in a directory, in order.

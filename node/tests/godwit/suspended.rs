@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::moving::{migrate, receive, with_disk};
-use crate::support::{Running, field};
+use crate::moving::{assert_disk_intact, migrate, receive, with_disk};
+use crate::support::Running;
 
 /// Stops processes for 2 ms and lets them go on, again and again, as a debugger or a suspended container
 /// does.
@@ -67,18 +67,14 @@ fn processes_that_are_stopped_and_continued_again_and_again_lose_neither_write_n
     let interruptions = Interruptions::of(vec![pid(&guest)]);
     for turn in 0..6 {
         let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, address, token) = receive(dir, &format!("token{turn}"), &["--socket", &to]);
+        let (target, address, token) =
+            receive(dir, &format!("token{turn}"), &format!("--socket {to}"));
         interruptions.processes.lock().unwrap().push(pid(&target));
-        let moved = migrate(dir, &from, &address, &token);
+        let moved = migrate(dir, &from, &address, &token, "");
         assert_eq!(moved.code, Some(0), "turn {turn}: {}", moved.stderr);
         // Before the old process is reaped, and another may have its number.
         interruptions.processes.lock().unwrap().remove(0);
         guest = target;
-        for _ in 0..3 {
-            let line = guest.line("blk writes=");
-            for counter in ["lost", "repeated", "errors"] {
-                assert_eq!(field(&line, counter), 0, "turn {turn}: {line}");
-            }
-        }
+        assert_disk_intact(&mut guest);
     }
 }

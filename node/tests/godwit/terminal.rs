@@ -13,6 +13,30 @@ use rustix::termios::{LocalModes, OutputModes, tcgetattr};
 
 use crate::support::{GODWIT, PATIENCE, until_exit};
 
+/// A terminal: the end of who sits at it, and that of programs.
+pub(crate) fn terminal() -> (File, File) {
+    let control = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+    grantpt(&control).unwrap();
+    unlockpt(&control).unwrap();
+    let name = ptsname(&control, Vec::new()).unwrap();
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let terminal = rustix::fs::open(name, flags, Mode::empty()).unwrap();
+    (File::from(control), File::from(terminal))
+}
+
+/// Appends what a terminal shows to `shown`, until that contains `text`.
+#[track_caller]
+pub(crate) fn read_until(control: &mut File, shown: &mut String, text: &str) {
+    let deadline = Instant::now() + PATIENCE;
+    while !shown.contains(text) {
+        let mut chunk = [0; 4096];
+        let [is_readable] = wait::ready([Watched::readable(&*control)], Some(deadline)).unwrap();
+        assert!(is_readable && deadline.elapsed().is_zero(), "{shown:?}");
+        let length = control.read(&mut chunk).unwrap();
+        shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
+    }
+}
+
 /// How the guest is ended.
 #[derive(Clone, Copy, Debug)]
 enum How {
@@ -27,12 +51,7 @@ fn the_terminal_is_raw_for_the_guest_and_as_before_afterwards() {
         How::Signal(Signal::TERM),
         How::Signal(Signal::HUP),
     ] {
-        let control = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-        grantpt(&control).unwrap();
-        unlockpt(&control).unwrap();
-        let name = ptsname(&control, Vec::new()).unwrap();
-        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let terminal = File::from(rustix::fs::open(name, flags, Mode::empty()).unwrap());
+        let (mut control, terminal) = terminal();
         let before = tcgetattr(&terminal).unwrap();
         let end = || Stdio::from(terminal.try_clone().unwrap());
         // With the terminal as its own, like a program that a login shell starts.
@@ -43,16 +62,8 @@ fn the_terminal_is_raw_for_the_guest_and_as_before_afterwards() {
             .stderr(end())
             .spawn()
             .unwrap();
-        let mut control = File::from(control);
         let mut shown = String::new();
-        let deadline = Instant::now() + PATIENCE;
-        while !shown.contains("heartbeat seq=2 ") {
-            let mut chunk = [0; 4096];
-            let [is_readable] = wait::ready([Watched::readable(&control)], Some(deadline)).unwrap();
-            assert!(is_readable, "{shown}");
-            let length = control.read(&mut chunk).unwrap();
-            shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
-        }
+        read_until(&mut control, &mut shown, "heartbeat seq=2 ");
         let raw = tcgetattr(&terminal).unwrap();
         assert!(
             !raw.local_modes

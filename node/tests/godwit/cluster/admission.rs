@@ -10,7 +10,7 @@ use super::{Cluster, NAMES};
 impl Cluster {
     /// The machines that were admitted and have not joined, as a node says.
     fn not_joined(&self, ask: usize) -> Vec<Value> {
-        let status = self.ask(ask, &["cluster", "status"]).document;
+        let status = self.ask(ask, "cluster status").document;
         let admitted = status["admitted"].as_array();
         admitted.cloned().unwrap_or_default()
     }
@@ -31,16 +31,15 @@ fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
     let id = machine["id"].as_str().unwrap();
     assert_eq!(cluster.listed(0).len(), 1);
 
-    cluster.done(0, &["node", "remove", id]);
+    cluster.run(0, &format!("node remove {id}"));
     assert_eq!(cluster.not_joined(0), [] as [Value; 0]);
     assert_eq!(cluster.listed(0).len(), 1);
-    cluster.refused(0, &["node", "remove", id], 60);
+    cluster.refused(0, &format!("node remove {id}"), 60);
     cluster.start(new);
     cluster.until("it knows that it was removed", |cluster| {
-        let status = cluster.ask(new, &["cluster", "status"]).document;
-        (status["standing"] == "removed").then_some(())
+        cluster.status(new)["standing"] == "removed"
     });
-    cluster.refused(new, &["node", "list"], 77);
+    cluster.refused(new, "node list", 77);
     let log = cluster.log(new);
     assert!(
         log.contains("never joined") && log.contains("join it as a new node"),
@@ -54,9 +53,7 @@ fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
     assert!(joined.status.success(), "{joined:?}");
     assert_eq!(cluster.not_joined(0).len(), 1);
     cluster.start(new);
-    cluster.until("it is a member", |cluster| {
-        (cluster.listed(0).len() == 2).then_some(())
-    });
+    cluster.until("it is a member", |cluster| cluster.listed(0).len() == 2);
     assert_eq!(cluster.not_joined(0), [] as [Value; 0]);
 }
 
@@ -81,5 +78,5 @@ fn without_a_majority_no_machine_is_admitted_and_its_token_stays_good() {
             machines[0]["id"].as_str().unwrap().to_owned()
         })
     });
-    cluster.done(1, &["node", "remove", &id]);
+    cluster.run(1, &format!("node remove {id}"));
 }

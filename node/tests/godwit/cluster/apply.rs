@@ -3,12 +3,13 @@
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::{GODWIT, Running, say_skipped};
+use crate::support::{GODWIT, Running, assert_contains, items, say_skipped};
 
 const KINDS: [&str; 5] = ["project", "network", "rule", "volume", "vm"];
 
@@ -42,20 +43,15 @@ const SECOND_HALF: &str = "
 
 fn cluster(nodes: usize) -> Cluster {
     let cluster = Cluster::of(nodes);
-    cluster.until("the cluster has projects and hot plug", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    cluster.until_current_level();
     cluster
 }
 
 /// Runs a command with `input` on stdin.
 fn godwit(cluster: &Cluster, command: &str, input: &[u8]) -> Output {
-    let mut child = Command::new(GODWIT)
-        .args(command.split(' '))
-        .arg("--socket")
-        .arg(cluster.socket(0))
+    let mut child = cluster
+        .command(0, command)
         .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
@@ -66,11 +62,7 @@ fn godwit(cluster: &Cluster, command: &str, input: &[u8]) -> Output {
 /// The stdout of a command that succeeds.
 fn printed(cluster: &Cluster, command: &str, input: &str) -> String {
     let output = godwit(cluster, command, input.as_bytes());
-    assert!(
-        output.status.success(),
-        "{command}: {}\n{input}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{command}: {output:?}\n{input}");
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -78,7 +70,7 @@ fn printed(cluster: &Cluster, command: &str, input: &str) -> String {
 fn apply(cluster: &Cluster, text: &str) -> Vec<String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), text).unwrap();
-    let applied = cluster.done(0, &["apply", "-f", file.path().to_str().unwrap()]);
+    let applied = cluster.run(0, &format!("apply -f {}", file.path().display()));
     let changes = applied["changes"].as_array().unwrap().iter();
     let word = |value: &Value| value.as_str().unwrap().to_owned();
     changes
@@ -90,10 +82,7 @@ fn apply(cluster: &Cluster, text: &str) -> Vec<String> {
 fn versions(cluster: &Cluster) -> Vec<Value> {
     let mut versions = Vec::new();
     for kind in KINDS {
-        for item in cluster.done(0, &[kind, "list"])["items"]
-            .as_array()
-            .unwrap()
-        {
+        for item in items(&cluster.run(0, &format!("{kind} list"))) {
             versions.push(match kind {
                 "vm" => json!([item["id"], item["name"], item["generation"], item["labels"]]),
                 "volume" => json!([item["id"], item["name"], item["size_bytes"]]),
@@ -181,25 +170,13 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
             "create red/db"
         ]
     );
-    let (web, db) = (
-        cluster.run(1, "vm show web"),
-        cluster.run(1, "vm show red/db"),
-    );
-    assert_eq!(
-        (
-            cluster.runs_on(0, "web"),
-            cluster.runs_on(0, "cache").is_some()
-        ),
-        (Some(0), true)
-    );
-    assert_eq!(
-        json!([
-            db["state"],
-            db["delete_protection"],
-            db["disks"][0]["volume"]["name"]
-        ]),
-        json!(["stopped", true, "red/data"])
-    );
+    let web = cluster.run(1, "vm show web");
+    let db = cluster.run(1, "vm show red/db");
+    assert_eq!(cluster.runs_on(0, "web"), Some(0));
+    assert!(cluster.runs_on(0, "cache").is_some());
+    assert_eq!(db["state"], "stopped");
+    assert_eq!(db["delete_protection"], true);
+    assert_eq!(db["disks"][0]["volume"]["name"], "red/data");
     let created = versions(&cluster);
     assert!(apply(&cluster, &file).is_empty());
     assert_eq!(versions(&cluster), created);
@@ -212,26 +189,18 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
         .replace("- volume: root", "- volume: root\n    - volume: logs")
         + "- {kind: volume, name: logs, size: 1M}";
     let diff = printed(&cluster, "apply --dry-run -f -", &file);
-    assert!(
-        diff.contains("~ VM web\n    vcpus: 1 -> 2\n    node: a -> b\n"),
-        "{diff}"
-    );
+    assert_contains(&diff, "~ VM web\n    vcpus: 1 -> 2\n    node: a -> b\n");
     assert_eq!(versions(&cluster), created);
     assert_eq!(
         apply(&cluster, &file),
         ["update red", "update root", "create logs", "update web"]
     );
     let changed = cluster.run(0, "vm show web");
-    assert_eq!(
-        json!([
-            changed["id"],
-            changed["state"],
-            changed["node"]["name"],
-            changed["vcpus"],
-            changed["disks"][1]["volume"]["name"]
-        ]),
-        json!([web["id"], "running", "b", 2, "logs"])
-    );
+    assert_eq!(changed["id"], web["id"]);
+    assert_eq!(changed["state"], "running");
+    assert_eq!(changed["node"]["name"], "b");
+    assert_eq!(changed["vcpus"], 2);
+    assert_eq!(changed["disks"][1]["volume"]["name"], "logs");
     // A restart would have replaced this reason.
     assert_eq!(
         changed["placed"]["reasons"],
@@ -275,12 +244,7 @@ fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
             .map(|vm| vm["id"].clone())
             .collect()
     };
-    let mut command = Command::new(GODWIT);
-    command
-        .args(["apply", "--socket"])
-        .arg(cluster.socket(0))
-        .arg("-f")
-        .arg(&file);
+    let mut command = cluster.command(0, "apply -f many.yaml");
     let mut first = Running::spawn(cluster.lab.dir(), &mut command);
     first.line("+ VM many");
     drop(first);
@@ -290,12 +254,28 @@ fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
         godwit(cluster, "apply -f -", text.as_bytes())
             .status
             .success()
-            .then_some(())
     });
     let all = ids();
     assert_eq!(all.len(), COUNT);
     assert!(!begun.is_empty() && begun.iter().all(|id| all.contains(id)));
     assert!(apply(cluster, &text).is_empty());
+}
+
+/// A program of Ansible that has the cluster's inventory, and its files in `dir`.
+pub(super) fn ansible(cluster: &Cluster, program: &str, dir: &Path) -> Command {
+    let script = dir.join("godwit.sh");
+    fs::write(&script, "#!/bin/sh\nexec \"$BINARY\" inventory \"$@\"\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut command = Command::new(program);
+    command
+        .arg("-i")
+        .arg(script)
+        .current_dir(dir)
+        .env("HOME", dir)
+        .env("LC_ALL", "C.UTF-8")
+        .env("BINARY", GODWIT)
+        .env("GODWIT_SOCKET", cluster.socket(0));
+    command
 }
 
 #[test]
@@ -313,17 +293,8 @@ fn ansible_reads_the_inventory_of_running_vms() {
     assert_eq!(cluster.run(0, "inventory --host idle"), json!({}));
 
     let dir = tempfile::tempdir().unwrap();
-    let script = dir.path().join("godwit.sh");
-    fs::write(&script, "#!/bin/sh\nexec \"$BINARY\" inventory \"$@\"\n").unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    let output = Command::new("ansible-inventory")
-        .args(["--list", "-i"])
-        .arg(&script)
-        .current_dir(dir.path())
-        .env("HOME", dir.path())
-        .env("LC_ALL", "C.UTF-8")
-        .env("BINARY", GODWIT)
-        .env("GODWIT_SOCKET", cluster.socket(0))
+    let output = ansible(&cluster, "ansible-inventory", dir.path())
+        .arg("--list")
         .output();
     let output = match output {
         Err(error) if error.kind() == ErrorKind::NotFound => {

@@ -181,7 +181,7 @@ fn operate(cluster: &Cluster, random: &mut Random) -> bool {
         "node drain b --timeout 20;node drain b --abort;node uncordon b",
     ]);
     let commands = commands.replace("VM", random.one_of(&VMS));
-    let run = |command: &str| cluster.ask(0, &command.split(' ').collect::<Vec<_>>()).code;
+    let run = |command: &str| cluster.ask(0, command).code;
     let codes: Vec<_> = commands.split(';').map(run).collect();
     eprintln!("{commands}: {codes:?}");
     codes[0] == Some(0)
@@ -194,10 +194,7 @@ fn a_plan_that_passes_applies_in_any_order_and_leaves_nothing_to_do() {
         setting("GODWIT_APPLY_SEED", 1),
     );
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
-    cluster.until("the cluster has the current level", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    cluster.until_current_level();
     let client =
         Client::new(Endpoint::socket(cluster.socket(0))).with_retries(crate::support::PATIENCE);
     let warnings = RefCell::new(String::new());

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use godwit_lab::S3Server;
-use godwit_proto::api::{BootBackup, ProblemKind};
+use godwit_proto::api::{BootBackup, Job, ProblemKind};
 use godwit_testkit::skipped;
 use serde_json::Value;
 
@@ -16,6 +16,7 @@ use super::full_pools::SmallPool;
 use super::snapshots::FAST_WRITES;
 use super::volume_safety::WRITES;
 use crate::reach::{in_own_namespaces, shell};
+use crate::support::{items, succeed};
 
 const PASSWORD: &str = "correct horse";
 
@@ -72,7 +73,6 @@ fn restic(repository: &str, arguments: &str) -> Option<Vec<u8>> {
 fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_cluster() {
     let target = tempfile::tempdir().unwrap();
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     cluster.create_target(target.path());
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
@@ -157,14 +157,11 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
     let cluster = Cluster::of(1);
     let [target, earlier, empty] =
         ["backups", "earlier", "empty"].map(|name| cluster.lab.dir().join(name));
-    let copy_to = |copy| {
-        let copied = Command::new("cp").arg("-a").args([&target, copy]).status();
-        assert!(copied.unwrap().success());
-    };
+    let copy_to = |copy| succeed(Command::new("cp").arg("-a").args([&target, copy]));
     cluster.create_target(&target);
     copy_to(&empty);
     cluster.import_volume();
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     let back_up = || cluster.back_up()["backup"].as_str().unwrap().to_owned();
     let problem_of = |kind| {
         let mut all = cluster.api(0).problems().wait().unwrap().items.into_iter();
@@ -222,10 +219,7 @@ fn a_target_that_goes_back_in_time_is_a_problem_until_the_loss_is_accepted() {
 
     // If the data remains, it outlasts the VM and a prune.
     let lost = back_up();
-    let listed = cluster.run(0, "backup list")["items"]
-        .as_array()
-        .unwrap()
-        .len();
+    let listed = items(&cluster.run(0, "backup list")).len();
     for folder in ["snapshots", "catalog"] {
         fs::remove_file(target.join(folder).join(&lost)).unwrap();
     }
@@ -271,7 +265,7 @@ fn files_are_listed_and_extracted_from_a_backup() {
     let cluster = Cluster::of(1);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.run(0, &format!("volume create v --from {}", path("image")));
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     let id = cluster.back_up()["backup"].as_str().unwrap().to_owned();
     assert_eq!(cluster.run(0, "backup ls g")["items"][0]["id"], id);
     assert_eq!(
@@ -290,17 +284,14 @@ fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_kill
     let mut cluster = Cluster::of(1);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     let request = BootBackup {
         backup: cluster.back_up()["backup"].as_str().unwrap().into(),
         ..BootBackup::default()
     };
     let count = |cluster: &Cluster, kind: &str| {
-        Some(
-            cluster.ask(0, &[kind, "list"]).document["items"]
-                .as_array()?
-                .len(),
-        )
+        let list = cluster.ask(0, &format!("{kind} list")).document;
+        list["items"].as_array().map(Vec::len)
     };
     for is_killed in [false, true] {
         cluster
@@ -311,15 +302,13 @@ fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_kill
         cluster.await_flush(0);
         assert_eq!(count(&cluster, "vm"), Some(2));
         if is_killed {
-            cluster.kill(0);
-            cluster.start(0);
+            cluster.restart(0);
         } else {
             cluster.run(0, "job cancel boot-test-g");
         }
         cluster.until("only the original is left", |cluster| {
-            (["vm", "volume"].map(|kind| count(cluster, kind)) == [Some(1); 2]
-                && cluster.process_ids(0).is_empty())
-            .then_some(())
+            ["vm", "volume"].map(|kind| count(cluster, kind)) == [Some(1); 2]
+                && cluster.process_ids(0).is_empty()
         });
         assert_eq!(cluster.run(0, "job show boot-test-g")["state"], "failed");
     }
@@ -337,70 +326,46 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
     let cluster = Cluster::of(1);
     let server = S3Server::start(&cluster.lab.dir().join("s3")).unwrap();
     let location = format!("s3://{}/a b/vms", S3Server::BUCKET);
-    let create = |secret: &str| {
-        let mut command = cluster.lab.operator_command(0);
-        command.args([
-            "backup",
-            "target",
-            "create",
-            "offsite",
-            &location,
-            "--endpoint",
-            &format!("http://{}", server.address()),
-        ]);
-        command.args(cluster.repository(Path::new("")).split_whitespace());
+    let with_secret = |line: &str, secret: &str| {
+        let mut command = cluster.command(0, line);
+        command.envs(S3Server::CREDENTIALS);
         command
-            .envs(S3Server::CREDENTIALS)
             .env("AWS_SECRET_ACCESS_KEY", secret)
             .output()
             .unwrap()
     };
-    assert!(String::from_utf8_lossy(&create("wrong").stderr).contains("credentials"));
-    let created = create(S3Server::CREDENTIALS[1].1);
+    let (endpoint, password) = (server.address(), cluster.repository(Path::new("")));
+    let create = format!(
+        "backup target create offsite '{location}' --endpoint http://{endpoint} {password}"
+    );
+    assert!(String::from_utf8_lossy(&with_secret(&create, "wrong").stderr).contains("credentials"));
+    let created = with_secret(&create, S3Server::CREDENTIALS[1].1);
     assert!(created.status.success(), "{created:?}");
     // The rejected credentials come last, and must not replace the working ones.
     for (secret, works) in [(S3Server::CREDENTIALS[1].1, true), ("wrong", false)] {
-        let mut command = cluster.lab.operator_command(0);
-        command
-            .args(["backup", "target", "set-credentials", "offsite"])
-            .envs(S3Server::CREDENTIALS);
-        let replaced = command
-            .env("AWS_SECRET_ACCESS_KEY", secret)
-            .output()
-            .unwrap();
+        let replaced = with_secret("backup target set-credentials offsite", secret);
         assert_eq!(replaced.status.success(), works, "{replaced:?}");
     }
 
     // The guest's region comes last, behind more data than the worker can hold.
     let image = cluster.lab.dir().join("data.raw");
-    fs::write(
-        &image,
-        Vec::from_iter((1..12_u64 << 20).flat_map(|word| {
-            word.pow(2)
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                .to_le_bytes()
-        })),
-    )
-    .unwrap();
+    let words = (1..12_u64 << 20).map(|word| word.pow(2).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    fs::write(&image, Vec::from_iter(words.flat_map(u64::to_le_bytes))).unwrap();
     cluster.run(0, &format!("volume create data --from {}", image.display()));
     cluster.run(0, "volume create v --size 32M");
     cluster.create_with(
-        0,
         "g",
-        "never",
         &FAST_WRITES.replace("blk=", "blk=1,"),
-        &["--disk", "data", "--disk", "v"],
+        "--disk data --disk v",
     );
     let before = cluster.await_flush(0);
     cluster.run(0, "backup create g --detach");
-    while cluster
-        .api(0)
-        .show::<godwit_proto::api::Job>("backup-g")
-        .wait()
-        .unwrap()
-        .progress
-        .is_none_or(|progress| !progress.step.starts_with("backing up"))
-    {
+    let job = cluster.api(0).show::<Job>("backup-g");
+    let is_copying = |job: Job| {
+        job.progress
+            .is_some_and(|progress| progress.step.starts_with("backing up"))
+    };
+    while !is_copying(job.wait().unwrap()) {
         assert_ne!(cluster.run(0, "job show backup-g")["state"], "failed");
     }
     server.set_frozen(true);
@@ -415,14 +380,8 @@ fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment(
         (before..during).contains(&moment),
         "{before} {moment} {during}"
     );
-    restic(
-        &format!(
-            "s3:http://{}/{}/a b/vms",
-            server.address(),
-            S3Server::BUCKET
-        ),
-        "check --read-data",
-    );
+    let repository = format!("s3:http://{endpoint}/{}/a b/vms", S3Server::BUCKET);
+    restic(&repository, "check --read-data");
 
     let id = cluster.run(0, "backup list")["items"][0]["id"]
         .as_str()
@@ -439,9 +398,7 @@ fn a_full_or_missing_target_and_a_small_pool_fail_with_their_cause() {
     }
     let target = tempfile::tempdir().unwrap();
     let dir = target.path().display();
-    shell(&format!(
-        "ip link set lo up; mount -t tmpfs -o size=16m none {dir}"
-    ));
+    shell(&format!("mount -t tmpfs -o size=16m none {dir}"));
     let cluster = Cluster::of(1);
     let _pool = SmallPool::mount(&cluster, 0, 16);
     cluster.create_target(target.path());
@@ -482,13 +439,7 @@ fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retentio
     let mut cluster = Cluster::of(3);
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
-    cluster.create_with(
-        0,
-        "g",
-        "never",
-        WRITES,
-        &["--disk", "v", "--label", "tier=prod"],
-    );
+    cluster.create_with("g", WRITES, "--disk v --label tier=prod");
     cluster.create(0, "other", "never");
     let now = jiff::Timestamp::now();
     let [first, second, end] =
@@ -501,11 +452,7 @@ fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retentio
             second.strftime("%H:%M")
         ),
     );
-    let leader = cluster.run(0, "cluster status")["leader"]["name"].clone();
-    let leader = super::NAMES
-        .iter()
-        .position(|name| leader == *name)
-        .unwrap();
+    let leader = cluster.leader(0);
     for time in [first, end] {
         std::thread::sleep(jiff::Timestamp::now().duration_until(time).unsigned_abs());
         cluster.kill(leader);
@@ -514,9 +461,7 @@ fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retentio
     }
     let jobs = cluster.run(0, "job list");
     let count = |name: &str| {
-        jobs["items"]
-            .as_array()
-            .unwrap()
+        items(&jobs)
             .iter()
             .filter(|job| job["name"] == name && job["state"] == "succeeded")
             .count()
@@ -526,11 +471,5 @@ fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retentio
         [2, 0, 2],
         "{jobs}"
     );
-    assert_eq!(
-        cluster.run(0, "backup list")["items"]
-            .as_array()
-            .unwrap()
-            .len(),
-        1
-    );
+    assert_eq!(items(&cluster.run(0, "backup list")).len(), 1);
 }

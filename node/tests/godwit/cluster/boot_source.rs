@@ -4,18 +4,14 @@ use std::fs;
 
 use godwit_guest::guest_process::client::Client;
 
-use super::{Cluster, NAMES};
-use crate::reach::{in_own_namespaces, shell};
+use super::Cluster;
+use crate::reach::in_own_namespaces;
 use crate::run_boot_source::{OVMF, printed_uuid, uefi_disk_and_firmware};
 use crate::run_image::image;
 
 impl Cluster {
-    fn run_words(&self, command: &str) -> serde_json::Value {
-        self.done(0, &command.split(' ').collect::<Vec<_>>())
-    }
-
     fn migrate_and_reset(&self, target: usize) {
-        self.run_words(&format!("vm migrate web --target {}", NAMES[target]));
+        self.migrate(0, "web", target);
         self.until("the VM is reset", |cluster| {
             let mut client = Client::connect(cluster.sockets(target).first()?).ok()?;
             client.reset().ok()
@@ -23,12 +19,10 @@ impl Cluster {
     }
 
     fn delete_web(&self) {
-        self.run_words("vm stop web --force");
-        self.run_words("vm delete web");
+        self.run(0, "vm stop web --force");
+        self.run(0, "vm delete web");
         self.until("its logs are gone", |cluster| {
-            (0..2)
-                .all(|node| cluster.sockets(node).is_empty())
-                .then_some(())
+            (0..2).all(|node| cluster.sockets(node).is_empty())
         });
     }
 
@@ -48,32 +42,33 @@ fn a_vm_created_from_volumes_boots_their_os_also_after_a_migration() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let dir = tempfile::tempdir().unwrap();
     let (Some(system), Some(uefi)) = (image(dir.path()), uefi_disk_and_firmware(dir.path())) else {
         return;
     };
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     for (name, file) in [("system", &system), ("uefi", &uefi)] {
-        cluster.done(0, &["image", "import", file]);
-        cluster.run_words(&format!("volume create {name} --image {name} --node a"));
+        cluster.run(0, &format!("image import {file}"));
+        cluster.run(0, &format!("volume create {name} --image {name} --node a"));
     }
-    cluster.run_words("volume create blank --size 1M --node a");
+    cluster.run(0, "volume create blank --size 1M --node a");
 
     for disks in ["blank", "system --payload"] {
-        cluster.run_words(&format!("vm create web --memory 32M --disk {disks}"));
+        cluster.run(0, &format!("vm create web --memory 32M --disk {disks}"));
         assert!(!cluster.booted_from_disk(0), "{disks}");
         cluster.delete_web();
     }
 
-    cluster.run_words("vm create web --memory 32M --disk blank --disk system");
+    cluster.run(0, "vm create web --memory 32M --disk blank --disk system");
     assert!(cluster.booted_from_disk(0));
     cluster.migrate_and_reset(1);
     assert!(cluster.booted_from_disk(1));
     cluster.delete_web();
 
-    let vm = cluster.run_words("vm create web --memory 128M --kernel disk --disk uefi,slot=9");
+    let vm = cluster.run(
+        0,
+        "vm create web --memory 128M --kernel disk --disk uefi,slot=9",
+    );
     let uuid = |node| {
         printed_uuid(&cluster.until("the firmware runs", |cluster| cluster.last_line(node, "=")))
     };
@@ -82,13 +77,7 @@ fn a_vm_created_from_volumes_boots_their_os_also_after_a_migration() {
     assert_eq!(vm["id"], uuid(1));
 
     fs::remove_file(OVMF).unwrap();
-    let rejected = cluster.answered(0, &["vm", "migrate", "web", "--target", "a"]);
-    assert!(
-        rejected
-            .stderr
-            .contains("none is installed on the target node"),
-        "{}",
-        rejected.stderr
-    );
+    let reason = "none is installed on the target node";
+    cluster.fails(0, "vm migrate web --target a", reason);
     assert_eq!(cluster.runs_on(0, "web"), Some(1));
 }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::process::Command;
 
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
@@ -13,10 +12,10 @@ use serde_json::{Value, json};
 use super::remote::{ask, client, serve_api};
 use super::sites::Site;
 use super::{Cluster, NAMES};
-use crate::support::{GODWIT, PATIENCE, Running, free_address};
+use crate::support::{PATIENCE, Running, cli, free_address, godwit};
 
 impl Cluster {
-    fn credentials_of(&self, node: usize) -> Credentials {
+    pub(super) fn credentials_of(&self, node: usize) -> Credentials {
         Credentials::load(&self.nodes[node].dir.join("identity"))
             .unwrap()
             .0
@@ -24,7 +23,7 @@ impl Cluster {
 
     fn await_ca(&self, what: &str, is_reached: impl Fn(&Value) -> bool) {
         self.until(what, |cluster| {
-            is_reached(&cluster.run(0, "cluster ca status")).then_some(())
+            is_reached(&cluster.run(0, "cluster ca status"))
         });
     }
 
@@ -51,41 +50,25 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     let address = free_address();
     serve_api(&mut cluster, 1, &address);
     let api = format!("https://{address}");
-    let connects = |identity: &Path| {
-        ask(&api, identity, &["node", "list", "--stale"])
-            .status
-            .success()
-    };
-    cluster.until("feature level 3", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    let connects = |identity: &Path| ask(&api, identity, "node list --stale").status.success();
+    cluster.until_current_level();
     cluster.create(0, "web", "never");
     let home = cluster.until_running(0, "web");
     let process = cluster.process_ids(home);
     let dirs = cluster.lab.data_dirs();
     let old_client = client(&dirs[0], "old");
-    cluster.until("the client pins node b", |_| {
-        connects(&old_client).then_some(())
-    });
+    cluster.until("the client pins node b", |_| connects(&old_client));
 
     let lab = cluster.lab.dir().to_owned();
     let create_token = |cluster: &Cluster, name: &str| {
-        let file = lab.join(name);
+        let file = lab.join(name).display().to_string();
         cluster.run(
             0,
-            &format!(
-                "identity create {name} --role admin --out {}",
-                file.display()
-            ),
+            &format!("identity create {name} --role admin --out {file}"),
         );
     };
     let accepts_token = |name: &str| {
-        let arguments = ["node", "list", "--api", &api, "--token-file", name];
-        let output = Command::new(GODWIT)
-            .current_dir(&lab)
-            .args(arguments)
-            .output();
-        output.unwrap().status.success()
+        godwit(&lab, &format!("node list --api {api} --token-file {name}")).code == Some(0)
     };
     create_token(&cluster, "before");
 
@@ -112,11 +95,10 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     assert!(connects(&old_client) && connects(&new_client));
     create_token(&cluster, "after");
     cluster.until("both tokens work", |_| {
-        (accepts_token("before") && accepts_token("after")).then_some(())
+        accepts_token("before") && accepts_token("after")
     });
     let [old_watch, mut new_watch] = [&old_client, &new_client].map(|identity| {
-        let mut command = Command::new(GODWIT);
-        command.args(["event", "watch", "-o", "json", "--api", &api, "--identity"]);
+        let mut command = cli(&format!("event watch -o json --api {api} --identity"));
         let mut watch = Running::spawn(&lab, command.arg(identity));
         watch.line("");
         watch
@@ -125,26 +107,21 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     old_watch.end_within(PATIENCE);
     assert!(!new_watch.is_over());
     drop(new_watch);
-    cluster.until("the new token still works", |_| {
-        accepts_token("after").then_some(())
-    });
+    cluster.until("the new token still works", |_| accepts_token("after"));
     assert!(!accepts_token("before"));
     cluster.until("the old CA and its key are gone", |_| {
         let has_key = dirs
             .iter()
             .any(|dir| dir.join("identity/authority.key").exists());
-        (!has_key && !connects(&old_client)).then_some(())
+        !has_key && !connects(&old_client)
     });
     cluster.until("node a trusts only the new CA", |cluster| {
-        (cluster.credentials_of(0).certificates.trusted().len() == 1).then_some(())
+        cluster.credentials_of(0).certificates.trusted().len() == 1
     });
     assert_eq!(cluster.process_ids(home), process);
 
-    cluster.kill(1);
-    cluster.start(1);
-    cluster.until("node b serves the API again", |_| {
-        connects(&new_client).then_some(())
-    });
+    cluster.restart(1);
+    cluster.until("node b serves the API again", |_| connects(&new_client));
     assert!(!connects(&old_client));
     let joined = cluster.add(Site::shared());
     cluster.lab.join(joined).unwrap();
@@ -201,6 +178,6 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     });
     cluster.lab.start_with(1, |_| {}).unwrap();
     cluster.until("a former node learns of the restore", |_| {
-        dirs[1].join("locked-out").exists().then_some(())
+        dirs[1].join("locked-out").exists()
     });
 }

@@ -11,13 +11,11 @@ use std::thread;
 use std::time::Duration;
 
 use godwit_testkit::until_within;
-use rustix::process::{Signal, kill_process};
 
-use super::networks::make_bridge;
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES};
-use crate::reach::in_own_namespaces;
-use crate::support::{GODWIT, say_skipped};
+use crate::reach::{in_own_namespaces, make_bridge};
+use crate::support::{GODWIT, say_skipped, succeed, words};
 
 /// A system starts in a minute or two without KVM, and later on a busy machine.
 const BOOT: Duration = Duration::from_secs(600);
@@ -28,7 +26,11 @@ struct Guest<'a> {
     ask: usize,
 }
 
-impl Guest<'_> {
+impl<'a> Guest<'a> {
+    fn asked_at(cluster: &'a Cluster, ask: usize) -> Self {
+        Self { cluster, ask }
+    }
+
     /// `godwit vm ssh` with a command for the guest, ended after so many seconds: a connection that the guest forgets in a
     /// reboot would last for ever.
     fn ssh(&self, seconds: &str, command: &str) -> Command {
@@ -59,7 +61,7 @@ impl Guest<'_> {
             if output.status.success() && is_so(&text) {
                 return Ok(text);
             }
-            let log = self.cluster.ask(self.ask, &["vm", "logs", "web"]);
+            let log = self.cluster.ask(self.ask, "vm logs web");
             let console = log.document["text"].as_str().unwrap_or(&log.stderr);
             Err(format!("{output:?}\nconsole:\n{console}"))
         })
@@ -80,14 +82,15 @@ fn serve(listener: &TcpListener, done: &AtomicBool) -> usize {
 }
 
 fn create_key(dir: &Path) {
-    let key = Command::new("ssh-keygen")
-        .args(["-q", "-t", "ed25519", "-N", "", "-f"])
-        .arg(dir.join("key"))
-        .status();
-    assert!(key.unwrap().success());
+    let key = dir.join("key");
+    succeed(
+        Command::new("ssh-keygen")
+            .args(words("-q -t ed25519 -N '' -f"))
+            .arg(key),
+    );
 }
 
-fn lives_through_everything(options: &[&str]) {
+fn lives_through_everything(options: &str) {
     let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
         return say_skipped("GODWIT_CLOUD_IMAGE names no image");
     };
@@ -99,39 +102,16 @@ fn lives_through_everything(options: &[&str]) {
     cluster.use_accelerator_for_linux();
     let dir = cluster.lab.dir().to_owned();
     create_key(&dir);
-    let [pool, key] = ["pool", "key.pub"].map(|file| dir.join(file).to_str().unwrap().to_owned());
-    std::fs::create_dir(&pool).unwrap();
-    cluster.done(
-        0,
-        &[
-            "pool", "create", "shared", "--kind", "shared", "--path", &pool,
-        ],
-    );
-    cluster.reached_by("shared", 3);
+    let key = dir.join("key.pub").display().to_string();
+    cluster.create_pool("shared", "shared");
     let image = image.to_str().unwrap();
-    cluster.done(0, &["image", "import", image, "--name", "debian"]);
+    cluster.run(0, &format!("image import {image} --name debian"));
     // The SSH session has a rule and the download has none. Both must survive the migrations.
     cluster.run(0, "security-group create ssh --allow tcp:22");
-    let create = [
-        "vm",
-        "create",
-        "web",
-        "--image",
-        "debian",
-        "--ssh-key",
-        &key,
-        "--pool",
-        "shared",
-    ];
-    cluster.done(
-        0,
-        &[&create[..], &["--failover", "restart"], options].concat(),
-    );
+    let create = format!("vm create web --image debian --ssh-key {key} --pool shared");
+    cluster.run(0, &format!("{create} --failover restart {options}"));
 
-    let guest = Guest {
-        cluster: &cluster,
-        ask: 1,
-    };
+    let guest = Guest::asked_at(&cluster, 1);
     assert_eq!(guest.until("hostname", |_| true), "web");
     let size = guest.run("df --output=size -BG / | tail -1").unwrap();
     let size: u32 = size.trim_end_matches('G').trim().parse().unwrap();
@@ -154,9 +134,7 @@ fn lives_through_everything(options: &[&str]) {
             let server = scope.spawn(|| serve(&listener, &done));
             let session = scope.spawn(|| guest.ssh("900", &download).output().unwrap());
             thread::sleep(Duration::from_secs(3));
-            let migrate = [
-                "vm", "migrate", "web", "--target", NAMES[to], "--mode", mode,
-            ];
+            let migrate = format!("vm migrate web --target {} --mode {mode}", NAMES[to]);
             let moved = cluster.answered(0, &migrate);
             thread::sleep(Duration::from_secs(3));
             done.store(true, Ordering::Release);
@@ -166,21 +144,16 @@ fn lives_through_everything(options: &[&str]) {
         let text = String::from_utf8_lossy(&received.stdout);
         assert_eq!(text.trim(), sent.to_string(), "{mode}: {received:?}");
         cluster.until("the guest needs one node", |cluster| {
-            let web = cluster.answered(0, &["vm", "show", "web"]).document;
-            web["memory_from"].is_null().then_some(())
+            let web = cluster.answered(0, "vm show web").document;
+            web["memory_from"].is_null()
         });
         at = to;
     }
 
     guest.run("echo kept | sudo tee /kept && sync").unwrap();
-    for process in cluster.process_ids(at) {
-        kill_process(process, Signal::KILL).unwrap();
-    }
+    cluster.kill_guests(at);
     cluster.kill(at);
-    let guest = Guest {
-        cluster: &cluster,
-        ask: (at + 1) % 3,
-    };
+    let guest = Guest::asked_at(&cluster, (at + 1) % 3);
     assert_eq!(guest.until("cat /kept", |_| true), "kept");
     assert_ne!(cluster.runs_on(guest.ask, "web"), Some(at));
 }
@@ -188,13 +161,13 @@ fn lives_through_everything(options: &[&str]) {
 #[test]
 #[ignore = "needs an image, and minutes"]
 fn a_cloud_image_lives_through_everything_long_form() {
-    lives_through_everything(&[]);
+    lives_through_everything("");
 }
 
 #[test]
 #[ignore = "needs an image, and minutes"]
 fn a_cloud_image_with_firmware_lives_through_everything_long_form() {
-    lives_through_everything(&["--firmware"]);
+    lives_through_everything("--firmware");
 }
 
 #[test]
@@ -203,7 +176,7 @@ fn a_cloud_image_with_cloudhv_firmware_lives_through_everything_long_form() {
     let Ok(firmware) = std::env::var("GODWIT_CLOUDHV") else {
         return say_skipped("GODWIT_CLOUDHV names no CLOUDHV.fd");
     };
-    lives_through_everything(&["--firmware", &firmware]);
+    lives_through_everything(&format!("--firmware {firmware}"));
 }
 
 #[test]
@@ -235,10 +208,7 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
             kept.path().join("key.pub").display()
         ),
     );
-    let guest = Guest {
-        cluster: &cluster,
-        ask: 0,
-    };
+    let guest = Guest::asked_at(&cluster, 0);
     guest.until("systemctl is-active qemu-guest-agent", |_| true);
     // The agent's channel is part of the migrated state.
     cluster.run(0, "vm migrate web --to b");
@@ -264,12 +234,9 @@ fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() 
     cluster.run(0, "backup verify web --boot --boot-timeout 600");
     cluster.run(0, "backup restore web");
     cluster.run(0, "vm start web");
-    let guest = Guest {
-        cluster: &cluster,
-        ask: 0,
-    };
+    let guest = Guest::asked_at(&cluster, 0);
     assert_eq!(guest.until("cat /kept", |_| true), "kept");
-    let stopped = cluster.answered(0, &["vm", "stop", "web", "--grace", "200"]);
+    let stopped = cluster.answered(0, "vm stop web --grace 200");
     assert!(
         stopped.code == Some(0) && !stopped.stderr.contains("forced"),
         "{}",

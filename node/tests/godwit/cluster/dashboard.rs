@@ -1,10 +1,9 @@
 //! The dashboard that a node serves over HTTPS. The browser tests cover the page and OpenID Connect.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use data_encoding::BASE64;
 use serde_json::{Value, json};
@@ -125,22 +124,10 @@ fn a_dashboard_session_has_only_the_rights_of_its_token_and_ends_with_them() {
     let [cert, key] =
         ["cert.pem", "key.pem"].map(|file| dir.path().join(file).display().to_string());
     let mut cluster = Cluster::of(1);
-    cluster.kill(0);
-    cluster.start_as(
-        0,
-        &[
-            "--dashboard-listen",
-            &address,
-            "--dashboard-cert",
-            &cert,
-            "--dashboard-key",
-            &key,
-        ],
-        &[],
-    );
-    cluster.until("feature level 3", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    let options =
+        format!("--dashboard-listen {address} --dashboard-cert {cert} --dashboard-key {key}");
+    cluster.restart_with(0, &options);
+    cluster.until_current_level();
     let [red, blue] = ["red", "blue"].map(|project| {
         cluster.run(0, &format!("project create {project}"));
         cluster.run(
@@ -192,7 +179,7 @@ fn a_dashboard_session_has_only_the_rights_of_its_token_and_ends_with_them() {
                     && source.starts_with("127.0.0.1:")
             })
         };
-        (has("identity red/ci", "succeeded") && has("unknown", "denied")).then_some(())
+        has("identity red/ci", "succeeded") && has("unknown", "denied")
     });
 
     let bind = "--role viewer --oidc-issuer https://login.example/ --oidc-email Eve@example.org";

@@ -3,20 +3,19 @@
 //! `GODWIT_MBR_IMAGE` names its disk, from `chaos-tests/nested/mbr-image.sh`. `cloud_image.rs` describes
 //! `GODWIT_CLOUD_PROCESSOR`.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use serde_json::Value;
 
-use super::networks::{create_network, has_network, make_bridge};
+use super::networks::{create_lan, until_all_have};
 use super::sites::Site;
 use super::{Cluster, Leases};
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::{in_own_namespaces, make_bridge, shell};
 use crate::support::{GODWIT, PATIENCE, say_skipped};
 
 const TOOLS: [&str; 6] = [
@@ -227,7 +226,7 @@ impl<'a> Debian<'a> {
 impl Drop for Debian<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            let shown = self.cluster.ask(0, &["vm", "show", "web"]);
+            let shown = self.cluster.ask(0, "vm show web");
             eprintln!("--- vm show\n{:#}\n{}", shown.document, shown.stderr);
             eprintln!("--- serial log\n{}", self.serial_log());
             let script = "set +e; dmesg | tail -n 200; journalctl -b -p warning -n 50 --no-pager
@@ -256,11 +255,8 @@ pub(super) fn two_nodes() -> Cluster {
     let mut cluster = Cluster::formed(Leases::Default, sites);
     cluster.use_accelerator_for_linux();
     cluster.reached_by("default", 2);
-    create_network(&cluster, "lan", "br0", 2);
-    cluster.until("both nodes have the NAT network", |cluster| {
-        let all = (0..2).all(|node| has_network(cluster, node, "default"));
-        all.then_some(())
-    });
+    create_lan(&cluster);
+    until_all_have(&cluster, "default");
     cluster
 }
 
@@ -325,7 +321,7 @@ fn migrate(web: &Debian<'_>) {
     web.cluster.until("the VM needs only node b", |cluster| {
         let shown = cluster.run(0, "vm show web");
         let is_settled = shown["moving"].is_null() && shown["memory_from"].is_null();
-        (is_settled && cluster.runs_on(0, "web") == Some(1)).then_some(())
+        is_settled && cluster.runs_on(0, "web") == Some(1)
     });
 }
 

@@ -114,15 +114,11 @@ fn import_and_migrate(layout: &str, firmware: &str, interface: &str) {
         ),
     );
     let socket = format!("--socket={}", cluster.socket(0).display());
-    let _screen = Running::start(
-        source.path(),
-        &["vm", "screen", "web", "--no-viewer", "--port=5900", &socket],
-    );
+    let screen = format!("vm screen web --no-viewer --port=5900 {socket}");
+    let _screen = Running::start(source.path(), &screen);
     check_guest(&cluster, &names, RED);
     cluster.run(0, "vm migrate web --to b");
-    cluster.until("the VM runs on node b", |cluster| {
-        (cluster.runs_on(0, "web") == Some(1)).then_some(())
-    });
+    cluster.until_running_on(0, "web", |node| node == 1);
     check_guest(&cluster, &names, GREEN);
 }
 

@@ -1,19 +1,15 @@
 //! Clusters that have lost their majority, or all of their state.
 
 use std::fs;
-use std::process::Command;
 
 use super::volume_safety::WRITES;
 use super::{CHECKS_MEMORY, Cluster};
-use crate::support::GODWIT;
+use crate::support::{assert_contains, cli};
 
 impl Cluster {
     /// Runs `godwit cluster` on a node's directory. Returns whether it succeeded, and its messages.
     fn offline(&self, node: usize, command: &str) -> (bool, String) {
-        let output = Command::new(GODWIT)
-            .arg("cluster")
-            .args(command.split(' '))
-            .arg("--data-dir")
+        let output = cli(&format!("cluster {command} --data-dir"))
             .arg(&self.nodes[node].dir)
             .output()
             .unwrap();
@@ -38,9 +34,9 @@ impl Cluster {
 #[test]
 fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     let mut cluster = Cluster::with_short_leases(5);
-    cluster.create_with(0, "kept", "never", CHECKS_MEMORY, &["--node", "a"]);
-    cluster.create_with(0, "ha", "restart", CHECKS_MEMORY, &["--node", "c"]);
-    cluster.create_with(0, "zombie", "never", CHECKS_MEMORY, &["--node", "d"]);
+    cluster.create_with("kept", CHECKS_MEMORY, "--node a");
+    cluster.create_with("ha", CHECKS_MEMORY, "--failover restart --node c");
+    cluster.create_with("zombie", CHECKS_MEMORY, "--node d");
     let kept = cluster.process_ids(0);
     cluster.kill(1);
     cluster.offline_fails(1, "recover --lost c,d,e --yes", "but they respond: ");
@@ -66,9 +62,7 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     );
     cluster.start(0);
     cluster.until("both survivors are ready", |cluster| {
-        (cluster.ask(1, &["cluster", "status"]).document["nodes"]
-            == serde_json::json!({"ready": 2}))
-        .then_some(())
+        cluster.status(1)["nodes"] == serde_json::json!({"ready": 2})
     });
     cluster.run(1, "volume show late");
     assert!(cluster.until_running(1, "ha") < 2);
@@ -82,13 +76,9 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     }
     for node in 2..5 {
         assert_ne!(cluster.ended(node), Some(0));
-        assert!(
-            fs::read_to_string(cluster.lab.log(node))
-                .unwrap()
-                .contains("recovered without it")
-        );
+        assert_contains(&cluster.log(node), "recovered without it");
         cluster.until("its VMs are off", |cluster| {
-            cluster.process_ids(node).is_empty().then_some(())
+            cluster.process_ids(node).is_empty()
         });
     }
     cluster.run(0, "vm migrate kept --to b");
@@ -137,7 +127,7 @@ fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
         cluster.until_ready(0);
         cluster.run(0, "vm start g");
         assert!(cluster.found_after_boot(0) >= flushed);
-        let now = cluster.run(0, "vm show g")["epoch"].as_u64().unwrap();
+        let now = cluster.epoch("g");
         assert!(std::mem::replace(&mut epoch, now) < now);
     }
     cluster.run(0, "backup create g");

@@ -7,23 +7,14 @@ use godwit_proto::process::GuestState;
 use godwit_testkit::stays_true;
 use rustix::process::{Signal, kill_process};
 
-use super::{CHECKS_MEMORY, Cluster, NAMES};
+use super::{CHECKS_MEMORY, Cluster};
 
 impl Cluster {
     /// A guest with a volume of 16 MiB in a pool that all nodes share. Returns the pool.
     pub(super) fn create_on_shared_disk(&self, name: &str, cmdline: &str) -> PathBuf {
-        let pool = self.lab.dir().join("shared");
-        std::fs::create_dir(&pool).unwrap();
-        let path = pool.to_str().unwrap();
-        self.done(
-            0,
-            &[
-                "pool", "create", "shared", "--kind", "shared", "--path", path,
-            ],
-        );
+        let pool = self.create_pool("shared", "shared");
         self.run(0, "volume create root --pool shared --size 16M");
-        self.reached_by("shared", self.nodes.len());
-        self.create_with(0, name, "restart", cmdline, &["--disk", "root"]);
+        self.create_with(name, cmdline, "--failover restart --disk root");
         pool
     }
 }
@@ -40,7 +31,7 @@ fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
     let runs = |cluster: &Cluster| cluster.processes(home) == [GuestState::Running];
     // Three times the node's lease.
     stays_true(Duration::from_secs(9), "the VM runs", || runs(&cluster));
-    assert_eq!(cluster.ask(home, &["node", "cordon", "a"]).code, Some(71));
+    assert_eq!(cluster.ask(home, "node cordon a").code, Some(71));
     // Its own daemon is not needed either.
     cluster.kill(home);
     stays_true(Duration::from_secs(4), "the VM runs", || runs(&cluster));
@@ -52,7 +43,7 @@ fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_ther
     cluster.create_on_shared_disk("db", CHECKS_MEMORY);
     let first = cluster.until_running(0, "db");
     let second = (first + 1) % 3;
-    cluster.done(first, &["vm", "migrate", "db", "--target", NAMES[second]]);
+    cluster.migrate(first, "db", second);
     cluster.until_running_on(first, "db", |host| host == second);
     assert_eq!(cluster.processes(second), [GuestState::Running]);
     // The daemon is dead and the guest lives: nobody else runs it, whatever was decided.
@@ -73,7 +64,5 @@ fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_ther
     for victim in victims {
         kill_process(victim, Signal::KILL).unwrap();
     }
-    cluster.until("it runs elsewhere", |cluster| {
-        (elsewhere(cluster) == 1).then_some(())
-    });
+    cluster.until("it runs elsewhere", |cluster| elsewhere(cluster) == 1);
 }

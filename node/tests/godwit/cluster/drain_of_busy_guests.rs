@@ -6,7 +6,8 @@ use godwit_testkit::{Load, claim};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 
-use super::{Cluster, NAMES};
+use super::volume_safety::assert_no_write_lost;
+use super::{Cluster, index_of};
 use crate::support::field;
 
 /// What each guest does: it checks 512 KiB of its memory and writes to its disk, and says so. Its processor wakes up 20 times
@@ -19,18 +20,17 @@ const LONGEST_GAP_NS: u64 = 10_000_000_000;
 
 impl Cluster {
     /// Makes a guest with a disk on node a, and returns the id of its volume.
-    fn make_on_a(&self, name: &str, volume: &[&str], more: &[&str]) -> String {
-        let create = ["volume", "create", name, "--size", "1M", "--node", "a"];
-        let volume = self.done(0, &[&create[..], volume].concat());
-        let create = ["vm", "create", name, "--no-start", "--cmdline", WRITES];
-        let small = ["--memory", "24M", "--disk", name];
-        self.done(0, &[&create[..], &small, more].concat());
+    fn make_on_a(&self, name: &str, volume: &str, more: &str) -> String {
+        let volume = format!("volume create {name} --size 1M --node a {volume}");
+        let volume = self.run(0, &volume);
+        let create = format!("vm create {name} --no-start --cmdline '{WRITES}' --memory 24M");
+        self.run(0, &format!("{create} --disk {name} {more}"));
         volume["id"].as_str().unwrap().to_owned()
     }
 
     /// The guests by name, as the cluster lists them.
     fn guests_by_name(&self) -> BTreeMap<String, Value> {
-        let mut list = self.done(0, &["vm", "list"]);
+        let mut list = self.run(0, "vm list");
         let guests = list["items"].as_array_mut().unwrap().drain(..);
         let name = |guest: &Value| guest["name"].as_str().unwrap().to_owned();
         guests.map(|guest| (name(&guest), guest)).collect()
@@ -38,9 +38,7 @@ impl Cluster {
 
     /// What a guest has said in its present process, as whole lines.
     pub(super) fn serial_log(&self, guest: &Value) -> Option<String> {
-        let node = NAMES
-            .iter()
-            .position(|name| guest["node"]["name"] == *name)?;
+        let node = index_of(&guest["node"]["name"])?;
         let id = guest["id"].as_str()?.replace('-', "");
         let process = format!("guests/{id}.{}/serial.log", guest["epoch"]);
         let mut log = std::fs::read_to_string(self.nodes[node].dir.join(process)).ok()?;
@@ -58,9 +56,7 @@ impl Cluster {
                 let last = |start: &str| log.lines().rfind(|line| line.starts_with(start));
                 let (memory, disk) = (last("check id=")?, last("blk writes=")?);
                 assert_eq!(field(memory, "wrong"), 0, "{name}: {memory}");
-                for wrong in ["lost", "repeated", "foreign", "errors"] {
-                    assert_eq!(field(disk, wrong), 0, "{name}: {disk}");
-                }
+                assert_no_write_lost(disk);
                 writes.insert(name, field(disk, "writes"));
             }
             let more =
@@ -89,27 +85,25 @@ fn drains(guests: usize) {
     std::fs::create_dir(&only_here).unwrap();
     // The nodes share a machine. This is as if b and c did not have the directory.
     for node in [1, 2] {
-        let own = cluster.nodes[node].dir.clone();
-        cluster.kill(node);
-        cluster.start_as(node, &["--guest-files", own.to_str().unwrap()], &[]);
+        let own = format!("--guest-files {}", cluster.nodes[node].dir.display());
+        cluster.restart_with(node, &own);
     }
-    let pool = ["pool", "create", "nvme", "--kind", "local", "--path"];
-    cluster.done(0, &[&pool[..], &[only_here.to_str().unwrap()]].concat());
+    let pool = "pool create nvme --kind local --path";
+    cluster.run(0, &format!("{pool} {}", only_here.display()));
     cluster.reached_by("nvme", 1);
     cluster.reached_by("default", 3);
-    cluster.done(0, &["cluster", "settings", "--cpu-overcommit", "40"]);
+    cluster.run(0, "cluster settings --cpu-overcommit 40");
 
-    cluster.done(0, &["node", "set", "a", "--label", "licence=db"]);
-    let rule = ["rule", "create", "licensed", "--guests", "app=db"];
-    cluster.done(0, &[&rule[..], &["--on", "licence=db"]].concat());
+    cluster.run(0, "node set a --label licence=db");
+    cluster.run(0, "rule create licensed --guests app=db --on licence=db");
     let moving: Vec<String> = (STAYING.len()..guests)
         .map(|number| format!("busy-{number}"))
         .collect();
-    cluster.make_on_a("disk-here", &["--pool", "nvme"], &[]);
-    cluster.make_on_a("ruled", &[], &["--label", "app=db"]);
-    let volume = cluster.make_on_a("refused", &[], &[]);
+    cluster.make_on_a("disk-here", "--pool nvme", "");
+    cluster.make_on_a("ruled", "", "--label app=db");
+    let volume = cluster.make_on_a("refused", "", "");
     for name in &moving {
-        cluster.make_on_a(name, &[], &[]);
+        cluster.make_on_a(name, "", "");
     }
     // A process uses a file of that name, as the source's would if the nodes had the same directory.
     let _in_use = [1, 2].map(|node| {
@@ -119,14 +113,13 @@ fn drains(guests: usize) {
         file
     });
     for guest in STAYING.into_iter().chain(moving.iter().map(String::as_str)) {
-        let start = ["vm", "start", guest, "--node", "a", "--no-wait"];
-        cluster.done(0, &start);
+        cluster.run(0, &format!("vm start {guest} --node a --no-wait"));
     }
     let writes = cluster.all_write(&BTreeMap::new());
     assert_eq!(writes.len(), guests);
     let before = cluster.guests_by_name();
 
-    let drained = cluster.answered(1, &["node", "drain", "a", "--retain", "0"]);
+    let drained = cluster.answered(1, "node drain a --retain 0");
     assert_ne!(drained.code, Some(0), "{}", drained.stderr);
     let told = format!("3 of {guests} VMs are still running on node a");
     assert!(drained.stderr.contains(&told), "{}", drained.stderr);
@@ -141,7 +134,7 @@ fn drains(guests: usize) {
         });
         assert!(told, "{guest}, {reason}: {}", drained.stderr);
     }
-    let operation = cluster.done(2, &["node", "drain", "a", "--pause"])["object"].clone();
+    let operation = cluster.run(2, "node drain a --pause")["object"].clone();
     let blockers = operation["blockers"].as_array().unwrap();
     let reason_of = |guest: &str| {
         let mut blockers = blockers.iter();
@@ -153,7 +146,7 @@ fn drains(guests: usize) {
         assert!(told.contains(reason), "{guest}, {reason}: {operation:#}");
     }
     assert_eq!(blockers.len(), STAYING.len(), "{operation:#}");
-    let node = cluster.done(0, &["node", "show", "a"]);
+    let node = cluster.run(0, "node show a");
     assert!(node["scheduling"]["draining"].is_object(), "{node:#}");
     assert_eq!(node["guests"], STAYING.len());
 

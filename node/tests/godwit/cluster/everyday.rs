@@ -12,8 +12,7 @@ const BOOT: &str = "godwit-payload version=";
 
 fn create(cluster: &Cluster, name: &str, options: &str) {
     let options = format!("--node a --stop-grace 1 {options}");
-    let options: Vec<_> = options.split_whitespace().collect();
-    cluster.create_with(0, name, "never", "heartbeat=200", &options);
+    cluster.create_with(name, "heartbeat=200", &options);
 }
 
 fn ids(list: &Value) -> Vec<&str> {
@@ -22,9 +21,7 @@ fn ids(list: &Value) -> Vec<&str> {
 }
 
 fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
-    let list = cluster.done(0, &[kind, "list"]);
-    let items = list["items"].as_array().unwrap().iter();
-    let mut names = Vec::from_iter(items.map(|item| item["name"].as_str().unwrap().to_owned()));
+    let mut names = cluster.names(kind);
     names.sort();
     names
 }
@@ -36,7 +33,7 @@ fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
     let await_boots = |count: usize| {
         cluster.until("the guest boots", |cluster| {
             let log = cluster.run(1, "vm logs web");
-            (log["text"].as_str().unwrap().matches(BOOT).count() == count).then_some(())
+            log["text"].as_str().unwrap().matches(BOOT).count() == count
         });
     };
     await_boots(1);
@@ -78,9 +75,9 @@ fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
     let db = cluster.run(0, "vm show db");
     let id = db["id"].as_str().unwrap();
     for arguments in [
-        &["vm", "stop", "--force", "db", "none"][..],
-        &["vm", "stop", "--force", "two", &id[..8]],
-        &["vm", "rm", "--force", "--volumes", "db", "none"],
+        "vm stop --force db none",
+        &format!("vm stop --force two {}", &id[..8]),
+        "vm rm --force --volumes db none",
     ] {
         let error = cluster.refused(0, arguments, 60);
         assert!(error.contains("nothing was changed"), "{error}");
@@ -94,14 +91,10 @@ fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
     );
     cluster.run(0, &format!("vm stop --force db {id}"));
     cluster.run(0, "vm wait db --for stopped --timeout 0");
-    cluster.refused(0, &["vm", "wait", "db", "--timeout", "1"], 44);
-    cluster.refused(0, &["vm", "stop", "-l", "tier=none"], 60);
-    cluster.refused(0, &["vm", "stop", "-l", "tier=db,tier=web"], 60);
-    for arguments in [
-        &["vm", "stop"][..],
-        &["vm", "stop", "-l", ""],
-        &["vm", "stop", "db", "-l", "a=b"],
-    ] {
+    cluster.refused(0, "vm wait db --timeout 1", 44);
+    cluster.refused(0, "vm stop -l tier=none", 60);
+    cluster.refused(0, "vm stop -l tier=db,tier=web", 60);
+    for arguments in ["vm stop", "vm stop -l ''", "vm stop db -l a=b"] {
         cluster.refused(0, arguments, 2);
     }
 
@@ -129,7 +122,7 @@ fn a_stopped_vm_takes_every_change() {
     cluster.run(0, "vm disk add web --size 2M --id data");
     let iso = cluster.lab.dir().join("tools.iso");
     std::fs::write(&iso, vec![7; 1 << 20]).unwrap();
-    cluster.done(0, &["vm", "iso", "insert", "web", iso.to_str().unwrap()]);
+    cluster.run(0, &format!("vm iso insert web {}", iso.display()));
     assert_eq!(names(&cluster, "image"), [""; 0]);
     assert_eq!(
         ids(&cluster.run(0, "vm disk list web")),
@@ -150,7 +143,7 @@ fn a_stopped_vm_takes_every_change() {
     cluster.run(0, "vm iso eject web");
     cluster.run(0, "vm disk remove web data --delete");
     cluster.until("only the boot disk is left", |cluster| {
-        (names(cluster, "volume") == ["web-disk"]).then_some(())
+        names(cluster, "volume") == ["web-disk"]
     });
 
     cluster.run(0, "network create lan --bridge none0");
@@ -180,11 +173,7 @@ fn a_change_beyond_the_maxima_is_pending_until_a_reboot() {
         pending["changes"],
         json!(["change vCPUs from 1 to 2", "turn off balloon"])
     );
-    cluster.refused(
-        0,
-        &["vm", "wait", "web", "--for", "applied", "--timeout", "0"],
-        44,
-    );
+    cluster.refused(0, "vm wait web --for applied --timeout 0", 44);
     let canceled = cluster.run(0, "vm set web --cancel-pending");
     assert!(canceled["object"]["pending"].is_null());
     cluster.fails(0, "vm set web --memory 1T --migrate", "no other node");

@@ -1,7 +1,7 @@
 //! Daemons stand still, leaders die, majorities are lost.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 use super::{Cluster, NAMES};
 use crate::moving::Hold;
-use crate::support::{GODWIT, PATIENCE, free_address};
+use crate::support::{PATIENCE, cli, free_address};
 
 /// Asks a daemon how its cluster is, as monitoring does; fails when it does not answer.
 fn ask_status(socket: &Path) {
@@ -54,15 +54,12 @@ fn a_node_whose_daemon_stands_still_stops_its_guest_before_another_one_starts_it
     let ask = (old + 1) % 3;
     // As when the machine is overloaded, or cut off from the others: its guest process lives on.
     cluster.signal(old, Signal::STOP);
-    let new = cluster.until("the guest runs elsewhere", |cluster| {
-        let node = cluster.runs_on(ask, "ha")?;
-        (node != old).then_some(node)
-    });
+    let new = cluster.until_running_on(ask, "ha", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Paused]);
     assert_eq!(cluster.processes(new), [GuestState::Running]);
     cluster.signal(old, Signal::CONT);
     cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty().then_some(())
+        cluster.processes(old).is_empty()
     });
     assert_eq!(cluster.runs_on(ask, "ha"), Some(new));
 }
@@ -72,12 +69,12 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
     let cluster = Cluster::of(3);
     let dir = tempfile::tempdir().unwrap();
     let kernel = dir.path().join("kernel");
-    let create = ["vm", "create", "web", "--memory", "64M", "--kernel"];
-    let said = cluster.answered(0, &[&create[..], &[kernel.to_str().unwrap()]].concat());
+    let create = format!("vm create web --memory 64M --kernel {}", kernel.display());
+    let said = cluster.answered(0, &create);
     assert_eq!(said.code, Some(11), "{}", said.stderr);
     assert!(said.stderr.contains("web failed on "), "{}", said.stderr);
     cluster.until("every node tried it", |cluster| {
-        let guest = cluster.ask(0, &["vm", "show", "web"]).document;
+        let guest = cluster.vm(0, "web");
         (guest["failed_on"].as_array()?.len() == 3).then_some(())
     });
 
@@ -85,7 +82,7 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
     std::fs::write(&written, godwit_vmm::payload::ELF).unwrap();
     std::fs::rename(&written, &kernel).unwrap();
     cluster.until_running(0, "web");
-    let guest = cluster.done(0, &["vm", "show", "web"]);
+    let guest = cluster.run(0, "vm show web");
     assert_eq!(guest["failed_on"], serde_json::json!([]), "{guest:#}");
 }
 
@@ -99,31 +96,27 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
     cluster.create(home, "ha", "restart");
     let at = cluster.until_running(home, "ha");
     if at != home {
-        cluster.done(home, &["vm", "migrate", "ha", "--target", NAMES[home]]);
+        cluster.migrate(home, "ha", home);
     }
     cluster.until("both run here", |cluster| {
-        (cluster.processes(home) == [GuestState::Running; 2]).then_some(())
+        cluster.processes(home) == [GuestState::Running; 2]
     });
     for other in others {
         cluster.kill(other);
     }
-    let refused = cluster.ask(home, &["node", "cordon", NAMES[home]]);
+    let refused = cluster.ask(home, &format!("node cordon {}", NAMES[home]));
     assert_eq!(refused.code, Some(71), "{}", refused.stderr);
     assert!(!refused.stderr.contains("--stale"), "{}", refused.stderr);
-    let refused = cluster.ask(home, &["vm", "list"]);
+    let refused = cluster.ask(home, "vm list");
     assert_eq!(refused.code, Some(71), "{}", refused.stderr);
-    assert_eq!(
-        refused.stderr.matches("--stale").count(),
-        1,
-        "{}",
-        refused.stderr
-    );
+    let hints = refused.stderr.matches("--stale").count();
+    assert_eq!(hints, 1, "{}", refused.stderr);
     cluster.until("the node says so, and that it is not ready", |cluster| {
-        let status = cluster.ask(home, &["cluster", "status"]).document;
+        let status = cluster.status(home);
         let ready = cluster.api(home).readiness().wait().ok()?.ready;
         (status["quorum"] == false && !ready).then_some(())
     });
-    let known = cluster.ask(home, &["vm", "list", "--stale"]);
+    let known = cluster.ask(home, "vm list --stale");
     assert_eq!(known.code, Some(0), "{}", known.stderr);
     let stopped = |cluster: &Cluster| {
         let mut states = cluster.processes(home);
@@ -141,7 +134,7 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
         cluster.start(other);
     }
     cluster.until("both run again", |cluster| {
-        (cluster.processes(home) == [GuestState::Running; 2]).then_some(())
+        cluster.processes(home) == [GuestState::Running; 2]
     });
 }
 
@@ -153,21 +146,23 @@ fn writes_go_on_when_the_leader_is_killed() {
         let ask = (leader + 1) % 3;
         cluster.kill(leader);
         // Sent before the election, which must not fail it.
-        let said = cluster.ask(ask, &["node", "cordon", NAMES[ask]]);
+        let said = cluster.ask(ask, &format!("node cordon {}", NAMES[ask]));
         assert_eq!(said.code, Some(0), "{}", said.stderr);
         cluster.start(leader);
         cluster.until("what was written is seen by who was away", |cluster| {
-            let node = cluster.ask(leader, &["node", "show", NAMES[ask]]).document;
-            (node["scheduling"] != "enabled").then_some(())
+            let node = cluster
+                .ask(leader, &format!("node show {}", NAMES[ask]))
+                .document;
+            node["scheduling"] != "enabled"
         });
-        cluster.done(leader, &["node", "uncordon", NAMES[ask]]);
+        cluster.run(leader, &format!("node uncordon {}", NAMES[ask]));
     }
 }
 
 #[test]
 fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_killed() {
     let mut cluster = Cluster::with_chaos(3);
-    cluster.create_with(0, "web", "never", "heartbeat=20", &[]);
+    cluster.create_with("web", "heartbeat=20", "");
     let home = cluster.until_running(0, "web");
     let hold = Hold::before_handover(&cluster.sockets(home)[0]);
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
@@ -178,8 +173,8 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
         .spawn()
         .unwrap();
     cluster.until("it moves", |cluster| {
-        let guest = cluster.ask(home, &["vm", "show", "web"]).document;
-        guest["moving"].is_object().then_some(())
+        let guest = cluster.vm(home, "web");
+        guest["moving"].is_object()
     });
     cluster.kill(ask);
     thread::sleep(Duration::from_millis(500));
@@ -197,11 +192,9 @@ fn a_cluster_of_one_keeps_its_lease_and_a_token_admits_once() {
     let token = cluster.token();
     let join = |dir: &str| {
         let listen = free_address();
-        Command::new(GODWIT)
-            .args(["cluster", "join", &token, "--listen", &listen, "--data-dir"])
-            .arg(cluster.nodes[0].dir.join(dir))
-            .output()
-            .unwrap()
+        let join = format!("cluster join {token} --listen {listen} --data-dir");
+        let dir = cluster.nodes[0].dir.join(dir);
+        cli(&join).arg(dir).output().unwrap()
     };
     let joined = join("one");
     assert!(joined.status.success(), "{joined:?}");

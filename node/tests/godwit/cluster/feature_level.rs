@@ -9,8 +9,7 @@ use super::Cluster;
 
 impl Cluster {
     pub(super) fn has_current_level(&self, ask: usize) -> bool {
-        let status = self.ask(ask, &["cluster", "status"]).document;
-        status["feature_level"] == FeatureLevel::SUPPORTED.0
+        self.status(ask)["feature_level"] == FeatureLevel::SUPPORTED.0
     }
 }
 

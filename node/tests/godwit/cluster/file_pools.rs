@@ -8,19 +8,14 @@ use godwit_testkit::skipped;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::Cluster;
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::{in_own_namespaces, shell, shell_succeeds};
+use crate::support::items;
 
 #[test]
 fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
     let probe = "modprobe -qa loop xfs; grep -qw xfs /proc/filesystems && test -w /dev/loop-control && test -w /sys/block \
                  && grep -q ' /dev devtmpfs ' /proc/mounts";
-    if !Command::new("sh")
-        .args(["-c", probe])
-        .output()
-        .unwrap()
-        .status
-        .success()
-    {
+    if !shell_succeeds(probe) {
         return skipped!("needs a kernel with XFS, and access to its loop devices");
     }
     if Command::new("mkfs.xfs").arg("-V").output().is_err() {
@@ -29,16 +24,11 @@ fn a_pool_file_is_mounted_once_stays_allocated_grows_and_is_deleted() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let mut cluster = Cluster::of(1);
     cluster.run(0, "pool create fast --size 512M");
     let list = cluster.run(0, "pool list");
-    let pool = list["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|pool| pool["name"] == "fast")
-        .unwrap();
+    let pool = items(&list).iter().find(|pool| pool["name"] == "fast");
+    let pool = pool.unwrap();
     assert_eq!(pool["status"][0]["shares_blocks"], true);
     let volumes = cluster.nodes[0].dir.join(pool["path"].as_str().unwrap());
     let mount_point = volumes.parent().unwrap();

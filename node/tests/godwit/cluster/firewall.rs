@@ -1,18 +1,17 @@
 //! Project isolation, security groups and VLANs of real VMs (`docs/spec/firewall.md`).
 
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use rustix::net::{
     AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
 };
 
-use super::networks::{has_network, make_bridge, reach_at};
+use super::Cluster;
+use super::networks::{can_have_nat, reach_at, until_all_have};
 use super::sites::Site;
-use super::{Cluster, NAMES, SLOW_TICK};
-use crate::reach::{in_own_namespaces, shell};
-use crate::support::{PATIENCE, field, say_skipped};
+use crate::reach::{in_own_namespaces, make_bridge, shell};
+use crate::support::{PATIENCE, field};
 
 /// TCP flags (RFC 9293).
 const SYN: u8 = 0x02;
@@ -38,67 +37,38 @@ fn answers(socket: &UdpSocket, guest: &str) -> bool {
 
 /// The serial output of all VMs.
 fn output(cluster: &Cluster) -> String {
-    let dirs = cluster.nodes.iter().flat_map(|node| {
-        std::fs::read_dir(node.dir.join("guests"))
-            .unwrap()
-            .flatten()
-    });
-    dirs.filter_map(|dir| std::fs::read_to_string(dir.path().join("serial.log")).ok())
-        .collect()
+    let nodes = 0..cluster.nodes.len();
+    nodes.flat_map(|node| cluster.serial_logs(node)).collect()
 }
 
 /// The serial output on `node` of the VM that has booted with the address 10.86.0.`number`.
 fn output_of(cluster: &Cluster, node: usize, number: u8) -> Option<String> {
-    let sockets = cluster.sockets(node).into_iter();
-    sockets
-        .filter_map(|socket| std::fs::read_to_string(socket.with_file_name("serial.log")).ok())
-        .find(|text| text.contains(&format!("net ip=10.86.0.{number}")))
+    let mut logs = cluster.serial_logs(node).into_iter();
+    logs.find(|text| text.contains(&format!("net ip=10.86.0.{number}")))
 }
 
 fn create(cluster: &Cluster, name: &str, number: u8, net: &str) {
-    let nic = format!("default,ip=10.86.0.{number}");
-    let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500 {SLOW_TICK}");
-    cluster.done(
-        0,
-        &[
-            "vm",
-            "create",
-            name,
-            "--memory",
-            "64M",
-            "--net",
-            &nic,
-            "--cmdline",
-            &cmdline,
-        ],
-    );
+    let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500");
+    let nic = format!("--net default,ip=10.86.0.{number}");
+    cluster.create_with(name, &cmdline, &nic);
 }
 
 #[test]
 fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover() {
-    if !in_own_namespaces() {
+    if !can_have_nat() {
         return;
     }
-    if Command::new("nft").arg("--version").output().is_err() {
-        return say_skipped("nftables is not installed");
-    }
-    shell("ip link set lo up");
     let mut cluster = Cluster::with_short_leases(2);
-    cluster.until("every node has the network", |cluster| {
-        (0..2)
-            .all(|node| has_network(cluster, node, "default"))
-            .then_some(())
-    });
+    until_all_have(&cluster, "default");
     for project in ["red", "blue"] {
         cluster.run(0, &format!("project create {project}"));
     }
     cluster.run(0, "security-group create red/web --allow udp:7,from=vms");
     create(&cluster, "red/web", 2, "net=");
     let at = cluster.until_running(0, "red/web");
-    let prints =
-        |text: &str| cluster.until(text, |cluster| output(cluster).contains(text).then_some(()));
+    let prints = |text: &str| cluster.until(text, |cluster| output(cluster).contains(text));
     prints("net ip=");
-    cluster.run(0, &format!("vm migrate red/web --target {}", NAMES[1 - at]));
+    cluster.migrate(0, "red/web", 1 - at);
     let socket = UdpSocket::bind("10.86.0.1:0").unwrap();
     assert!(!answers(&socket, "10.86.0.2:7"));
 
@@ -121,7 +91,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
         }
         let text = output(cluster);
         let ended = text.matches("no-arp-reply").count() + text.matches("net-bench size=").count();
-        if ended > attempts && cluster.ask(0, &["vm", "reset", "red/client"]).code == Some(0) {
+        if ended > attempts && cluster.ask(0, "vm reset red/client").code == Some(0) {
             attempts = ended;
         }
         None
@@ -134,13 +104,13 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
 
     let becomes = |expected: bool| {
         cluster.until("the filter changes", |_| {
-            (answers(&socket, "10.86.0.2:7") == expected).then_some(())
+            answers(&socket, "10.86.0.2:7") == expected
         });
     };
     cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
     becomes(true);
     cluster.until_ready(1 - at);
-    cluster.done(0, &["vm", "migrate", "red/web", "--target", NAMES[at]]);
+    cluster.migrate(0, "red/web", at);
     becomes(true);
     cluster.run(0, "security-group set red/web --remove udp:7,from=nodes");
     becomes(false);
@@ -151,13 +121,8 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     enable_failover(&cluster, "red/web");
     cluster.lab.kill_node(at);
     cluster.until("the VM boots on another node", |cluster| {
-        output_of(
-            cluster,
-            cluster
-                .runs_on(third, "red/web")
-                .filter(|node| *node != at)?,
-            2,
-        )
+        let node = cluster.runs_on(third, "red/web");
+        output_of(cluster, node.filter(|node| *node != at)?, 2)
     });
     cluster.start(at);
     cluster.until_running(at, "red/web");
@@ -171,7 +136,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     });
     cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
     cluster.until("the VM answers what its group allows", |_| {
-        answers(&socket, "10.86.0.2:7").then_some(())
+        answers(&socket, "10.86.0.2:7")
     });
 }
 
@@ -201,14 +166,13 @@ pub(super) fn enable_failover(cluster: &Cluster, vm: &str) {
     cluster.run(0, &format!("vm set {vm} --failover restart"));
     cluster.until("the VM would survive the loss of its node", |cluster| {
         let shown = cluster.run(0, &format!("vm show {vm}"));
-        (shown["protection"]["survives_node_loss"] == true).then_some(())
+        shown["protection"]["survives_node_loss"] == true
     });
 }
 
 /// How many frames other than ARP, ping and UDP the guest on `node` has received since it booted.
 fn other_frames(cluster: &Cluster, node: usize) -> Option<u64> {
-    let counts = cluster.sockets(node).into_iter().filter_map(|socket| {
-        let text = std::fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
+    let counts = cluster.serial_logs(node).into_iter().filter_map(|text| {
         let line = text
             .lines()
             .rfind(|line| line.starts_with("net received=") && line.contains(" time_ns="))?;
@@ -255,11 +219,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
         .run(0, "network create lan --bridge br0 --vlan 20")
         .to_string();
     assert!(created.contains("\"vlan\":20"), "{created}");
-    cluster.until("every node has the network", |cluster| {
-        (0..3)
-            .all(|node| has_network(cluster, node, "lan"))
-            .then_some(())
-    });
+    until_all_have(&cluster, "lan");
     // The host reaches the VLAN through a port of its own.
     shell(
         "ip link add port up master br0 type veth peer name station
@@ -275,27 +235,14 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
     };
     join_vlan(Some(20));
     cluster.run(0, "security-group create web --allow udp:7 --allow tcp:80");
-    let cmdline = format!("net=ip:10.67.0.2/24 every=100 heartbeat=500 {SLOW_TICK}");
-    cluster.done(
-        0,
-        &[
-            "vm",
-            "create",
-            "web",
-            "--memory",
-            "64M",
-            "--net",
-            "lan",
-            "--cmdline",
-            &cmdline,
-        ],
-    );
+    let cmdline = "net=ip:10.67.0.2/24 every=100 heartbeat=500";
+    cluster.create_with("web", cmdline, "--net lan");
     let at = cluster.until_running(0, "web");
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it started");
     let mut allowed = 0;
     check_segments(&cluster, at, &mut allowed);
     let target = (at + 1) % 3;
-    cluster.run(0, &format!("vm migrate web --target {}", NAMES[target]));
+    cluster.migrate(0, "web", target);
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it has moved");
     check_segments(&cluster, target, &mut allowed);
 

@@ -4,9 +4,10 @@ use std::fs;
 
 use serde_json::Value;
 
+use super::Cluster;
 use super::networks::has_network;
-use super::{Cluster, NAMES};
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::in_own_namespaces;
+use crate::support::assert_contains;
 
 /// What the firmware writes to the serial port.
 const LINE: &[u8] = b"firmware runs\n";
@@ -47,30 +48,26 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let dir = cluster.lab.dir();
     let file = |name: &str, content: Vec<u8>| {
         fs::write(dir.join(name), content).unwrap();
         dir.join(name).to_str().unwrap().to_owned()
     };
     let path = file("OVMF.fd", firmware());
-    let made = cluster.done(0, &["image", "import", &file("setup.iso", cd())]);
+    let made = cluster.run(0, &format!("image import {}", file("setup.iso", cd())));
     assert_eq!(made["object"]["startup"], "firmware");
     // A disk that neither Linux nor UEFI starts from is told before a guest is made of it.
-    cluster.done(0, &["image", "import", &file("data.raw", vec![7; 1 << 20])]);
-    let create = ["vm", "create", "web", "--firmware", &path];
-    let refused = cluster.refused(0, &[&create[..], &["--image", "data"]].concat(), 11);
-    assert!(
-        refused.contains("no VM can boot from image data"),
-        "{refused}"
-    );
+    let data = file("data.raw", vec![7; 1 << 20]);
+    cluster.run(0, &format!("image import {data}"));
+    let create = format!("vm create web --firmware {path}");
+    let refused = cluster.refused(0, &format!("{create} --image data"), 11);
+    assert_contains(&refused, "no VM can boot from image data");
     // The name is that of a volume of somebody else.
-    cluster.done(0, &["volume", "create", "web-uefi", "--size", "1M"]);
+    cluster.run(0, "volume create web-uefi --size 1M");
 
-    let with_cd = ["--cdrom", "setup", "--disk-size", "8M", "--memory", "128M"];
-    let guest = cluster.done(0, &[&create[..], &with_cd].concat());
+    let with_cd = "--cdrom setup --disk-size 8M --memory 128M";
+    let guest = cluster.run(0, &format!("{create} {with_cd}"));
     assert_eq!(guest["firmware"], path.as_str());
     assert_eq!(disks(&guest), ["system", "cdrom0", "uefi-variables"]);
     assert_eq!(guest["disks"][2]["volume"]["name"], "web-uefi-2");
@@ -80,21 +77,21 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     });
     // Nodes set up the default network when its first VM is created.
     cluster.until("the target has the network", |cluster| {
-        has_network(cluster, 1 - at, "default").then_some(())
+        has_network(cluster, 1 - at, "default")
     });
-    cluster.done(0, &["vm", "migrate", "web", "--target", NAMES[1 - at]]);
+    cluster.migrate(0, "web", 1 - at);
     assert_eq!(cluster.runs_on(0, "web"), Some(1 - at));
 
-    cluster.done(0, &["vm", "stop", "web", "--force"]);
-    let ejected = cluster.done(0, &["vm", "eject", "web"]);
+    cluster.run(0, "vm stop web --force");
+    let ejected = cluster.run(0, "vm eject web");
     assert_eq!(disks(&ejected["object"]), ["system", "uefi-variables"]);
-    cluster.done(0, &["vm", "start", "web"]);
+    cluster.run(0, "vm start web");
     cluster.until("its firmware runs again", |cluster| {
         cluster.last_line(1 - at, "firmware runs")
     });
-    cluster.done(0, &["vm", "stop", "web", "--force"]);
-    cluster.done(0, &["vm", "delete", "web", "--volumes"]);
-    let left = cluster.done(0, &["volume", "list"]);
+    cluster.run(0, "vm stop web --force");
+    cluster.run(0, "vm delete web --volumes");
+    let left = cluster.run(0, "volume list");
     assert_eq!(left["items"].as_array().unwrap().len(), 1);
     assert_eq!(left["items"][0]["name"], "web-uefi");
 }

@@ -3,16 +3,16 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
 
 use super::Cluster;
-use crate::reach::in_own_namespaces;
+use super::apply::ansible;
+use crate::reach::{in_own_namespaces, shell};
 use crate::run_image;
-use crate::support::{GODWIT, say_skipped};
+use crate::support::{cli, say_skipped, words};
 
 #[test]
 fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
@@ -25,16 +25,6 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     {
         return say_skipped("nftables or ssh is not installed");
     }
-    let ip = |words: &str| {
-        assert!(
-            Command::new("ip")
-                .args(words.split(' '))
-                .status()
-                .unwrap()
-                .success()
-        );
-    };
-    ip("link set lo up");
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -52,108 +42,58 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     };
     let cluster = Cluster::of(1);
     cluster.until("the cluster has its level and network", |cluster| {
-        let level = cluster.done(0, &["cluster", "status"])["feature_level"].as_u64()?;
-        let networks = cluster.done(0, &["network", "list"]);
+        let level = cluster.run(0, "cluster status")["feature_level"].as_u64()?;
+        let networks = cluster.run(0, "network list");
         (level >= 3 && !networks["items"][0]["nodes"][0].is_null()).then_some(())
     });
-    let imported = cluster.done(0, &["image", "import", &image, "--name", "noble"]);
+    let imported = cluster.run(0, &format!("image import {image} --name noble"));
     let expected = json!({"provisioner": "cloud-init-netplan", "default_user": "ops"});
     assert_eq!(imported["object"]["provisioning"], expected);
 
-    let create = [
-        "vm",
-        "create",
-        "--image",
-        "noble",
-        "--memory",
-        "64M",
-        "--disk-size",
-        "32M",
-    ];
+    let create = "vm create --image noble --memory 64M";
     for (option, text, cause) in [
         ("--password-file", "", "is empty"),
         ("--password-file", "a\0b", "cannot hash"),
         ("--network-config", "a: [", "not valid YAML"),
         ("--user-data", &"#!".repeat(40_000), "the API accepts only"),
     ] {
-        let dry = cluster.answered(
-            0,
-            &[
-                &create[..],
-                &["dry", "--dry-run", option, &file("input", text)],
-            ]
-            .concat(),
-        );
-        assert!(
-            dry.code != Some(0) && dry.stderr.contains(cause),
-            "{}",
-            dry.stderr
-        );
+        let input = file("input", text);
+        let dry = format!("{create} --disk-size 32M dry --dry-run {option} {input}");
+        cluster.fails(0, &dry, cause);
     }
     for (option, value, cause) in [
         ("--pool", "missing", "missing"),
         ("--disk-size", "4K", "smaller than image"),
     ] {
-        let dry = cluster.answered(
-            0,
-            &[&create[..6], &["dry", "--dry-run", option, value]].concat(),
-        );
-        assert!(
-            dry.code != Some(0) && dry.stderr.contains(cause),
-            "{}",
-            dry.stderr
-        );
+        let dry = format!("{create} dry --dry-run {option} {value}");
+        cluster.fails(0, &dry, cause);
     }
-    let seed_of = |more: &[&str]| {
-        let vm = cluster.done(0, &[&create[..], more].concat());
+    let seed_of = |more: &str| {
+        let vm = cluster.run(0, &format!("{create} --disk-size 32M {more}"));
         let id = vm["disks"][1]["volume"]["id"].as_str().unwrap();
         let seed = fs::read(cluster.nodes[0].dir.join("guest-volumes").join(id));
         String::from_utf8_lossy(&seed.unwrap()).into_owned()
     };
-    let (network, data) = (
-        file("network", "version: 2 # custom"),
-        file("data", "#cloud-config\nuser: {name: eve}"),
-    );
-    assert!(
-        seed_of(&[
-            "db",
-            "--no-start",
-            "--network-config",
-            &network,
-            "--user-data",
-            &data
-        ])
-        .contains("# custom")
-    );
-    assert!(
-        seed_of(&[
-            "router",
-            "--no-start",
-            "--net",
-            "default",
-            "--net",
-            "default"
-        ])
-        .contains("updates:")
-    );
-    assert!(seed_of(&["web"]).contains("driver: virtio_net"));
+    let network = file("network", "version: 2 # custom");
+    let data = file("data", "#cloud-config\nuser: {name: eve}");
+    let custom = format!("db --no-start --network-config {network} --user-data {data}");
+    assert!(seed_of(&custom).contains("# custom"));
+    assert!(seed_of("router --no-start --net default --net default").contains("updates:"));
+    assert!(seed_of("web").contains("driver: virtio_net"));
 
-    let ssh = |words: &[&str], config: &str| {
-        let mut ssh = Command::new(GODWIT);
-        ssh.args(["vm", "ssh", "--socket"])
-            .arg(cluster.socket(0))
-            .args(words);
-        ssh.args(["-F", &file("config", config)])
-            .stdin(Stdio::null());
+    let ssh = |words: &str, config: &str| {
+        let (socket, config) = (cluster.socket(0), file("config", config));
+        let mut ssh = cli(&format!("vm ssh --socket {} {words}", socket.display()));
+        ssh.args(["-F", &config]).stdin(Stdio::null());
         ssh
     };
     for (words, config, user) in [
-        (&["web"][..], "", "ops"),
-        (&["db"], "", "eve"),
-        (&["web", "-l", "joan"], "User eve", "joan"),
-        (&["web"], "Host web\n User joan", "joan"),
-        (&["web"], "User root", "root"),
-        (&["web"], "Host other\n User joan", "ops"),
+        ("web", "", "ops"),
+        ("db", "", "eve"),
+        ("web -l joan", "User eve", "joan"),
+        ("web", "Host web\n User joan", "joan"),
+        ("web", "User root", "root"),
+        ("web", "Host other\n User joan", "ops"),
     ] {
         let output = ssh(words, config).arg("-G").output().unwrap();
         let settings = String::from_utf8_lossy(&output.stdout);
@@ -164,23 +104,17 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     }
 
     // The test guest has no TCP, so this namespace takes over its address.
-    let vm = cluster.done(0, &["vm", "show", "web"]);
+    let vm = cluster.run(0, "vm show web");
     let address = vm["networks"][0]["address"].as_str().unwrap();
-    ip(&format!("address add {address}/32 dev lo"));
-    for (words, cause) in [
-        (&["db"][..], "not running"),
-        (&["web", "--wait", "1"], "cannot connect"),
-    ] {
+    shell(&format!("ip address add {address}/32 dev lo"));
+    for (words, cause) in [("db", "not running"), ("web --wait 1", "cannot connect")] {
         let output = ssh(words, "").output().unwrap();
         assert!(
             String::from_utf8_lossy(&output.stderr).contains(cause),
             "{output:?}"
         );
     }
-    let mut waiting = ssh(&["web", "-v"], "")
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut waiting = ssh("web -v", "").stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(waiting.stderr.take().unwrap())
         .lines()
         .map_while(Result::ok);
@@ -200,22 +134,13 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
 
 /// Checks that Ansible's ssh, set up by the inventory, arrives at port 22 of the VM `web`, which has `address`.
 fn ansible_reaches(cluster: &Cluster, dir: &Path, address: &str) {
-    let script = dir.join("godwit.sh");
-    fs::write(&script, "#!/bin/sh\nexec \"$BINARY\" inventory \"$@\"\n").unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     let server = TcpListener::bind((address, 22)).unwrap();
     server.set_nonblocking(true).unwrap();
-    let ansible = Command::new("ansible")
-        .args(["web", "-m", "raw", "-a", "true", "--timeout", "60", "-i"])
-        .arg(&script)
-        .current_dir(dir)
-        .env("HOME", dir)
+    let ansible = ansible(cluster, "ansible", dir)
+        .args(words("web -m raw -a true --timeout 60"))
         .env("ANSIBLE_HOME", dir)
         // Without a shared connection, whose process would outlive the test.
         .env("ANSIBLE_SSH_ARGS", "-F none")
-        .env("LC_ALL", "C.UTF-8")
-        .env("BINARY", GODWIT)
-        .env("GODWIT_SOCKET", cluster.socket(0))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

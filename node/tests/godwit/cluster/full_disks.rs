@@ -28,8 +28,7 @@ impl Cluster {
     }
 
     fn fault(&self, index: usize) -> Option<String> {
-        let status = self.ask(index, &["cluster", "status"]).document;
-        status["fault"].as_str().map(str::to_owned)
+        self.status(index)["fault"].as_str().map(str::to_owned)
     }
 }
 
@@ -62,16 +61,15 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let mut cluster = Cluster::with_short_leases(3);
     cluster.create(0, "ha", "restart");
     let home = cluster.until_running(0, "ha");
     let (ask, other) = ((home + 1) % 3, NAMES[(home + 2) % 3]);
-    cluster.done(ask, &["vm", "stop", "ha", "--force"]);
+    cluster.run(ask, "vm stop ha --force");
     cluster.move_to_small_disk(home);
-    cluster.done(ask, &["node", "cordon", NAMES[ask]]);
-    cluster.done(ask, &["node", "cordon", other]);
-    cluster.done(ask, &["vm", "start", "ha"]);
+    cluster.run(ask, &format!("node cordon {}", NAMES[ask]));
+    cluster.run(ask, &format!("node cordon {other}"));
+    cluster.run(ask, "vm start ha");
     cluster.until_running_on(ask, "ha", |host| host == home);
     let guest = cluster.process_ids(home);
 
@@ -81,31 +79,31 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     // Others decide, also if it led.
     let fault = (0..1000).find_map(|_| {
         for change in ["uncordon", "cordon"] {
-            cluster.done(ask, &["node", change, other]);
+            cluster.run(ask, &format!("node {change} {other}"));
         }
         cluster.fault(home)
     });
     let fault = fault.expect("the log fills the disk");
     assert!(fault.contains("No space left on device"), "{fault}");
-    let refused = cluster.ask(home, &["vm", "list"]);
+    let refused = cluster.ask(home, "vm list");
     let store = i32::from(ErrorCode::Store.exit_code());
     assert_eq!(refused.code, Some(store), "{}", refused.stderr);
     assert!(refused.stderr.contains("free space"), "{}", refused.stderr);
 
     // For more than two leases.
     stays_true(Duration::from_secs(7), "the VM runs where it was", || {
-        cluster.done(ask, &["node", "uncordon", NAMES[ask]]);
+        cluster.run(ask, &format!("node uncordon {}", NAMES[ask]));
         cluster.processes(home) == [GuestState::Running] && cluster.runs_on(ask, "ha") == Some(home)
     });
-    let refused = cluster.ask(home, &["node", "uncordon", other]);
+    let refused = cluster.ask(home, &format!("node uncordon {other}"));
     assert_eq!(refused.code, Some(store), "{}", refused.stderr);
 
     std::fs::remove_file(&filler).unwrap();
     assert_eq!(cluster.ended(home), Some(store));
     cluster.start(home);
     cluster.until("it has caught up", |cluster| {
-        let list = cluster.ask(home, &["vm", "list"]);
-        (list.code == Some(0) && cluster.fault(home).is_none()).then_some(())
+        let list = cluster.ask(home, "vm list");
+        list.code == Some(0) && cluster.fault(home).is_none()
     });
     assert_eq!(cluster.process_ids(home), guest, "the guest ran on");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
@@ -116,23 +114,17 @@ fn an_image_import_stops_at_the_reserve() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(1);
-    let (images, file) = (
-        cluster.nodes[0].dir.join("disk-images"),
-        cluster.lab.dir().join("large.raw"),
-    );
+    let images = cluster.nodes[0].dir.join("disk-images");
+    let file = cluster.lab.dir().join("large.raw");
     shell(&format!(
         "mkdir -p {0}; mount -t tmpfs -o size=8m,mode=700 none {0}",
         images.display()
     ));
     // It would fit, but leave less than a twentieth.
     std::fs::write(&file, vec![1; (8 << 20) - (128 << 10)]).unwrap();
-    let said = cluster.refused(
-        0,
-        &["image", "import", file.to_str().unwrap()],
-        ErrorCode::Disk.exit_code().into(),
-    );
+    let import = format!("image import {}", file.display());
+    let said = cluster.refused(0, &import, ErrorCode::Disk.exit_code().into());
     let left = std::fs::read_dir(&images).unwrap().count();
     shell(&format!("umount -l {}", images.display()));
     assert!(said.contains("reserved"), "{said}");

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::Cluster;
 use super::full_disks::fill;
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::field;
+use crate::support::{assert_contains, items};
 
 /// A node's default pool, on a tmpfs.
 pub(super) struct SmallPool(PathBuf);
@@ -56,11 +56,8 @@ impl Cluster {
     /// Waits until a VM is shown as stalled for this reason, and returns it.
     pub(super) fn stalled(&self, name: &str, reason: &str) -> Value {
         self.until(&format!("{name} is stalled"), |cluster| {
-            let vms = cluster.done(0, &["vm", "list"]);
-            let vm = vms["items"]
-                .as_array()?
-                .iter()
-                .find(|vm| vm["name"] == name)?;
+            let vms = cluster.run(0, "vm list");
+            let vm = items(&vms).iter().find(|vm| vm["name"] == name)?;
             (vm["state"] == "paused" && vm["stall"]["reason"] == reason).then(|| vm.clone())
         })
     }
@@ -82,34 +79,30 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 1, 8);
     let image = cluster.lab.dir().join("data.raw");
     let data: Vec<u8> = (1..=3_u32 << 20).flat_map(u32::to_le_bytes).collect();
     fs::write(&image, data).unwrap();
-    let create = ["volume", "create", "--node", "a"];
-    cluster.done(
-        0,
-        &[&create[..], &["big", "--from", image.to_str().unwrap()]].concat(),
-    );
-    cluster.done(0, &[&create[..], &["thin", "--size", "32M"]].concat());
+    let create = "volume create --node a";
+    cluster.run(0, &format!("{create} big --from {}", image.display()));
+    cluster.run(0, &format!("{create} thin --size 32M"));
     for name in ["big", "thin"] {
-        cluster.create_with(0, name, "never", "heartbeat=200", &["--disk", name]);
+        cluster.create_with(name, "heartbeat=200", &format!("--disk {name}"));
     }
 
     // A node that responds late is left out of a plan's measurements.
     cluster.until("the plan leaves the large disk behind", |cluster| {
-        let plan = cluster.done(1, &["node", "drain", "a", "--plan"]);
+        let plan = cluster.run(1, "node drain a --plan");
         let (blocked, moved) = (&plan["blocked"][0]["guest"], &plan["steps"][0]["guest"]);
-        (blocked["name"] == "big" && moved["name"] == "thin").then_some(())
+        blocked["name"] == "big" && moved["name"] == "thin"
     });
     cluster.until("a dry run is rejected", |cluster| {
-        let dry_run = cluster.ask(0, &["vm", "migrate", "big", "--to", "b", "--dry-run"]);
-        (dry_run.code == Some(63)).then_some(())
+        let dry_run = cluster.ask(0, "vm migrate big --to b --dry-run");
+        dry_run.code == Some(63)
     });
-    for target in [&["--to", "b"][..], &[]] {
-        let refused = cluster.refused(0, &[&["vm", "migrate", "big"], target].concat(), 63);
+    for target in ["--to b", ""] {
+        let refused = cluster.refused(0, &format!("vm migrate big {target}"), 63);
         for part in [
             "need 12 MiB",
             "7 MiB are free",
@@ -121,11 +114,8 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
 
     // The space is there at first, and is taken while the data is copied.
     pool.resize(32);
-    let slow = ["--detach", "--bandwidth", "128K", "--compression", "off"];
-    let begun = cluster.done(
-        0,
-        &[&["vm", "migrate", "big", "--to", "b"], &slow[..]].concat(),
-    );
+    let slow = "--detach --bandwidth 128K --compression off";
+    let begun = cluster.run(0, &format!("vm migrate big --to b {slow}"));
     let id = begun["id"].as_str().unwrap();
     cluster.until("the source sends", |cluster| {
         cluster.api(0).migration_progress(id).wait().ok()?.progress
@@ -141,20 +131,15 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
             .ok()?;
         (found.phase == MigrationPhase::Aborted).then(|| found.raw().to_string())
     });
-    assert!(
-        aborted.contains("pool default has insufficient free space"),
-        "{aborted}"
-    );
+    assert_contains(&aborted, "pool default has insufficient free space");
     assert_eq!(cluster.runs_on(0, "big"), Some(0));
-    cluster.until("the partial copy is deleted", |_| {
-        (pool.files() == 2).then_some(())
-    });
+    cluster.until("the partial copy is deleted", |_| pool.files() == 2);
 
     // A drain migrates what fits, and the rest when there is space.
-    let refused = cluster.refused(0, &["node", "drain", "a"], 63);
+    let refused = cluster.refused(0, "node drain a", 63);
     assert!(refused.contains("insufficient free space"), "{refused}");
     fs::remove_file(&filler).unwrap();
-    cluster.done(0, &["node", "drain", "a", "--wait"]);
+    cluster.run(0, "node drain a --wait");
     assert_eq!(cluster.runs_on(0, "big"), Some(1));
 }
 
@@ -163,24 +148,20 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 0, 8);
     for name in ["db", "doomed"] {
-        cluster.done(
-            0,
-            &["volume", "create", name, "--node", "a", "--size", "16M"],
-        );
+        cluster.run(0, &format!("volume create {name} --node a --size 16M"));
     }
     fill(&pool.0.join("filler"));
     let writes = "heartbeat=20 blk=rate:50,size:16M,flush:4";
     for name in ["doomed", "db"] {
-        cluster.create_with(0, name, "never", writes, &["--disk", name]);
+        cluster.create_with(name, writes, &format!("--disk {name}"));
     }
     cluster.stalled("doomed", "no-space");
-    cluster.done(0, &["vm", "stop", "doomed", "--force"]);
+    cluster.run(0, "vm stop doomed --force");
     cluster.until("its process is gone", |cluster| {
-        (cluster.sockets(0).len() == 1).then_some(())
+        cluster.sockets(0).len() == 1
     });
 
     let vm = cluster.stalled("db", "no-space");
@@ -197,18 +178,9 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
         || cluster.last_line(0, "heartbeat ") == heartbeat,
     );
 
-    let writes_on = |node: usize, more_than: u64| {
-        cluster.until("the VM writes", |cluster| {
-            let line = cluster.last_line(node, "blk ")?;
-            for wrong in ["lost", "repeated", "foreign", "errors"] {
-                assert_eq!(field(&line, wrong), 0, "{line}");
-            }
-            Some(field(&line, "writes")).filter(|writes| *writes > more_than)
-        })
-    };
     pool.resize(32);
     cluster.await_event("VM db is no longer stalled");
-    writes_on(0, 10);
+    cluster.until_writes_beyond(0, 10);
     assert_eq!(cluster.metric(0, metric), Some(0.0));
 
     cluster.until("the node has reserved space for metadata", |_| {
@@ -218,8 +190,8 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     // The write that waits migrates with the VM.
     fill(&pool.0.join("more"));
     cluster.stalled("db", "no-space");
-    let written = writes_on(0, 0);
-    cluster.done(0, &["vm", "migrate", "db", "--to", "b"]);
-    writes_on(1, written + 50);
+    let written = cluster.until_writes_beyond(0, 0);
+    cluster.run(0, "vm migrate db --to b");
+    cluster.until_writes_beyond(1, written + 50);
     cluster.until_running(0, "db");
 }

@@ -44,7 +44,6 @@ fn the_generation_id_changes_only_with_a_rollback_or_a_clone() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     shell("mount -t tmpfs none /usr/share/OVMF");
     let mut firmware = [&[0; 40][..], b"_FVH", &[0; 0xf00 - 44], &CODE.concat()].concat();
     firmware.resize(4096, 0);
@@ -52,7 +51,6 @@ fn the_generation_id_changes_only_with_a_rollback_or_a_clone() {
     firmware[0xff0..0xff3].copy_from_slice(b"\xe9\x0d\xff");
     fs::write(OVMF, firmware).unwrap();
     let cluster = Cluster::of(1);
-    cluster.reached_by("default", 1);
     let run = |command: &str| cluster.run(0, command);
     let id_after = |command: &str| {
         run(command);
@@ -63,7 +61,7 @@ fn the_generation_id_changes_only_with_a_rollback_or_a_clone() {
     let stop = || {
         run("vm stop g --force");
         cluster.until("its process is gone", |cluster| {
-            cluster.sockets(0).is_empty().then_some(())
+            cluster.sockets(0).is_empty()
         });
     };
 

@@ -11,10 +11,9 @@ use godwit_control_plane::workload::Random;
 use rustix::process::Signal;
 
 use self::client::{Clients, Line, PLACES, Place, Seen};
-use super::networks::make_bridge;
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES};
-use crate::reach::in_own_namespaces;
+use crate::reach::{in_own_namespaces, make_bridge};
 
 const CLIENTS: usize = 6;
 /// How long things go wrong in an ordinary run.

@@ -1,13 +1,11 @@
 //! Hosts that shut down and boot again, and the time that VMs get to shut down.
 
-use std::path::PathBuf;
-
-use godwit_client::EventFilter;
+use godwit_client::{Call, EventFilter};
 use godwit_proto::api::{Guest, StandbyCondition};
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{Cluster, NAMES};
+use super::{Cluster, NAMES, index_of};
 
 /// A command line with which the built-in guest does little. It ignores its power button.
 const IDLE: &str = "heartbeat=1000 tick=100000";
@@ -52,24 +50,24 @@ fn obedient_kernel() -> Vec<u8> {
 
 impl Cluster {
     /// Creates a VM that powers off when its power button is pressed.
-    fn create_obedient(&self, name: &str, more: &[&str]) {
+    fn create_obedient(&self, name: &str) {
         let kernel = self.lab.dir().join("obedient");
         std::fs::write(&kernel, obedient_kernel()).unwrap();
-        let options = ["--kernel", kernel.to_str().unwrap(), "--stop-grace", "600"];
-        self.create_with(0, name, "never", "none", &[&options, more].concat());
+        let options = format!("--kernel {} --stop-grace 600", kernel.display());
+        self.create_with(name, "none", &options);
     }
 
     /// Creates a VM that ignores its power button, and is forced off immediately.
-    fn create_stubborn(&self, name: &str, failover: &str, more: &[&str]) {
-        let options = [&["--stop-grace", "0"], more].concat();
-        self.create_with(0, name, failover, IDLE, &options);
+    fn create_stubborn(&self, name: &str, failover: &str, more: &str) {
+        let options = format!("--failover {failover} --stop-grace 0 {more}");
+        self.create_with(name, IDLE, &options);
     }
 
     /// Does what systemd does when the host shuts down, and returns the result of `prepare-shutdown`.
-    fn shut_down_host(&mut self, index: usize, options: &[&str]) -> Value {
+    fn shut_down_host(&mut self, index: usize, options: &str) -> Value {
         let data = self.nodes[index].dir.to_str().unwrap();
-        let command = ["node", "prepare-shutdown", "--data-dir", data];
-        let said = self.ask(index, &[&command, options].concat());
+        let command = format!("node prepare-shutdown --data-dir {data}");
+        let said = self.ask(index, &format!("{command} {options}"));
         assert_eq!(said.code, Some(0), "{}", said.stderr);
         if self.lab.has_daemon(index) {
             self.signal(index, Signal::TERM);
@@ -79,49 +77,45 @@ impl Cluster {
         said.document
     }
 
-    fn epoch_of(&self, vm: &str) -> u64 {
-        self.done(0, &["vm", "show", vm])["epoch"].as_u64().unwrap()
-    }
-
     /// Waits until a VM runs under a later epoch than `epoch`.
     fn await_restart(&self, vm: &str, epoch: u64) {
         self.until(&format!("{vm} runs again"), |cluster| {
-            let vm = cluster.answered(0, &["vm", "show", vm]).document;
-            (vm["state"] == "running" && vm["epoch"].as_u64() > Some(epoch)).then_some(())
+            let vm = cluster.answered(0, &format!("vm show {vm}")).document;
+            vm["state"] == "running" && vm["epoch"].as_u64() > Some(epoch)
         });
     }
 
-    /// The events of a VM, as JSON text.
-    fn events_of(&self, vm: &str) -> String {
+    pub(super) fn guest_events(&self, vm: &str) -> Call<Value> {
         let object = format!("guest/{vm}");
         let filter = EventFilter {
             object: Some(&object),
             ..EventFilter::default()
         };
-        let events = self.api(0).events(filter).stale(true);
-        events.raw().wait().unwrap().to_string()
+        self.api(0).events(filter).raw()
     }
 
-    fn config_of(&self, index: usize) -> PathBuf {
-        self.nodes[index].dir.join("config.json")
+    /// The events of a VM, as JSON text.
+    fn events_of(&self, vm: &str) -> String {
+        let events = self.guest_events(vm).stale(true);
+        events.wait().unwrap().to_string()
     }
 }
 
 #[test]
 fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
     let mut cluster = Cluster::with_short_leases(1);
-    cluster.create_stubborn("stubborn", "restart", &[]);
-    cluster.create_stubborn("stopped", "never", &[]);
-    cluster.done(0, &["vm", "stop", "stopped"]);
-    cluster.create_with(0, "finished", "never", "for=1 end=poweroff", &[]);
+    cluster.create_stubborn("stubborn", "restart", "");
+    cluster.create_stubborn("stopped", "never", "");
+    cluster.run(0, "vm stop stopped");
+    cluster.create_with("finished", "for=1 end=poweroff", "");
     cluster.until("it has powered itself off", |cluster| {
-        let vm = cluster.answered(0, &["vm", "show", "finished"]).document;
-        (vm["state"] == "stopped").then_some(())
+        let vm = cluster.answered(0, "vm show finished").document;
+        vm["state"] == "stopped"
     });
-    cluster.create_obedient("obedient", &[]);
-    let epochs = ["obedient", "stubborn"].map(|vm| (vm, cluster.epoch_of(vm)));
+    cluster.create_obedient("obedient");
+    let epochs = ["obedient", "stubborn"].map(|vm| (vm, cluster.epoch(vm)));
 
-    let result = cluster.shut_down_host(0, &[]);
+    let result = cluster.shut_down_host(0, "");
     assert_eq!(
         result,
         json!({"shut_down": ["obedient"], "forced": ["stubborn"]})
@@ -131,41 +125,41 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
         cluster.await_restart(vm, epoch);
     }
     for vm in ["stopped", "finished"] {
-        assert_eq!(cluster.done(0, &["vm", "show", vm])["intent"], "stopped");
+        assert_eq!(
+            cluster.run(0, &format!("vm show {vm}"))["intent"],
+            "stopped"
+        );
     }
     assert!(cluster.events_of("obedient").contains("with its host"));
     assert!(cluster.events_of("stubborn").contains("forced off"));
 
     // Without the daemon.
-    cluster.done(0, &["vm", "stop", "obedient"]);
-    let epoch = cluster.epoch_of("stubborn");
+    cluster.run(0, "vm stop obedient");
+    let epoch = cluster.epoch("stubborn");
     cluster.kill(0);
-    let result = cluster.shut_down_host(0, &["--grace", "0"]);
+    let result = cluster.shut_down_host(0, "--grace 0");
     assert_eq!(result["forced"].as_array().unwrap().len(), 1);
     cluster.start(0);
     cluster.await_restart("stubborn", epoch);
 
     // An operator's cordon outlasts the reboot.
-    cluster.done(0, &["node", "cordon", "a", "--reason", "bad RAM"]);
-    cluster.shut_down_host(0, &[]);
+    cluster.run(0, "node cordon a --reason 'bad RAM'");
+    cluster.shut_down_host(0, "");
     cluster.start(0);
-    let node = cluster.done(0, &["node", "show", "a"]);
+    let node = cluster.run(0, "node show a");
     assert_eq!(node["scheduling"]["cordoned"]["reason"], "bad RAM");
 }
 
 #[test]
 fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
     let mut cluster = Cluster::with_short_leases(3);
-    let config = std::fs::read(cluster.config_of(2)).unwrap();
-    let mut config: Value = serde_json::from_slice(&config).unwrap();
-    config["host_shutdown"] = json!({"policy": "migrate"});
-    std::fs::write(cluster.config_of(2), config.to_string()).unwrap();
-    cluster.done(0, &["node", "set", NAMES[2], "--label", "only=here"]);
-    cluster.create_stubborn("mobile", "never", &["--node", NAMES[2]]);
-    cluster.create_stubborn("pinned", "never", &["--node-selector", "only=here"]);
-    let epoch = cluster.epoch_of("pinned");
+    cluster.configure(2, "host_shutdown", json!({"policy": "migrate"}));
+    cluster.run(0, &format!("node set {} --label only=here", NAMES[2]));
+    cluster.create_stubborn("mobile", "never", &format!("--node {}", NAMES[2]));
+    cluster.create_stubborn("pinned", "never", "--node-selector only=here");
+    let epoch = cluster.epoch("pinned");
 
-    let result = cluster.shut_down_host(2, &[]);
+    let result = cluster.shut_down_host(2, "");
     assert_eq!(result, json!({"shut_down": [], "forced": ["pinned"]}));
     let away = cluster.until_running(0, "mobile");
     assert_ne!(away, 2);
@@ -175,10 +169,10 @@ fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
     assert!(!cluster.events_of("mobile").contains("forced off"));
 
     // The last host of a cluster that is being shut down.
-    let epochs = ["mobile", "pinned"].map(|vm| (vm, cluster.epoch_of(vm)));
+    let epochs = ["mobile", "pinned"].map(|vm| (vm, cluster.epoch(vm)));
     cluster.kill(0);
     cluster.kill(1);
-    let result = cluster.shut_down_host(2, &[]);
+    let result = cluster.shut_down_host(2, "");
     assert_eq!(result["forced"].as_array().unwrap().len(), 2);
     (0..3).for_each(|node| cluster.start(node));
     for (vm, epoch) in epochs {
@@ -189,16 +183,15 @@ fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
 #[test]
 fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failover() {
     let cluster = Cluster::of(3);
-    let options = ["--stop-grace", "600", "--node", "a"];
-    cluster.create_with(0, "ha", "restart", IDLE, &options);
+    cluster.create_with("ha", IDLE, "--failover restart --stop-grace 600 --node a");
     let prepare = |node: usize| {
         let data = cluster.nodes[node].dir.to_str().unwrap();
-        cluster.ask(node, &["node", "prepare-shutdown", "--data-dir", data])
+        cluster.ask(node, &format!("node prepare-shutdown --data-dir {data}"))
     };
     let is_cordoned = |node: &str| {
         cluster.until("the host begins to shut down", |cluster| {
-            let node = cluster.done(2, &["node", "show", node]);
-            (node["scheduling"] != "enabled").then_some(())
+            let node = cluster.run(2, &format!("node show {node}"));
+            node["scheduling"] != "enabled"
         });
     };
     std::thread::scope(|scope| {
@@ -209,7 +202,7 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
         // Not `stays_true`: a panic here would wait for the grace period.
         std::thread::sleep(std::time::Duration::from_secs(2));
         let has_waited = !voter.is_finished();
-        cluster.done(2, &["vm", "stop", "ha", "--force"]);
+        cluster.run(2, "vm stop ha --force");
         let said = voter.join().unwrap();
         assert!(has_waited && said.code == Some(0), "{}", said.stderr);
     });
@@ -218,8 +211,7 @@ fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failov
 #[test]
 fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
     let mut cluster = Cluster::of(3);
-    let options = ["--stop-grace", "0", "--node", "b"];
-    cluster.create_with(0, "db", "standby", IDLE, &options);
+    cluster.create_with("db", IDLE, "--failover standby --stop-grace 0 --node b");
     let show = |cluster: &Cluster, node| {
         let vm: Guest = cluster.api(node).show("db").wait().unwrap();
         (vm.node.map(|node| node.name), vm.standby.unwrap())
@@ -229,17 +221,14 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
         let (host, before) = cluster.until("the standby is armed", |cluster| {
             Some(show(cluster, 0)).filter(|(_, standby)| standby.state == StandbyCondition::Armed)
         });
-        let host = NAMES
-            .iter()
-            .position(|name| Some(*name) == host.as_deref())
-            .unwrap();
-        let result = cluster.shut_down_host(host, &[]);
+        let host = index_of(&host.into()).unwrap();
+        let result = cluster.shut_down_host(host, "");
         if result["switched_over"] == json!(["db"]) {
             break (host, before);
         }
         // Only a false suspicion on an overloaded machine may have cost the standby in between.
         cluster.start(host);
-        cluster.done(host, &["vm", "show", "db"]);
+        cluster.run(host, "vm show db");
         let events = cluster.events_of("db");
         let suspicions =
             events.matches("lost its standby").count() + events.matches("lost contact").count();
@@ -256,18 +245,18 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
 #[test]
 fn a_host_shutdown_keeps_the_grace_period_of_a_stop_that_is_in_progress() {
     let mut cluster = Cluster::of(1);
-    cluster.create_stubborn("db", "never", &[]);
+    cluster.create_stubborn("db", "never", "");
     let began = std::time::Instant::now();
-    cluster.done(0, &["vm", "stop", "db", "--grace", "3", "--detach"]);
-    cluster.shut_down_host(0, &[]);
+    cluster.run(0, "vm stop db --grace 3 --detach");
+    cluster.shut_down_host(0, "");
     assert!(began.elapsed().as_secs() >= 3);
 }
 
 #[test]
 fn a_vm_whose_process_gets_sigterm_is_shut_down_and_started_again() {
     let cluster = Cluster::of(1);
-    cluster.create_obedient("db", &[]);
-    let epoch = cluster.epoch_of("db");
+    cluster.create_obedient("db");
+    let epoch = cluster.epoch("db");
     let log = cluster.sockets(0)[0].with_file_name("guest.log");
     // The file is deleted with the process's directory.
     let log = std::fs::File::open(log).unwrap();
@@ -277,7 +266,7 @@ fn a_vm_whose_process_gets_sigterm_is_shut_down_and_started_again() {
     assert!(log.contains("to shut down"), "{log}");
     assert!(cluster.events_of("db").contains("terminated on the host"));
 
-    let said = cluster.answered(0, &["vm", "stop", "db"]);
+    let said = cluster.answered(0, "vm stop db");
     assert_eq!(said.document["state"], "stopped", "{}", said.stderr);
     assert!(!said.stderr.contains("was forced off"), "{}", said.stderr);
     assert!(!cluster.events_of("db").contains("forced off"));
@@ -286,34 +275,34 @@ fn a_vm_whose_process_gets_sigterm_is_shut_down_and_started_again() {
 #[test]
 fn a_forced_stop_kills_a_vm_process_that_hangs() {
     let cluster = Cluster::of(1);
-    cluster.create_stubborn("db", "never", &[]);
+    cluster.create_stubborn("db", "never", "");
     kill_process(cluster.process_ids(0)[0], Signal::STOP).unwrap();
-    let stopped = cluster.done(0, &["vm", "stop", "db", "--force"]);
+    let stopped = cluster.run(0, "vm stop db --force");
     assert_eq!(stopped["state"], "stopped");
     assert!(cluster.events_of("db").contains("forced off on request"));
-    cluster.done(0, &["vm", "start", "db"]);
+    cluster.run(0, "vm start db");
 }
 
 #[test]
 fn the_grace_period_is_that_of_the_command_or_the_vm_and_a_forced_stop_is_reported() {
     let cluster = Cluster::of(1);
-    cluster.create_stubborn("db", "never", &[]);
-    let is_forced = |options: &[&str], seconds: u32| {
-        let said = cluster.answered(0, &[&["vm", "stop", "db"], options].concat());
+    cluster.create_stubborn("db", "never", "");
+    let is_forced = |options: &str, seconds: u32| {
+        let said = cluster.answered(0, &format!("vm stop db {options}"));
         assert_eq!(said.document["state"], "stopped", "{}", said.stderr);
         let warning = format!("within {seconds} s and was forced off");
         assert!(said.stderr.contains(&warning), "{}", said.stderr);
         let event = format!("forced off after {seconds} s");
         assert!(cluster.events_of("db").contains(&event));
-        cluster.done(0, &["vm", "start", "db"]);
+        cluster.run(0, "vm start db");
     };
-    is_forced(&["--grace", "1"], 1);
-    is_forced(&[], 0);
-    cluster.done(0, &["vm", "set", "db", "--stop-grace", "2"]);
-    is_forced(&[], 2);
-    cluster.done(0, &["vm", "stop", "db", "--force"]);
+    is_forced("--grace 1", 1);
+    is_forced("", 0);
+    cluster.run(0, "vm set db --stop-grace 2");
+    is_forced("", 2);
+    cluster.run(0, "vm stop db --force");
     assert!(cluster.events_of("db").contains("forced off on request"));
 
-    let error = cluster.refused(0, &["vm", "set", "db", "--label", "stop-grace=5m"], 65);
+    let error = cluster.refused(0, "vm set db --label stop-grace=5m", 65);
     assert!(error.contains("0 to 86400 seconds"), "{error}");
 }

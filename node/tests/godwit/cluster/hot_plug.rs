@@ -1,15 +1,14 @@
 //! Changes of running VMs. `chaos-tests/scenarios/long/hot-plug-faults.chaos` has the faults.
 
-use std::fs;
-
 use godwit_proto::api::{CreateBackup, Job, JobState};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use super::networks::{create_network, make_bridge};
+use super::networks::create_lan;
+use super::volume_safety::assert_no_write_lost;
 use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::reach::in_own_namespaces;
-use crate::support::field;
+use crate::reach::{in_own_namespaces, make_bridge, shell};
+use crate::support::{assert_contains, field};
 
 /// Writes to its first disk, and to every other one that it gets, also after a restart.
 const ADOPTS: &str = "heartbeat=50 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
@@ -24,13 +23,10 @@ struct Vm<'a> {
 
 impl<'a> Vm<'a> {
     /// Creates it on the first node, with a boot disk in `pool`.
-    fn create(cluster: &'a Cluster, pool: &str, cmdline: &str, more: &[&str]) -> Self {
-        cluster.until("new VMs have hot plug", |cluster| {
-            cluster.has_current_level(0).then_some(())
-        });
+    fn create(cluster: &'a Cluster, pool: &str, cmdline: &str, more: &str) -> Self {
+        cluster.until_current_level();
         cluster.run(0, &format!("volume create root --size 2M --pool {pool}"));
-        let options = [&["--disk", "root", "--node", "a"][..], more].concat();
-        cluster.create_with(0, "g", "never", cmdline, &options);
+        cluster.create_with("g", cmdline, &format!("--disk root --node a {more}"));
         let vm = Self { cluster, via: 0 };
         vm.settle();
         vm
@@ -49,7 +45,7 @@ impl<'a> Vm<'a> {
         self.cluster.until("the VM runs", |_| {
             let vm = self.show();
             let is_settled = vm["moving"].is_null() && vm["memory_from"].is_null();
-            (vm["state"] == "running" && is_settled).then_some(())
+            vm["state"] == "running" && is_settled
         });
     }
 
@@ -67,9 +63,7 @@ impl<'a> Vm<'a> {
     /// The last line of its current process that begins with `start` and contains `part`.
     fn last_line(self, start: &str, part: &str) -> Option<String> {
         let log = self.cluster.serial_log(&self.show())?;
-        let mut lines = log
-            .split_inclusive('\n')
-            .filter(|line| line.ends_with('\n'));
+        let mut lines = log.lines();
         let line = lines.rfind(|line| line.starts_with(start) && line.contains(part))?;
         Some(line.trim().to_owned())
     }
@@ -85,8 +79,7 @@ impl<'a> Vm<'a> {
         self.cluster
             .until(&format!("the guest flushes {disk}"), |_| {
                 let line = self.last_line("added-blk ", &format!(" serial={disk} "))?;
-                let wrong = ["lost", "repeated", "foreign", "errors"].map(|key| field(&line, key));
-                assert_eq!(wrong, [0; 4], "{line}");
+                assert_no_write_lost(&line);
                 let durable = field(&line, "durable");
                 (durable > *first.get_or_insert(durable)).then_some(line)
             })
@@ -143,15 +136,8 @@ impl<'a> Vm<'a> {
 #[test]
 fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
     let cluster = Cluster::of(2);
-    let pool = cluster.lab.dir().join("shared");
-    fs::create_dir(&pool).unwrap();
-    cluster.run(
-        0,
-        &format!("pool create shared --kind shared --path {}", pool.display()),
-    );
-    cluster.reached_by("default", 2);
-    cluster.reached_by("shared", 2);
-    let vm = Vm::create(&cluster, "shared", ADOPTS, &[]);
+    cluster.create_pool("shared", "shared");
+    let vm = Vm::create(&cluster, "shared", ADOPTS, "");
 
     let disks = [
         ("local", "--pool default --node a"),
@@ -213,7 +199,7 @@ fn disks_vcpus_and_memory_are_added_migrated_and_removed() {
 fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
     let mut cluster = Cluster::with_short_leases(3);
     // The guest ignores its power button.
-    let vm = Vm::create(&cluster, "default", ADOPTS, &["--stop-grace", "1"]);
+    let vm = Vm::create(&cluster, "default", ADOPTS, "--stop-grace 1");
     vm.run("vm set g --failover restart");
     vm.change("vm disk add g --size 2M --id gap");
     vm.change("vm disk add g --size 2M --id data");
@@ -236,7 +222,7 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
         let epoch = vm.show()["epoch"].as_u64();
         vm.run(command);
         cluster.until("the VM has a new process", |_| {
-            (vm.show()["epoch"].as_u64() > epoch).then_some(())
+            vm.show()["epoch"].as_u64() > epoch
         });
     };
     is_unchanged(vm);
@@ -280,9 +266,8 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
 fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
     let target = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::of(1);
-    cluster.reached_by("default", 1);
     cluster.create_target(target.path());
-    let vm = Vm::create(&cluster, "default", ADOPTS, &[]);
+    let vm = Vm::create(&cluster, "default", ADOPTS, "");
 
     // The backup cannot finish while the process is frozen.
     let (api, process) = (cluster.api(0), cluster.process_ids(0)[0]);
@@ -292,13 +277,9 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
     };
     kill_process(process, Signal::STOP).unwrap();
     let job = api.create_backup("g", &request).wait();
-    let rejected = cluster.ask(0, &["vm", "set", "g", "--vcpus", "2"]);
+    let rejected = cluster.ask(0, "vm set g --vcpus 2");
     kill_process(process, Signal::CONT).unwrap();
-    assert!(
-        rejected.stderr.contains("unfinished"),
-        "{}",
-        rejected.stderr
-    );
+    assert_contains(&rejected.stderr, "unfinished");
     let job = job.unwrap().id;
     cluster.until("the backup succeeds", |_| {
         let job: Job = api.show(&job).wait().ok()?;
@@ -327,8 +308,7 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
     vm.run("vm pause g");
     vm.run("vm disk remove g data --detach");
     assert!(!vm.show()["pending"].is_null());
-    cluster.kill(0);
-    cluster.start(0);
+    cluster.restart(0);
     let vm = Vm {
         cluster: &cluster,
         via: 0,
@@ -345,21 +325,20 @@ fn backups_include_an_added_disk_and_a_change_outlives_the_daemon() {
 #[test]
 fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events() {
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let vm = Vm::create(
         &cluster,
         "default",
         "heartbeat=50 every=100 hot-plug=eject:off",
-        &[],
+        "",
     );
     vm.run("volume create data --size 2M --node a");
     vm.change("vm disk add g --volume data --id data");
     vm.run("vm disk remove g data --detach");
 
     // These fill the time for which the node waits for the guest.
-    cluster.create_with(0, "hangs", "never", "watchdog=2,for:100", &[]);
+    cluster.create_with("hangs", "watchdog=2,for:100", "");
     let panics = format!("{CHECKS_MEMORY} pvpanic");
-    cluster.create_with(0, "panics", "never", &panics, &[]);
+    cluster.create_with("panics", &panics, "");
     cluster.await_event("the kernel of VM panics has panicked");
     cluster.await_event("the watchdog has reset VM hangs");
     let host = cluster.until_running(0, "panics");
@@ -375,7 +354,7 @@ fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events
 
     vm.await_line("hot-plug ignored ", "");
     cluster.until("the change awaits the guest", |_| {
-        (vm.show()["pending"]["status"] == "awaits-guest").then_some(())
+        vm.show()["pending"]["status"] == "awaits-guest"
     });
     vm.migrate("--to b");
     vm.await_flush("data");
@@ -395,33 +374,28 @@ fn nics_come_and_go_until_no_slot_is_free() {
     }
     make_bridge();
     let cluster = Cluster::of(1);
-    cluster.reached_by("default", 1);
-    create_network(&cluster, "lan", "br0", 1);
+    create_lan(&cluster);
     // A VM has at most 16 NICs and 16 disks, so it takes both to fill its slots.
     let vm = Vm::create(
         &cluster,
         "default",
         "heartbeat=50",
-        &["--net", "lan"].repeat(15),
+        &"--net lan ".repeat(15),
     );
-    let taps = || {
-        crate::reach::shell("ip -o link show master br0")
-            .lines()
-            .count()
-    };
+    let taps = || shell("ip -o link show master br0").lines().count();
 
     vm.change("vm nic add g lan,id=extra");
     let slot = vm.show()["networks"][15]["slot"].as_u64().unwrap();
     vm.await_line(&format!("hot-plug added slot={slot} "), "type=1");
     assert_eq!(taps(), 16);
 
-    let add = ["vm", "disk", "add", "g", "--size", "1M", "--read-only"];
-    let mut attempts = (0..15).map(|_| cluster.answered(0, &add));
+    let add = "vm disk add g --size 1M --read-only";
+    let mut attempts = (0..15).map(|_| cluster.answered(0, add));
     let rejected = attempts.find(|said| said.code != Some(0)).unwrap();
     assert!(rejected.stderr.contains("PCI slots"), "{}", rejected.stderr);
 
     vm.change("vm nic remove g extra");
-    cluster.until("its tap is gone", |_| (taps() == 15).then_some(()));
-    cluster.done(0, &add);
+    cluster.until("its tap is gone", |_| taps() == 15);
+    cluster.run(0, add);
     assert_eq!(vm.disks().last().unwrap().1, slot);
 }

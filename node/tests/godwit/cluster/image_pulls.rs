@@ -37,7 +37,7 @@ fn ok(body: &[u8]) -> Vec<u8> {
     response("200 OK", body.len(), body)
 }
 
-fn hex(algorithm: &'static Algorithm, data: &[u8]) -> String {
+pub(super) fn hex(algorithm: &'static Algorithm, data: &[u8]) -> String {
     HEXLOWER.encode(digest(algorithm, data).as_ref())
 }
 

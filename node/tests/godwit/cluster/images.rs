@@ -3,66 +3,47 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 
-use ring::digest::{SHA256, digest};
+use ring::digest::SHA256;
 
 use super::Cluster;
-
-/// The files in a directory.
-fn names(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).unwrap().flatten();
-    let names = entries.map(|entry| entry.file_name().into_string().unwrap());
-    names.collect()
-}
+use super::image_pulls::hex;
+use crate::support::names;
 
 impl Cluster {
     /// The names of the files with images on a node.
     pub(super) fn images_on(&self, index: usize) -> Vec<String> {
         names(&self.nodes[index].dir.join("disk-images"))
     }
-
-    /// Makes a local pool that all nodes reach.
-    fn local_pool(&self) -> std::path::PathBuf {
-        let pool = self.lab.dir().join("local");
-        fs::create_dir(&pool).unwrap();
-        let create = ["pool", "create", "disks", "--kind", "local", "--path"];
-        self.done(0, &[&create[..], &[pool.to_str().unwrap()]].concat());
-        self.reached_by("disks", self.nodes.len());
-        pool
-    }
 }
 
 #[test]
 fn an_image_is_there_for_every_node_and_goes_when_it_is_deleted() {
     let cluster = Cluster::of(3);
-    let pool = cluster.local_pool();
+    let pool = cluster.create_pool("disks", "local");
     let mut disk = vec![0; (5 << 20) + 700];
     disk[..9].copy_from_slice(b"the begin");
     disk[4 << 20..].fill(7);
     let file = cluster.lab.dir().join("debian-13-genericcloud-amd64.raw");
     fs::write(&file, &disk).unwrap();
 
-    let import = ["image", "import", file.to_str().unwrap()];
-    let made = cluster.done(0, &import);
-    let sha256 = digest(&SHA256, &disk);
-    let sha256: Vec<String> = sha256.as_ref().iter().map(|b| format!("{b:02x}")).collect();
+    let import = format!("image import {}", file.display());
+    let made = cluster.run(0, &import);
     assert_eq!(made["object"]["name"], "debian-13");
-    assert_eq!(made["object"]["sha256"], sha256.concat());
+    assert_eq!(made["object"]["sha256"], hex(&SHA256, &disk));
     assert_eq!(made["object"]["home"]["name"], "a");
     cluster.refused(1, &import, 61);
-    let listed = cluster.done(2, &["image", "list"]);
+    let listed = cluster.run(2, "image list");
     assert_eq!(listed["items"][0], made["object"]);
 
     // A volume of each node, larger than the image on one of them.
-    let create = ["volume", "create"];
-    let from = ["--pool", "disks", "--image", "debian-13"];
+    let from = "--pool disks --image debian-13";
     for (name, node, more, size) in [
-        ("one", "b", &["--size", "16M"][..], 16 << 20),
-        ("two", "c", &[], disk.len().next_multiple_of(512)),
+        ("one", "b", "--size 16M", 16 << 20),
+        ("two", "c", "", disk.len().next_multiple_of(512)),
     ] {
-        let words = [&create[..], &[name], &from, &["--node", node], more].concat();
-        let made = cluster.done(0, &words);
+        let words = format!("volume create {name} {from} --node {node} {more}");
+        let made = cluster.run(0, &words);
         assert_eq!(made["object"]["node"]["name"], node);
         let volume = fs::read(pool.join(made["id"].as_str().unwrap())).unwrap();
         assert_eq!(volume.len(), size);
@@ -75,22 +56,20 @@ fn an_image_is_there_for_every_node_and_goes_when_it_is_deleted() {
 
     // What is refused leaves nothing.
     for (name, more, code) in [
-        ("one", &["--image", "debian-13"][..], 61),
-        ("three", &["--image", "debian-14"], 60),
-        ("three", &["--image", "debian-13", "--size", "1M"], 65),
-        ("Three", &["--image", "debian-13"], 65),
+        ("one", "--image debian-13", 61),
+        ("three", "--image debian-14", 60),
+        ("three", "--image debian-13 --size 1M", 65),
+        ("Three", "--image debian-13", 65),
     ] {
-        let words = [&create[..], &[name, "--pool", "disks"], more].concat();
+        let words = format!("volume create {name} --pool disks {more}");
         cluster.refused(1, &words, code);
     }
     // Two volumes and the mark.
     assert_eq!(names(&pool).len(), 3);
 
-    cluster.done(1, &["image", "delete", "debian-13"]);
+    cluster.run(1, "image delete debian-13");
     cluster.until("the copies are gone", |cluster| {
-        (0..3)
-            .all(|index| cluster.images_on(index).is_empty())
-            .then_some(())
+        (0..3).all(|index| cluster.images_on(index).is_empty())
     });
     assert_eq!(names(&pool).len(), 3);
 }
@@ -100,22 +79,20 @@ fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile
     let cluster = Cluster::of(1);
     let file = cluster.lab.dir().join("disk.raw");
     fs::write(&file, vec![7; 1 << 20]).unwrap();
-    let import = ["image", "import", file.to_str().unwrap()];
+    let import = format!("image import {}", file.display());
     let mut client = UnixStream::connect(cluster.socket(0)).unwrap();
     let head = "POST /v1/images?name=half&size_bytes=2000000 HTTP/1.1\r\nhost: godwit\r\nconnection: close\r\n\
                 content-type: application/octet-stream\r\ncontent-length: 2000000\r\n\r\n";
     client.write_all(head.as_bytes()).unwrap();
     client.write_all(&[7; 100_000]).unwrap();
     cluster.until("the import has begun", |cluster| {
-        (!cluster.images_on(0).is_empty()).then_some(())
+        !cluster.images_on(0).is_empty()
     });
     let refused = cluster.refused(0, &import, 75);
     assert!(refused.contains("already"), "{refused}");
     drop(client);
-    cluster.until("it is gone", |cluster| {
-        cluster.images_on(0).is_empty().then_some(())
-    });
-    cluster.done(0, &import);
+    cluster.until("it is gone", |cluster| cluster.images_on(0).is_empty());
+    cluster.run(0, &import);
 
     // A longer body than was told is another request, and not one that can be read.
     let mut client = UnixStream::connect(cluster.socket(0)).unwrap();
@@ -127,7 +104,7 @@ fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
 
     let url = "https://example.org/ubuntu-24.04-server-cloudimg-amd64.img?a=1&b=2";
-    let refused = cluster.refused(0, &["image", "import", url], 2);
+    let refused = cluster.refused(0, &format!("image import {url}"), 2);
     let wanted = format!("godwit image pull '{url}' --name ubuntu-24.04");
     assert!(refused.contains(&wanted), "{refused}");
     assert_eq!(cluster.images_on(0).len(), 1);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::remote::{ask, client, serve_api};
-use crate::support::free_address;
+use crate::support::{free_address, succeed};
 
 const WEB: &str = include_str!("../../../import/tests/import/fixtures/web.xml");
 const VMWARE: &str = include_str!("../../../import/tests/import/fixtures/vmware.ovf");
@@ -25,13 +25,7 @@ usb0: host=046d:c52b
 const PLACE: &str = "--pool disks --node a";
 
 fn shell(dir: &Path, script: &str) {
-    let mut shell = Command::new("sh");
-    let output = shell
-        .args(["-ec", script])
-        .current_dir(dir)
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{output:?}");
+    succeed(Command::new("sh").args(["-ec", script]).current_dir(dir));
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -94,24 +88,13 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     let mut cluster = Cluster::of(1);
     let address = free_address();
     serve_api(&mut cluster, 0, &address);
-    let (source, pool) = (
-        cluster.lab.dir().join("source"),
-        cluster.lab.dir().join("disks"),
-    );
+    let source = cluster.lab.dir().join("source");
     let disk = write_sources(&source);
     let before = contents(&source);
-    fs::create_dir(&pool).unwrap();
-    cluster.run(
-        0,
-        &format!("pool create disks --kind local --path {}", pool.display()),
-    );
-    cluster.reached_by("disks", 1);
+    let pool = cluster.create_pool("disks", "local");
     cluster.run(0, "network create lan --bridge gw-import");
     let import = |rest: &str| format!("vm import {}/{rest} {PLACE}", source.display());
-    let count = |kind: &str| {
-        let listed = cluster.done(0, &[kind, "list"]);
-        listed["items"].as_array().unwrap().len()
-    };
+    let count = |kind: &str| cluster.names(kind).len();
     let volume = |vm: &Value, index: usize| {
         let id = vm["disks"][index]["volume"]["id"].as_str().unwrap();
         fs::read(pool.join(id)).unwrap()
@@ -155,8 +138,7 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     // A client that is not on the node uploads the disks.
     let identity = client(&cluster.nodes[0].dir, "importer");
     let command = import("app.ova --net lan --accept-losses");
-    let arguments: Vec<_> = command.split(' ').collect();
-    let output = ask(&format!("https://{address}"), &identity, &arguments);
+    let output = ask(&format!("https://{address}"), &identity, &command);
     assert!(output.status.success(), "{output:?}");
     let app: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(app["name"], "app-server");

@@ -13,20 +13,13 @@ use super::sites::Site;
 use super::upgrade::released_binary;
 use super::volume_safety::WRITES;
 use super::{CHECKS_MEMORY, Cluster, Leases, NAMES};
-use crate::support::{GODWIT, field};
+use crate::support::{GODWIT, field, succeed};
 
 /// Replaces `path` as a package manager does.
 fn install(from: &str, path: &Path) {
     let new = path.with_extension("new");
     // A file that this process has open for writing could not be executed while another test forks.
-    assert!(
-        Command::new("cp")
-            .arg(from)
-            .arg(&new)
-            .status()
-            .unwrap()
-            .success()
-    );
+    succeed(Command::new("cp").arg(from).arg(&new));
     fs::rename(new, path).unwrap();
 }
 
@@ -35,10 +28,7 @@ impl Cluster {
     fn installed(binary: &str, count: usize, dir: &Path) -> (Self, PathBuf) {
         let program = dir.join("godwit");
         install(binary, &program);
-        let mut cluster = Self::unformed(
-            Leases::Default,
-            (0..count).map(|_| Site::shared()).collect(),
-        );
+        let mut cluster = Self::unformed(Leases::Default, Site::several(count));
         (0..count).for_each(|node| cluster.lab.set_command(node, vec![program.clone().into()]));
         cluster.lab.form().unwrap();
         cluster.reached_by("default", count);
@@ -51,12 +41,9 @@ impl Cluster {
         self.until("every process runs the new binary", |cluster| {
             let mut processes =
                 (0..cluster.nodes.len()).flat_map(|node| cluster.lab.processes(node));
-            processes
-                .all(|one| {
-                    fs::metadata(format!("/proc/{}/exe", one.pid))
-                        .is_ok_and(|file| file.ino() == inode)
-                })
-                .then_some(())
+            processes.all(|one| {
+                fs::metadata(format!("/proc/{}/exe", one.pid)).is_ok_and(|file| file.ino() == inode)
+            })
         });
     }
 
@@ -78,10 +65,10 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
     let (cluster, program) = Cluster::installed(GODWIT, 3, dir.path());
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
-    cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
+    cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
-    cluster.create_with(0, "memory", "restart", CHECKS_MEMORY, &["--node", "c"]);
-    let plan = || cluster.done(0, &["cluster", "upgrade", "--plan"]);
+    cluster.create_with("memory", CHECKS_MEMORY, "--failover restart --node c");
+    let plan = || cluster.run(0, "cluster upgrade --plan");
     assert_eq!(
         plan(),
         json!({"nodes": [], "guests": [], "unreachable": []})
@@ -96,20 +83,10 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
         (names(&outdated["nodes"]), names(&outdated["guests"])),
         (vec!["a", "b", "c"], vec!["g", "memory"])
     );
-    let listed = cluster
-        .lab
-        .operator_command(0)
-        .args(["vm", "list"])
-        .output()
-        .unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&listed.stdout)
-            .matches("old version")
-            .count(),
-        2
-    );
+    let listed = succeed(&mut cluster.command(0, "vm list"));
+    assert_eq!(listed.matches("old version").count(), 2);
 
-    let report = cluster.done(0, &["cluster", "upgrade", "--yes"]);
+    let report = cluster.run(0, "cluster upgrade --yes");
     assert_eq!(names(&report["nodes"]), ["a", "b", "c"]);
     assert_eq!(report["guests"].as_array().unwrap().len(), 2, "{report}");
     assert_eq!(
@@ -119,7 +96,7 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
     cluster.await_all_running(&program);
     // Until then, `last_line` may read the log of an old process.
     cluster.until("the old processes' directories are removed", |cluster| {
-        (cluster.sockets(0).len() == 1 && cluster.sockets(2).len() == 1).then_some(())
+        cluster.sockets(0).len() == 1 && cluster.sockets(2).len() == 1
     });
     let (disk, memory) = cluster.until("the VMs go on", |cluster| {
         let disk = cluster.last_line(0, "blk ")?;
@@ -132,7 +109,7 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
     assert_eq!(field(&memory, "wrong"), 0);
     cluster.await_in_sync(0, 2);
     // An upgraded VM is like any other.
-    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    cluster.run(0, "vm migrate g --to b");
 }
 
 #[test]
@@ -145,35 +122,21 @@ fn a_released_cluster_is_upgraded_in_place_and_then_migrates_and_fails_over_long
     let (mut cluster, program) = Cluster::installed(released.to_str().unwrap(), 3, dir.path());
     cluster.import_volume();
     let cmdline = format!("{WRITES} check=8M,rate:2000,verify:5000");
-    cluster.create_with(
-        0,
-        "db",
-        "restart",
-        &cmdline,
-        &["--disk", "v", "--node", "a"],
-    );
+    cluster.create_with("db", &cmdline, "--failover restart --disk v --node a");
     let replica = cluster.await_in_sync(0, 2)[1];
     // `await_flush` needs `db` to be the only VM on its node.
     let third = 3 - replica;
     cluster.create_with(
-        0,
         "web",
-        "restart",
         CHECKS_MEMORY,
-        &["--node", NAMES[third]],
+        &format!("--failover restart --node {}", NAMES[third]),
     );
     cluster.until("the VM has booted", |cluster| {
         cluster.last_line(third, "check ")
     });
     cluster.await_flush(0);
     let vms = ["db", "web"];
-    let epochs = || {
-        vms.map(|vm| {
-            cluster.done(0, &["vm", "show", vm])["epoch"]
-                .as_u64()
-                .unwrap()
-        })
-    };
+    let epochs = || vms.map(|vm| cluster.epoch(vm));
     let before = epochs();
 
     install(GODWIT, &program);
@@ -196,7 +159,7 @@ fn a_released_cluster_is_upgraded_in_place_and_then_migrates_and_fails_over_long
     cluster.await_flush(0);
     cluster.await_in_sync(0, 2);
 
-    cluster.done(0, &["vm", "migrate", "db", "--to", NAMES[replica]]);
+    cluster.run(0, &format!("vm migrate db --to {}", NAMES[replica]));
     cluster.is_unharmed(0, "db");
     cluster.await_in_sync(0, 2);
     let flushed = cluster.await_flush(replica);
@@ -225,22 +188,12 @@ fn a_broken_binary_is_rejected_and_everything_keeps_running() {
     let before = pids();
     for broken in ["/bin/true", "/bin/false", "/etc/passwd"] {
         install(broken, &program);
-        let said = cluster.ask(0, &["cluster", "upgrade", "--yes"]);
-        assert!(
-            said.code != Some(0) && said.stderr.contains("cannot take over"),
-            "{broken}: {}",
-            said.stderr
-        );
+        cluster.fails(0, "cluster upgrade --yes", "cannot take over");
     }
     let begun = cluster.lab.api(0).upgrade_guest("g").wait().unwrap();
-    cluster.until("the upgrade of the VM fails", |cluster| {
-        cluster
-            .lab
-            .api(0)
-            .show::<Migration>(&begun.id)
-            .wait()
-            .ok()?
-            .failure
+    let upgrade = cluster.api(0).show::<Migration>(&begun.id);
+    cluster.until("the upgrade of the VM fails", |_| {
+        upgrade.wait().ok()?.failure
     });
     assert_eq!((cluster.runs_on(0, "g"), pids()), (Some(0), before));
 }

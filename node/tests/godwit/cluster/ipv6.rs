@@ -3,14 +3,13 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use super::networks::make_bridge;
+use super::Cluster;
+use super::networks::{can_have_nat, until_all_have};
 use super::sites::Site;
-use super::{Cluster, NAMES};
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::{make_bridge, shell};
 use crate::support::{PATIENCE, say_skipped};
 
 const CARD: &str = "52:54:67:77:00:02";
@@ -33,11 +32,8 @@ fn plug(from: Option<&Site>, to: &Site) {
 
 #[test]
 fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
-    if !in_own_namespaces() {
+    if !can_have_nat() {
         return;
-    }
-    if Command::new("nft").arg("--version").output().is_err() {
-        return say_skipped("nftables is not installed");
     }
     if !Path::new("/proc/sys/net/ipv6").exists() {
         return say_skipped("the kernel has no IPv6");
@@ -55,15 +51,9 @@ fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
         ));
     }
     let cluster = Cluster::at(sites);
-    cluster.until("every node could have the network", |cluster| {
-        let has = |node| super::networks::has_network(cluster, node, "default");
-        (has(0) && has(1)).then_some(())
-    });
+    until_all_have(&cluster, "default");
     let card = format!("default,mac={CARD}");
-    cluster.done(
-        0,
-        &["vm", "create", "web", "--memory", "64M", "--net", &card],
-    );
+    cluster.run(0, &format!("vm create web --memory 64M --net {card}"));
     let mut at = cluster.until_running(0, "web");
 
     let listener = TcpListener::bind(OUTSIDE).unwrap();
@@ -80,7 +70,7 @@ fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
     plug(None, &cluster.nodes[at].site);
     cluster.until("the guest has an address", |_| {
         let addresses = guest.shell("ip -6 address show dev eth0 temporary -tentative");
-        addresses.contains("fd67:6f64:a56:2:").then_some(())
+        addresses.contains("fd67:6f64:a56:2:")
     });
 
     thread::spawn(move || {
@@ -96,7 +86,7 @@ fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
         if turn > 0 {
             let from = &cluster.nodes[at].site;
             at = 1 - at;
-            cluster.done(0, &["vm", "migrate", "web", "--target", NAMES[at]]);
+            cluster.migrate(0, "web", at);
             plug(Some(from), &cluster.nodes[at].site);
         }
         let sent = vec![turn; 100_000];

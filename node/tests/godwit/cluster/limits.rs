@@ -28,41 +28,33 @@ fn a_disk_limit_applies_at_once_follows_the_vm_and_can_be_lifted() {
         cluster.until(what, |_| rate(writes).filter(|rate| is_right(*rate)));
     };
     await_rate(0, "the VM writes fast", |rate| rate > 40.0);
-    cluster.done(0, &["vm", "set", "g", "--disk-iops", "20"]);
+    cluster.run(0, "vm set g --disk-iops 20");
     await_rate(0, "the limit applies", |rate| (1.0..25.0).contains(&rate));
-    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    cluster.run(0, "vm migrate g --to b");
     await_rate(1, "the limit applies on the target", |rate| {
         (1.0..25.0).contains(&rate)
     });
-    cluster.done(0, &["vm", "set", "g", "--disk-iops", "0"]);
+    cluster.run(0, "vm set g --disk-iops 0");
     await_rate(1, "the limit is lifted", |rate| rate > 40.0);
-    let error = cluster
-        .ask(0, &["vm", "set", "g", "--disk-iops", "3"])
-        .stderr;
+    let error = cluster.ask(0, "vm set g --disk-iops 3").stderr;
     assert!(error.contains("must be 10 to"), "{error}");
 }
 
 #[test]
 fn a_cpu_limit_applies_and_can_be_lifted() {
     let cluster = Cluster::of(1);
-    cluster.create_with(0, "g", "never", "chase=2M", &["--cpu-limit", "0.05"]);
+    cluster.create_with("g", "chase=2M", "--cpu-limit 0.05");
     let pid = cluster.process_ids(0)[0];
     let used = || rate(|| Some(cpu_time(pid).ok()?.as_secs_f64()));
     let error = cluster.until("the limit applies or fails", |cluster| {
-        let error = cluster
-            .lab
-            .api(0)
-            .show::<Guest>("g")
-            .wait()
-            .ok()?
-            .usage?
-            .limits_error;
+        let vm: Guest = cluster.api(0).show("g").wait().ok()?;
+        let error = vm.usage?.limits_error;
         (error.is_some() || used()? < 0.07).then_some(error)
     });
     if let Some(error) = error {
         return say_skipped(&format!("cannot apply a CPU limit: {error}"));
     }
-    cluster.done(0, &["vm", "set", "g", "--cpu-limit", "0"]);
+    cluster.run(0, "vm set g --cpu-limit 0");
     cluster.until("the limit is lifted", |_| {
         used().filter(|cpus| *cpus > 0.15)
     });
@@ -75,21 +67,14 @@ fn after_a_cold_start_vms_start_by_priority() {
     let vms = [("web", "10"), ("db", "200"), ("cache", "50")];
     for (name, priority) in vms {
         cluster.create_with(
-            0,
             name,
-            "never",
             "heartbeat=1000",
-            &["--start-priority", priority],
+            &format!("--start-priority {priority}"),
         );
     }
     let epochs = |cluster: &Cluster| {
-        let all = cluster
-            .lab
-            .api(0)
-            .list::<Guest>()
-            .wait()
-            .map(|page| page.items)
-            .unwrap_or_default();
+        let page = cluster.api(0).list::<Guest>().wait();
+        let all = page.map(|page| page.items).unwrap_or_default();
         all.into_iter()
             .filter_map(|vm| Some((vm.name, vm.epoch?)))
             .collect::<Vec<_>>()
@@ -107,7 +92,7 @@ fn after_a_cold_start_vms_start_by_priority() {
             .filter(|name| !order.contains(name))
             .collect();
         order.extend(new);
-        (order.len() == vms.len()).then_some(())
+        order.len() == vms.len()
     });
     assert_eq!(order, ["db", "cache", "web"]);
 }

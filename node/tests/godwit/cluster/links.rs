@@ -1,18 +1,17 @@
 //! Clusters whose links are slow or partly broken, or whose addresses change.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use godwit_lab::links::Link;
 use godwit_lab::{Lab, Options};
 use godwit_testkit::{Load, claim, stays_true};
 
-use super::networks::make_bridge;
 use super::sites::Site;
 use super::{Cluster, Leases, NAMES, Node};
-use crate::reach::in_own_namespaces;
-use crate::support::GODWIT;
+use crate::reach::{in_own_namespaces, make_bridge};
+use crate::support::{GODWIT, assert_contains, cli, succeed};
 
 impl Cluster {
     /// Three nodes whose links can be impaired.
@@ -35,14 +34,8 @@ impl Cluster {
 
     /// Commits a change through `node`, and waits until that node has applied it.
     fn write_through(&self, node: usize, value: &str) {
-        self.done(
-            node,
-            &["node", "set", "a", "--label", &format!("test={value}")],
-        );
-        assert_eq!(
-            self.done(node, &["node", "show", "a"])["labels"]["test"],
-            value
-        );
+        self.run(node, &format!("node set a --label test={value}"));
+        assert_eq!(self.run(node, "node show a")["labels"]["test"], value);
     }
 }
 
@@ -57,7 +50,7 @@ fn a_cluster_commits_and_replaces_its_leader_with_round_trips_of_250_ms() {
     cluster.lab.set_links(pairs.collect());
     for node in 0..3 {
         cluster.until("the node names its slow links", |cluster| {
-            let status = cluster.ask(node, &["cluster", "status"]).document;
+            let status = cluster.status(node);
             let links = status["slow_links"].as_array()?.iter();
             let slow = links.filter(|link| link["round_trip_ms"].as_u64() > Some(200));
             (slow.count() == 2).then_some(())
@@ -77,11 +70,9 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
     let leader = cluster.leader(0);
     let cut_off = (leader + 1) % 3;
     cluster.create_with(
-        0,
         "web",
-        "restart",
         "heartbeat=100",
-        &["--node", NAMES[cut_off]],
+        &format!("--failover restart --node {}", NAMES[cut_off]),
     );
     cluster.until_running(leader, "web");
     let processes = cluster.process_ids(cut_off);
@@ -97,7 +88,7 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
         cluster.runs_on(leader, "web") == Some(cut_off)
     });
     cluster.write_through(cut_off, "relayed");
-    let vm = cluster.done(leader, &["vm", "show", "web"]);
+    let vm = cluster.run(leader, "vm show web");
     assert!(vm["state"] == "running" && vm["epoch"] == 1, "{vm:#}");
 
     cluster.lab.set_links([].into());
@@ -122,19 +113,15 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
             cluster.nodes[*node].site.shell(&script);
         }
         for (node, _, _) in changes {
-            let mut command = Command::new(GODWIT);
-            command
-                .args(["cluster", "renumber", "--data-dir"])
-                .arg(&cluster.nodes[*node].dir);
-            command.args(changes.iter().map(|(_, old, new)| format!("{old}={new}")));
-            let output = command.output().unwrap();
-            assert!(output.status.success(), "{output:?}");
+            let mut command = cli("cluster renumber --data-dir");
+            command.arg(&cluster.nodes[*node].dir);
+            succeed(command.args(changes.iter().map(|(_, old, new)| format!("{old}={new}"))));
             cluster.start(*node);
         }
         for (node, _, new) in changes {
             cluster.until("the cluster has the new address", |cluster| {
-                let shown = cluster.answered(*node, &["node", "show", NAMES[*node]]);
-                (shown.document["address"] == format!("{new}:7400")).then_some(())
+                let shown = cluster.answered(*node, &format!("node show {}", NAMES[*node]));
+                shown.document["address"] == format!("{new}:7400")
             });
             cluster.write_through(*node, new);
         }
@@ -147,34 +134,28 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
     ];
     renumber(&mut cluster, &all);
     // The replica servers have outlived their daemons, with the old addresses.
-    let scrub = |cluster: &Cluster| {
-        cluster.done(0, &["volume", "show", "v"])["replication"]["scrubs"].clone()
-    };
-    cluster.done(0, &["volume", "scrub", "v"]);
+    let scrub =
+        |cluster: &Cluster| cluster.run(0, "volume show v")["replication"]["scrubs"].clone();
+    cluster.run(0, "volume scrub v");
     cluster.until("the replicas reach each other", |cluster| {
-        (scrub(cluster) == 1).then_some(())
+        scrub(cluster) == 1
     });
 }
 
 #[test]
 fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
     let mut cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     cluster.run(0, "volume create data --size 1M --node a");
-    cluster.done(0, &["vm", "create", "db", "--disk", "data", "--no-start"]);
+    cluster.run(0, "vm create db --disk data --no-start");
     let plan = cluster.until("b replicates the log and can take the vote", |cluster| {
-        let plan = cluster.done(0, &["node", "drain", "a", "--plan"]);
+        let plan = cluster.run(0, "node drain a --plan");
         (plan["moves_vote"] == true).then_some(plan)
     });
     assert_eq!(plan["stopped_guests"], 1, "{plan:#}");
-    let drained = cluster.answered(0, &["node", "drain", "a", "--skip-stopped"]);
-    assert!(
-        drained.stderr.contains("stay on node a: db;"),
-        "{}",
-        drained.stderr
-    );
+    let drained = cluster.answered(0, "node drain a --skip-stopped");
+    assert_contains(&drained.stderr, "stay on node a: db;");
     cluster.until("b votes alone", |cluster| {
-        let status = cluster.ask(1, &["cluster", "status"]).document;
+        let status = cluster.status(1);
         (status["leader"]["name"] == "b" && status["voters"].as_array()?.len() == 1).then_some(())
     });
     cluster.kill(0);
@@ -185,13 +166,11 @@ fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
 fn a_drain_plan_warns_of_a_dead_node_and_of_losing_the_quorum() {
     let mut cluster = Cluster::with_short_leases(3);
     let warnings = |cluster: &Cluster, node| {
-        cluster.done(0, &["node", "drain", node, "--plan"])["warnings"].to_string()
+        cluster.run(0, &format!("node drain {node} --plan"))["warnings"].to_string()
     };
     cluster.kill(2);
     cluster.until("c is called dead", |cluster| {
-        warnings(cluster, "c")
-            .contains("node c is down")
-            .then_some(())
+        warnings(cluster, "c").contains("node c is down")
     });
     assert!(warnings(&cluster, "b").contains("loses its quorum"));
 }
@@ -199,7 +178,7 @@ fn a_drain_plan_warns_of_a_dead_node_and_of_losing_the_quorum() {
 #[test]
 fn a_console_follows_its_vm_and_ends_when_it_stops() {
     let cluster = Cluster::of(2);
-    cluster.create_with(0, "web", "never", "heartbeat=100", &["--node", "a"]);
+    cluster.create_with("web", "heartbeat=100", "--node a");
     cluster.until_running(0, "web");
     let mut console = cluster
         .command(0, "vm console web")
@@ -215,13 +194,13 @@ fn a_console_follows_its_vm_and_ends_when_it_stops() {
     });
     let first = heartbeats.next().unwrap();
     let started = std::time::Instant::now();
-    cluster.done(0, &["vm", "migrate", "web", "--target", "b"]);
+    cluster.run(0, "vm migrate web --target b");
     // The source cannot have printed this one.
     let later = first + started.elapsed().as_millis() as u64 / 100 + 20;
     for expected in first + 1..=later {
         assert_eq!(heartbeats.next(), Some(expected));
     }
-    cluster.done(0, &["vm", "stop", "web", "--force"]);
+    cluster.run(0, "vm stop web --force");
     heartbeats.for_each(drop);
     assert!(console.wait().unwrap().success());
 }

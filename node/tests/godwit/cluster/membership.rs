@@ -25,8 +25,8 @@ use godwit_proto::record::{Record, RecordWriter};
 use godwit_testkit::{observed, stays_true};
 use rustix::process::Signal;
 
-use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::support::GODWIT;
+use super::{CHECKS_MEMORY, Cluster, NAMES, create_command, index_of};
+use crate::support::{assert_contains, cli, free_address, succeed};
 
 /// The number by which commands end that a node gives which is no member.
 const NOT_MEMBER: Option<i32> = Some(77);
@@ -35,16 +35,13 @@ impl Cluster {
     /// Who leads, as a node says.
     pub(super) fn leader(&self, ask: usize) -> usize {
         self.until("somebody leads", |cluster| {
-            let status = cluster.ask(ask, &["cluster", "status"]).document;
-            NAMES
-                .iter()
-                .position(|name| status["leader"]["name"] == *name)
+            index_of(&cluster.status(ask)["leader"]["name"])
         })
     }
 
     /// Who votes, as a node says.
     pub(super) fn voters(&self, ask: usize) -> BTreeSet<String> {
-        let status = self.ask(ask, &["cluster", "status"]).document;
+        let status = self.status(ask);
         let voters = status["voters"].as_array().into_iter().flatten();
         voters
             .filter_map(|voter| voter["name"].as_str())
@@ -57,9 +54,8 @@ impl Cluster {
         std::fs::read_to_string(self.lab.log(index)).unwrap_or_default()
     }
 
-    fn remove(&self, ask: usize, index: usize, how: &[&str]) {
-        let arguments = [&["node", "remove", NAMES[index]], how].concat();
-        self.done(ask, &arguments);
+    fn remove(&self, ask: usize, index: usize, how: &str) {
+        self.run(ask, &format!("node remove {} {how}", NAMES[index]));
     }
 }
 
@@ -72,20 +68,19 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
     let ask = (old + 1) % 3;
     cluster.signal(old, Signal::STOP);
     cluster.until_lost(ask, old);
-    cluster.remove(ask, old, &["--force"]);
+    cluster.remove(ask, old, "--force");
     cluster.until_running_on(ask, "stays", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Running]);
     cluster.signal(old, Signal::CONT);
     cluster.until("the copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty().then_some(())
+        cluster.processes(old).is_empty()
     });
-    let says = |cluster: &Cluster, arguments: &[&str]| cluster.ask(old, arguments);
-    for arguments in [&["vm", "list"][..], &["node", "cordon", NAMES[ask]]] {
-        let said = says(&cluster, arguments);
+    for line in ["vm list", &format!("node cordon {}", NAMES[ask])] {
+        let said = cluster.ask(old, line);
         assert_eq!(said.code, NOT_MEMBER, "{}", said.stderr);
         assert!(said.stderr.contains("cluster join"), "{}", said.stderr);
     }
-    assert_eq!(says(&cluster, &["vm", "list", "--stale"]).code, Some(0));
+    assert_eq!(cluster.ask(old, "vm list --stale").code, Some(0));
     // Also after it was started anew.
     for _ in 0..2 {
         let told = |cluster: &Cluster| {
@@ -93,18 +88,18 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
             log.matches("this node was removed from the cluster")
                 .count()
         };
-        cluster.until("it says so", |cluster| (told(cluster) > 0).then_some(()));
+        cluster.until("it says so", |cluster| told(cluster) > 0);
         stays_true(Duration::from_secs(3), "it says so once", || {
             observed(told(&cluster) == 1, cluster.log(old))
         });
-        let nodes = cluster.answered(ask, &["node", "list"]).document;
+        let nodes = cluster.answered(ask, "node list").document;
         assert_eq!(nodes["items"].as_array().unwrap().len(), 2, "{nodes:#}");
         cluster.kill(old);
         std::fs::write(cluster.lab.log(old), "").unwrap();
         cluster.start(old);
     }
     cluster.until("one of the two that are left votes", |cluster| {
-        (cluster.voters(ask).len() == 1).then_some(())
+        cluster.voters(ask).len() == 1
     });
 }
 
@@ -113,19 +108,19 @@ fn a_leader_that_is_removed_has_another_one_lead() {
     let cluster = Cluster::of(3);
     let leader = cluster.leader(0);
     let ask = (leader + 1) % 3;
-    cluster.remove(ask, leader, &[]);
+    cluster.remove(ask, leader, "");
     cluster.until("another one leads and votes", |cluster| {
-        let status = cluster.ask(ask, &["cluster", "status"]).document;
+        let status = cluster.status(ask);
         let name = status["leader"]["name"].as_str()?;
         let voters = cluster.voters(ask);
         (name != NAMES[leader] && voters.len() == 1 && !voters.contains(NAMES[leader]))
             .then_some(())
     });
-    cluster.done(ask, &["node", "cordon", NAMES[ask]]);
+    cluster.run(ask, &format!("node cordon {}", NAMES[ask]));
     // The other two go down to the last, which stays.
     let other = (leader + 2) % 3;
-    cluster.remove(ask, other, &[]);
-    let last = cluster.answered(ask, &["node", "remove", NAMES[ask]]);
+    cluster.remove(ask, other, "");
+    let last = cluster.answered(ask, &format!("node remove {}", NAMES[ask]));
     assert_eq!(last.code, Some(24), "{}", last.stderr);
     assert!(last.stderr.contains("last node"), "{}", last.stderr);
 }
@@ -147,9 +142,6 @@ impl Stolen {
     /// That of the node in `dir`, which needs no place in the cluster.
     fn of(cluster: &Cluster, dir: &Path, at: usize) -> Self {
         let (credentials, _) = Credentials::load(&dir.join("identity")).unwrap();
-        let (other, _) = Credentials::load(&cluster.nodes[at].dir.join("identity")).unwrap();
-        let config = std::fs::read(cluster.nodes[at].dir.join("config.json")).unwrap();
-        let config: serde_json::Value = serde_json::from_slice(&config).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let peers = runtime.block_on(async { Peers::bind(any, &credentials) });
@@ -160,8 +152,8 @@ impl Stolen {
             me: credentials.node,
             cluster: ClusterId::from_bytes(*hash.as_ref().first_chunk().unwrap()),
             at: Peer {
-                id: other.node,
-                address: config["listen"].as_str().unwrap().into(),
+                id: cluster.credentials_of(at).node,
+                address: cluster.nodes[at].site.address.clone(),
             },
         }
     }
@@ -199,10 +191,6 @@ fn the_time_of_what_happens_is_the_leaders(cluster: &Cluster, ask: usize) {
     assert_eq!(log.matches("another node's clock is").count(), 1, "{log}");
 }
 
-fn entry(command: NodeCommand) -> PeerRequest {
-    propose(Command::Node(command))
-}
-
 fn propose(command: Command) -> PeerRequest {
     let entry = Entry {
         header: EntryHeader {
@@ -230,9 +218,9 @@ fn the_place_of_a_voter_that_is_lost_is_taken_by_a_node_that_is_there() {
     cluster.kill(lost);
     cluster.until("another one votes in its place", |cluster| {
         let now = cluster.voters(0);
-        (now.len() == 3 && !now.contains(NAMES[lost])).then_some(())
+        now.len() == 3 && !now.contains(NAMES[lost])
     });
-    cluster.done(0, &["node", "cordon", "a"]);
+    cluster.run(0, "node cordon a");
 }
 
 #[test]
@@ -244,8 +232,8 @@ fn a_node_speaks_for_nobody_but_itself() {
     // Neither the leader, which may say more, nor the guest's node.
     let liar = (0..3).find(|node| ![leader, home].contains(node)).unwrap();
     let stolen = Stolen::new(&cluster, liar, leader);
-    let (victim, _) = Credentials::load(&cluster.nodes[home].dir.join("identity")).unwrap();
-    let guest = cluster.done(0, &["vm", "show", "web"]);
+    let victim = cluster.credentials_of(home);
+    let guest = cluster.run(0, "vm show web");
     let id = guest["id"].as_str().unwrap();
 
     let mut heartbeat = RecordWriter::new();
@@ -285,22 +273,9 @@ fn a_node_speaks_for_nobody_but_itself() {
 fn a_machine_that_was_admitted_and_never_joined_neither_leads_nor_reads_the_log() {
     let cluster = Cluster::of(3);
     let dir = tempfile::tempdir().unwrap();
-    let site = &cluster.nodes[0].site;
-    let admitted = site
-        .godwit()
-        .args([
-            "cluster",
-            "join",
-            &cluster.token(),
-            "--name",
-            "x",
-            "--listen",
-        ])
-        .args([&crate::support::free_address(), "--data-dir"])
-        .arg(dir.path())
-        .output()
-        .unwrap();
-    assert!(admitted.status.success(), "{admitted:?}");
+    let (token, listen) = (cluster.token(), free_address());
+    let join = format!("cluster join {token} --name x --listen {listen} --data-dir");
+    succeed(cli(&join).arg(dir.path()));
     let before = cluster.voters(0);
     for at in 0..3 {
         let stolen = Stolen::of(&cluster, dir.path(), at);
@@ -339,7 +314,7 @@ fn a_machine_that_was_admitted_and_never_joined_neither_leads_nor_reads_the_log(
             assert_eq!(refused.code(), ErrorCode::NotMember, "{refused}");
         }
     }
-    cluster.done(0, &["node", "cordon", "b"]);
+    cluster.run(0, "node cordon b");
     assert_eq!(cluster.voters(0), before);
 }
 
@@ -351,26 +326,21 @@ fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
     let other = (leader + 2) % 3;
     let stolen = Stolen::new(&cluster, gone, leader);
     // As a member it may.
-    let cordon = |index: usize| {
-        let (credentials, _) =
-            Credentials::load(&cluster.nodes[index].dir.join("identity")).unwrap();
-        entry(NodeCommand::Cordon {
-            node: credentials.node,
-            reason: "stolen".into(),
-            use_reserve: false,
-        })
-    };
-    let cordon = cordon(other);
+    let cordon = propose(Command::Node(NodeCommand::Cordon {
+        node: cluster.credentials_of(other).node,
+        reason: "stolen".into(),
+        use_reserve: false,
+    }));
     let done = stolen.ask(&cordon);
     assert!(matches!(done, PeerResponse::Proposed(_)), "{done:?}");
     the_time_of_what_happens_is_the_leaders(&cluster, leader);
     drop(stolen);
     cluster.kill(gone);
-    cluster.remove(leader, gone, &["--force"]);
+    cluster.remove(leader, gone, "--force");
     cluster.until("it does not vote any more", |cluster| {
         let voters = [leader, other].map(|ask| cluster.voters(ask));
         let is_out = |voters: &BTreeSet<_>| voters.len() == 1 && !voters.contains(NAMES[gone]);
-        voters.iter().all(is_out).then_some(())
+        voters.iter().all(is_out)
     });
     for at in [leader, other] {
         let stolen = Stolen::new(&cluster, gone, at);
@@ -426,16 +396,15 @@ fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
             assert!(matches!(answer, PeerResponse::NotLeader(_)), "{answer:?}");
         }
     }
-    cluster.done(leader, &["node", "uncordon", NAMES[other]]);
-    let status = cluster.ask(leader, &["cluster", "status"]).document;
+    cluster.run(leader, &format!("node uncordon {}", NAMES[other]));
+    let status = cluster.status(leader);
     assert!(status["term"].as_u64().unwrap() < 1 << 20, "{status:#}");
 }
 
 impl Cluster {
     /// A token of a node, if it has the authority's key.
     fn token_of(&self, index: usize) -> Option<String> {
-        let token = std::process::Command::new(GODWIT)
-            .args(["cluster", "token", "--data-dir"])
+        let token = cli("cluster token --data-dir")
             .arg(&self.nodes[index].dir)
             .output()
             .unwrap();
@@ -456,14 +425,14 @@ impl Cluster {
     }
 
     fn leave(&mut self, index: usize) {
-        let said = self.ask(index, &["cluster", "leave"]);
+        let said = self.ask(index, "cluster leave");
         assert_eq!(said.code, Some(0), "{}", said.stderr);
         assert_eq!(self.ended(index), Some(0), "{}", self.log(index));
     }
 
     /// Who is listed, as a node says.
     pub(super) fn listed(&self, ask: usize) -> BTreeSet<String> {
-        let nodes = self.answered(ask, &["node", "list"]).document;
+        let nodes = self.answered(ask, "node list").document;
         let nodes = nodes["items"].as_array().into_iter().flatten();
         nodes
             .filter_map(|node| node["name"].as_str())
@@ -486,12 +455,11 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     assert_eq!(cluster.processes(first), []);
     assert_eq!(cluster.listed(ask).len(), 2);
     cluster.until("one of the two votes", |cluster| {
-        (cluster.voters(ask).len() == 1).then_some(())
+        cluster.voters(ask).len() == 1
     });
     // What it left says what became of it, and how to come back.
     let dir = cluster.nodes[first].dir.clone();
-    let again = std::process::Command::new(GODWIT)
-        .args(["node", "--data-dir"])
+    let again = cli("node --data-dir")
         .arg(&dir)
         .arg("--socket")
         .arg(cluster.socket(first))
@@ -509,19 +477,15 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     let last = 3 - first - leader;
     cluster.until("the last one leads alone", |cluster| {
         let voters = cluster.voters(last);
-        (voters.len() == 1 && voters.contains(NAMES[last])).then_some(())
+        voters.len() == 1 && voters.contains(NAMES[last])
     });
-    cluster.done(last, &["node", "cordon", NAMES[last]]);
+    cluster.run(last, &format!("node cordon {}", NAMES[last]));
     assert_eq!(cluster.runs_on(last, "stays"), Some(last));
-    let refused = cluster.answered(last, &["cluster", "leave"]);
+    let refused = cluster.answered(last, "cluster leave");
     assert_eq!(refused.code, Some(24), "{}", refused.stderr);
-    assert!(
-        refused.stderr.contains("the last node"),
-        "{}",
-        refused.stderr
-    );
+    assert_contains(&refused.stderr, "the last node");
     assert_eq!(
-        cluster.answered(last, &["cluster", "status"]).document["standing"],
+        cluster.answered(last, "cluster status").document["standing"],
         "member"
     );
 }
@@ -534,35 +498,33 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
     let home = cluster.until_running(0, "held");
     let others = [(home + 1) % 3, (home + 2) % 3];
     for other in others {
-        cluster.done(home, &["node", "cordon", NAMES[other]]);
+        cluster.run(home, &format!("node cordon {}", NAMES[other]));
     }
-    let standing =
-        |cluster: &Cluster| cluster.ask(home, &["cluster", "status"]).document["standing"].clone();
+    let standing = |cluster: &Cluster| cluster.status(home)["standing"].clone();
     let leave = |cluster: &Cluster| {
-        cluster.done(home, &["cluster", "leave", "--no-wait"]);
+        cluster.run(home, "cluster leave --no-wait");
         cluster.until("it is being emptied", |cluster| {
-            let node = cluster.ask(home, &["node", "show", NAMES[home]]).document;
-            (node["scheduling"] != "enabled").then_some(())
+            let node = cluster
+                .ask(home, &format!("node show {}", NAMES[home]))
+                .document;
+            node["scheduling"] != "enabled"
         });
     };
     leave(&cluster);
     cluster.until("it is told what holds it up", |cluster| {
-        let status = cluster.ask(home, &["cluster", "status"]).document;
-        (status["held_up"].is_string() && status["standing"] == "leaving").then_some(())
+        let status = cluster.status(home);
+        status["held_up"].is_string() && status["standing"] == "leaving"
     });
-    cluster.done(others[0], &["node", "uncordon", NAMES[home]]);
-    cluster.until("it stays", |cluster| {
-        (standing(cluster) == "member").then_some(())
-    });
+    cluster.run(others[0], &format!("node uncordon {}", NAMES[home]));
+    cluster.until("it stays", |cluster| standing(cluster) == "member");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
     // Once more, and its daemon is killed in the middle.
     leave(&cluster);
-    cluster.kill(home);
-    cluster.start(home);
+    cluster.restart(home);
     let goes_on = |cluster: &Cluster| (standing(cluster) == "leaving").then_some(());
     cluster.until("it goes on", goes_on);
     assert_eq!(cluster.processes(home), [GuestState::Running]);
-    cluster.done(others[0], &["node", "uncordon", NAMES[others[0]]]);
+    cluster.run(others[0], &format!("node uncordon {}", NAMES[others[0]]));
     assert_eq!(cluster.ended(home), Some(0), "{}", cluster.log(home));
     let listed = cluster.until("it is gone", |cluster| {
         let listed = cluster.listed(others[0]);
@@ -576,7 +538,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
     assert!(joined.status.success(), "{joined:?}");
     cluster.start(home);
     cluster.until("all three vote", |cluster| {
-        (cluster.voters(others[0]).len() == 3).then_some(())
+        cluster.voters(others[0]).len() == 3
     });
 }
 
@@ -589,9 +551,7 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
         std::fs::metadata(dir.join("authority.key")).ok()
     };
     cluster.until("every voter has the authority's key", |cluster| {
-        (0..3)
-            .all(|index| key(cluster, index).is_some())
-            .then_some(())
+        (0..3).all(|index| key(cluster, index).is_some())
     });
     for index in 0..3 {
         let mode = key(&cluster, index).unwrap().permissions().mode();
@@ -606,15 +566,13 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
     assert_eq!(refused.status.code(), Some(61), "{refused:?}");
     let said = String::from_utf8(refused.stderr).unwrap();
     assert!(said.contains("node remove --force"), "{said}");
-    cluster.remove(2, 0, &["--force"]);
+    cluster.remove(2, 0, "--force");
     // The token was not used up.
     cluster.until("the machine is let in", |cluster| {
-        cluster.join(0, &token).status.success().then_some(())
+        cluster.join(0, &token).status.success()
     });
     cluster.start(0);
-    cluster.until("all vote again", |cluster| {
-        (cluster.voters(1).len() == 3).then_some(())
-    });
+    cluster.until("all vote again", |cluster| cluster.voters(1).len() == 3);
     cluster.until("it has the key again", |cluster| key(cluster, 0));
     assert!(cluster.token_of(0).is_some());
 }
@@ -622,7 +580,7 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
 #[test]
 fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_any_other() {
     let mut cluster = Cluster::of(NAMES.len());
-    let status = cluster.done(0, &["cluster", "status"]);
+    let status = cluster.run(0, "cluster status");
     let members = ["voters", "learners"].iter().flat_map(|role| {
         let named = status[*role].as_array().into_iter().flatten();
         named.filter_map(|node| node["name"].as_str())
@@ -631,35 +589,27 @@ fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_a
     let reader = NAMES.iter().position(|name| !members.contains(name));
     let reader = reader.unwrap_or_else(|| panic!("all are members: {status}"));
     // What was written is read at once, there and elsewhere.
-    cluster.done(reader, &["node", "cordon", NAMES[0]]);
+    cluster.run(reader, &format!("node cordon {}", NAMES[0]));
     for ask in [0, reader] {
-        let node = cluster.done(ask, &["node", "show", NAMES[0]]);
+        let node = cluster.node(ask, 0);
         assert!(node["scheduling"]["cordoned"].is_object(), "{node}");
     }
-    cluster.create_with(
-        reader,
-        "there",
-        "never",
-        CHECKS_MEMORY,
-        &["--node", NAMES[reader]],
-    );
+    let there = format!("--node {}", NAMES[reader]);
+    cluster.run(reader, &create_command("there", CHECKS_MEMORY, &there));
     cluster.until_running_on(reader, "there", |node| node == reader);
     // Also when another node leads, and when it was started again.
     let leader = cluster.leader(reader);
     cluster.kill(leader);
-    cluster.done(reader, &["node", "cordon", NAMES[reader]]);
-    cluster.kill(reader);
-    cluster.start(reader);
-    cluster.done(reader, &["node", "uncordon", NAMES[reader]]);
+    cluster.run(reader, &format!("node cordon {}", NAMES[reader]));
+    cluster.restart(reader);
+    cluster.run(reader, &format!("node uncordon {}", NAMES[reader]));
     assert_eq!(cluster.runs_on(reader, "there"), Some(reader));
     // It knows how a guest is to leave it, though it is told to send it before it hears of the migration.
-    let away = cluster.done(reader, &["vm", "migrate", "there", "--mode", "post-copy"]);
+    let away = cluster.run(reader, "vm migrate there --mode post-copy");
     let receipt = cluster.until("there is a receipt", |cluster| {
-        let list = cluster.ask(reader, &["migration", "list"]).document;
-        let found = cluster.answered(
-            reader,
-            &["migration", "receipt", list["items"][0]["name"].as_str()?],
-        );
+        let list = cluster.ask(reader, "migration list").document;
+        let name = list["items"][0]["name"].as_str()?;
+        let found = cluster.answered(reader, &format!("migration receipt {name}"));
         (found.code == Some(0)).then_some(found.document)
     });
     assert_eq!(receipt["mode"], "post-copy", "{away:#} {receipt:#}");

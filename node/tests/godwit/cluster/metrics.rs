@@ -48,7 +48,7 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     }
     // Who asks any node is told it as well.
     let shown = cluster.until("all is measured", |cluster| {
-        let shown = cluster.done(elsewhere, &["vm", "show", "busy"]);
+        let shown = cluster.run(elsewhere, "vm show busy");
         let exceeds = |name: &str, least| shown["usage"][name].as_f64() > Some(least);
         (exceeds("processor_permille", 0.0) && exceeds("dirty_bytes_per_second", 1e6))
             .then_some(shown)
@@ -63,7 +63,7 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
         assert!(usage["huge_page_bytes"].as_u64() > Some(0), "{shown}");
     }
     let name = shown["node"]["name"].as_str().unwrap();
-    let shown = cluster.done(elsewhere, &["node", "show", name]);
+    let shown = cluster.run(elsewhere, &format!("node show {name}"));
     assert!(
         shown["usage"]["available_bytes"].as_u64() > Some(0),
         "{shown}"

@@ -79,7 +79,7 @@ mod waiting;
 mod witness;
 mod workers;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread;
 
@@ -93,7 +93,7 @@ use serde_json::Value;
 
 use self::sites::Site;
 use self::waiting::LAST_SEEN;
-use crate::support::GODWIT;
+use crate::support::{GODWIT, assert_contains, cli, items, words};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 /// What a guest does that has nothing but memory.
@@ -122,6 +122,26 @@ enum Leases {
     Short,
 }
 
+impl Said {
+    /// Checks that the command has failed with `reason` in its message.
+    #[track_caller]
+    fn assert_failed(&self, reason: &str) {
+        assert_ne!(self.code, Some(0), "{}", self.stderr);
+        assert_contains(&self.stderr, reason);
+    }
+}
+
+/// The command that creates a VM of 64 MiB with the built-in guest.
+fn create_command(name: &str, cmdline: &str, options: &str) -> String {
+    // First, so that a tick in `cmdline` overrides it.
+    format!("vm create {name} --memory 64M --cmdline '{SLOW_TICK} {cmdline}' {options}")
+}
+
+/// The index of the node with this name.
+fn index_of(name: &Value) -> Option<usize> {
+    NAMES.iter().position(|known| name == known)
+}
+
 /// Real nodes. Their processes and files are removed with this.
 struct Cluster {
     lab: Lab,
@@ -131,7 +151,7 @@ struct Cluster {
 impl Cluster {
     /// One of `count` nodes on loopback, of which as many vote as can.
     fn of(count: usize) -> Self {
-        Self::at((0..count).map(|_| Site::shared()).collect())
+        Self::at(Site::several(count))
     }
 
     /// One with a node at each site, of which as many vote as can.
@@ -141,32 +161,22 @@ impl Cluster {
 
     /// As [`Self::of`], with [`Leases::Short`].
     fn with_short_leases(count: usize) -> Self {
-        Self::formed(Leases::Short, (0..count).map(|_| Site::shared()).collect())
+        Self::formed(Leases::Short, Site::several(count))
     }
 
     /// As [`Self::of`], for a [`Hold`](crate::moving::Hold).
     fn with_chaos(count: usize) -> Self {
-        let sites = (0..count).map(|_| Site::shared()).collect();
-        let mut cluster = Self::unformed_with(Leases::Default, sites, &["--chaos"]);
+        let mut cluster = Self::unformed_with(Leases::Default, Site::several(count), &["--chaos"]);
         cluster.lab.form().unwrap();
         cluster
     }
 
     /// As [`Self::of`], below feature level 3, where volumes are not converted yet.
     fn before_upgrade(count: usize) -> Self {
-        let mut cluster = Self::unformed(
-            Leases::Default,
-            (0..count).map(|_| Site::shared()).collect(),
-        );
+        let mut cluster = Self::unformed(Leases::Default, Site::several(count));
         for index in 0..count {
-            cluster.lab.set_command(
-                index,
-                vec![
-                    "env".into(),
-                    "GODWIT_HOLD_FEATURE_LEVEL=1".into(),
-                    GODWIT.into(),
-                ],
-            );
+            let held = ["env", "GODWIT_HOLD_FEATURE_LEVEL=1", GODWIT];
+            cluster.lab.set_command(index, held.map(Into::into).into());
         }
         cluster.lab.form().unwrap();
         cluster.reached_by("default", count);
@@ -220,21 +230,35 @@ impl Cluster {
     }
 
     fn start(&mut self, index: usize) {
-        self.start_with(index, &[]);
+        self.start_with(index, |_| {});
     }
 
-    /// With these variables set.
-    fn start_with(&mut self, index: usize, variables: &[(&str, &Path)]) {
-        self.start_as(index, &[], variables);
-    }
-
-    fn start_as(&mut self, index: usize, options: &[&str], variables: &[(&str, &Path)]) {
+    /// Starts a daemon whose command `adjust` has changed.
+    fn start_with(&mut self, index: usize, adjust: impl FnOnce(&mut Command)) {
         assert!(!self.lab.has_daemon(index));
-        let adjust = |daemon: &mut Command| {
-            daemon.args(options).envs(variables.iter().copied());
-        };
         self.lab.start_with(index, adjust).unwrap();
         self.lab.until_listening(index).unwrap();
+    }
+
+    /// Kills a daemon, and starts it again.
+    fn restart(&mut self, index: usize) {
+        self.restart_with(index, "");
+    }
+
+    /// As [`Self::restart`], with these options of `godwit node`.
+    fn restart_with(&mut self, index: usize, options: &str) {
+        self.kill(index);
+        self.start_with(index, |daemon| {
+            daemon.args(words(options));
+        });
+    }
+
+    /// Sets a field in a node's `config.json`, which its daemon reads when it starts.
+    fn configure(&self, index: usize, field: &str, value: impl Into<Value>) {
+        let file = self.nodes[index].dir.join("config.json");
+        let mut config: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
+        config[field] = value.into();
+        std::fs::write(file, config.to_string()).unwrap();
     }
 
     fn kill(&mut self, index: usize) {
@@ -250,22 +274,21 @@ impl Cluster {
         until("the daemon exits", || self.lab.exited(index)).code()
     }
 
-    /// A command to the daemon of a node, for a test that reads its output while it runs. The arguments have no spaces.
+    /// A command to the daemon of a node, for a test that reads its output while it runs.
     fn command(&self, index: usize, line: &str) -> Command {
         let mut command = self.lab.operator_command(index);
-        command.args(line.split(' ')).stdout(Stdio::piped());
+        command.args(words(line)).stdout(Stdio::piped());
         command
     }
 
     /// Runs a command at a node, which need not have a quorum.
-    fn ask(&self, index: usize, arguments: &[&str]) -> Said {
-        let said = Command::new(GODWIT)
-            .args(arguments)
+    fn ask(&self, index: usize, line: &str) -> Said {
+        let said = cli(line)
             .args(["-o", "json", "--socket"])
             .arg(self.socket(index))
             .output()
             .unwrap();
-        LAST_SEEN.set(format!("{arguments:?}: {said:?}"));
+        LAST_SEEN.set(format!("{line}: {said:?}"));
         Said {
             code: said.status.code(),
             document: serde_json::from_slice(&said.stdout).unwrap_or_default(),
@@ -273,58 +296,95 @@ impl Cluster {
         }
     }
 
+    /// Creates a VM that runs [`CHECKS_MEMORY`], through a node.
     fn create(&self, index: usize, name: &str, failover: &str) {
-        self.create_with(index, name, failover, CHECKS_MEMORY, &[]);
+        let options = format!("--failover {failover}");
+        self.run(index, &create_command(name, CHECKS_MEMORY, &options));
     }
 
-    fn create_with(&self, index: usize, name: &str, failover: &str, cmdline: &str, more: &[&str]) {
-        // First, so that a tick in `cmdline` overrides it.
-        let cmdline = format!("{SLOW_TICK} {cmdline}");
-        let mut arguments = vec!["vm", "create", name, "--memory", "64M"];
-        arguments.extend(["--failover", failover, "--cmdline", &cmdline]);
-        arguments.extend(more);
-        self.done(index, &arguments);
+    /// Creates a VM through the first node, with more options of `vm create`.
+    fn create_with(&self, name: &str, cmdline: &str, options: &str) {
+        self.run(0, &create_command(name, cmdline, options));
     }
 
     /// Waits until the node has a quorum, and then runs a command once.
     #[track_caller]
-    fn answered(&self, index: usize, arguments: &[&str]) -> Said {
+    fn answered(&self, index: usize, line: &str) -> Said {
         self.until_quorum(index);
-        self.ask(index, arguments)
+        self.ask(index, line)
     }
 
     /// What a command answers that succeeds.
     #[track_caller]
-    fn done(&self, index: usize, arguments: &[&str]) -> Value {
-        let said = self.answered(index, arguments);
-        assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.stderr);
+    fn run(&self, index: usize, line: &str) -> Value {
+        let said = self.answered(index, line);
+        assert_eq!(said.code, Some(0), "{line}: {}", said.stderr);
         said.document
-    }
-
-    /// As [`Self::done`], for a command whose arguments have no spaces.
-    #[track_caller]
-    fn run(&self, node: usize, command: &str) -> Value {
-        self.done(node, &command.split(' ').collect::<Vec<_>>())
     }
 
     /// Runs a command that must fail, and checks its message.
     #[track_caller]
-    fn fails(&self, node: usize, command: &str, reason: &str) {
-        let said = self.answered(node, &command.split(' ').collect::<Vec<_>>());
-        assert!(
-            said.code != Some(0) && said.stderr.contains(reason),
-            "{command}: {:?} {}",
-            said.code,
-            said.stderr
-        );
+    fn fails(&self, index: usize, line: &str, reason: &str) {
+        self.answered(index, line).assert_failed(reason);
     }
 
     /// What is said of a command that is refused with `code`.
     #[track_caller]
-    fn refused(&self, index: usize, arguments: &[&str], code: i32) -> String {
-        let said = self.answered(index, arguments);
-        assert_eq!(said.code, Some(code), "{arguments:?}: {}", said.stderr);
+    fn refused(&self, index: usize, line: &str, code: i32) -> String {
+        let said = self.answered(index, line);
+        assert_eq!(said.code, Some(code), "{line}: {}", said.stderr);
         said.stderr
+    }
+
+    /// The names of all objects of a kind, as the first node lists them.
+    fn names(&self, kind: &str) -> Vec<String> {
+        let list = self.run(0, &format!("{kind} list"));
+        let names = items(&list)
+            .iter()
+            .map(|item| item["name"].as_str().unwrap());
+        names.map(str::to_owned).collect()
+    }
+
+    /// A VM as `vm show` at a node has it, or null if that fails. For waits, so the node need not have a quorum.
+    fn vm(&self, index: usize, name: &str) -> Value {
+        self.ask(index, &format!("vm show {name}")).document
+    }
+
+    /// A node as `node show` at node `via` has it.
+    #[track_caller]
+    fn node(&self, via: usize, index: usize) -> Value {
+        self.run(via, &format!("node show {}", NAMES[index]))
+    }
+
+    /// Migrates a VM to the node `target`, through node `via`.
+    #[track_caller]
+    fn migrate(&self, via: usize, name: &str, target: usize) {
+        let target = NAMES[target];
+        self.run(via, &format!("vm migrate {name} --target {target}"));
+    }
+
+    /// The epoch of a VM that has one.
+    #[track_caller]
+    fn epoch(&self, vm: &str) -> u64 {
+        let vm = self.run(0, &format!("vm show {vm}"));
+        vm["epoch"].as_u64().unwrap_or_else(|| panic!("{vm:#}"))
+    }
+
+    /// Kills the guest processes of a node, and tells nobody.
+    fn kill_guests(&self, index: usize) {
+        for process in self.process_ids(index) {
+            kill_process(process, Signal::KILL).unwrap();
+        }
+    }
+
+    /// The serial logs of a node's guest processes, without their unfinished lines.
+    fn serial_logs(&self, index: usize) -> Vec<String> {
+        let read = |socket: &PathBuf| {
+            let mut log = std::fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
+            log.truncate(log.rfind('\n')? + 1);
+            Some(log)
+        };
+        self.sockets(index).iter().filter_map(read).collect()
     }
 
     fn sockets(&self, index: usize) -> Vec<PathBuf> {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::remote::{ask, client};
-use crate::support::free_port;
+use crate::support::{cli, free_port, succeed};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 /// Labels that Prometheus and its alerts add, or that targets have by their configuration.
@@ -132,46 +132,28 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     let mut cluster = Cluster::with_short_leases(2);
     let (api, monitoring) = (free_port(), free_port());
     let data = cluster.nodes[0].dir.clone();
-    let config = data.join("config.json");
-    let text = std::fs::read_to_string(&config).unwrap();
-    let mut settings: Value = serde_json::from_str(&text).unwrap();
-    settings["listen_api"] = format!("127.0.0.1:{api}").into();
-    settings["listen_metrics"] = format!("127.0.0.1:{monitoring}").into();
-    std::fs::write(&config, settings.to_string()).unwrap();
-    cluster.kill(0);
-    cluster.start(0);
+    cluster.configure(0, "listen_api", format!("127.0.0.1:{api}"));
+    cluster.configure(0, "listen_metrics", format!("127.0.0.1:{monitoring}"));
+    cluster.restart(0);
     let (api, eve) = (format!("https://127.0.0.1:{api}"), client(&data, "eve"));
     cluster.until("the API is there over TLS", |_| {
-        let asked = ask(&api, &eve, &["node", "list"]);
-        asked.status.success().then_some(())
+        let asked = ask(&api, &eve, "node list");
+        asked.status.success()
     });
-    let printed = std::process::Command::new(crate::support::GODWIT)
-        .arg("--version")
-        .output()
-        .unwrap();
-    let status = cluster.done(0, &["cluster", "status"]);
+    let status = cluster.run(0, "cluster status");
     assert_eq!(
-        String::from_utf8_lossy(&printed.stdout),
+        succeed(&mut cli("--version")),
         format!("godwit {}\n", status["version"].as_str().unwrap())
     );
     // It writes so much that its move takes as long as this test.
     let busy = "heartbeat=20 dirty=32M,rate:100000,entropy:100";
-    cluster.create_with(0, "busy", "never", busy, &["--node", "a"]);
+    cluster.create_with("busy", busy, "--node a");
     cluster.until_running(0, "busy");
     cluster.until_filled(0, "dirty");
-    let slowly = [
-        "vm",
-        "migrate",
-        "busy",
-        "--mode",
-        "pre-copy",
-        "--bandwidth",
-        "1M",
-        "--no-wait",
-    ];
-    cluster.done(0, &slowly);
+    let slowly = "vm migrate busy --mode pre-copy --bandwidth 1M --no-wait";
+    cluster.run(0, slowly);
     cluster.create_target(&cluster.lab.dir().join("backups"));
-    cluster.create_with(0, "idle", "never", "", &["--no-start"]);
+    cluster.create_with("idle", "", "--no-start");
     for command in [
         "backup create idle",
         "backup verify",

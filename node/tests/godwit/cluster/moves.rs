@@ -4,15 +4,7 @@ use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Cluster, NAMES};
-
-impl Cluster {
-    fn epoch(&self, guest: &str) -> u64 {
-        let found = self.done(0, &["vm", "show", guest]);
-        found["epoch"]
-            .as_u64()
-            .unwrap_or_else(|| panic!("{found:#}"))
-    }
-}
+use crate::support::{field, items};
 
 /// A process that stands still until this is dropped.
 struct Still(Pid);
@@ -31,13 +23,10 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
     let mut epoch = cluster.epoch("traveller");
     for turn in 0..6 {
         let to = (at + 1) % 3;
-        cluster.done(
-            turn % 3,
-            &["vm", "migrate", "traveller", "--target", NAMES[to]],
-        );
+        cluster.migrate(turn % 3, "traveller", to);
         cluster.until_running_on(at, "traveller", |host| host == to);
         cluster.until("nothing is left at the source", |cluster| {
-            cluster.processes(at).is_empty().then_some(())
+            cluster.processes(at).is_empty()
         });
         assert_eq!(cluster.processes(to), [GuestState::Running], "turn {turn}");
         let next = cluster.epoch("traveller");
@@ -52,24 +41,19 @@ fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
     cluster.create(0, "web", "never");
     let at = cluster.until_running(0, "web");
     for (mode, to) in [("post-copy", (at + 1) % 3), ("pre-copy", at)] {
-        let words = [
-            "vm", "migrate", "web", "--target", NAMES[to], "--mode", mode,
-        ];
-        let terms = ["--streams", "2", "--compression", "off", "--verify"];
-        cluster.done(0, &[&words[..], &terms].concat());
+        let words = format!("vm migrate web --target {} --mode {mode}", NAMES[to]);
+        let terms = "--streams 2 --compression off --verify";
+        cluster.run(0, &format!("{words} {terms}"));
         cluster.until_running_on(at, "web", |host| host == to);
-        let list = cluster.done(0, &["migration", "list"]);
-        let moved = list["items"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|one| one["terms"]["mode"] == mode);
+        let list = cluster.run(0, "migration list");
+        let mut all = items(&list).iter();
+        let moved = all.find(|one| one["terms"]["mode"] == mode);
         let moved = moved.unwrap_or_else(|| panic!("{list:#}"));
         assert_eq!(moved["terms"]["streams"], 2);
         assert_eq!(moved["terms"]["compression"], "off");
         let name = moved["name"].as_str().unwrap();
         let receipt = cluster.until("there is a receipt", |cluster| {
-            let found = cluster.ask(0, &["migration", "receipt", name]);
+            let found = cluster.ask(0, &format!("migration receipt {name}"));
             (found.code == Some(0)).then_some(found.document)
         });
         assert_eq!(receipt["mode"], mode, "{receipt:#}");
@@ -88,10 +72,9 @@ fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
     kill_process(pid, Signal::STOP).unwrap();
     let still = Still(pid);
     // The next daemon finds a process that does not answer.
-    cluster.kill(0);
-    cluster.start(0);
+    cluster.restart(0);
     let during = cluster.until("the daemon answers", |cluster| {
-        let found = cluster.ask(0, &["vm", "show", "still"]);
+        let found = cluster.ask(0, "vm show still");
         (found.code == Some(0)).then_some(found.document)
     });
     drop(still);
@@ -105,52 +88,47 @@ fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
 fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     let cluster = Cluster::of(3);
     let writes_little = "heartbeat=20 check=512K,rate:100";
-    cluster.create_with(0, "web", "never", writes_little, &[]);
+    cluster.create_with("web", writes_little, "");
     let at = cluster.until_running(0, "web");
     let epoch = cluster.epoch("web");
     let target = (at + 1) % 3;
     // Filling memory would count as the guest's usual writes.
     cluster.until("the guest has filled its memory", |cluster| {
-        let log = cluster.serial_log(&cluster.ask(0, &["vm", "show", "web"]).document)?;
+        let log = cluster.serial_log(&cluster.vm(0, "web"))?;
         log.contains("check id=").then_some(())
     });
     // Any node may be asked, and any may be the target.
     for ask in 0..3 {
-        let said = cluster.done(ask, &["vm", "forecast", "web", "--target", NAMES[target]]);
+        let said = cluster.run(ask, &format!("vm forecast web --target {}", NAMES[target]));
         // Whether it converges depends on the measured link rate, and so on the load of this machine.
         assert!(said["converges"].is_boolean(), "{said:#}");
         assert!(said["link_rate"].as_f64() > Some(0.0), "{said:#}");
         assert!(said["content_pages"].as_u64() > Some(0), "{said:#}");
     }
-    cluster.done(target, &["vm", "forecast", "web"]);
+    cluster.run(target, "vm forecast web");
     assert_eq!(cluster.runs_on(target, "web"), Some(at));
     assert_eq!(cluster.epoch("web"), epoch);
     assert_eq!(cluster.processes(target), [], "what waited is no guest");
-    let itself = cluster.answered(target, &["vm", "forecast", "web", "--target", NAMES[at]]);
+    let itself = cluster.answered(target, &format!("vm forecast web --target {}", NAMES[at]));
     assert_eq!(itself.code, Some(24), "{}", itself.stderr);
 }
 
 #[test]
 fn a_move_whose_target_is_killed_names_the_target_and_the_guest_stays() {
     let cluster = Cluster::of(2);
-    cluster.create_with(0, "web", "never", "heartbeat=20 check=16M,rate:1000", &[]);
+    cluster.create_with("web", "heartbeat=20 check=16M,rate:1000", "");
     let at = cluster.until_running(0, "web");
-    cluster.until("it has memory for minutes of this link", |cluster| {
-        let guest = cluster.ask(0, &["vm", "show", "web"]).document;
-        (guest["usage"]["resident_bytes"].as_u64()? >= 16 << 20).then_some(())
-    });
-    let slowly = ["--mode=pre-copy", "--bandwidth=64K", "--compression=off"];
-    let words = ["vm", "migrate", "web", "--no-wait"];
-    cluster.done(0, &[&words[..], &slowly].concat());
+    // Memory for minutes of this link.
+    cluster.until_resident("web", 16 << 20);
+    let slowly = "--mode=pre-copy --bandwidth=64K --compression=off";
+    cluster.run(0, &format!("vm migrate web --no-wait {slowly}"));
     let latest = |cluster: &Cluster| {
-        let list = cluster.ask(0, &["migration", "list"]).document;
+        let list = cluster.ask(0, "migration list").document;
         list["items"][0].clone()
     };
     let mut readings = cluster.watch_migration(0, latest(&cluster)["id"].as_str().unwrap());
     assert!(readings.any(|reading| reading["round"].as_u64() >= Some(1)));
-    for receiver in cluster.process_ids(1 - at) {
-        kill_process(receiver, Signal::KILL).unwrap();
-    }
+    cluster.kill_guests(1 - at);
     let ended = cluster.until("the move is aborted", |cluster| {
         Some(latest(cluster)).filter(|migration| migration["phase"] == "aborted")
     });
@@ -168,41 +146,29 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     }
     let cluster = Cluster::of(3);
     let checks = "heartbeat=20 check=40M,rate:200,verify:20000";
-    cluster.create_with(0, "far", "never", checks, &[]);
+    cluster.create_with("far", checks, "");
     let at = cluster.until_running(0, "far");
-    cluster.until("it has memory that can follow", |cluster| {
-        let guest = cluster.ask(0, &["vm", "show", "far"]).document;
-        (guest["usage"]["resident_bytes"].as_u64()? >= 40 << 20).then_some(())
-    });
+    cluster.until_resident("far", 40 << 20);
     let to = (at + 1) % 3;
-    let words = ["vm", "migrate", "far", "--target", NAMES[to]];
-    let slow = [
-        "--mode",
-        "post-copy",
-        "--bandwidth",
-        "4M",
-        "--compression",
-        "off",
-    ];
-    cluster.done(0, &[&words[..], &slow].concat());
+    let words = format!("vm migrate far --target {}", NAMES[to]);
+    let slow = "--mode post-copy --bandwidth 4M --compression off";
+    cluster.run(0, &format!("{words} {slow}"));
     assert_eq!(cluster.runs_on(0, "far"), Some(to));
-    let guest = cluster.done(0, &["vm", "show", "far"]);
+    let guest = cluster.run(0, "vm show far");
     assert_eq!(guest["memory_from"]["name"], NAMES[at], "{guest:#}");
-    let refused = cluster.refused(0, &["node", "remove", NAMES[at]], 66);
+    let refused = cluster.refused(0, &format!("node remove {}", NAMES[at]), 66);
     assert!(refused.contains("VM far"), "{refused}");
 
-    cluster.done(0, &["node", "drain", NAMES[at], "--retain", "0"]);
-    let guest = cluster.done(0, &["vm", "show", "far"]);
+    cluster.run(0, &format!("node drain {} --retain 0", NAMES[at]));
+    let guest = cluster.run(0, "vm show far");
     assert!(guest["memory_from"].is_null(), "{guest:#}");
     // Whatever is left there, nobody needs it.
-    for process in cluster.process_ids(at) {
-        kill_process(process, Signal::KILL).unwrap();
-    }
+    cluster.kill_guests(at);
     let checks = |cluster: &Cluster| {
         let line = cluster
             .last_line(to, "check ")
             .filter(|line| !line.contains(" filled="))?;
-        assert_eq!(crate::support::field(&line, "wrong"), 0, "{line}");
+        assert_eq!(field(&line, "wrong"), 0, "{line}");
         Some(line)
     };
     let before = cluster.until("it has checked its memory", checks);
@@ -214,28 +180,15 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
 #[test]
 fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     let cluster = Cluster::of(3);
-    cluster.reached_by("default", 3);
     let seed = cluster.lab.dir().join("seed.raw");
     std::fs::write(&seed, vec![7; 40_960]).unwrap();
-    let from = ["--node", "a", "--from", seed.to_str().unwrap()];
-    let made = cluster.done(0, &[&["volume", "create", "seed"], &from[..]].concat());
+    let from = format!("--node a --from {}", seed.display());
+    let made = cluster.run(0, &format!("volume create seed {from}"));
     let seed = made["id"].as_str().unwrap();
-    let root = ["volume", "create", "root", "--node", "a", "--size", "1G"];
-    cluster.done(0, &root);
+    cluster.run(0, "volume create root --node a --size 1G");
     let writes = "heartbeat=20 blk=rate:2000,size:4M,flush:16";
-    let disks = ["--disk", "root", "--disk", "seed,readonly"];
-    cluster.create_with(0, "db", "never", writes, &disks);
-    // The newest line of the guest's that says what became of its writes.
-    let writes_at = |node: usize, more_than: u64| {
-        cluster.until("the guest writes", |cluster| {
-            let line = cluster.last_line(node, "blk ")?;
-            for wrong in ["lost", "repeated", "foreign", "errors"] {
-                assert_eq!(crate::support::field(&line, wrong), 0, "{line}");
-            }
-            Some(crate::support::field(&line, "writes")).filter(|writes| *writes > more_than)
-        })
-    };
-    let mut written = writes_at(0, 1000);
+    cluster.create_with("db", writes, "--disk root --disk seed,readonly");
+    let mut written = cluster.until_writes_beyond(0, 1000);
     let files = |node: usize| {
         let dir = cluster.nodes[node].dir.join("guest-volumes");
         let entries = std::fs::read_dir(dir).unwrap().flatten();
@@ -247,17 +200,17 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     for (from, to) in [(0, 1), (1, 0), (0, 2)] {
         if to == 2 {
             // A drain takes disks along as well.
-            cluster.done(1, &["node", "cordon", "b"]);
-            cluster.done(1, &["node", "drain", "a", "--retain", "0"]);
+            cluster.run(1, "node cordon b");
+            cluster.run(1, "node drain a --retain 0");
         } else {
-            cluster.done(2, &["vm", "migrate", "db", "--target", NAMES[to]]);
+            cluster.migrate(2, "db", to);
         }
         assert_eq!(cluster.runs_on(to, "db"), Some(to));
-        written = writes_at(to, written);
+        written = cluster.until_writes_beyond(to, written);
         cluster.until("the files are where the guest is", |_| {
             let (left, here) = (files(from), files(to));
             let in_place = here.iter().filter(|name| !name.contains('.')).count();
-            (left.is_empty() && (here.len(), in_place) == (2, 2)).then_some(())
+            left.is_empty() && (here.len(), in_place) == (2, 2)
         });
         // A copy gets its name first, and loses its handover mark afterwards.
         let seed = cluster.nodes[to].dir.join("guest-volumes").join(seed);
@@ -265,20 +218,17 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
             Some(std::fs::read(&seed).unwrap()).filter(|content| content.len() == 40_960)
         });
         assert!(content == [7; 40_960]);
-        let volumes = cluster.done(from, &["volume", "list"]);
+        let volumes = cluster.run(from, "volume list");
         for volume in volumes["items"].as_array().unwrap() {
             assert_eq!(volume["node"]["name"], NAMES[to], "{volume:#}");
         }
     }
     // What it wrote is there when it boots again.
-    cluster.done(0, &["vm", "stop", "db", "--force"]);
-    cluster.done(0, &["vm", "start", "db"]);
+    cluster.run(0, "vm stop db --force");
+    cluster.run(0, "vm start db");
     let found = cluster.until("the guest reads its disk", |cluster| {
         cluster.last_line(2, "blk-verify ")
     });
-    assert_eq!(crate::support::field(&found, "bad"), 0, "{found}");
-    assert!(
-        crate::support::field(&found, "complete") > written,
-        "{found}"
-    );
+    assert_eq!(field(&found, "bad"), 0, "{found}");
+    assert!(field(&found, "complete") > written, "{found}");
 }

@@ -47,7 +47,7 @@ fn another_node_delivers_what_the_leader_cannot() {
     let cluster = Cluster::of(2);
     let leader = cluster.leader(0);
     let (url, messages) = webhook(NAMES[leader]);
-    cluster.done(0, &["notify", "add", "hook", "--webhook", &url]);
+    cluster.run(0, &format!("notify add hook --webhook {url}"));
     cluster.run(0, "identity create ci --role viewer --valid 1d");
     let message = messages.recv_timeout(MESSAGE_TIMEOUT).unwrap();
     assert_eq!(message["node"], NAMES[1 - leader]);
@@ -72,15 +72,13 @@ fn a_new_leader_reports_the_old_one_and_the_last_node_reports_the_quorum() {
     };
 
     let mut cluster = Cluster::with_short_leases(3);
-    cluster.done(0, &["notify", "add", "hook", "--webhook", &url]);
+    cluster.run(0, &format!("notify add hook --webhook {url}"));
     cluster.until("all nodes have the receiver's secret", |cluster| {
-        (0..3)
-            .all(|node| cluster.ask(node, &["notify", "test"]).code == Some(0))
-            .then_some(())
+        (0..3).all(|node| cluster.ask(node, "notify test").code == Some(0))
     });
     let leader = cluster.leader(0);
     // The node with the lower ID reports sooner.
-    let id = |node: &usize| cluster.done(0, &["node", "show", NAMES[*node]])["id"].to_string();
+    let id = |node: &usize| cluster.node(0, *node)["id"].to_string();
     let second = (0..3)
         .filter(|node| *node != leader)
         .max_by_key(id)

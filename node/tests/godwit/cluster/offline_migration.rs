@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::full_pools::SmallPool;
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::in_own_namespaces;
 
 /// The stopped VM `db` on node a, with a disk of data and holes, and a large blank one. It would overwrite the first if it ran.
 struct StoppedVm {
@@ -26,22 +26,13 @@ impl StoppedVm {
         for offset in [0, (7 << 20) + 700] {
             file.write_all_at(&data, offset).unwrap();
         }
-        let volumes = [
-            ["data", "--from", image.to_str().unwrap()],
-            ["blank", "--size", "500G"],
-        ];
-        let ids = volumes.map(|volume| {
-            cluster.done(
-                0,
-                &[&["volume", "create", "--node", "a"], &volume[..]].concat(),
-            );
-            show_volume(cluster, volume[0])["id"]
-                .as_str()
-                .unwrap()
-                .to_owned()
+        let from = format!("--from {}", image.display());
+        let ids = [("data", &*from), ("blank", "--size 500G")].map(|(name, content)| {
+            let made = cluster.run(0, &format!("volume create --node a {name} {content}"));
+            made["id"].as_str().unwrap().to_owned()
         });
-        let options = ["--disk", "data", "--disk", "blank", "--no-start"];
-        cluster.create_with(0, "db", "never", "blk=rate:50,size:1M", &options);
+        let options = "--disk data --disk blank --no-start";
+        cluster.create_with("db", "blk=rate:50,size:1M", options);
         Self {
             ids,
             content: fs::read(image).unwrap(),
@@ -78,7 +69,7 @@ impl StoppedVm {
             .map(|file| file.metadata().unwrap().blocks())
             .sum();
         assert!(blocks * 512 < 12 << 20, "holes were filled");
-        assert_eq!(cluster.done(0, &["vm", "show", "db"])["state"], "stopped");
+        assert_eq!(cluster.run(0, "vm show db")["state"], "stopped");
         assert!(cluster.sockets(0).is_empty() && cluster.sockets(1).is_empty());
     }
 }
@@ -88,13 +79,7 @@ fn begin_slowly(cluster: &Cluster) -> String {
     let begun = cluster.run(0, "vm migrate db --bandwidth 64K --detach");
     let id = begun["id"].as_str().unwrap().to_owned();
     cluster.until("data is sent", |cluster| {
-        let progress = cluster
-            .api(0)
-            .migration_progress(&id)
-            .wait()
-            .ok()?
-            .progress?;
-        (progress["sent_bytes"].as_u64()? > 0).then_some(())
+        cluster.sent_bytes(0, &id) > Some(0)
     });
     id
 }
@@ -116,33 +101,32 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
 
     let id = begin_slowly(&cluster);
     for command in [
-        &["vm", "start", "db"][..],
-        &["vm", "migrate", "db"],
-        &["vm", "delete", "db", "--volumes", "--yes"],
+        "vm start db",
+        "vm migrate db",
+        "vm delete db --volumes --yes",
     ] {
         let error = cluster.refused(0, command, 24);
         assert!(error.contains("is being migrated"), "{error}");
     }
-    cluster.done(1, &["migration", "cancel", &id]);
+    cluster.run(1, &format!("migration cancel {id}"));
     assert_eq!(failure_code(&cluster, &id), 43);
     // The daemons take no part in the copy.
     let id = begin_slowly(&cluster);
     for node in [1, 0] {
-        cluster.kill(node);
-        cluster.start(node);
+        cluster.restart(node);
     }
-    cluster.done(1, &["migration", "cancel", &id]);
+    cluster.run(1, &format!("migration cancel {id}"));
     assert_eq!(failure_code(&cluster, &id), 43);
     vm.assert_only_on(&cluster, 0);
 
-    cluster.done(0, &["vm", "migrate", "db", "--target", "b"]);
+    cluster.run(0, "vm migrate db --target b");
     vm.assert_only_on(&cluster, 1);
-    let plan = cluster.done(0, &["node", "drain", "b", "--plan"]);
+    let plan = cluster.run(0, "node drain b --plan");
     assert_eq!(plan["steps"][0]["offline"], true, "{plan:#}");
-    cluster.done(0, &["node", "drain", "b"]);
+    cluster.run(0, "node drain b");
     assert_eq!(show_volume(&cluster, "data")["node"]["name"], "a");
     vm.assert_only_on(&cluster, 0);
-    cluster.done(0, &["vm", "start", "db"]);
+    cluster.run(0, "vm start db");
 }
 
 #[test]
@@ -150,28 +134,27 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 1, 32);
     let vm = StoppedVm::create(&cluster);
 
     let (file, away) = (&vm.files(&cluster, 0)[0], cluster.lab.dir().join("away"));
     fs::rename(file, &away).unwrap();
-    let error = cluster.refused(0, &["vm", "migrate", "db"], 13);
+    let error = cluster.refused(0, "vm migrate db", 13);
     assert!(error.contains("is missing"), "{error}");
     fs::rename(away, file).unwrap();
     cluster.until("the node finds the file", |cluster| {
-        (show_volume(cluster, "data")["replication"]["state"] == "in-sync").then_some(())
+        show_volume(cluster, "data")["replication"]["state"] == "in-sync"
     });
 
     let id = begin_slowly(&cluster);
     pool.resize(4);
     assert_eq!(failure_code(&cluster, &id), 63);
-    let error = cluster.refused(0, &["node", "drain", "a"], 63);
+    let error = cluster.refused(0, "node drain a", 63);
     assert!(error.contains("--skip-stopped"), "{error}");
     vm.assert_only_on(&cluster, 0);
     pool.resize(32);
-    cluster.done(0, &["node", "drain", "a", "--wait"]);
+    cluster.run(0, "node drain a --wait");
     vm.assert_only_on(&cluster, 1);
 }
 
@@ -181,7 +164,7 @@ fn a_leftover_file_on_the_target_is_kept_and_does_not_block_a_drain() {
     let vm = StoppedVm::create(&cluster);
     let file = cluster.nodes[1].dir.join("guest-volumes").join(&vm.ids[0]);
     fs::write(&file, "left over").unwrap();
-    cluster.done(0, &["node", "drain", "a"]);
+    cluster.run(0, "node drain a");
     assert!(
         fs::read(file).unwrap() == vm.content,
         "the disk has changed"

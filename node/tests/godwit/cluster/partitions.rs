@@ -4,24 +4,22 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::process::GuestState;
 
-use super::networks::{create_guest, create_network, make_bridge, reach};
+use super::networks::{create_guest, create_lan, reach};
 use super::sites::Site;
 use super::witness::{Witness, assert_one_after_the_other};
-use super::{Cluster, Leases, NAMES};
-use crate::reach::in_own_namespaces;
+use super::{Cluster, Leases, NAMES, index_of};
+use crate::reach::{in_own_namespaces, make_bridge};
 
 /// The longest time in which a node that cannot write says so. Far more than it takes.
 const AT_ONCE: Duration = Duration::from_secs(20);
 
 /// Who leads, as a node says.
 fn leader(cluster: &Cluster, ask: usize) -> Option<usize> {
-    let status = cluster.ask(ask, &["cluster", "status"]).document;
-    let leader = &status["leader"]["name"];
-    NAMES.iter().position(|name| leader == name)
+    index_of(&cluster.status(ask)["leader"]["name"])
 }
 
 fn scheduling(cluster: &Cluster, ask: usize, node: usize) -> String {
-    let node = cluster.done(ask, &["node", "show", NAMES[node]]);
+    let node = cluster.node(ask, node);
     node["scheduling"].to_string()
 }
 
@@ -32,7 +30,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
     }
     make_bridge();
     let cluster = Cluster::at(Site::apart(3));
-    let old = cluster.until("somebody leads", |cluster| leader(cluster, 0));
+    let old = cluster.leader(0);
     let others = [(old + 1) % 3, (old + 2) % 3];
     cluster.nodes[old].site.cut();
     for other in others {
@@ -40,21 +38,21 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
             leader(cluster, other).filter(|leader| *leader != old)
         });
     }
-    cluster.done(others[0], &["node", "cordon", NAMES[others[1]]]);
-    for command in [&["node", "cordon", NAMES[old]][..], &["vm", "list"]] {
+    cluster.run(others[0], &format!("node cordon {}", NAMES[others[1]]));
+    for command in [&format!("node cordon {}", NAMES[old]), "vm list"] {
         let asked = Instant::now();
         let refused = cluster.ask(old, command);
         assert_eq!(refused.code, Some(71), "{}", refused.stderr);
         assert!(asked.elapsed() < AT_ONCE, "{:?}", asked.elapsed());
     }
-    let known = cluster.ask(old, &["vm", "list", "--stale"]);
+    let known = cluster.ask(old, "vm list --stale");
     assert_eq!(known.code, Some(0), "{}", known.stderr);
 
     cluster.nodes[old].site.mend();
     cluster.until("all are one again", |cluster| {
-        let status = cluster.ask(old, &["cluster", "status"]).document;
+        let status = cluster.status(old);
         let ready = status["nodes"]["ready"] == 3;
-        (ready && leader(cluster, old) == leader(cluster, others[0])).then_some(())
+        ready && leader(cluster, old) == leader(cluster, others[0])
     });
     let enabled = scheduling(&cluster, others[0], others[0]);
     for ask in 0..3 {
@@ -72,14 +70,13 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     }
     make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
-    create_network(&cluster, "lan", "br0", 3);
+    create_lan(&cluster);
     create_guest(&cluster, "web", "");
     let old = cluster.until_running(0, "web");
     reach("before");
-    let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
-    let witness = Witness::of(dirs.collect());
+    let witness = Witness::of(cluster.lab.data_dirs());
     cluster.until("it was seen running", |cluster| {
-        (cluster.processes(old) == [GuestState::Running]).then_some(())
+        cluster.processes(old) == [GuestState::Running]
     });
     cluster.nodes[old].site.cut();
     let ask = (old + 1) % 3;
@@ -91,7 +88,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
 
     cluster.nodes[old].site.mend();
     cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(old).is_empty().then_some(())
+        cluster.processes(old).is_empty()
     });
     reach("after it was mended");
     assert_eq!(cluster.runs_on(ask, "web"), Some(new));
@@ -107,7 +104,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
     }
     make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
-    create_network(&cluster, "lan", "br0", 3);
+    create_lan(&cluster);
     create_guest(&cluster, "web", "");
     let home = cluster.until_running(0, "web");
     let site = &cluster.nodes[home].site;
@@ -118,14 +115,14 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
         site.mend();
     }
     reach("in the end");
-    let guest = cluster.answered(0, &["vm", "show", "web"]).document;
+    let guest = cluster.answered(0, "vm show web").document;
     assert_eq!(guest["epoch"], 1, "it was taken away: {guest:#}");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
 }
 
 /// A guest with much memory under way over slow wires: where from, where to.
 fn on_its_way(cluster: &Cluster) -> (usize, usize) {
-    create_network(cluster, "lan", "br0", 3);
+    create_lan(cluster);
     create_guest(cluster, "web", "check=128M,rate:500,verify:20000");
     let source = cluster.until_running(0, "web");
     cluster.until_filled(source, "check");
@@ -140,18 +137,15 @@ fn on_its_way(cluster: &Cluster) -> (usize, usize) {
     );
     // Memory takes ten seconds.
     let migration = cluster.run(source, "migration list")["items"][0]["id"].take();
-    let progress = cluster
-        .api(source)
-        .migration_progress(migration.as_str().unwrap());
-    cluster.until("memory is being copied", |_| {
-        (progress.wait().ok()?.progress?["sent_bytes"].as_u64()? > 1 << 20).then_some(())
+    cluster.until("memory is being copied", |cluster| {
+        cluster.sent_bytes(source, migration.as_str().unwrap()) > Some(1 << 20)
     });
     assert!(is_moving(cluster, source));
     (source, target)
 }
 
 fn is_moving(cluster: &Cluster, ask: usize) -> bool {
-    let guest = cluster.done(ask, &["vm", "show", "web"]);
+    let guest = cluster.run(ask, "vm show web");
     assert_eq!(guest["state"], "running", "{guest:#}");
     !guest["moving"].is_null()
 }
@@ -165,25 +159,20 @@ fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
     let cluster = Cluster::at(Site::apart(3));
     let (source, target) = on_its_way(&cluster);
     let ask = 3 - source - target;
-    let list = cluster.done(ask, &["migration", "list"]);
+    let list = cluster.run(ask, "migration list");
     let id = list["items"][0]["id"].as_str().unwrap();
-    let sent = |cluster: &Cluster| {
-        let now = cluster.api(ask).migration_progress(id).wait().ok()?;
-        now.progress?["sent_bytes"].as_u64()
-    };
+    let sent = |cluster: &Cluster| cluster.sent_bytes(ask, id);
     let before = cluster.until("its source tells how far it is", sent);
     cluster.until("it gets on", |cluster| {
         sent(cluster).filter(|now| *now > before)
     });
-    cluster.done(ask, &["migration", "cancel", id]);
-    cluster.until("the move is given up", |cluster| {
-        (!is_moving(cluster, ask)).then_some(())
-    });
-    let ended = cluster.done(ask, &["migration", "list"]);
+    cluster.run(ask, &format!("migration cancel {id}"));
+    cluster.until("the move is given up", |cluster| !is_moving(cluster, ask));
+    let ended = cluster.run(ask, "migration list");
     assert_eq!(ended["items"][0]["phase"], "aborted", "{ended:#}");
     assert_eq!(cluster.runs_on(ask, "web"), Some(source));
     cluster.until("nothing is left at the target", |cluster| {
-        cluster.processes(target).is_empty().then_some(())
+        cluster.processes(target).is_empty()
     });
     reach("after all");
 }
@@ -195,18 +184,17 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
     }
     make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
-    let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
-    let witness = Witness::of(dirs.collect());
+    let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
     cluster.nodes[target].site.cut();
     cluster.until("the move is given up", |cluster| {
-        (!is_moving(cluster, source)).then_some(())
+        !is_moving(cluster, source)
     });
     reach("while the target is away");
     cluster.nodes[target].site.mend();
     cluster.until("nothing is left at the target", |cluster| {
         let left = std::fs::read_dir(cluster.nodes[target].dir.join("guests"));
-        (left.unwrap().count() == 0).then_some(())
+        left.unwrap().count() == 0
     });
     assert_eq!(cluster.nodes[target].site.taps(), Vec::<String>::new());
     assert_eq!(cluster.runs_on(target, "web"), Some(source));
@@ -221,19 +209,18 @@ fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
     }
     make_bridge();
     let cluster = Cluster::formed(Leases::Short, Site::apart(3));
-    let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
-    let witness = Witness::of(dirs.collect());
+    let witness = Witness::of(cluster.lab.data_dirs());
     let (source, target) = on_its_way(&cluster);
     cluster.nodes[source].site.cut();
     cluster.until_running_on(target, "web", |node| node != source);
     reach("while the source is away");
     cluster.nodes[source].site.mend();
     cluster.until("the stale copy is destroyed", |cluster| {
-        cluster.processes(source).is_empty().then_some(())
+        cluster.processes(source).is_empty()
     });
     cluster.until("one tap is left of all", |cluster| {
         let taps = cluster.nodes.iter().map(|node| node.site.taps().len());
-        (taps.sum::<usize>() == 1).then_some(())
+        taps.sum::<usize>() == 1
     });
     reach("after it was mended");
     let runs = witness.end();

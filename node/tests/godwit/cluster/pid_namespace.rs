@@ -21,7 +21,7 @@ fn a_daemon_that_cannot_see_its_guests_does_not_start_them_a_second_time() {
     let node = ["node", "--data-dir", ".", "--socket", "api.sock"];
     let ended = Running::spawn(&cluster.nodes[0].dir, inside(GODWIT).args(node)).end();
     assert_eq!(ended.code, Some(1), "{}", ended.stderr);
-    for said in [ended.stderr, cluster.ask(0, &["vm", "list"]).stderr] {
+    for said in [ended.stderr, cluster.ask(0, "vm list").stderr] {
         assert!(said.contains("runs in another PID namespace"), "{said}");
         assert!(said.contains("start the daemon in"), "{said}");
     }

@@ -1,7 +1,5 @@
 //! VMs whose post-copy source dies before all their memory has arrived.
 
-use rustix::process::{Signal, kill_process};
-
 use super::Cluster;
 
 #[test]
@@ -14,40 +12,26 @@ fn a_vm_whose_source_died_is_shown_as_stalled_and_restarts_by_its_policy() {
     // It touches so little of its memory that most of it has to wait for the slow link.
     let workload = "heartbeat=200 check=16M,rate:1,verify:1";
     for (name, failover) in vms {
-        cluster.create_with(0, name, failover, workload, &["--node", "c"]);
+        cluster.create_with(name, workload, &format!("--failover {failover} --node c"));
     }
     for (name, _) in vms {
-        cluster.until("it has filled its memory", |cluster| {
-            let vm = cluster.ask(0, &["vm", "show", name]).document;
-            (vm["usage"]["resident_bytes"].as_u64()? >= 16 << 20).then_some(())
-        });
+        cluster.until_resident(name, 16 << 20);
     }
-    let slow = [
-        "--mode",
-        "post-copy",
-        "--bandwidth",
-        "128K",
-        "--compression",
-        "off",
-    ];
+    let slow = "--mode post-copy --bandwidth 128K --compression off";
     for (name, _) in vms {
-        let migrate = ["vm", "migrate", name, "--to", "b", "--detach"];
-        cluster.done(0, &[&migrate[..], &slow].concat());
+        cluster.run(0, &format!("vm migrate {name} --to b --detach {slow}"));
     }
     let epochs = vms.map(|(name, _)| {
         cluster.until("it was handed over", |cluster| {
-            let vm = cluster.ask(0, &["vm", "show", name]).document;
+            let vm = cluster.vm(0, name);
             (vm["memory_from"]["name"] == "c").then(|| vm["epoch"].as_u64())
         })
     });
-    let processes = cluster.process_ids(2);
     cluster.kill(2);
-    for process in processes {
-        kill_process(process, Signal::KILL).unwrap();
-    }
+    cluster.kill_guests(2);
     let restarted = |cluster: &Cluster, index: usize| {
         cluster.until("it has restarted", |cluster| {
-            let vm = cluster.ask(0, &["vm", "show", vms[index].0]).document;
+            let vm = cluster.vm(0, vms[index].0);
             let is_new = vm["state"] == "running" && vm["epoch"].as_u64() > epochs[index];
             is_new.then(|| assert!(vm["memory_from"].is_null(), "{vm:#}"))
         });

@@ -6,7 +6,9 @@ impl Cluster {
     /// Starts a node with the accelerator in `GODWIT_CLOUD_PROCESSOR`. With `start`, it would return to KVM.
     pub(super) fn start_for_linux(&mut self, node: usize) {
         match std::env::var("GODWIT_CLOUD_PROCESSOR") {
-            Ok(processor) => self.start_as(node, &["--processor", &processor], &[]),
+            Ok(processor) => self.start_with(node, |daemon| {
+                daemon.args(["--processor", &processor]);
+            }),
             Err(_) => self.start(node),
         }
     }
@@ -23,10 +25,9 @@ impl Cluster {
         // Until then, a new VM would get the CPU features of KVM.
         self.until("all nodes report their accelerator", |cluster| {
             let is_emulated = |name: &&str| {
-                cluster.ask(0, &["node", "show", name]).document["processor"] == "software"
+                cluster.ask(0, &format!("node show {name}")).document["processor"] == "software"
             };
-            (processor != "software" || super::NAMES[..cluster.nodes.len()].iter().all(is_emulated))
-                .then_some(())
+            processor != "software" || super::NAMES[..cluster.nodes.len()].iter().all(is_emulated)
         });
     }
 }
@@ -34,22 +35,19 @@ impl Cluster {
 #[test]
 fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     let mut cluster = Cluster::of(1);
-    cluster.kill(0);
-    cluster.start_as(0, &["--processor", "software"], &[]);
+    cluster.restart_with(0, "--processor software");
     cluster.until("the cluster knows", |cluster| {
-        let node = cluster.ask(0, &["node", "show", "a"]).document;
-        (node["processor"] == "software").then_some(())
+        let node = cluster.ask(0, "node show a").document;
+        node["processor"] == "software"
     });
     cluster.create(0, "slow", "never");
     cluster.until_running(0, "slow");
-    let guest = cluster.done(0, &["vm", "show", "slow"]);
+    let guest = cluster.run(0, "vm show slow");
     assert_eq!(guest["processor"], "software");
 
     // One that needs more than the software processor has is told what is missing.
-    let fast = ["vm", "create", "fast", "--cpu", "x86-64-v4"];
-    let said = cluster.refused(0, &fast, 63);
+    let said = cluster.refused(0, "vm create fast --cpu x86-64-v4", 63);
     assert!(said.contains("below x86-64-v4"), "{said}");
-    let wide = ["vm", "create", "wide", "--vcpus", "9"];
-    let said = cluster.refused(0, &wide, 63);
+    let said = cluster.refused(0, "vm create wide --vcpus 9", 63);
     assert!(said.contains("at most 8 vCPUs per VM (9 needed)"), "{said}");
 }

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::{CHECKS_MEMORY, Cluster};
 use crate::rbd::has_ceph;
+use crate::support::assert_contains;
 
 const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
 
@@ -46,29 +47,29 @@ impl World {
     }
 
     fn run(&self, line: &str) -> Value {
-        self.cluster.done(0, &Vec::from_iter(line.split(' ')))
+        self.cluster.run(0, line)
     }
 
     fn rejected(&self, line: &str, code: ErrorCode, reason: &str) {
-        let error =
-            self.cluster
-                .refused(0, &Vec::from_iter(line.split(' ')), code.exit_code().into());
+        let error = self.cluster.refused(0, line, code.exit_code().into());
         assert!(error.contains(reason), "{error}");
+    }
+
+    /// Runs a program of Ceph.
+    fn ceph(&self, line: &str) -> String {
+        self.ceph.run(line).unwrap()
+    }
+
+    /// Creates the pool `ceph`, and waits until all nodes reach it.
+    fn add_pool(&self) {
+        self.run(&self.create_pool("rbd", "client.godwit"));
+        self.cluster.reached_by("ceph", self.cluster.nodes.len());
     }
 
     /// A number in the last report of this kind that the guest on `node` has printed.
     fn reported(&self, node: usize, kind: &str, name: &str) -> Option<u64> {
-        let log = self
-            .cluster
-            .sockets(node)
-            .pop()?
-            .with_file_name("serial.log");
-        let log = fs::read_to_string(log).ok()?;
-        let line = log
-            .rsplit_once('\n')?
-            .0
-            .lines()
-            .rfind(|line| line.starts_with(kind))?;
+        let log = self.cluster.serial_logs(node).pop()?;
+        let line = log.lines().rfind(|line| line.starts_with(kind))?;
         let values = line
             .split_whitespace()
             .filter_map(|word| word.split_once('='));
@@ -115,7 +116,6 @@ impl World {
                     .processes(node)
                     .iter()
                     .all(|found| !matches!(found.role, Role::CephClient | Role::Vm))
-                    .then_some(())
             });
     }
 }
@@ -125,10 +125,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     let Some(mut world) = World::new(3) else {
         return;
     };
-    world
-        .ceph
-        .run("ceph-authtool -C wrong.keyring -g -n client.godwit")
-        .unwrap();
+    world.ceph("ceph-authtool -C wrong.keyring -g -n client.godwit");
     world.rejected(
         &world.create_pool("rbd", "wrong"),
         ErrorCode::Disk,
@@ -139,8 +136,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         ErrorCode::Disk,
         "Ceph pool absent",
     );
-    world.run(&world.create_pool("rbd", "client.godwit"));
-    world.cluster.reached_by("ceph", 3);
+    world.add_pool();
 
     let mut content = vec![0; (5 << 20) + 700];
     content[5 << 20..].fill(7);
@@ -156,29 +152,22 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         "at least",
     );
     world.run("volume resize root --size 8M");
-    world.cluster.create_with(
-        0,
-        "db",
-        "restart",
-        WRITER,
-        &["--disk", "root", "--node", "a"],
-    );
+    world
+        .cluster
+        .create_with("db", WRITER, "--failover restart --disk root --node a");
     world.writes_on(&[0]);
     world.rejected(
         "volume resize root --size 9M",
         ErrorCode::RequestInvalid,
         "stopped",
     );
-    let info = world.ceph.run(&format!("rbd info {image}")).unwrap();
+    let info = world.ceph(&format!("rbd info {image}"));
     assert!(
         info.contains("size 8 MiB") && info.contains("parent: rbd/godwit-base-"),
         "{info}"
     );
 
-    let key = world
-        .ceph
-        .run("ceph-authtool all.keyring -p -n client.godwit")
-        .unwrap();
+    let key = world.ceph("ceph-authtool all.keyring -p -n client.godwit");
     let found = Command::new("grep")
         .args(["-rlF", key.trim()])
         .args(world.cluster.lab.data_dirs())
@@ -193,14 +182,8 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         fs::read_to_string(format!("/proc/{pid}/status"))
             .is_ok_and(|status| status.contains("Uid:\t65533"))
     };
-    assert!(
-        world
-            .cluster
-            .lab
-            .processes(0)
-            .iter()
-            .any(|found| found.role == Role::CephClient && is_unprivileged(found.pid))
-    );
+    let mut processes = world.cluster.lab.processes(0).into_iter();
+    assert!(processes.any(|found| found.role == Role::CephClient && is_unprivileged(found.pid)));
 
     world.run("vm migrate db --target b --dry-run");
     world.run("vm migrate db --target b");
@@ -209,30 +192,20 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     assert_eq!(world.reported(1, "blk writes=", "run"), Some(1));
 
     // A frozen host keeps its connections and its lock.
-    let locks: Value = serde_json::from_str(
-        &world
-            .ceph
-            .run(&format!("rbd lock ls {image} --format json"))
-            .unwrap(),
-    )
-    .unwrap();
+    let locks = world.ceph(&format!("rbd lock ls {image} --format json"));
+    let locks: Value = serde_json::from_str(&locks).unwrap();
     world.signal(1, None, Signal::STOP);
     let (home, _) = world.writes_on(&[0, 2]);
     assert!(world.reported(home, "blk-verify", "complete") >= Some(flushed));
-    assert!(
-        world
-            .ceph
-            .run("ceph osd blocklist ls")
-            .unwrap()
-            .contains(locks[0]["address"].as_str().unwrap())
-    );
+    let blocked = world.ceph("ceph osd blocklist ls");
+    assert_contains(&blocked, locks[0]["address"].as_str().unwrap());
     world.signal(1, None, Signal::CONT);
     world.until_no_helpers(1);
     world
         .cluster
         .create_target(&world.cluster.lab.dir().join("backups"));
     world.run("vm snapshot db before");
-    let children = world.ceph.run(&format!("rbd children {image}")).unwrap();
+    let children = world.ceph(&format!("rbd children {image}"));
     assert_eq!(children.lines().count(), 1, "the snapshot is a clone");
     world.run("backup create db");
     world.run("backup restore db --name old");
@@ -246,23 +219,19 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         world.run(&format!("vm delete {vm} --volumes"));
     }
 
-    world.cluster.kill(home);
-    world.cluster.start(home);
+    world.cluster.restart(home);
     world.writes_on(&[0, 1, 2]);
 
     world.run("vm stop db --force");
     world.run("vm delete db --yes");
-    world
-        .ceph
-        .run(&format!("rbd export {image} exported"))
-        .unwrap();
+    world.ceph(&format!("rbd export {image} exported"));
     let exported = fs::read(world.ceph.conf().with_file_name("exported")).unwrap();
     assert!(exported[1 << 20..content.len()] == content[1 << 20..]);
     world.run("volume delete root --yes");
     world
         .cluster
         .until("the volume and its base are removed", |_| {
-            world.ceph.run("rbd ls").unwrap().is_empty().then_some(())
+            world.ceph("rbd ls").is_empty()
         });
     world.run("pool delete ceph");
 }
@@ -277,14 +246,11 @@ fn a_vm_on_rbd_waits_through_a_ceph_outage() {
     world.run(&create_pool);
     world.cluster.reached_by("ceph", 1);
     world.run("volume create root --pool ceph --size 8M");
-    world
-        .cluster
-        .create_with(0, "db", "never", WRITER, &["--disk", "root"]);
+    world.cluster.create_with("db", WRITER, "--disk root");
     world.writes_on(&[0]);
 
     world.ceph.set_frozen(true);
-    world.cluster.kill(0);
-    world.cluster.start(0);
+    world.cluster.restart(0);
     world.rejected(
         &create_pool.replace("create ceph", "create other"),
         ErrorCode::Disk,
@@ -302,11 +268,11 @@ fn a_vm_on_rbd_waits_through_a_ceph_outage() {
         "pool set ceph {} --user admin",
         world.access("all")
     ));
-    world.ceph.run("ceph auth rm client.godwit").unwrap();
+    world.ceph("ceph auth rm client.godwit");
     let before = world.cluster.sockets(0);
     world.signal(0, Some(Role::CephClient), Signal::KILL);
     world.cluster.until("the VM fails", |cluster| {
-        (!cluster.sockets(0).contains(&before[0])).then_some(())
+        !cluster.sockets(0).contains(&before[0])
     });
     world.writes_on(&[0]);
     assert_eq!(world.reported(0, "blk writes=", "run"), Some(2));
@@ -323,8 +289,7 @@ fn an_rbd_outage_delays_neither_a_forced_stop_nor_other_pools() {
     let Some(world) = World::new(1) else {
         return;
     };
-    world.run(&world.create_pool("rbd", "client.godwit"));
-    world.cluster.reached_by("ceph", 1);
+    world.add_pool();
     world.run("volume create root --pool ceph --size 8M");
     world.run("volume create remote --pool ceph --size 8M");
     world.run("volume create local --pool default --node a --size 8M");
@@ -334,7 +299,7 @@ fn an_rbd_outage_delays_neither_a_forced_stop_nor_other_pools() {
     world.run("volume delete remote --yes --detach");
     world
         .cluster
-        .create_with(0, "db", "never", WRITER, &["--disk", "root", "--detach"]);
+        .create_with("db", WRITER, "--disk root --detach");
     world
         .cluster
         .until("the removal and the attachment wait for Ceph", |cluster| {
@@ -347,7 +312,7 @@ fn an_rbd_outage_delays_neither_a_forced_stop_nor_other_pools() {
     world.run("vm stop db --force");
     world.run("volume delete local --yes");
     world.cluster.until("the start is canceled", |cluster| {
-        cluster.sockets(0).is_empty().then_some(())
+        cluster.sockets(0).is_empty()
     });
     // An attachment times out after 45 s.
     assert!(start.elapsed() < Duration::from_secs(25));
@@ -359,17 +324,12 @@ fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     let Some(mut world) = World::new(3) else {
         return;
     };
-    world.run(&world.create_pool("rbd", "client.godwit"));
-    world.cluster.reached_by("ceph", 3);
+    world.add_pool();
     world.run("volume create root --pool ceph --size 8M");
     let cmdline = format!("{WRITER} {CHECKS_MEMORY}");
-    world.cluster.create_with(
-        0,
-        "db",
-        "restart",
-        &cmdline,
-        &["--disk", "root", "--node", "a"],
-    );
+    world
+        .cluster
+        .create_with("db", &cmdline, "--failover restart --disk root --node a");
     world.writes_on(&[0]);
 
     // This migration would take minutes. It ends early, because the target has lost its disk.
@@ -384,7 +344,7 @@ fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     );
     world.signal(1, Some(Role::CephClient), Signal::KILL);
     world.cluster.until("the migration is aborted", |_| {
-        (migration()["phase"] == "aborted").then_some(())
+        migration()["phase"] == "aborted"
     });
     world.writes_on(&[0]);
     assert_eq!(world.reported(0, "blk writes=", "run"), Some(1));
@@ -395,10 +355,9 @@ fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     assert!(warnings.contains("the new key: c;"), "{warnings}");
     world.cluster.start(2);
     world.cluster.until("all nodes have the new key", |_| {
-        (!world.run(&rotate)["warnings"]
+        !world.run(&rotate)["warnings"]
             .to_string()
-            .contains("the new key"))
-        .then_some(())
+            .contains("the new key")
     });
     world.writes_on(&[0]);
 }

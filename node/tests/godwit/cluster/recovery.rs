@@ -9,15 +9,10 @@ use godwit_proto::api::Node;
 use godwit_testkit::stays_true;
 
 use super::{Cluster, NAMES};
-
-fn log(cluster: &Cluster, node: usize) -> String {
-    fs::read_to_string(cluster.lab.log(node)).unwrap()
-}
+use crate::support::names;
 
 fn await_log(cluster: &Cluster, node: usize, from: usize, text: &str) {
-    cluster.until(text, |cluster| {
-        log(cluster, node)[from..].contains(text).then_some(())
-    });
+    cluster.until(text, |cluster| cluster.log(node)[from..].contains(text));
 }
 
 #[test]
@@ -36,18 +31,14 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
     let (other, processes) = ((home + 1) % 3, cluster.process_ids(home));
     cluster.kill(home);
     cluster.until_lost(other, home);
-    let lease = fs::read_dir(pool.join("leases"))
-        .unwrap()
-        .next()
-        .unwrap()
-        .unwrap()
-        .path();
+    let leases = pool.join("leases");
+    let lease = leases.join(&names(&leases)[0]);
     let renewals = || Some(disk_lease::read(&lease).ok()??.counter);
     let before = cluster.until("the lease is readable", |_| renewals());
     cluster.until("the VM outlives another lease", |_| {
         renewals().filter(|now| *now > before + 3)
     });
-    let vm = cluster.done(other, &["vm", "show", "db"]);
+    let vm = cluster.run(other, "vm show db");
     assert!(
         vm["state"] == "unknown" && vm["node"]["name"] == NAMES[home],
         "{vm:#}"
@@ -61,7 +52,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
 #[test]
 fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
     let mut cluster = Cluster::with_short_leases(1);
-    cluster.create_with(0, "web", "never", "heartbeat=500", &[]);
+    cluster.create_with("web", "heartbeat=500", "");
     let processes = cluster.process_ids(0);
     cluster.kill(0);
     // A link to itself causes an error that does not mean that the process is gone.
@@ -75,7 +66,7 @@ fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
     await_log(&cluster, 0, 0, "cannot adopt the VM process");
     cluster.start(0);
     let vm = cluster.until("the daemon measures the VM", |cluster| {
-        Some(cluster.done(0, &["vm", "show", "web"])).filter(|vm| vm["usage"].is_object())
+        Some(cluster.run(0, "vm show web")).filter(|vm| vm["usage"].is_object())
     });
     assert_eq!(vm["epoch"], 1);
     assert_eq!(cluster.process_ids(0), processes);
@@ -85,13 +76,13 @@ fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
 fn a_quorum_outage_is_logged_once() {
     let mut cluster = Cluster::with_short_leases(3);
     // The VM pauses without a lease, which the agent tries to report again and again.
-    cluster.create_with(0, "web", "restart", "heartbeat=500", &["--node", "a"]);
-    let from = log(&cluster, 0).len();
+    cluster.create_with("web", "heartbeat=500", "--failover restart --node a");
+    let from = cluster.log(0).len();
     cluster.kill(1);
     cluster.kill(2);
     await_log(&cluster, 0, from, "lease is not being renewed");
     // Commands are repeated every second.
-    let outage = || log(&cluster, 0).split_off(from);
+    let outage = || cluster.log(0).split_off(from);
     let is_logged_once = || outage().matches("lease is not being renewed").count() == 1;
     stays_true(Duration::from_secs(3), "it is logged once", is_logged_once);
     let outage = outage();

@@ -6,39 +6,29 @@ use std::process::{Command, Output};
 use serde_json::Value;
 
 use super::{Cluster, NAMES};
-use crate::support::{GODWIT, free_port};
+use crate::support::{cli, free_port, succeed};
+
+fn client_command(data: &Path, name: &str, file: &Path) -> Command {
+    let mut command = cli(&format!("cluster client {name} --data-dir"));
+    command.arg(data).arg("--out").arg(file);
+    command
+}
 
 /// Makes the identity of a client; the file.
 pub(super) fn client(data: &Path, name: &str) -> PathBuf {
     let file = data.join(format!("{name}.pem"));
-    let made = Command::new(GODWIT)
-        .args(["cluster", "client", name, "--data-dir"])
-        .arg(data)
-        .arg("--out")
-        .arg(&file)
-        .output()
-        .unwrap();
-    assert!(made.status.success(), "{made:?}");
+    succeed(&mut client_command(data, name, &file));
     file
 }
 
-pub(super) fn ask(api: &str, identity: &Path, arguments: &[&str]) -> Output {
-    Command::new(GODWIT)
-        .args(arguments)
-        .args(["-o", "json", "--api", api, "--identity"])
-        .arg(identity)
-        .output()
-        .unwrap()
+pub(super) fn ask(api: &str, identity: &Path, line: &str) -> Output {
+    let mut command = cli(&format!("{line} -o json --api {api} --identity"));
+    command.arg(identity).output().unwrap()
 }
 
 pub(super) fn serve_api(cluster: &mut Cluster, node: usize, address: &str) {
-    let config = cluster.nodes[node].dir.join("config.json");
-    let text = std::fs::read_to_string(&config).unwrap();
-    let mut settings: Value = serde_json::from_str(&text).unwrap();
-    settings["listen_api"] = address.into();
-    std::fs::write(&config, settings.to_string()).unwrap();
-    cluster.kill(node);
-    cluster.start(node);
+    cluster.configure(node, "listen_api", address);
+    cluster.restart(node);
 }
 
 #[test]
@@ -47,7 +37,7 @@ fn a_client_rejects_another_node_at_a_pinned_address() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let api = format!("https://{address}");
-    let list = |identity: &Path| ask(&api, identity, &["node", "list", "--stale"]);
+    let list = |identity: &Path| ask(&api, identity, "node list --stale");
     let eve = client(&cluster.nodes[0].dir, "eve");
     // As older versions and `--no-pin` write it.
     let unpinned = eve.with_file_name("unpinned.pem");
@@ -80,42 +70,35 @@ fn a_client_on_no_node_steers_the_cluster_over_tls() {
     let api = format!("https://127.0.0.1:{port}");
     let eve = client(&data, "eve");
     cluster.until("the node is asked from elsewhere", |_| {
-        let said = ask(&api, &eve, &["node", "cordon", NAMES[0]]);
-        said.status.success().then_some(())
+        let said = ask(&api, &eve, &format!("node cordon {}", NAMES[0]));
+        said.status.success()
     });
-    let status = ask(&api, &eve, &["cluster", "status"]);
+    let status = ask(&api, &eve, "cluster status");
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["node"]["name"], NAMES[0]);
     // A client of another cluster, no identity, a damaged one, nobody there, and no TLS.
     let other = Cluster::of(1);
     let mallory = client(&other.nodes[0].dir, "mallory");
-    let refused = ask(&api, &mallory, &["node", "list"]);
+    let refused = ask(&api, &mallory, "node list");
     assert_eq!(refused.status.code(), Some(78), "{refused:?}");
-    let none = Command::new(GODWIT)
-        .args(["node", "list", "--api", &api])
+    let none = cli(&format!("node list --api {api}"))
         .env_remove("GODWIT_IDENTITY")
         .output()
         .unwrap();
     assert_eq!(none.status.code(), Some(2), "{none:?}");
-    let damaged = ask(&api, &config, &["node", "list"]);
+    let damaged = ask(&api, &config, "node list");
     assert_eq!(damaged.status.code(), Some(78), "{damaged:?}");
     let nobody = ask(
         &format!("https://127.0.0.1:{}", free_port()),
         &eve,
-        &["node", "list"],
+        "node list",
     );
     assert_eq!(nobody.status.code(), Some(74), "{nobody:?}");
-    let plain = ask(&api.replace("https", "http"), &eve, &["node", "list"]);
+    let plain = ask(&api.replace("https", "http"), &eve, "node list");
     assert_eq!(plain.status.code(), Some(2), "{plain:?}");
     // A name is no more than a name, and a file is not written over.
     for (name, code) in [("a.node.godwit", 2), ("eve", 1)] {
-        let refused = Command::new(GODWIT)
-            .args(["cluster", "client", name, "--data-dir"])
-            .arg(&data)
-            .arg("--out")
-            .arg(&eve)
-            .output()
-            .unwrap();
+        let refused = client_command(&data, name, &eve).output().unwrap();
         assert_eq!(refused.status.code(), Some(code), "{refused:?}");
     }
 }

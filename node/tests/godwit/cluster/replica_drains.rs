@@ -4,17 +4,16 @@ use std::fs;
 
 use serde_json::json;
 
-use super::Cluster;
+use super::{Cluster, index_of};
 
 #[test]
 fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     let cluster = Cluster::of(3);
-    cluster.reached_by("default", 3);
-    let run = |line: &str| cluster.done(0, &line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| cluster.run(0, line);
     let (volume, content) = cluster.import_volume();
     run("volume create w --size 4M --node a --replicas 2");
     let is_in_sync = || run("volume show w")["replication"]["state"] == "in-sync";
-    cluster.until("w is in sync", |_| is_in_sync().then_some(()));
+    cluster.until("w is in sync", |_| is_in_sync());
 
     let plan = |line: &str| {
         let volumes = run(line)["volumes"].take();
@@ -30,7 +29,7 @@ fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     );
 
     run("node drain a");
-    for command in [&["node", "remove", "a"][..], &["cluster", "leave"]] {
+    for command in ["node remove a", "cluster leave"] {
         let error = cluster.refused(0, command, 66);
         assert!(
             error.contains("volume v") && error.contains("--move-replicas"),
@@ -41,11 +40,8 @@ fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     run("node drain a --move-replicas");
     assert!(is_in_sync());
     assert!(run("node drain a --plan")["volumes"].is_null());
-    let holder = if run("volume show v")["node"]["name"] == "b" {
-        1
-    } else {
-        2
-    };
+    let holder = index_of(&run("volume show v")["node"]["name"]).unwrap();
+    assert_ne!(holder, 0);
     cluster.await_only_copy(holder, &volume);
     assert!(fs::read(cluster.default_pool(holder).join(&volume)).unwrap() == content);
     run("cluster leave");

@@ -9,9 +9,9 @@ use godwit_guest::guest_process::spawn::GuestProcess;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::volume_safety::WRITES;
-use super::{Cluster, NAMES};
-use crate::support::field;
+use super::volume_safety::{WRITES, assert_no_write_lost};
+use super::{Cluster, NAMES, index_of};
+use crate::support::{field, names, succeed};
 
 impl Cluster {
     fn replication(&self, node: usize) -> Value {
@@ -22,17 +22,10 @@ impl Cluster {
     pub(super) fn await_in_sync(&self, node: usize, count: usize) -> Vec<usize> {
         self.until("the replicas are in sync", |cluster| {
             let replication = cluster.replication(node);
-            let replicas = replication["replicas"]
-                .as_array()
-                .filter(|all| all.len() == count)?
-                .iter();
-            replicas
-                .map(|one| {
-                    NAMES
-                        .iter()
-                        .position(|name| one["node"]["name"] == *name && one["state"] == "in-sync")
-                })
-                .collect()
+            let replicas = replication["replicas"].as_array()?;
+            let in_sync = replicas.iter().filter(|one| one["state"] == "in-sync");
+            let nodes = Vec::from_iter(in_sync.filter_map(|one| index_of(&one["node"]["name"])));
+            (replicas.len() == count && nodes.len() == count).then_some(nodes)
         })
     }
 
@@ -40,11 +33,7 @@ impl Cluster {
     pub(super) fn await_flush(&self, node: usize) -> u64 {
         let durable = |cluster: &Self| {
             let line = cluster.last_line(node, "blk ")?;
-            assert_eq!(
-                ["lost", "repeated", "foreign", "errors"].map(|wrong| field(&line, wrong)),
-                [0; 4],
-                "{line}"
-            );
+            assert_no_write_lost(&line);
             Some(field(&line, "durable"))
         };
         let before = self.until("the VM writes", durable);
@@ -53,18 +42,16 @@ impl Cluster {
         })
     }
 
+    /// The names of the directories of a node's replica servers.
+    fn replica_servers(&self, node: usize) -> Vec<String> {
+        names(&self.nodes[node].dir.join("replica-servers"))
+    }
+
     fn replica_server(&self, node: usize) -> Pid {
-        let dir = fs::read_dir(self.nodes[node].dir.join("replica-servers"))
-            .unwrap()
-            .next()
-            .unwrap()
-            .unwrap();
-        Pid::from_raw(
-            GuestProcess::adopt(&dir.path().join("mirror.sock"))
-                .unwrap()
-                .pid(),
-        )
-        .unwrap()
+        let name = &self.replica_servers(node)[0];
+        let socket = format!("replica-servers/{name}/mirror.sock");
+        let server = GuestProcess::adopt(&self.nodes[node].dir.join(socket));
+        Pid::from_raw(server.unwrap().pid()).unwrap()
     }
 
     fn await_identical(&self, files: &[PathBuf]) {
@@ -88,11 +75,8 @@ fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
     cluster.run_with_volume(WRITES);
     super::firewall::enable_failover(&cluster, "g");
     let other = cluster.await_in_sync(0, 2)[1];
-    let status = fs::read_to_string(format!(
-        "/proc/{}/status",
-        cluster.replica_server(other).as_raw_nonzero()
-    ))
-    .unwrap();
+    let server = cluster.replica_server(other).as_raw_nonzero();
+    let status = fs::read_to_string(format!("/proc/{server}/status")).unwrap();
     assert!(
         status.contains("Seccomp:\t2"),
         "the server is not jailed: {status}"
@@ -118,25 +102,20 @@ fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
     cluster.run(other, "vm delete g --volumes --yes");
     cluster.until("no file and no server is left", |cluster| {
         let is_clean = |node: usize| {
-            cluster.copies(node, &volume).is_empty()
-                && fs::read_dir(cluster.nodes[node].dir.join("replica-servers"))
-                    .unwrap()
-                    .count()
-                    == 0
+            cluster.copies(node, &volume).is_empty() && cluster.replica_servers(node).is_empty()
         };
-        (is_clean(0) && is_clean(other)).then_some(())
+        is_clean(0) && is_clean(other)
     });
 }
 
 #[test]
 fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations() {
     let mut cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
     assert!(
         cluster
-            .refused(0, &["volume", "set", "v", "--replicas", "3"], 65)
+            .refused(0, "volume set v --replicas 3", 65)
             .contains("add a node")
     );
     cluster.run(0, "volume set v --replicas 2");
@@ -154,8 +133,7 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
 
     assert_eq!(cluster.replica_server(1), server, "the server was replaced");
     cluster.until("the primary has no server", |cluster| {
-        let servers = fs::read_dir(cluster.nodes[0].dir.join("replica-servers"));
-        (servers.unwrap().count() == 0).then_some(())
+        cluster.replica_servers(0).is_empty()
     });
     let replica = File::open(cluster.default_pool(1).join(&volume)).unwrap();
     cluster.run(0, "vm migrate g --to b");
@@ -182,40 +160,19 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
 fn a_volume_moves_to_another_pool_while_its_vm_writes() {
     let cluster = Cluster::of(1);
     let (volume, content) = cluster.import_volume();
-    let fast = cluster.lab.dir().join("fast");
-    fs::create_dir(&fast).unwrap();
-    cluster.run(
-        0,
-        &format!("pool create fast --kind local --path {}", fast.display()),
-    );
-    cluster.reached_by("fast", 1);
+    let fast = cluster.create_pool("fast", "local");
     for (kind, path) in [("local", "fast/"), ("local", "link"), ("shared", "link")] {
         let (link, path) = (cluster.lab.dir().join("link"), cluster.lab.dir().join(path));
         std::os::unix::fs::symlink(&fast, &link).unwrap();
-        let second = cluster.answered(
-            0,
-            &[
-                "pool",
-                "create",
-                "second",
-                "--kind",
-                kind,
-                "--path",
-                path.to_str().unwrap(),
-            ],
-        );
-        assert!(
-            second.stderr.contains("already belongs to"),
-            "{}",
-            second.stderr
-        );
+        let second = format!("pool create second --kind {kind} --path {}", path.display());
+        cluster.fails(0, &second, "already belongs to");
         fs::remove_file(link).unwrap();
     }
     cluster.run_with_volume(WRITES);
     let process = cluster.process_ids(0);
     cluster.run(0, "volume move v --pool fast");
     cluster.until("the old file is deleted", |cluster| {
-        cluster.copies(0, &volume).is_empty().then_some(())
+        cluster.copies(0, &volume).is_empty()
     });
     let flushed = cluster.await_flush(0);
     assert_eq!(cluster.process_ids(0), process);
@@ -230,7 +187,6 @@ fn a_volume_moves_to_another_pool_while_its_vm_writes() {
 #[test]
 fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     let mut cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run(0, "volume set v --replicas 2");
     let files = [
@@ -247,19 +203,15 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     // A resync would overwrite a marked region.
     cluster.until("the marks are cleared", |_| {
         let marks = |file: &PathBuf| fs::read(file.with_extension("replica")).unwrap()[4096];
-        files[..2].iter().all(|file| marks(file) == 0).then_some(())
+        files[..2].iter().all(|file| marks(file) == 0)
     });
     // Nothing notices this while the node is down.
     cluster.lab.kill_node(1);
-    File::options()
-        .write(true)
-        .open(&files[1])
-        .unwrap()
-        .write_all_at(b"rot", 1 << 20)
-        .unwrap();
+    let file = File::options().write(true).open(&files[1]);
+    file.unwrap().write_all_at(b"rot", 1 << 20).unwrap();
     cluster.start(1);
     let damaged = fs::read(&files[1]).unwrap();
-    let conflict = cluster.refused(0, &["volume", "scrub", "v"], 13);
+    let conflict = cluster.refused(0, "volume scrub v", 13);
     assert!(conflict.contains("no majority"), "{conflict}");
     cluster.run(0, "volume discard-replica v --node b --yes");
     await_repair(&cluster);
@@ -285,7 +237,6 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
 #[test]
 fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
     let mut cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
     cluster.run(0, "volume set v --replicas 2");
@@ -299,19 +250,10 @@ fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
     cluster.run(0, "vm stop g --force");
     (0..2).for_each(|node| cluster.lab.kill_node(node));
     for (node, option) in [(0, "-a"), (1, "-r")] {
-        let (pool, old) = (
-            cluster.default_pool(node),
-            cluster.lab.dir().join(format!("old-{node}")),
-        );
+        let pool = cluster.default_pool(node);
+        let old = cluster.lab.dir().join(format!("old-{node}"));
         fs::rename(&pool, &old).unwrap();
-        assert!(
-            Command::new("cp")
-                .arg(option)
-                .args([old, pool])
-                .status()
-                .unwrap()
-                .success()
-        );
+        succeed(Command::new("cp").arg(option).args([old, pool]));
     }
     (0..2).for_each(|node| cluster.start(node));
     (0..2).for_each(|node| cluster.until_ready(node));
@@ -332,33 +274,26 @@ fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
 fn a_stale_replica_is_used_only_by_force() {
     let mut cluster = Cluster::with_short_leases(3);
     cluster.import_volume();
-    cluster.create_with(0, "g", "restart", WRITES, &["--disk", "v", "--node", "a"]);
+    cluster.create_with("g", WRITES, "--failover restart --disk v --node a");
     let other = cluster.await_in_sync(0, 2)[1];
     let (flushed, server) = (cluster.await_flush(0), cluster.replica_server(other));
     kill_process(server, Signal::STOP).unwrap();
     cluster.until("the replica is dropped", |cluster| {
-        (cluster.replication(0)["state"] == "degraded").then_some(())
+        cluster.replication(0)["state"] == "degraded"
     });
     cluster.lab.kill_node(0);
     kill_process(server, Signal::CONT).unwrap();
     cluster.until("the volume is unavailable", |cluster| {
-        (cluster.replication(other)["state"] == "unavailable").then_some(())
+        cluster.replication(other)["state"] == "unavailable"
     });
 
-    let warned = cluster.answered(other, &["volume", "recover", "v", "--node", NAMES[other]]);
-    assert!(
-        warned.code != Some(0) && warned.stderr.contains("--force"),
-        "{}",
-        warned.stderr
-    );
+    let recover = format!("volume recover v --node {}", NAMES[other]);
+    cluster.fails(other, &recover, "--force");
     assert!(
         cluster.sockets(other).is_empty(),
         "the VM started on stale data"
     );
-    cluster.run(
-        other,
-        &format!("volume recover v --node {} --force", NAMES[other]),
-    );
+    cluster.run(other, &format!("{recover} --force"));
     assert!(cluster.found_after_boot(other) >= flushed);
     cluster.start(0);
     cluster.await_in_sync(other, 2);
@@ -369,13 +304,13 @@ fn a_volume_from_before_the_upgrade_gets_replicas_afterwards() {
     let mut cluster = Cluster::before_upgrade(2);
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
-    cluster.refused(0, &["volume", "set", "v", "--replicas", "2"], 80);
+    cluster.refused(0, "volume set v --replicas 2", 80);
     cluster.kill(0);
     cluster.lab.set_command(0, vec![super::GODWIT.into()]);
     cluster.start(0);
     cluster.until_ready(0);
     cluster.until("the volume is converted", |cluster| {
-        cluster.replication(0).is_object().then_some(())
+        cluster.replication(0).is_object()
     });
     cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);

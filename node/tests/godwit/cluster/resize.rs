@@ -42,11 +42,7 @@ fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
     }
     assert_eq!(cluster.run(0, "volume show v")["size_bytes"], 6 << 20);
 
-    let shared = cluster.lab.dir().join("shared");
-    fs::create_dir(&shared).unwrap();
-    let create = format!("pool create nfs --kind shared --path {}", shared.display());
-    cluster.run(0, &create);
-    cluster.reached_by("nfs", 1);
+    let shared = cluster.create_pool("nfs", "shared");
     let blank = cluster.run(0, "volume create w --pool nfs --size 1M");
     cluster.run(0, "volume resize w --size 3M");
     cluster.await_grown(&shared.join(blank["id"].as_str().unwrap()), &[], 3);
@@ -65,9 +61,7 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
     cluster.await_in_sync(0, 3);
 
     cluster.lab.kill_node(2);
-    cluster.until("the node is lost", |cluster| {
-        (cluster.run(0, "node show c")["state"] == "lost").then_some(())
-    });
+    cluster.until_lost(0, 2);
     cluster.run(1, "volume resize v --size 20M");
     cluster.await_grown(&files[1], &content, 20);
     cluster.start(2);
@@ -114,7 +108,6 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
 #[test]
 fn the_disk_of_a_stopped_vm_grows_after_a_migration_and_migrates_again() {
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(WRITES);
     let flushed = cluster.await_flush(0);

@@ -1,17 +1,17 @@
 //! Rolling maintenance of real nodes. The commands leave requests in a directory, on which the test acts.
 
-use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::thread;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use godwit_client::EventFilter;
 use godwit_proto::api::ReplaceLabels;
 
 use super::volume_safety::WRITES;
 use super::{CHECKS_MEMORY, Cluster, NAMES};
-use crate::support::{GODWIT, PATIENCE};
+use crate::support::{PATIENCE, items};
+
+const ROLL: &str = "cluster roll --settle 0";
 
 /// A roll that is killed if the test fails.
 struct Roll(Child);
@@ -24,35 +24,20 @@ impl Drop for Roll {
 }
 
 impl Cluster {
-    fn start_roll(&self, dir: &Path, options: &[&str]) -> Roll {
-        let mut command = Command::new(GODWIT);
-        command
-            .args(["cluster", "roll", "--settle", "0"])
-            .args(options);
-        command
-            .env("GODWIT_SOCKET", self.socket(0))
-            .current_dir(dir);
-        Roll(
-            command
-                .stdin(Stdio::piped())
-                .stdout(Stdio::null())
-                .spawn()
-                .unwrap(),
-        )
+    fn start_roll(&self, dir: &Path, options: &str) -> Roll {
+        let mut command = self.command(0, &format!("{ROLL} {options}"));
+        command.current_dir(dir).stdin(Stdio::piped());
+        Roll(command.stdout(Stdio::null()).spawn().unwrap())
     }
 
     fn roll_label(&self, node: &str) -> Option<String> {
-        let node = self.done(0, &["node", "show", node]);
+        let node = self.run(0, &format!("node show {node}"));
         let label = node["labels"]["godwit.roll"].as_str()?;
         Some(label.split_once('.').unwrap().1.into())
     }
 
-    fn failed_roll(&self, options: &[&str], code: i32) -> String {
-        self.refused(
-            0,
-            &[&["cluster", "roll", "--settle", "0"], options].concat(),
-            code,
-        )
+    fn failed_roll(&self, options: &str, code: i32) -> String {
+        self.refused(0, &format!("{ROLL} {options}"), code)
     }
 }
 
@@ -61,31 +46,18 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
     let mut cluster = Cluster::with_short_leases(3);
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
-    cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
+    cluster.run(0, "volume set v --replicas 2");
     cluster.await_in_sync(0, 2);
     // No VM writes to this one.
     cluster.run(0, "volume create w --size 4M --node b --replicas 2");
-    cluster.until("w is in sync", |cluster| {
-        (cluster.done(0, &["volume", "show", "w"])["replication"]["state"] == "in-sync")
-            .then_some(())
-    });
+    cluster.until_in_sync("w");
     for name in ["b", "c"] {
-        cluster.create_with(
-            0,
-            &format!("on-{name}"),
-            "never",
-            CHECKS_MEMORY,
-            &["--node", name],
-        );
+        let there = format!("--node {name}");
+        cluster.create_with(&format!("on-{name}"), CHECKS_MEMORY, &there);
     }
     let dir = tempfile::tempdir().unwrap();
-    let commands = [
-        "--run",
-        "echo {node} >>patched",
-        "--run",
-        "touch {node} && exit 255 # reboot",
-    ];
-    let mut roll = cluster.start_roll(dir.path(), &commands);
+    let commands = "--run 'echo {node} >>patched' --run 'touch {node} && exit 255 # reboot'";
+    let mut roll = cluster.start_roll(dir.path(), commands);
 
     let mut rebooted = String::new();
     for _ in 0..3 {
@@ -96,18 +68,13 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
         let other = (node + 1) % 3;
         // A real host is still up when `reboot` returns.
         thread::sleep(Duration::from_secs(1));
+        assert_eq!(cluster.node(other, node)["guests"], 0);
         assert_eq!(
-            cluster.done(other, &["node", "show", NAMES[node]])["guests"],
-            0
-        );
-        assert_eq!(
-            cluster.done(other, &["volume", "show", "v"])["replication"]["state"],
+            cluster.run(other, "volume show v")["replication"]["state"],
             "in-sync"
         );
         cluster.lab.kill_node(node);
-        cluster.until("the node is lost", |cluster| {
-            (cluster.done(other, &["node", "show", NAMES[node]])["state"] == "lost").then_some(())
-        });
+        cluster.until_lost(other, node);
         cluster.start(node);
         rebooted += &format!("{}\n", NAMES[node]);
     }
@@ -121,21 +88,10 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
     assert!(rebooted.ends_with("a\n"), "{rebooted}");
     for (node, vm) in ["g", "on-b", "on-c"].into_iter().enumerate() {
         assert_eq!(cluster.runs_on(0, vm), Some(node));
-        let events = cluster
-            .lab
-            .api(0)
-            .events(EventFilter {
-                object: Some(&format!("guest/{vm}")),
-                ..EventFilter::default()
-            })
-            .raw()
-            .wait()
-            .unwrap();
-        let starts = events["items"]
-            .as_array()
-            .unwrap()
+        let events = cluster.guest_events(vm).wait().unwrap();
+        let starts = items(&events)
             .iter()
-            .filter(|event| event["event"] == "started");
+            .filter(|one| one["event"] == "started");
         assert_eq!(starts.count(), 1, "{events:#}");
         assert_eq!(cluster.roll_label(NAMES[node]), None);
     }
@@ -145,53 +101,45 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
 #[test]
 fn a_roll_stops_at_a_failure_and_resumes_there() {
     let cluster = Cluster::of(3);
-    cluster.create_with(0, "g", "never", CHECKS_MEMORY, &["--node", "b"]);
+    cluster.create_with("g", CHECKS_MEMORY, "--node b");
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
     let first = format!("echo {{node}} >>{}", log.display());
     let failed =
-        |options: &[&str], code| cluster.failed_roll(&[&["--run", &first], options].concat(), code);
+        |options: &str, code| cluster.failed_roll(&format!("--run '{first}' {options}"), code);
 
-    let error = failed(&["--run", "exit 3", "--node", "a", "--node", "b"], 1);
+    let error = failed("--run 'exit 3' --node a --node b", 1);
     assert!(
         error.contains("node b stays drained") && error.contains("--resume"),
         "{error}"
     );
     assert_ne!(cluster.runs_on(0, "g").unwrap(), 1);
     assert_eq!(cluster.roll_label("a").unwrap(), "pending");
-    assert!(failed(&[], 66).contains("another roll"));
+    assert!(failed("", 66).contains("another roll"));
 
     // The output is read to its end, so this also waits for the descendants of the command.
     let began = Instant::now();
-    let error = failed(
-        &["--run", "sleep 600 | cat", "--resume", "--timeout", "6"],
-        44,
-    );
+    let error = failed("--run 'sleep 600 | cat' --resume --timeout 6", 44);
     assert!(
         error.contains("was killed") && began.elapsed() < PATIENCE,
         "{error}"
     );
-    let error = failed(&["--run", "true reboot", "--resume", "--timeout", "6"], 44);
+    let error = failed("--run 'true reboot' --resume --timeout 6", 44);
     assert!(error.contains("node b did not reboot"), "{error}");
 
-    cluster.done(
-        1,
-        &[
-            "cluster", "roll", "--settle", "0", "--run", &first, "--run", "true", "--resume",
-        ],
-    );
+    cluster.run(1, &format!("{ROLL} --run '{first}' --run true --resume"));
     assert_eq!(fs::read_to_string(&log).unwrap(), "b\na\n");
     assert_eq!(cluster.runs_on(0, "g"), Some(1));
-    assert!(failed(&["--resume"], 24).contains("no roll"));
+    assert!(failed("--resume", 24).contains("no roll"));
 }
 
 #[test]
 fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
     let mut cluster = Cluster::of(3);
     let dir = tempfile::tempdir().unwrap();
-    let mut first = cluster.start_roll(dir.path(), &["--node", "b"]);
+    let mut first = cluster.start_roll(dir.path(), "--node b");
     cluster.until("b is drained", |cluster| {
-        let node = cluster.done(0, &["node", "show", "b"]);
+        let node = cluster.run(0, "node show b");
         node["scheduling"]["cordoned"]["reason"]
             .as_str()
             .filter(|reason| !reason.contains("rolling"))
@@ -201,7 +149,7 @@ fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
     // A second operator takes over, and the first can no longer proceed.
     assert!(
         cluster
-            .failed_roll(&["--resume"], 43)
+            .failed_roll("--resume", 43)
             .contains("waiting for the operator")
     );
     let _ = std::io::Write::write_all(first.0.stdin.as_mut().unwrap(), b"\ndone\n");
@@ -210,16 +158,13 @@ fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
 
     cluster.lab.kill_node(1);
     cluster.until_lost(0, 1);
-    let error = cluster.failed_roll(&["--resume", "--run", "true", "--timeout", "6"], 44);
+    let error = cluster.failed_roll("--resume --run true --timeout 6", 44);
     assert!(error.contains("node b is not back"), "{error}");
 
-    cluster.done(0, &["cluster", "roll", "--abort"]);
-    let error = cluster.failed_roll(&["--node", "c", "--run", "true"], 24);
+    cluster.run(0, "cluster roll --abort");
+    let error = cluster.failed_roll("--node c --run true", 24);
     assert!(error.contains("would lose its quorum"), "{error}");
-    assert_eq!(
-        cluster.done(0, &["node", "show", "c"])["scheduling"],
-        "enabled"
-    );
+    assert_eq!(cluster.run(0, "node show c")["scheduling"], "enabled");
     assert_eq!(
         ["b", "c"].map(|node| cluster.roll_label(node)),
         [None, None]
@@ -231,27 +176,22 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
     let mut cluster = Cluster::of(5);
     let set_domain = |cluster: &mut Cluster, node: usize| {
         cluster.kill(node);
-        let file = cluster.nodes[node].dir.join("config.json");
-        let mut config: serde_json::Value =
-            serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-        config["failure_domain"] = "rack".into();
-        fs::write(file, config.to_string()).unwrap();
+        cluster.configure(node, "failure_domain", "rack");
         cluster.start(node);
         cluster.until("the node reports its domain", |cluster| {
-            (cluster.done(0, &["node", "show", NAMES[node]])["failure_domain"] == "rack")
-                .then_some(())
+            cluster.node(0, node)["failure_domain"] == "rack"
         });
     };
     set_domain(&mut cluster, 3);
     set_domain(&mut cluster, 4);
-    cluster.create_with(0, "g", "never", CHECKS_MEMORY, &["--node", "d"]);
+    cluster.create_with("g", CHECKS_MEMORY, "--node d");
     let dir = tempfile::tempdir().unwrap();
     // Succeeds only if both commands run concurrently.
     let meet = "touch {node}; until test -e d -a -e e; do sleep 0.1; done";
-    let by = ["--by", "failure-domain"];
+    let by = "--by failure-domain";
     let mut roll = cluster.start_roll(
         dir.path(),
-        &[&by[..], &["--node", "d", "--node", "e", "--run", meet]].concat(),
+        &format!("{by} --node d --node e --run '{meet}'"),
     );
     assert!(
         cluster
@@ -261,14 +201,8 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
     assert_eq!(cluster.runs_on(0, "g"), Some(3));
 
     set_domain(&mut cluster, 2);
-    cluster.until("five nodes vote", |cluster| {
-        (cluster.done(0, &["cluster", "status"])["voters"]
-            .as_array()?
-            .len()
-            == 5)
-            .then_some(())
-    });
-    let error = cluster.failed_roll(&by, 24);
+    cluster.until("five nodes vote", |cluster| cluster.voters(0).len() == 5);
+    let error = cluster.failed_roll(by, 24);
     assert!(error.contains("2 of 5 voters would remain"), "{error}");
 }
 
@@ -280,21 +214,11 @@ fn a_roll_that_began_below_level_4_excludes_a_new_one_and_is_resumed_or_aborted(
         revision: None,
     };
     for end in ["--abort", "--resume"] {
-        cluster
-            .lab
-            .api(0)
-            .replace_node_labels("b", &request)
-            .wait()
-            .unwrap();
-        assert!(cluster.failed_roll(&[], 66).contains("another roll"));
-        cluster.done(
-            0,
-            &["cluster", "roll", "--settle", "0", "--run", "true", end],
-        );
+        let labeled = cluster.api(0).replace_node_labels("b", &request);
+        labeled.wait().unwrap();
+        assert!(cluster.failed_roll("", 66).contains("another roll"));
+        cluster.run(0, &format!("{ROLL} --run true {end}"));
         assert_eq!(cluster.roll_label("b"), None);
     }
-    assert_eq!(
-        cluster.done(0, &["node", "show", "b"])["scheduling"],
-        "enabled"
-    );
+    assert_eq!(cluster.run(0, "node show b")["scheduling"], "enabled");
 }

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use super::{Cluster, NAMES};
+use super::Cluster;
 
 /// What each of three nodes has for guests.
 const VCPUS: u64 = 4;
@@ -14,24 +14,26 @@ const IDLES: &str = "heartbeat=1000 tick=100000";
 #[test]
 fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_loss() {
     let mut cluster = Cluster::with_short_leases(3);
-    let node = cluster.done(0, &["node", "show", "a"]);
+    let node = cluster.run(0, "node show a");
     let permille = (VCPUS * 1000).div_ceil(node["cpus"].as_u64().unwrap());
     let ratio = (permille as f64 / 1e3).to_string();
-    let settings = ["cluster", "settings", "--cpu-overcommit", &ratio];
-    let keep = ["--keep-room-for-node-loss", "on"];
-    let kept = cluster.done(1, &[&settings[..], &keep].concat());
+    let settings = format!("cluster settings --cpu-overcommit {ratio}");
+    let kept = cluster.run(1, &format!("{settings} --keep-room-for-node-loss on"));
     assert_eq!(kept["keep_room_for_node_loss"], true, "{kept:#}");
 
     let names: Vec<String> = (0..GUESTS).map(|number| format!("web-{number}")).collect();
     for name in &names {
-        let create = ["vm", "create", name, "--memory", "32M", "--no-start"];
-        let policy = ["--failover", "restart", "--cmdline", IDLES];
-        cluster.done(0, &[&create[..], &policy].concat());
+        let create = format!("vm create {name} --memory 32M --no-start --failover restart");
+        cluster.run(0, &format!("{create} --cmdline '{IDLES}'"));
     }
     let codes: Vec<Option<i32>> = thread::scope(|scope| {
         let cluster = &cluster;
         let starts = names.iter().enumerate().map(|(number, name)| {
-            scope.spawn(move || cluster.answered(number % 3, &["vm", "start", name]).code)
+            scope.spawn(move || {
+                cluster
+                    .answered(number % 3, &format!("vm start {name}"))
+                    .code
+            })
         });
         let starts: Vec<_> = starts.collect();
         starts
@@ -47,12 +49,12 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
         (accepted, GUESTS - accepted),
         "{codes:?}"
     );
-    let status = cluster.done(2, &["cluster", "status"]);
+    let status = cluster.run(2, "cluster status");
     assert_eq!(status["survival"]["survives_loss"], true, "{status:#}");
-    let refused = cluster.refused(0, &["node", "drain", "c"], 79);
+    let refused = cluster.refused(0, "node drain c", 79);
     assert!(refused.contains("cannot drain node c"), "{refused}");
     assert!(refused.contains("vCPUs needed"), "{refused}");
-    let refused = cluster.refused(2, &["cluster", "leave"], 79);
+    let refused = cluster.refused(2, "cluster leave", 79);
     assert!(refused.contains("godwit node drain c --force"), "{refused}");
 
     // The room is there when it is needed, and a failover takes it.
@@ -68,8 +70,8 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
     cluster.until("all guests run on the nodes that are left", |cluster| {
         let is_elsewhere =
             |name: &&String| cluster.runs_on(left, name).is_some_and(|at| at != lost);
-        started.iter().all(is_elsewhere).then_some(())
+        started.iter().all(is_elsewhere)
     });
-    let shown = cluster.done(left, &["node", "show", NAMES[lost]]);
+    let shown = cluster.node(left, lost);
     assert_eq!(shown["state"], "lost");
 }

@@ -1,7 +1,7 @@
 //! `godwit doctor --self-test`.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use godwit_proto::api::{Guest, Migration};
 use godwit_proto::codes::ErrorCode;
@@ -10,15 +10,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::Cluster;
-use crate::support::{GODWIT, names};
+use crate::support::{cli, names};
 
 fn start(dir: &Path, socket: &Path) -> Child {
-    let mut command = Command::new(GODWIT);
-    command.args(["doctor", "--self-test", "--json"]);
-    command
-        .env("GODWIT_SOCKET", socket)
-        .arg("--data-dir")
-        .arg(dir);
+    let mut command = cli("doctor --self-test --json --data-dir");
+    command.arg(dir).env("GODWIT_SOCKET", socket);
     command
         .env("TMPDIR", dir)
         .stdout(Stdio::piped())
@@ -77,14 +73,14 @@ fn the_self_test_visits_each_node_and_deletes_its_vm_also_when_interrupted() {
     assert_eq!(vms(), 0);
 
     for node in ["a", "c"] {
-        cluster.done(1, &["node", "cordon", node]);
+        cluster.run(1, &format!("node cordon {node}"));
     }
     let skipped = ("note", "which is cordoned");
     assert_steps(
         doctor(),
         &[("ok", "on b"), skipped, skipped, ("ok", "no longer exists")],
     );
-    cluster.done(1, &["node", "cordon", "b"]);
+    cluster.run(1, "node cordon b");
     assert_steps(
         doctor(),
         &[("ok", "no longer exists"), ("problem", "cordoned")],
@@ -112,10 +108,8 @@ fn without_a_daemon_the_self_test_uses_a_temporary_cluster_and_removes_it() {
 #[test]
 fn a_mistyped_socket_fails_the_self_test() {
     let dir = tempfile::tempdir().unwrap();
-    let mut doctor = Command::new(GODWIT);
-    doctor
-        .args(["doctor", "--self-test", "--json", "--socket"])
-        .arg(dir.path().join("typo"));
+    let mut doctor = cli("doctor --self-test --json --socket");
+    doctor.arg(dir.path().join("typo"));
     doctor
         .arg("--data-dir")
         .arg(dir.path())

@@ -46,7 +46,9 @@ fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
         assert!(message.lines().any(|line| line == what), "{message}");
     };
     cluster.kill(0);
-    cluster.start_with(0, &[("NOTIFY_SOCKET", &path)]);
+    cluster.start_with(0, |daemon| {
+        daemon.env("NOTIFY_SOCKET", &path);
+    });
     told("READY=1");
     cluster.until_ready(0);
     cluster.run(1, "vm create stays --memory 64M --node a");
@@ -58,7 +60,7 @@ fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
     assert!(!cluster.socket(0).exists(), "nobody listens there");
     assert_eq!(cluster.processes(0), [GuestState::Running]);
     // Whoever led, somebody does.
-    cluster.done(1, &["node", "cordon", NAMES[2]]);
+    cluster.run(1, &format!("node cordon {}", NAMES[2]));
 }
 
 #[test]
@@ -92,14 +94,14 @@ fn a_guest_whose_process_is_killed_runs_again_under_a_later_epoch() {
     let cluster = Cluster::of(3);
     cluster.create(0, "ha", "restart");
     let home = cluster.until_running(0, "ha");
-    let epoch = cluster.done(0, &["vm", "show", "ha"])["epoch"].as_u64();
+    let epoch = cluster.run(0, "vm show ha")["epoch"].as_u64();
     let [process] = cluster.process_ids(home)[..] else {
         panic!("one guest has one process");
     };
     kill_process(process, Signal::KILL).unwrap();
     cluster.until("the guest runs again", |cluster| {
-        let guest = cluster.answered(0, &["vm", "show", "ha"]).document;
-        (guest["state"] == "running" && guest["epoch"].as_u64() > epoch).then_some(())
+        let guest = cluster.answered(0, "vm show ha").document;
+        guest["state"] == "running" && guest["epoch"].as_u64() > epoch
     });
     let running = (0..3).flat_map(|node| cluster.processes(node));
     assert_eq!(running.collect::<Vec<_>>(), [GuestState::Running]);

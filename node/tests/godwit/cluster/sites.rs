@@ -48,6 +48,11 @@ impl Site {
         }
     }
 
+    /// So many on loopback.
+    pub(super) fn several(count: usize) -> Vec<Self> {
+        (0..count).map(|_| Self::shared()).collect()
+    }
+
     /// On loopback, without `CAP_NET_ADMIN`.
     pub(super) fn powerless() -> Self {
         let mut site = Self::shared();
@@ -170,11 +175,7 @@ impl Site {
 
     /// The taps on the bridge here.
     pub(super) fn taps(&self) -> Vec<String> {
-        let keeper = self.keeper.as_ref().expect("it has a bridge of its own");
-        let links = shell(&format!(
-            "nsenter -t {} -n ip -o link show master br0",
-            keeper.id()
-        ));
+        let links = self.shell("ip -o link show master br0");
         let names = links.lines().filter_map(|line| line.split(": ").nth(1));
         names
             .filter(|name| name.starts_with("gw"))

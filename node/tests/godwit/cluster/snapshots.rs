@@ -9,8 +9,8 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use super::Cluster;
 use super::volume_safety::WRITES;
-use crate::reach::{in_own_namespaces, shell};
-use crate::support::field;
+use crate::reach::{in_own_namespaces, shell, shell_succeeds};
+use crate::support::{field, items};
 
 /// Writes so quickly to 16 regions that a copy without copy-before-write would mix moments.
 pub(super) const FAST_WRITES: &str =
@@ -48,21 +48,15 @@ impl Cluster {
 
     /// The ID of the first volume of the latest snapshot.
     pub(super) fn latest_snapshot(&self) -> String {
-        self.run(0, "vm snapshots")["items"]
-            .as_array()
-            .unwrap()
-            .last()
-            .unwrap()["volumes"][0]["id"]
-            .as_str()
-            .unwrap()
-            .into()
+        let list = self.run(0, "vm snapshots");
+        let latest = items(&list).last().unwrap();
+        latest["volumes"][0]["id"].as_str().unwrap().into()
     }
 }
 
 #[test]
 fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory() {
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     cluster.run(0, "volume create v --size 32M");
     cluster.run_with_volume(FAST_WRITES);
     let flushed = cluster.await_flush(0);
@@ -97,7 +91,6 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
             .copies(0, "")
             .iter()
             .all(|name| name.contains("pool"))
-            .then_some(())
     });
     cluster.fails(0, "vm rollback g disks", "--yes");
     cluster.run(0, "vm rollback g disks --yes");
@@ -107,16 +100,11 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
     let before = cluster.sockets(1);
     cluster.run(0, "vm rollback g warm --yes");
     cluster.until("it has one new process", |cluster| {
-        (cluster.sockets(1).len() == 1 && cluster.sockets(1) != before).then_some(())
+        cluster.sockets(1).len() == 1 && cluster.sockets(1) != before
     });
     assert!(cluster.await_flush(1) > warm);
-    assert_eq!(
-        (
-            cluster.last_line(1, "blk-verify "),
-            field(&cluster.last_line(1, "blk ").unwrap(), "run")
-        ),
-        (None, 1)
-    );
+    assert_eq!(cluster.last_line(1, "blk-verify "), None);
+    assert_eq!(field(&cluster.last_line(1, "blk ").unwrap(), "run"), 1);
 
     cluster.fails(0, "vm delete g --volumes --yes", "stop");
     cluster.run(0, "vm snapshot g warm --delete");
@@ -124,10 +112,7 @@ fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory
     cluster.fails(0, "vm delete g --yes", "snapshot g.disks");
     cluster.run(0, "vm delete g --volumes --yes");
     cluster.until("no volume is left", |cluster| {
-        cluster.run(0, "volume list")["items"]
-            .as_array()?
-            .is_empty()
-            .then_some(())
+        cluster.names("volume").is_empty()
     });
 }
 
@@ -136,7 +121,6 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(1);
     let [pool, image] = ["small", "image"].map(|name| cluster.lab.dir().join(name));
     let path = pool.display();
@@ -150,7 +134,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
         0,
         &format!("volume create v --pool small --from {}", image.display()),
     );
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     cluster.run(0, "vm snapshot g before");
     let id = cluster.disk_of("g");
     fs::write(pool.join(&id), &after).unwrap();
@@ -177,9 +161,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
     assert_eq!(cluster.disk_of("g"), id);
     assert!(retained(&cluster).is_some());
     fs::write(pool.join("filler"), vec![1; 4 << 20]).ok();
-    cluster.until("the copy yields", |cluster| {
-        retained(cluster).is_none().then_some(())
-    });
+    cluster.until("the copy yields", |cluster| retained(cluster).is_none());
     unmount(&pool, UnmountFlags::DETACH).unwrap();
 }
 
@@ -187,7 +169,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
 fn clones_images_and_exports_have_the_content_of_their_vm() {
     let cluster = Cluster::of(1);
     let (_, original) = cluster.import_volume();
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     assert_eq!(
         cluster.run(0, "vm snapshot g cold")["result"]["consistency"],
         "stopped"
@@ -237,7 +219,6 @@ fn a_template_is_not_copied_into_the_reserve_of_another_node() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let cluster = Cluster::of(2);
     let store = cluster.nodes[1].dir.join("disk-images");
     shell(&format!(
@@ -246,7 +227,7 @@ fn a_template_is_not_copied_into_the_reserve_of_another_node() {
     ));
     fs::write(store.join("filler"), vec![1; 58 << 20]).unwrap();
     cluster.import_volume();
-    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.create_with("g", WRITES, "--disk v --no-start");
     cluster.run(0, "image create golden --from-vm g");
     let create = "volume create copy --image golden --node b";
     cluster.fails(0, create, "which is reserved");
@@ -264,14 +245,7 @@ fn on_xfs_a_snapshot_of_a_busy_vm_shares_its_extents() {
     let cluster = Cluster::of(1);
     let script =
         "truncate -s 1G xfs.img && mkfs.xfs -q xfs.img && mkdir xfs && mount -o loop xfs.img xfs";
-    if !Command::new("sh")
-        .args(["-c", script])
-        .current_dir(cluster.lab.dir())
-        .output()
-        .unwrap()
-        .status
-        .success()
-    {
+    if !shell_succeeds(&format!("cd {} && {script}", cluster.lab.dir().display())) {
         return skipped!("needs mkfs.xfs and loop devices");
     }
     let pool = cluster.lab.dir().join("xfs");

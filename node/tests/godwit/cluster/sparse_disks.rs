@@ -7,7 +7,6 @@ use godwit_testkit::{Load, claim};
 use rustix::fs::{SeekFrom, seek};
 
 use super::{Cluster, NAMES};
-use crate::support::field;
 
 const TIB: u64 = 1 << 40;
 const DISK_BYTES: u64 = 8 * TIB;
@@ -35,17 +34,6 @@ impl Cluster {
             File::options().read(true).write(true).open(path).ok()
         })
     }
-
-    /// Waits until the guest on `node` has made more than `writes` disk writes, and checks that it lost none.
-    fn disk_writes_beyond(&self, node: usize, writes: u64) -> u64 {
-        self.until("the guest writes", |cluster| {
-            let line = cluster.last_line(node, "blk ")?;
-            for wrong in ["lost", "repeated", "foreign", "errors"] {
-                assert_eq!(field(&line, wrong), 0, "{line}");
-            }
-            Some(field(&line, "writes")).filter(|now| *now > writes)
-        })
-    }
 }
 
 #[test]
@@ -58,15 +46,11 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
         );
     }
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let size = format!("{}G", DISK_BYTES >> 30);
-    cluster.done(
-        0,
-        &["volume", "create", "data", "--node", "a", "--size", &size],
-    );
+    cluster.run(0, &format!("volume create data --node a --size {size}"));
     let writes = "heartbeat=20 blk=rate:500,size:4M,flush:16";
-    cluster.create_with(0, "db", "never", writes, &["--disk", "data"]);
-    let written = cluster.disk_writes_beyond(0, 0);
+    cluster.create_with("db", writes, "--disk data");
+    let written = cluster.until_writes_beyond(0, 0);
     let source = cluster.large_disk(0);
     for (offset, bytes) in EXTENTS {
         source
@@ -74,21 +58,22 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
             .unwrap();
     }
 
-    let forecast = cluster.done(0, &["vm", "forecast", "db", "--target", NAMES[1]]);
+    let forecast = cluster.run(0, &format!("vm forecast db --target {}", NAMES[1]));
     let content_pages = forecast["content_pages"].as_u64().unwrap();
     assert!(content_pages < 1 << 16, "{forecast:#}");
 
     // With `--verify` both ends also compare what the guest wrote meanwhile.
     cluster.run(0, &format!("vm migrate db --target {} --verify", NAMES[1]));
     assert_eq!(cluster.runs_on(1, "db"), Some(1));
-    cluster.disk_writes_beyond(1, written);
+    cluster.until_writes_beyond(1, written);
     let receipt = cluster.until("there is a report", |cluster| {
-        let list = cluster.ask(0, &["migration", "list"]).document;
+        let list = cluster.ask(0, "migration list").document;
         let completed = list["items"]
             .as_array()?
             .iter()
             .find(|one| one["phase"] == "completed")?;
-        let found = cluster.ask(0, &["migration", "receipt", completed["name"].as_str()?]);
+        let name = completed["name"].as_str()?;
+        let found = cluster.ask(0, &format!("migration receipt {name}"));
         (found.code == Some(0)).then_some(found.document)
     });
     assert_eq!(receipt["disk_bytes"], DISK_BYTES);
@@ -123,19 +108,15 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
 #[test]
 fn a_forecast_omits_a_disk_that_is_in_sync_on_the_target() {
     let cluster = Cluster::of(2);
-    cluster.reached_by("default", 2);
     let (_, data) = cluster.import_volume();
     cluster.run_with_volume("heartbeat=20");
     let forecast = || {
-        let found = cluster.done(0, &["vm", "forecast", "g", "--target", "b"]);
+        let found = cluster.run(0, "vm forecast g --target b");
         found["content_pages"].as_u64().unwrap() * 4096
     };
     let before = forecast();
-    cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
-    cluster.until("the replica is in sync", |cluster| {
-        let volume = cluster.done(0, &["volume", "show", "v"]);
-        (volume["replication"]["state"] == "in-sync").then_some(())
-    });
+    cluster.run(0, "volume set v --replicas 2");
+    cluster.until_in_sync("v");
     let after = forecast();
     assert!(after + data.len() as u64 / 2 < before, "{before} {after}");
 }

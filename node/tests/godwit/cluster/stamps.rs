@@ -15,7 +15,8 @@ use godwit_proto::cluster::DiskLease;
 use godwit_proto::record::Record;
 use rustix::process::{Signal, kill_process};
 
-use super::{Cluster, NAMES};
+use super::Cluster;
+use super::volume_safety::assert_no_write_lost;
 
 const STAMPS: &str = "heartbeat=20 every=200 blk=rate:400,size:1M,flush:16";
 const BLOCK_BYTES: u64 = 4096;
@@ -190,13 +191,13 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
         let from = reader.newest();
         cluster.until(&format!("boot {boot} writes"), |_| {
             let newest = reader.newest();
-            (newest.boot == boot && newest.number > from.number + 100).then_some(())
+            newest.boot == boot && newest.number > from.number + 100
         });
     };
     // Who has just taken the guest over runs it on its node's lease, and stamps the one on the disk a little later.
     let is_stamped_by = |cluster: &Cluster, runners: usize| {
         cluster.until(&format!("runner {runners} stamps the lease"), |_| {
-            (reader.epochs().len() >= runners).then_some(())
+            reader.epochs().len() >= runners
         });
     };
     goes_on(&cluster, 1);
@@ -204,7 +205,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
 
     // It is moved, and moved back.
     for (target, runners) in [((home + 1) % 3, 2), (home, 3)] {
-        cluster.done(0, &["vm", "migrate", "db", "--target", NAMES[target]]);
+        cluster.migrate(0, "db", target);
         goes_on(&cluster, 1);
         is_stamped_by(&cluster, runners);
     }
@@ -214,7 +215,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     goes_on(&cluster, 1);
     cluster.start(home);
     goes_on(&cluster, 1);
-    let guest = cluster.answered(home, &["vm", "show", "db"]).document;
+    let guest = cluster.answered(home, "vm show db").document;
     let epoch = guest["epoch"].as_u64();
     assert!(epoch.is_some(), "{guest}");
 
@@ -227,9 +228,9 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     }
     let other = (home + 1) % 3;
     cluster.until("somebody else was to run it", |cluster| {
-        let guest = cluster.ask(other, &["vm", "show", "db"]).document;
+        let guest = cluster.vm(other, "db");
         // Between its failed starts elsewhere the VM has no epoch, and a slow poll can miss every start.
-        (guest["id"].is_string() && guest["epoch"].as_u64() != epoch).then_some(())
+        guest["id"].is_string() && guest["epoch"].as_u64() != epoch
     });
     for process in &stopped {
         kill_process(*process, Signal::CONT).unwrap();
@@ -240,33 +241,17 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     home = cluster.until_running(0, "db");
 
     // Both are killed.
-    for process in cluster.process_ids(home) {
-        kill_process(process, Signal::KILL).unwrap();
-    }
+    cluster.kill_guests(home);
     cluster.kill(home);
     goes_on(&cluster, 3);
     is_stamped_by(&cluster, 5);
 
     assert_eq!(reader.seen.lock().unwrap().wrong, Vec::<String>::new());
-    let mut reports = 0;
-    for node in &cluster.nodes {
-        for guest in std::fs::read_dir(node.dir.join("guests"))
-            .unwrap()
-            .flatten()
-        {
-            let said = std::fs::read_to_string(guest.path().join("serial.log")).unwrap_or_default();
-            // The guest may be in the middle of a line.
-            let (said, _) = said.rsplit_once('\n').unwrap_or_default();
-            for report in said.lines().filter(|line| line.starts_with("blk writes=")) {
-                reports += 1;
-                for word in ["lost=0", "repeated=0", "foreign=0", "errors=0"] {
-                    let right = report.split(' ').any(|found| found == word);
-                    assert!(right, "not {word}: {report}");
-                }
-            }
-        }
-    }
-    assert!(reports > 0, "the guest said nothing of its disk");
+    let logs = String::from_iter((0..3).flat_map(|node| cluster.serial_logs(node)));
+    let reports = logs.lines().filter(|line| line.starts_with("blk writes="));
+    let reports = Vec::from_iter(reports);
+    assert!(!reports.is_empty(), "the guest said nothing of its disk");
+    reports.into_iter().for_each(assert_no_write_lost);
 }
 
 #[test]

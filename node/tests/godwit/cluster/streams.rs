@@ -7,6 +7,12 @@ use super::{Cluster, NAMES};
 use crate::support::PATIENCE;
 
 impl Cluster {
+    /// How much a migration has sent so far, according to a node.
+    pub(super) fn sent_bytes(&self, index: usize, id: &str) -> Option<u64> {
+        let now = self.api(index).migration_progress(id).wait().ok()?;
+        now.progress?["sent_bytes"].as_u64()
+    }
+
     /// The progress samples of a migration, until it finishes.
     pub(super) fn watch_migration(
         &self,
@@ -22,8 +28,8 @@ impl Cluster {
 fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_waiting() {
     let cluster = Cluster::with_short_leases(3);
     for name in NAMES[..3].iter() {
-        let there = ["--node", *name];
-        cluster.create_with(0, &format!("on-{name}"), "never", "heartbeat=20", &there);
+        let there = format!("--node {name}");
+        cluster.create_with(&format!("on-{name}"), "heartbeat=20", &there);
     }
     cluster.until("all guests are told of", |cluster| {
         let usage = cluster.api(1).usage().wait().ok()?;
@@ -41,13 +47,12 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let cluster = Cluster::of(3);
     // Its memory does not get smaller on the wire.
     let writes = "heartbeat=20 check=16M,rate:200";
-    cluster.create_with(0, "web", "never", writes, &["--node", "a"]);
+    cluster.create_with("web", writes, "--node a");
     cluster.until_running(0, "web");
     cluster.until_filled(0, "check");
-    let slowly = ["--bandwidth", "4M", "--compression", "off", "--no-wait"];
-    let begin = ["vm", "migrate", "web", "--target", "b"];
-    cluster.done(0, &[&begin[..], &slowly].concat());
-    let list = cluster.done(2, &["migration", "list"]);
+    let slowly = "--bandwidth 4M --compression off --no-wait";
+    cluster.run(0, &format!("vm migrate web --target b {slowly}"));
+    let list = cluster.run(2, "migration list");
     let name = list["items"][0]["name"].as_str().unwrap().to_owned();
     let readings: Vec<Value> = cluster.watch_migration(2, &name).collect();
     let told = format!("{readings:#?}");
@@ -64,13 +69,13 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     // A later watch is told the same, and the list has what the receipt says.
     assert!(cluster.watch_migration(1, &name).eq(readings), "{told}");
     let shown = cluster.until("there is a receipt", |cluster| {
-        let shown = cluster.done(2, &["migration", "list"])["items"][0].clone();
+        let shown = cluster.run(2, "migration list")["items"][0].clone();
         (shown["has_receipt"] == true).then_some(shown)
     });
-    let receipt = cluster.done(2, &["migration", "receipt", &name]);
+    let receipt = cluster.run(2, &format!("migration receipt {name}"));
     assert_eq!(shown["blackout_ms"], receipt["blackout"]["total_ms"]);
     assert!(shown["sent_bytes"].as_u64() > Some(16 << 20), "{shown:#}");
-    let guest = cluster.done(2, &["vm", "show", "web"]);
+    let guest = cluster.run(2, "vm show web");
     let reasons = guest["placed"]["reasons"][0].as_str().unwrap();
     assert!(reasons.contains("from node a"), "{guest:#}");
 }
@@ -78,29 +83,21 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
 #[test]
 fn the_leader_tells_which_voter_does_not_answer() {
     let mut cluster = Cluster::of(3);
-    let leader = cluster.until("a leader", |cluster| {
-        let status = cluster.ask(0, &["cluster", "status"]).document;
-        let leader = status["leader"]["name"].as_str()?.to_owned();
-        NAMES.iter().position(|name| *name == leader)
-    });
+    let leader = cluster.leader(0);
     let reachable = |cluster: &Cluster, voter: usize| {
         // A busy machine can cause an election.
-        let status = cluster
-            .ask(cluster.leader(leader), &["cluster", "status"])
-            .document;
+        let status = cluster.status(cluster.leader(leader));
         let voters = status["voters"].as_array()?.clone();
         let found = voters.into_iter().find(|one| one["name"] == NAMES[voter])?;
         found["reachable"].as_bool()
     };
     let (gone, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.until("all answer", |cluster| {
-        (0..3)
-            .all(|voter| reachable(cluster, voter) == Some(true))
-            .then_some(())
+        (0..3).all(|voter| reachable(cluster, voter) == Some(true))
     });
     cluster.kill(gone);
     cluster.until("only that one is missed", |cluster| {
         let found = [gone, other, leader].map(|voter| reachable(cluster, voter));
-        (found == [false, true, true].map(Some)).then_some(())
+        found == [false, true, true].map(Some)
     });
 }

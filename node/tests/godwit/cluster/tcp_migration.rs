@@ -5,15 +5,13 @@ use serde_json::Value;
 use super::{CHECKS_MEMORY, Cluster};
 
 /// Migrates the VM with these options, checks the transport that it requests, and returns the warnings of its report.
-fn migrate(cluster: &Cluster, to: &str, options: &[&str], transport: &str) -> String {
-    let command = [
-        "vm", "migrate", "web", "--to", to, "--mode", "pre-copy", "--verify",
-    ];
-    let ended = cluster.done(0, &[&command, options].concat());
+fn migrate(cluster: &Cluster, to: &str, options: &str, transport: &str) -> String {
+    let command = format!("vm migrate web --to {to} --mode pre-copy --verify");
+    let ended = cluster.run(0, &format!("{command} {options}"));
     assert_eq!(ended["migration"]["transport"], transport, "{ended}");
     let id = ended["migration"]["id"].as_str().unwrap();
     cluster.until("the report is stored", |cluster| {
-        let report = cluster.ask(0, &["migration", "report", id]).document;
+        let report = cluster.ask(0, &format!("migration report {id}")).document;
         report.get("warnings").map(Value::to_string)
     })
 }
@@ -22,18 +20,17 @@ fn migrate(cluster: &Cluster, to: &str, options: &[&str], transport: &str) -> St
 fn jailed_vms_migrate_over_tcp_only_where_the_daemon_allows_it() {
     let mut cluster = Cluster::of(3);
     for node in [1, 2] {
-        cluster.kill(node);
-        cluster.start_as(node, &["--allow-tcp-migration"], &[]);
+        cluster.restart_with(node, "--allow-tcp-migration");
     }
-    cluster.create_with(0, "web", "never", CHECKS_MEMORY, &["--node", "a"]);
+    cluster.create_with("web", CHECKS_MEMORY, "--node a");
 
-    let warnings = migrate(&cluster, "b", &["--transport", "tcp"], "tcp");
+    let warnings = migrate(&cluster, "b", "--transport tcp", "tcp");
     assert!(warnings.contains("TCP: cannot connect"), "{warnings}");
     cluster.run(0, "cluster settings --migration-transport tcp");
-    let warnings = migrate(&cluster, "c", &[], "tcp");
+    let warnings = migrate(&cluster, "c", "", "tcp");
     assert!(!warnings.contains("TCP"), "{warnings}");
-    let warnings = migrate(&cluster, "a", &[], "tcp");
+    let warnings = migrate(&cluster, "a", "", "tcp");
     assert!(warnings.contains("cannot listen on TCP"), "{warnings}");
-    let warnings = migrate(&cluster, "b", &["--transport", "quic"], "quic");
+    let warnings = migrate(&cluster, "b", "--transport quic", "quic");
     assert!(!warnings.contains("TCP"), "{warnings}");
 }

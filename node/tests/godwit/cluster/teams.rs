@@ -1,11 +1,10 @@
 //! Teams that share a cluster: identities, projects, quotas, the audit log and contexts.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use godwit_client::{Client, Endpoint};
 use godwit_peers::identity::{ApiToken, ClientIdentity};
@@ -102,7 +101,7 @@ impl Cluster {
         assert_eq!(created["object"]["token"], Value::Null);
         let user = self.user_with(format!("--api {api} --token-file {project}.token"));
         self.until("the API is served", |_| {
-            user.output("whoami").status.success().then_some(())
+            user.output("whoami").status.success()
         });
         user
     }
@@ -120,7 +119,7 @@ fn two_teams_use_the_same_names_and_reach_only_their_own_vms_and_backups() {
     };
     let (cluster, api) = Cluster::with_teams(2);
     // The VMs need no NIC, and would wait for a node to provide the network.
-    cluster.ask(0, &["network", "delete", "default"]);
+    cluster.ask(0, "network delete default");
     let (red, blue) = (cluster.team(&api, "red"), cluster.team(&api, "blue"));
     for team in [&red, &blue] {
         team.run(&format!("image import {image} --name base"));
@@ -267,10 +266,10 @@ fn a_join_token_from_the_api_is_rejected_once_its_creator_is_revoked() {
         })
     });
     let dir = cluster.lab.dir();
-    let joined = join(&dir.join("first"), &[first.token.as_str()], Stdio::null());
+    let joined = join(&dir.join("first"), first.token.as_str(), Stdio::null());
     assert!(joined.status.success(), "{joined:?}");
     cluster.run(0, "identity revoke laptop --client-name");
-    let rejected = join(&dir.join("second"), &[second.token.as_str()], Stdio::null());
+    let rejected = join(&dir.join("second"), second.token.as_str(), Stdio::null());
     assert_eq!(rejected.status.code(), Some(TOKEN_INVALID), "{rejected:?}");
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("creator"));
 }

@@ -7,7 +7,7 @@ use godwit_testkit::until_within;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Cluster, NAMES};
-use crate::reach::{in_own_namespaces, shell};
+use crate::reach::in_own_namespaces;
 use crate::support::field;
 
 /// Waits until the VM on `node` unseals once more. Returns the secret, and a number that identifies the boot.
@@ -39,7 +39,6 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let image = env::var("GODWIT_TPM_IMAGE").unwrap();
     let firmware = env::var("GODWIT_TPM_FIRMWARE").unwrap();
     let repository = tempfile::tempdir().unwrap();
@@ -48,7 +47,7 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     cluster.reached_by("default", 3);
     cluster.create_target(repository.path());
     cluster.run(0, "network delete default");
-    cluster.done(0, &["image", "import", &image, "--name", "linux"]);
+    cluster.run(0, &format!("image import {image} --name linux"));
     let options = "--cdrom linux --disk-size 1M --memory 384M --tpm on --failover restart --replicas 3 --node a";
     cluster.run(0, &format!("vm create g --firmware {firmware} {options}"));
     let (secret, boot) = unsealed(&cluster, 0);
@@ -71,10 +70,8 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
         let mut disks = guest["disks"].as_array()?.iter();
         disks
             .all(|disk| {
-                let volume = cluster.done(
-                    0,
-                    &["volume", "show", disk["volume"]["id"].as_str().unwrap()],
-                );
+                let id = disk["volume"]["id"].as_str().unwrap();
+                let volume = cluster.run(0, &format!("volume show {id}"));
                 let replicas = volume["replication"]["replicas"].as_array();
                 replicas.is_some_and(|all| {
                     all.iter().filter(|one| one["state"] == "in-sync").count() == 3

@@ -1,59 +1,48 @@
 //! Two hosts and a witness.
 
-use std::process::Command;
-
-use super::Cluster;
 use super::sites::Site;
-use crate::support::GODWIT;
+use super::{Cluster, Node};
+use crate::support::{cli, succeed};
 
 #[test]
 fn a_vm_fails_over_between_two_hosts_with_a_witness() {
     let mut cluster = Cluster::with_short_leases(2);
     let witness = cluster.add(Site::shared());
-    let joined = Command::new(GODWIT)
-        .args(["cluster", "join", &cluster.token(), "--witness"])
-        .args([
-            "--name",
-            "c",
-            "--listen",
-            &cluster.nodes[witness].site.address,
-        ])
-        .arg("--data-dir")
-        .arg(&cluster.nodes[witness].dir)
-        .output()
-        .unwrap();
-    assert!(joined.status.success(), "{joined:?}");
+    let (token, Node { dir, site }) = (cluster.token(), &cluster.nodes[witness]);
+    let join = format!(
+        "cluster join {token} --witness --name c --listen {}",
+        site.address
+    );
+    succeed(cli(&join).arg("--data-dir").arg(dir));
     // Without /dev/kvm, a host would refuse to start with this option.
-    cluster.start_as(witness, &["--accel", "kvm"], &[]);
+    cluster.start_with(witness, |daemon| {
+        daemon.args(["--accel", "kvm"]);
+    });
     for index in 0..3 {
         cluster.until("all three nodes vote", |cluster| {
             let status = cluster.lab.api(index).cluster_status().wait().ok()?;
             (status.voters.len() == 3 && !status.voters_changing).then_some(())
         });
     }
-    cluster.kill(witness);
-    cluster.start(witness);
-    assert_eq!(
-        cluster.done(witness, &["node", "show", "c"])["witness"],
-        true
-    );
-    let status = cluster.done(witness, &["cluster", "status"]);
+    cluster.restart(witness);
+    assert_eq!(cluster.run(witness, "node show c")["witness"], true);
+    let status = cluster.run(witness, "cluster status");
     assert_eq!(status["witnesses"][0]["name"], "c");
     let dir = cluster.nodes[witness].dir.to_str().unwrap();
     let report = cluster
-        .ask(witness, &["doctor", "--data-dir", dir])
+        .ask(witness, &format!("doctor --data-dir {dir}"))
         .document;
     let mut findings = report["findings"].as_array().unwrap().iter();
     assert!(findings.all(|one| one["subject"] != "kvm"), "{report:#}");
 
     cluster.create(witness, "ha", "restart");
     let old = cluster.until_running(witness, "ha");
-    let error = cluster.refused(old, &["vm", "migrate", "ha", "--to", "c"], 63);
+    let error = cluster.refused(old, "vm migrate ha --to c", 63);
     assert!(error.contains("it is a witness"), "{error}");
 
     cluster.lab.kill_node(old);
     let new = 1 - old;
     cluster.until_running_on(witness, "ha", |host| host == new);
-    let error = cluster.refused(new, &["cluster", "leave", "--yes"], 24);
+    let error = cluster.refused(new, "cluster leave --yes", 24);
     assert!(error.contains("last available host"), "{error}");
 }

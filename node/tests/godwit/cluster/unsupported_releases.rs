@@ -1,16 +1,14 @@
 //! What is left of releases `0126b1b` and `249b1025` after an upgrade: a low feature level, and VM processes.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
-use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
 use serde_json::{Value, json};
 
 use super::Cluster;
 use super::volume_safety::WRITES;
-use crate::support::GODWIT;
+use crate::support::{GODWIT, cli};
 
 impl Cluster {
     /// Starts a daemon that lets the feature level rise.
@@ -22,7 +20,7 @@ impl Cluster {
     fn await_converted_and_migrate(&self) {
         self.until("the volume is converted", |cluster| {
             let volume = cluster.run(0, "volume show v");
-            volume["replication"].is_object().then_some(())
+            volume["replication"].is_object()
         });
         self.run(0, "vm migrate g --to b");
         self.await_flush(1);
@@ -42,7 +40,7 @@ fn a_stopped_cluster_runs_its_vms_while_a_node_is_down_and_migrates_disks_once_i
     cluster.run(0, "vm start g");
     assert!(cluster.found_after_boot(0) >= flushed);
     assert_eq!(cluster.run(0, "cluster status")["feature_level"], 1);
-    let error = cluster.refused(0, &["vm", "migrate", "g", "--to", "b"], 80);
+    let error = cluster.refused(0, "vm migrate g --to b", 80);
     assert!(error.contains("remove them: c"), "{error}");
 
     cluster.start_upgraded(2);
@@ -61,9 +59,7 @@ fn the_process_of_an_unsupported_release_keeps_running_and_migrates_after_a_rest
         fs::remove_file(cluster.sockets(0)[0].with_file_name(name)).unwrap();
     }
     (0..2).for_each(|node| cluster.start_upgraded(node));
-    cluster.until("the level rises", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    cluster.until_current_level();
 
     assert!(
         cluster
@@ -111,11 +107,7 @@ fn the_cli_names_an_unsupported_daemon_that_lacks_a_route() {
             .unwrap();
         }
     });
-    let said = Command::new(GODWIT)
-        .args(["job", "list", "--socket"])
-        .arg(socket)
-        .output()
-        .unwrap();
+    let said = cli("job list --socket").arg(socket).output().unwrap();
     let error = String::from_utf8_lossy(&said.stderr);
     assert_eq!(said.status.code(), Some(80), "{error}");
     assert!(

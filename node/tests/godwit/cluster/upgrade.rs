@@ -7,7 +7,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use super::networks::{has_network, reach_at};
+use super::networks::{reach_at, until_all_have};
 use super::sites::Site;
 use super::{CHECKS_MEMORY, Cluster, Leases, NAMES};
 use crate::reach::{in_own_namespaces, shell};
@@ -33,14 +33,14 @@ impl Cluster {
         self.lab.set_command(node, self.nodes[node].site.command());
         self.start(node);
         self.until("the node is ready again", |cluster| {
-            let status = cluster.ask(node, &["cluster", "status"]).document;
-            (status["nodes"]["ready"] == NODES).then_some(())
+            let status = cluster.status(node);
+            status["nodes"]["ready"] == NODES
         });
     }
 
     /// Checks that a VM that has moved to a new process runs there without a reboot, and that its memory is intact.
     pub(super) fn is_unharmed(&self, ask: usize, name: &str) {
-        let guest = self.done(ask, &["vm", "show", name]);
+        let guest = self.run(ask, &format!("vm show {name}"));
         assert_eq!(guest["state"], "running", "{guest:#}");
         let found = self.until("the guest has checked its memory", |cluster| {
             let log = cluster.serial_log(&guest)?;
@@ -73,21 +73,19 @@ fn a_cluster_is_upgraded_node_by_node_while_guests_move_long_form() {
         for step in [0, 1, 2, 0] {
             let to = (upgraded + step) % NODES;
             if cluster.runs_on(step, "web") != Some(to) {
-                cluster.done(step, &["vm", "migrate", "web", "--to", NAMES[to]]);
+                cluster.run(step, &format!("vm migrate web --to {}", NAMES[to]));
                 cluster.is_unharmed(to, "web");
             }
         }
-        cluster.done(upgraded, &["node", "drain", its_name]);
+        cluster.run(upgraded, &format!("node drain {its_name}"));
         assert_ne!(cluster.runs_on(0, "web"), Some(upgraded));
-        cluster.done(0, &["node", "uncordon", its_name]);
+        cluster.run(0, &format!("node uncordon {its_name}"));
         let name = format!("new-{upgraded}");
         cluster.create(upgraded, &name, "never");
-        cluster.done(0, &["vm", "stop", "--force", &name]);
-        cluster.done(1, &["vm", "delete", &name]);
+        cluster.run(0, &format!("vm stop --force {name}"));
+        cluster.run(1, &format!("vm delete {name}"));
     }
-    cluster.until("the cluster has the current level", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
+    cluster.until_current_level();
     cluster.is_unharmed(0, "web");
 }
 
@@ -104,24 +102,15 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
     }
     let join = |cluster: &Cluster, site: &Site, dir: &Path| {
         let mut join = site.godwit();
-        join.args([
-            "cluster",
-            "join",
-            &cluster.token(),
-            "--listen",
-            &site.address,
-        ]);
+        join.args(["cluster", "join", &cluster.token()]);
+        join.args(["--listen", &site.address]);
         let name = dir.file_name().unwrap();
         join.arg("--name").arg(name).arg("--data-dir").arg(dir);
         join.output().unwrap()
     };
     // This host is admitted in time, but starts its daemon too late.
     let late = cluster.add(old());
-    let admitted = join(
-        &cluster,
-        &cluster.nodes[late].site,
-        &cluster.nodes[late].dir,
-    );
+    let admitted = cluster.join(late, &cluster.token());
     assert!(admitted.status.success(), "{admitted:?}");
     cluster.upgrade(0);
     cluster.upgrade(1);
@@ -132,18 +121,14 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
         let mut lines = logs
             .lines()
             .filter(|line| line.contains("the feature level will rise"));
-        lines
-            .any(|line| line.contains(r#"nodes="c""#))
-            .then_some(())
+        lines.any(|line| line.contains(r#"nodes="c""#))
     });
     assert!(!cluster.has_current_level(0));
     // The old version can still read the whole log.
     cluster.start(2);
-    cluster.done(2, &["node", "cordon", "a"]);
+    cluster.run(2, "node cordon a");
     cluster.upgrade(2);
-    cluster.until("the level rises", |cluster| {
-        cluster.has_current_level(2).then_some(())
-    });
+    cluster.until("the level rises", |cluster| cluster.has_current_level(2));
 
     let rejected = join(&cluster, &old(), &cluster.lab.dir().join("x"));
     let error = String::from_utf8_lossy(&rejected.stderr);
@@ -156,7 +141,6 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
         cluster
             .log(late)
             .contains("the cluster is at feature level")
-            .then_some(())
     });
 
     // A downgraded member refuses to start, and harms neither its store nor the cluster.
@@ -166,7 +150,7 @@ fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_version
     assert_eq!(cluster.ended(2), Some(76), "{}", cluster.log(2));
     cluster.lab.set_command(2, cluster.nodes[2].site.command());
     cluster.start(2);
-    cluster.done(2, &["node", "uncordon", "a"]);
+    cluster.run(2, "node uncordon a");
 }
 
 #[test]
@@ -183,41 +167,32 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up");
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
     let mut cluster = Cluster::formed(Leases::Short, sites.collect());
     cluster.reached_by("default", NODES);
-    cluster.until("every node has the network", |cluster| {
-        (0..NODES)
-            .all(|node| has_network(cluster, node, "default"))
-            .then_some(())
-    });
-    let done = |cluster: &Cluster, node, command: &str| {
-        cluster.done(node, &command.split(' ').collect::<Vec<_>>())
-    };
+    until_all_have(&cluster, "default");
 
     let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let image: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
     let file = cluster.lab.dir().join("base.raw");
     std::fs::write(&file, &image).unwrap();
-    cluster.done(0, &["image", "import", file.to_str().unwrap()]);
-    let volume = done(&cluster, 0, "volume create root --image base --node a");
+    cluster.run(0, &format!("image import {}", file.display()));
+    let volume = cluster.run(0, "volume create root --image base --node a");
     let volume = volume["id"].as_str().unwrap().to_owned();
     // The guest writes and verifies the first MiB of its disk.
     let cmdline = format!("{CHECKS_MEMORY} blk=rate:50,size:1M,flush:4 net=ip:10.86.0.2/16");
     let options = "--node a --disk root --label image=base --net default,mac=52:54:67:77:00:02 --publish 7007:7/udp";
-    let options: Vec<_> = options.split(' ').collect();
-    cluster.create_with(0, "web", "never", &cmdline, &options);
+    cluster.create_with("web", &cmdline, options);
     cluster.until_running(0, "web");
     let labels = serde_json::json!({"image": "base", "publish-udp-7007": "7"});
     let is_intact = |cluster: &Cluster| {
         for node in 0..NODES {
-            assert_eq!(done(cluster, node, "vm show web")["labels"], labels);
-            let selected = done(cluster, node, "vm list --label image=base");
+            assert_eq!(cluster.run(node, "vm show web")["labels"], labels);
+            let selected = cluster.run(node, "vm list --label image=base");
             assert_eq!(selected["items"][0]["name"], "web");
         }
         cluster.until("the port is published", |_| {
-            shell("nft list ruleset").contains("7007").then_some(())
+            shell("nft list ruleset").contains("7007")
         });
         reach_at("127.0.0.1:0", "127.0.0.1:7007", "at the published port");
     };
@@ -227,39 +202,35 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
         cluster.upgrade(upgraded);
         // Each migration has an end that is not upgraded yet, until the last node is.
         for to in [NODES - 1, 0] {
-            done(&cluster, to, &format!("vm migrate web --to {}", NAMES[to]));
+            cluster.run(to, &format!("vm migrate web --to {}", NAMES[to]));
             cluster.is_unharmed(0, "web");
             is_intact(&cluster);
         }
         // Both versions must read the commands that the other one writes.
         for node in [0, NODES - 1] {
             let name = format!("copy-{upgraded}-{node}");
-            done(
-                &cluster,
+            cluster.run(
                 node,
                 &format!("volume create {name} --image base --node {}", NAMES[node]),
             );
-            done(
-                &cluster,
+            cluster.run(
                 node,
                 &format!(
                     "vm create {name} --no-start --disk {name} --net default --publish 8{upgraded}{node}0:80"
                 ),
             );
-            let shown = done(&cluster, NODES - 1 - node, &format!("vm show {name}"));
+            let shown = cluster.run(NODES - 1 - node, &format!("vm show {name}"));
             assert_eq!(
                 shown["labels"][format!("publish-tcp-8{upgraded}{node}0")],
                 "80"
             );
         }
     }
-    cluster.until("the level rises", |cluster| {
-        cluster.has_current_level(0).then_some(())
-    });
-    done(&cluster, 1, "vm migrate web --to b");
+    cluster.until_current_level();
+    cluster.run(1, "vm migrate web --to b");
     cluster.is_unharmed(0, "web");
     is_intact(&cluster);
-    done(&cluster, 1, "vm stop --force web");
+    cluster.run(1, "vm stop --force web");
     let stored = std::fs::read(cluster.default_pool(1).join(volume)).unwrap();
     assert!(
         stored[..1 << 20] != image[..1 << 20],

@@ -18,6 +18,14 @@ const IDLE: &str = "heartbeat=20";
 const MIGRATE: &str =
     "vm migrate g --to b --detach --mode pre-copy --compression off --downtime-limit 60000";
 
+/// Checks a guest's report on its disk writes.
+#[track_caller]
+pub(super) fn assert_no_write_lost(report: &str) {
+    for wrong in ["lost", "repeated", "foreign", "errors"] {
+        assert_eq!(field(report, wrong), 0, "{report}");
+    }
+}
+
 impl Cluster {
     pub(super) fn default_pool(&self, node: usize) -> PathBuf {
         self.nodes[node].dir.join("guest-volumes")
@@ -40,21 +48,18 @@ impl Cluster {
         let content: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         let image = self.lab.dir().join("image");
         fs::write(&image, &content).unwrap();
-        let created = self.done(
-            0,
-            &["volume", "create", "v", "--from", image.to_str().unwrap()],
-        );
+        let created = self.run(0, &format!("volume create v --from {}", image.display()));
         (created["id"].as_str().unwrap().into(), content)
     }
 
     /// Runs VM `g` with volume `v` on the first node.
     pub(super) fn run_with_volume(&self, cmdline: &str) {
-        self.create_with(0, "g", "never", cmdline, &["--disk", "v", "--node", "a"]);
+        self.create_with("g", cmdline, "--disk v --node a");
         self.until_running(0, "g");
     }
 
     fn volume_v(&self) -> Value {
-        self.done(0, &["volume", "list"])["items"][0].clone()
+        self.run(0, "volume list")["items"][0].clone()
     }
 
     fn source_stage(&self) -> Option<Leaving> {
@@ -72,7 +77,7 @@ impl Cluster {
 
     fn await_phase(&self, migration: &str, phase: &str) {
         self.until(&format!("{migration} is {phase}"), |cluster| {
-            let all = cluster.done(0, &["migration", "list"]);
+            let all = cluster.run(0, "migration list");
             let mut all = all["items"].as_array()?.iter();
             all.any(|found| found["name"] == migration && found["phase"] == phase)
                 .then_some(())
@@ -82,13 +87,8 @@ impl Cluster {
     /// Waits until `g` has booted again on a node. Returns the last write that it found on its disk.
     pub(super) fn found_after_boot(&self, node: usize) -> u64 {
         self.until("the VM boots again", |cluster| {
-            let mut logs = cluster.sockets(node).into_iter();
-            logs.find_map(|socket| {
-                let log = fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
-                let mut lines = log
-                    .split_inclusive('\n')
-                    .filter(|line| line.ends_with('\n'));
-                let line = lines.find(|line| line.starts_with("blk-verify "))?;
+            cluster.serial_logs(node).iter().find_map(|log| {
+                let line = log.lines().find(|line| line.starts_with("blk-verify "))?;
                 (field(line, "run") > 0).then(|| field(line, "last"))
             })
         })
@@ -123,7 +123,7 @@ fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
     cluster.await_only_copy(0, &volume);
     cluster.until_running(0, "g");
     assert_eq!(cluster.process_ids(0), process);
-    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    cluster.run(0, "vm migrate g --to b");
     cluster.await_only_copy(1, &volume);
 }
 
@@ -131,17 +131,15 @@ fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
 fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
     let cluster = Cluster::of(1);
     let (imported, _) = cluster.import_volume();
-    let blank = cluster.done(0, &["volume", "create", "w", "--size", "1M"]);
-    cluster.create_with(0, "used", "never", IDLE, &["--disk", "w"]);
-    cluster.done(0, &["vm", "stop", "used", "--force"]);
-    cluster.create_with(0, "new", "never", IDLE, &["--disk", "v", "--no-start"]);
+    let blank = cluster.run(0, "volume create w --size 1M");
+    cluster.create_with("used", IDLE, "--disk w");
+    cluster.run(0, "vm stop used --force");
+    cluster.create_with("new", IDLE, "--disk v --no-start");
     for (vm, volume) in [("used", blank["id"].as_str().unwrap()), ("new", &imported)] {
-        let (file, aside) = (
-            cluster.default_pool(0).join(volume),
-            cluster.lab.dir().join(vm),
-        );
+        let file = cluster.default_pool(0).join(volume);
+        let aside = cluster.lab.dir().join(vm);
         fs::rename(&file, &aside).unwrap();
-        let error = cluster.refused(0, &["vm", "start", vm], 13);
+        let error = cluster.refused(0, &format!("vm start {vm}"), 13);
         assert!(
             error.contains(volume) && error.contains("missing"),
             "{error}"
@@ -158,12 +156,14 @@ fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
     let (volume, _) = cluster.import_volume();
     cluster.run_with_volume(IDLE);
     fs::write(cluster.default_pool(1).join(&volume), "left over").unwrap();
-    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    cluster.run(0, "vm migrate g --to b");
     let aside = cluster.until("doctor reports the file", |cluster| {
         let mut copies = cluster.copies(1, &volume).into_iter();
         let aside = copies.find(|name| name.contains(".stale."))?;
         let data_dir = cluster.nodes[1].dir.to_str()?;
-        let findings = cluster.ask(1, &["doctor", "--data-dir", data_dir]).document;
+        let findings = cluster
+            .ask(1, &format!("doctor --data-dir {data_dir}"))
+            .document;
         findings.to_string().contains(&aside).then_some(aside)
     });
     assert_eq!(
@@ -175,10 +175,10 @@ fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
 #[test]
 fn a_volume_of_a_removed_node_can_be_deleted() {
     let mut cluster = Cluster::with_short_leases(2);
-    cluster.done(0, &["volume", "create", "v", "--size", "1M", "--node", "b"]);
+    cluster.run(0, "volume create v --size 1M --node b");
     cluster.kill(1);
     cluster.until_lost(0, 1);
-    cluster.done(0, &["node", "remove", "b", "--force"]);
-    cluster.done(0, &["volume", "delete", "v"]);
+    cluster.run(0, "node remove b --force");
+    cluster.run(0, "volume delete v");
     assert_eq!(cluster.volume_v(), Value::Null);
 }

@@ -2,11 +2,14 @@
 
 use std::cell::RefCell;
 
-use godwit_proto::api::{Guest, GuestState, Network, Node, NodeState};
+use godwit_proto::api::{Guest, GuestState, Network, Node, NodeState, Volume};
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::{observed, until};
+use godwit_testkit::{Observation, observed, until};
+use serde_json::Value;
 
+use super::volume_safety::assert_no_write_lost;
 use super::{Cluster, NAMES};
+use crate::support::field;
 
 thread_local! {
     /// What this thread last got from a cluster, which a wait shows when it fails.
@@ -14,11 +17,60 @@ thread_local! {
 }
 
 impl Cluster {
-    /// Polls until `look` returns a value.
+    /// Polls until `look` returns `true` or a value.
     #[track_caller]
-    pub(super) fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
+    pub(super) fn until<O: Observation>(
+        &self,
+        what: &str,
+        mut look: impl FnMut(&Self) -> O,
+    ) -> O::Value {
         LAST_SEEN.take();
-        until(what, || look(self).ok_or_else(|| LAST_SEEN.take()))
+        until(what, || {
+            look(self).into_result().map_err(|_| LAST_SEEN.take())
+        })
+    }
+
+    /// The cluster's status according to a node, or null if that does not answer.
+    pub(super) fn status(&self, node: usize) -> Value {
+        let status = self.api(node).cluster_status().raw().wait();
+        LAST_SEEN.set(format!("{status:?}"));
+        status.unwrap_or_default()
+    }
+
+    /// Waits until the cluster has the feature level of this build.
+    #[track_caller]
+    pub(super) fn until_current_level(&self) {
+        self.until("the cluster has the current level", |cluster| {
+            cluster.has_current_level(0)
+        });
+    }
+
+    /// Waits until all replicas of a volume are in sync.
+    #[track_caller]
+    pub(super) fn until_in_sync(&self, name: &str) {
+        let show = self.api(0).show::<Volume>(name).raw();
+        until("the volume is in sync", || {
+            let volume = show.wait().unwrap_or_default();
+            observed(volume["replication"]["state"] == "in-sync", volume)
+        });
+    }
+
+    /// Waits until a VM has touched `bytes` of its memory.
+    #[track_caller]
+    pub(super) fn until_resident(&self, name: &str, bytes: u64) {
+        self.until("the VM has filled its memory", |cluster| {
+            cluster.vm(0, name)["usage"]["resident_bytes"].as_u64() >= Some(bytes)
+        });
+    }
+
+    /// Waits until the only VM on `node` has made more than `writes` disk writes, checks that it lost none, and returns their number.
+    #[track_caller]
+    pub(super) fn until_writes_beyond(&self, node: usize, writes: u64) -> u64 {
+        self.until("the guest writes", |cluster| {
+            let line = cluster.last_line(node, "blk ")?;
+            assert_no_write_lost(&line);
+            Some(field(&line, "writes")).filter(|now| *now > writes)
+        })
     }
 
     /// Waits until `node` can read through a leader, unless it has another reason to refuse.

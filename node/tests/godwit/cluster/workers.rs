@@ -1,28 +1,21 @@
 //! A worker runs VMs, and has no other rights.
 
-use std::process::Command;
-
 use super::Cluster;
 use super::sites::Site;
-use crate::support::GODWIT;
+use crate::support::{cli, succeed};
 
 #[test]
 fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     // A third node that is not a worker would make all three vote.
     let mut cluster = Cluster::of(2);
     let worker = cluster.add(Site::shared());
-    let token = Command::new(GODWIT)
-        .args(["cluster", "token", "--worker", "--data-dir"])
-        .arg(&cluster.nodes[0].dir)
-        .output()
-        .unwrap();
-    assert!(token.status.success(), "{token:?}");
-    let joined = cluster.join(worker, String::from_utf8(token.stdout).unwrap().trim());
+    let token = succeed(cli("cluster token --worker --data-dir").arg(&cluster.nodes[0].dir));
+    let joined = cluster.join(worker, token.trim());
     assert!(joined.status.success(), "{joined:?}");
     cluster.start(worker);
     cluster.until("the worker is ready", |cluster| {
-        let node = cluster.ask(0, &["node", "show", "c"]).document;
-        (node["state"] == "ready" && node["worker"] == true).then_some(())
+        let node = cluster.ask(0, "node show c").document;
+        node["state"] == "ready" && node["worker"] == true
     });
 
     cluster.run(0, "node cordon a");
@@ -46,7 +39,7 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
         cluster.fails(worker, command, "is a worker");
     }
     assert_eq!(cluster.runs_on(worker, "web"), Some(0));
-    let audit = cluster.answered(worker, &["audit"]);
+    let audit = cluster.answered(worker, "audit");
     assert!(
         audit.code == Some(0)
             && audit.stderr.contains("is a worker")
@@ -54,12 +47,8 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
         "{}",
         audit.stderr
     );
-    let export = cluster.ask(worker, &["audit", "--export"]);
-    assert!(
-        export.code != Some(0) && export.stderr.contains("is a worker"),
-        "{}",
-        export.stderr
-    );
+    let export = cluster.ask(worker, "audit --export");
+    export.assert_failed("is a worker");
 
     cluster.run(0, "vm migrate web --to c");
     wait_for(worker);
@@ -88,7 +77,7 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
 
     cluster.run(0, "cluster ca replace");
     cluster.until("the worker has a certificate from the new CA", |cluster| {
-        (cluster.run(0, "cluster ca status")["stage"] == "ready").then_some(())
+        cluster.run(0, "cluster ca status")["stage"] == "ready"
     });
     let files = crate::support::names(&cluster.nodes[worker].dir.join("identity"));
     let is_ca_key = |name: &String| name.starts_with("authority") && name.contains(".key");

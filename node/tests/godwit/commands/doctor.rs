@@ -1,11 +1,10 @@
 //! `godwit doctor` on this machine, whatever it has.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::Ordering;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use serde_json::Value;
 
@@ -13,8 +12,8 @@ use super::{Daemon, Ran, fake};
 use crate::reach::{in_own_namespaces, shell};
 
 /// Runs the command, and checks that its exit code is that of the first problem. The findings by subject.
-fn examine(daemon: &Daemon, args: &[&str]) -> Vec<Value> {
-    let args = [&["doctor", "--data-dir", "node", "-o", "json"], args].concat();
+fn examine(daemon: &Daemon, args: &str) -> Vec<Value> {
+    let args = format!("doctor --data-dir node -o json {args}");
     let begun = Instant::now();
     let ran = daemon.run(&args);
     assert!(
@@ -37,7 +36,7 @@ fn about<'a>(findings: &'a [Value], subject: &str) -> &'a Value {
 #[test]
 fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
     let daemon = Daemon::start();
-    let findings = examine(&daemon, &[]);
+    let findings = examine(&daemon, "");
     for subject in [
         "kvm",
         "processors",
@@ -58,7 +57,7 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
     daemon.fake.lose(1);
     // Until then the daemon repeats what the nodes have answered.
     thread::sleep(fake::options().usage_period);
-    let findings = examine(&daemon, &[]);
+    let findings = examine(&daemon, "");
     let silent = about(&findings, "members");
     assert_eq!(
         (&silent["state"], &silent["code"]),
@@ -79,10 +78,10 @@ fn missing_firmware_is_reported_with_its_package() {
     if !in_own_namespaces() {
         return;
     }
-    shell("ip link set lo up && mount -t tmpfs none /usr/share");
+    shell("mount -t tmpfs none /usr/share");
     let daemon = Daemon::start();
     let suggested = || {
-        let findings = examine(&daemon, &[]);
+        let findings = examine(&daemon, "");
         let notes = findings.iter().filter(|one| one["state"] == "note");
         let fixes = String::from_iter(notes.filter_map(|one| one["fix"].as_str()));
         ["ovmf", "seabios"].map(|package| fixes.contains(package))
@@ -95,7 +94,7 @@ fn missing_firmware_is_reported_with_its_package() {
 #[test]
 fn a_missing_quorum_is_a_problem_only_if_it_outlasts_an_election() {
     let daemon = Daemon::start();
-    let lacks_quorum = || examine(&daemon, &[]).iter().any(|one| one["code"] == 71);
+    let lacks_quorum = || examine(&daemon, "").iter().any(|one| one["code"] == 71);
     let quorum = &daemon.fake.quorum;
     quorum.store(false, Ordering::SeqCst);
     assert!(lacks_quorum());
@@ -116,11 +115,11 @@ fn a_machine_whose_daemon_is_dead_is_examined_without_a_change() {
     fs::set_permissions(&node, fs::Permissions::from_mode(0o755)).unwrap();
     let config = r#"{"name": "a", "listen": "127.0.0.1:0"}"#;
     let elsewhere = r#"{"name": "a", "listen": "127.0.0.1:1", "advertise": "127.0.0.1:1"}"#;
-    let silent = ["--socket", "no.sock"];
-    assert_eq!(about(&examine(&daemon, &silent), "node")["state"], "note");
+    let silent = "--socket no.sock";
+    assert_eq!(about(&examine(&daemon, silent), "node")["state"], "note");
     for (config, code) in [(config, 10), (elsewhere, 74)] {
         fs::write(node.join("config.json"), config).unwrap();
-        let findings = examine(&daemon, &silent);
+        let findings = examine(&daemon, silent);
         assert_eq!(about(&findings, "node")["code"], code, "{findings:#?}");
     }
     let names: BTreeSet<_> = fs::read_dir(&node)
@@ -137,7 +136,7 @@ fn a_machine_whose_daemon_is_dead_is_examined_without_a_change() {
 #[test]
 fn people_get_a_line_for_each_finding_and_programs_yaml_too() {
     let daemon = Daemon::start();
-    let Ran { stdout, .. } = daemon.run(&["doctor", "--data-dir", "node"]);
+    let Ran { stdout, .. } = daemon.run("doctor --data-dir node");
     for line in stdout.lines() {
         let starts = ["ok ", "note ", "problem ", "     "];
         assert!(
@@ -145,7 +144,7 @@ fn people_get_a_line_for_each_finding_and_programs_yaml_too() {
             "{stdout}"
         );
     }
-    let Ran { stdout, .. } = daemon.run(&["doctor", "--data-dir", "node", "-o", "yaml"]);
+    let Ran { stdout, .. } = daemon.run("doctor --data-dir node -o yaml");
     assert!(
         stdout.starts_with("findings:\n- state: ") || stdout.contains("\n  state: "),
         "{stdout}"

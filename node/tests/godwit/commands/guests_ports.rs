@@ -10,8 +10,8 @@ use crate::support::Running;
 #[test]
 fn a_port_of_a_guest_carries_bytes_both_ways() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web"]);
-    let mut command = daemon.command(&["vm", "forward", "web", "22"]);
+    daemon.ok("vm create web");
+    let mut command = daemon.command("vm forward web 22");
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -24,14 +24,14 @@ fn a_port_of_a_guest_carries_bytes_both_ways() {
     child.wait().unwrap();
     answered.unwrap();
     assert_eq!(&answer, b"hello\n");
-    daemon.fails(69, &["vm", "forward", "web", "80"]);
+    daemon.fails(69, "vm forward web 80");
 }
 
 #[test]
 fn a_local_port_leads_each_connection_to_the_guest() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web"]);
-    let mut command = daemon.command(&["vm", "forward", "web", "0:22"]);
+    daemon.ok("vm create web");
+    let mut command = daemon.command("vm forward web 0:22");
     let forward = Running::spawn(daemon.dir.path(), &mut command);
     let line = forward.until_said("to port 22 of VM web");
     let address = line.split(' ').nth(2).unwrap();
@@ -52,11 +52,11 @@ fn a_local_port_leads_each_connection_to_the_guest() {
     last.read_exact(&mut [0]).unwrap();
 
     // A port that the guest does not serve: the connection ends, and the command says why.
-    let mut command = daemon.command(&["vm", "forward", "web", "0:80"]);
+    let mut command = daemon.command("vm forward web 0:80");
     let forward = Running::spawn(daemon.dir.path(), &mut command);
     let line = forward.until_said("to port 80 of VM web");
     let mut refused = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
     assert_eq!(refused.read(&mut [0]).unwrap_or(0), 0);
     forward.until_said("a connection was closed: ");
-    daemon.fails(60, &["vm", "forward", "nobody", "0:80"]);
+    daemon.fails(60, "vm forward nobody 0:80");
 }

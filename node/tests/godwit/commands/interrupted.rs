@@ -9,7 +9,7 @@ use godwit_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Daemon, Ran};
-use crate::support::until_exit;
+use crate::support::{items, until_exit};
 
 /// Whether SIGINT waits for a process to take it (`SigBlk` of proc(5)), or the process has ended.
 fn holds_back_interrupts(pid: u32) -> bool {
@@ -37,7 +37,7 @@ fn through(program: &str, args: &[&str], command: &Command) -> Command {
 
 /// Presses Ctrl-C while a command follows its operation, and returns what the command says then.
 fn interrupt(daemon: &Daemon, line: &str) -> String {
-    let command = daemon.command(&Vec::from_iter(line.split(' ')));
+    let command = daemon.command(line);
     // Tests that run in the background of a shell ignore SIGINT, and so would the command.
     let mut child = through("env", &["--default-signal=INT"], &command)
         .stdout(Stdio::piped())
@@ -74,14 +74,15 @@ fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
             "volume create v --pool local --size 1G",
             "vm create web --disk v",
         ] {
-            daemon.ok(&Vec::from_iter(line.split(' ')));
+            daemon.ok(line);
         }
         interrupt(&daemon, line);
-        let list = daemon.json(&["operation", "list"]);
+        let list = daemon.json("operation list");
         let mut records = list["items"].as_array().unwrap().iter();
         let record = records.find(|record| record["kind"] == kind).expect(line);
         assert_eq!(record["state"], "running", "{line}");
-        daemon.ok(&["operation", "cancel", record["id"].as_str().unwrap()]);
+        let id = record["id"].as_str().unwrap();
+        daemon.ok(&format!("operation cancel {id}"));
     }
 }
 
@@ -89,7 +90,7 @@ fn ctrl_c_leaves_each_kind_of_operation_running_and_it_can_be_canceled() {
 fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
     let daemon = Daemon::start();
     daemon.hold.store(true, Ordering::SeqCst);
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    daemon.ok("vm create web --node a");
     let said = interrupt(&daemon, "vm migrate web");
     daemon.hold.store(false, Ordering::SeqCst);
     assert!(said.contains("godwit migration cancel "), "{said}");
@@ -100,15 +101,15 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         .split('`')
         .next()
         .unwrap();
-    let moved = daemon.ok(&["migration", "watch", id]);
+    let moved = daemon.ok(&format!("migration watch {id}"));
     assert!(moved.contains("VM web is running on node b"), "{moved}");
 }
 
 #[test]
 fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let command = daemon.command(&["vm", "migrate", "web"]);
+    daemon.ok("vm create web --node a");
+    let command = daemon.command("vm migrate web");
     let script = r#"trap '' INT; "$@" & for _ in $(seq 500); do kill -INT $! || break; sleep 0.01; done; wait $!"#;
     let ended = through("sh", &["-c", script, "sh"], &command)
         .output()
@@ -121,36 +122,32 @@ fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
 #[test]
 fn a_move_is_tried_without_moving_the_guest() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let plan = daemon.ok(&["vm", "migrate", "web", "--dry-run"]);
+    daemon.ok("vm create web --node a");
+    let plan = daemon.ok("vm migrate web --dry-run");
     assert!(
         plan.starts_with("VM web would be placed on node b\n"),
         "{plan}"
     );
     assert!(plan.contains("converges      yes"), "{plan}");
-    let plan = daemon.json(&["vm", "migrate", "web", "--dry-run", "--to", "b"]);
+    let plan = daemon.json("vm migrate web --dry-run --to b");
     assert_eq!(plan["forecast"]["converges"], true);
     assert_eq!(plan["explanation"]["chosen"]["name"], "b");
-    assert_eq!(daemon.json(&["vm", "show", "web"])["node"]["name"], "a");
-    assert!(
-        daemon.json(&["migration", "list"])["items"]
-            .as_array()
-            .unwrap()
-            .is_empty()
-    );
+    assert_eq!(daemon.json("vm show web")["node"]["name"], "a");
+    assert!(items(&daemon.json("migration list")).is_empty());
 }
 
 #[test]
 fn commands_return_at_once_or_give_up_after_a_time_when_asked() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    daemon.ok("vm create web --node a");
     for option in ["--detach", "--no-wait"] {
-        let begun = daemon.ok(&["vm", "migrate", "web", option]);
+        let begun = daemon.ok(&format!("vm migrate web {option}"));
         let (_, name) = begun.split_once("migration ").unwrap();
-        daemon.ok(&["migration", "watch", name.split(':').next().unwrap()]);
+        let name = name.split(':').next().unwrap();
+        daemon.ok(&format!("migration watch {name}"));
     }
-    let refused = daemon.run(&["vm", "start", "web", "--wait", "--detach"]);
+    let refused = daemon.run("vm start web --wait --detach");
     assert_eq!(refused.code, 2, "{}", refused.stderr);
-    let Ran { stdout, .. } = daemon.run(&["vm", "list", "-o", "yaml"]);
+    let Ran { stdout, .. } = daemon.run("vm list -o yaml");
     assert!(stdout.contains("\n  name: web\n"), "{stdout}");
 }

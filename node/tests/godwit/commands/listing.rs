@@ -5,13 +5,10 @@ use super::Daemon;
 #[test]
 fn vm_list_and_show_have_the_addresses_of_nics() {
     let daemon = Daemon::start();
-    daemon.ok(&["network", "create", "nat", "--nat"]);
-    daemon.ok(&["vm", "create", "web", "--net", "nat", "--no-start"]);
-    let nic = &daemon.json(&["vm", "show", "web"])["networks"][0];
-    for text in [
-        daemon.ok(&["vm", "list"]),
-        daemon.ok(&["vm", "show", "web"]),
-    ] {
+    daemon.ok("network create nat --nat");
+    daemon.ok("vm create web --net nat --no-start");
+    let nic = &daemon.json("vm show web")["networks"][0];
+    for text in [daemon.ok("vm list"), daemon.ok("vm show web")] {
         for field in ["address", "mac"] {
             assert!(text.contains(nic[field].as_str().unwrap()), "{text}");
         }
@@ -21,32 +18,26 @@ fn vm_list_and_show_have_the_addresses_of_nics() {
 #[test]
 fn node_list_and_show_have_the_version_that_the_node_reports() {
     let daemon = Daemon::start();
-    let last_column = |args: &[&str]| -> Vec<String> {
+    let last_column = |args: &str| -> Vec<String> {
         let table = daemon.ok(args);
         let cells = table.lines().filter_map(|line| line.rsplit(' ').next());
         cells.map(str::to_owned).collect()
     };
-    assert_eq!(
-        last_column(&["node", "list"]),
-        ["VERSION", "0.1.0", "0.1.0"]
-    );
-    assert_eq!(
-        last_column(&["node", "list", "--stale"]),
-        ["VERSION", "-", "-"]
-    );
-    let shown = daemon.ok(&["node", "show", "a"]);
+    assert_eq!(last_column("node list"), ["VERSION", "0.1.0", "0.1.0"]);
+    assert_eq!(last_column("node list --stale"), ["VERSION", "-", "-"]);
+    let shown = daemon.ok("node show a");
     assert!(shown.contains(" 0.1.0\n"), "{shown}");
 }
 
 #[test]
 fn pool_list_has_the_used_and_free_space() {
-    let table = Daemon::start().ok(&["pool", "list"]);
+    let table = Daemon::start().ok("pool list");
     assert!(table.contains("56 GiB  8 GiB"), "{table}");
 }
 
 #[test]
 fn a_memory_size_without_a_unit_is_rejected_with_the_unit_that_was_assumed() {
-    let ran = Daemon::start().run(&["vm", "create", "web", "--memory", "2048"]);
+    let ran = Daemon::start().run("vm create web --memory 2048");
     let error = &ran.stderr;
     assert!(ran.code == 65 && error.contains("as in 2048M"), "{error}");
     assert!(error.contains("without a unit is in bytes"), "{error}");
@@ -55,27 +46,27 @@ fn a_memory_size_without_a_unit_is_rejected_with_the_unit_that_was_assumed() {
 #[test]
 fn a_vm_with_the_name_of_another_vms_migration_is_selected_with_an_option() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    daemon.ok(&["vm", "migrate", "web"]);
-    let migrations = daemon.json(&["migration", "list"]);
+    daemon.ok("vm create web --node a");
+    daemon.ok("vm migrate web");
+    let migrations = daemon.json("migration list");
     let name = migrations["items"][0]["name"].as_str().unwrap();
-    daemon.ok(&["vm", "create", name, "--node", "a"]);
-    daemon.ok(&["vm", "migrate", name]);
+    daemon.ok(&format!("vm create {name} --node a"));
+    daemon.ok(&format!("vm migrate {name}"));
 
-    let output = daemon.command(&["migration", "watch", name]).output();
+    let output = daemon.command(&format!("migration watch {name}")).output();
     let output = output.unwrap();
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(warning.contains("is a migration of VM web;"), "{warning}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("VM web is running"));
-    let text = daemon.ok(&["migration", "watch", "--vm", name]);
+    let text = daemon.ok(&format!("migration watch --vm {name}"));
     assert!(text.contains(&format!("VM {name} is running")), "{text}");
 }
 
 #[test]
 fn past_events_and_migrations_are_shown_without_internal_counters() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    daemon.ok(&["vm", "migrate", "web"]);
+    daemon.ok("vm create web --node a");
+    daemon.ok("vm migrate web");
     for (line, present, absent) in [
         ("event list", "created pool", "{"),
         ("event list vm/web", "starting VM web", "created pool"),
@@ -84,9 +75,9 @@ fn past_events_and_migrations_are_shown_without_internal_counters() {
         ("cluster status", "voters", "revision"),
         ("vm show web", "running", "epoch"),
     ] {
-        let text = daemon.ok(&Vec::from_iter(line.split(' ')));
+        let text = daemon.ok(line);
         assert!(text.contains(present) && !text.contains(absent), "{text}");
     }
-    daemon.fails(60, &["event", "list", "vm/none"]);
-    daemon.fails(60, &["migration", "show", "none"]);
+    daemon.fails(60, "event list vm/none");
+    daemon.fails(60, "migration show none");
 }

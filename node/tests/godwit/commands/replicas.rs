@@ -10,7 +10,7 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
     let daemon = Daemon::start();
     daemon.fake.raise_level();
     let expect = |line: &str, code: i32, part: &str| {
-        let ran = daemon.run(&line.split(' ').collect::<Vec<_>>());
+        let ran = daemon.run(line);
         let text = ran.stdout + &ran.stderr;
         assert!(
             ran.code == code && text.contains(part),

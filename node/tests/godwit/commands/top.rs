@@ -1,20 +1,19 @@
 //! `godwit top` without a terminal and on one.
 
 use std::io::{Read, Write};
-use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::termios::tcgetattr;
 
-use super::{Daemon, terminal};
+use super::{Daemon, read_until, terminal};
 use crate::support::until_exit;
 
 #[test]
 fn what_is_used_is_a_table_or_a_document_without_a_terminal() {
     let daemon = Daemon::start();
-    daemon.ok(&["vm", "create", "web", "--node", "b"]);
-    daemon.ok(&["vm", "create", "off", "--no-start"]);
-    let tables = daemon.ok(&["top"]);
+    daemon.ok("vm create web --node b");
+    daemon.ok("vm create off --no-start");
+    let tables = daemon.ok("top");
     let cells = |start: &str| {
         let line = tables.lines().find(|line| line.starts_with(start));
         let line = line.unwrap_or_else(|| panic!("no {start}: {tables}"));
@@ -30,8 +29,8 @@ fn what_is_used_is_a_table_or_a_document_without_a_terminal() {
         "web|b|1.25|1|300 MiB|512 MiB|4 MiB/s|512 KiB/s"
     );
     assert!(!tables.contains("off"), "{tables}");
-    assert!(!daemon.ok(&["top", "--guests"]).contains("NODE  STATE"));
-    let found = daemon.json(&["top", "--nodes", "--sort", "name"]);
+    assert!(!daemon.ok("top --guests").contains("NODE  STATE"));
+    let found = daemon.json("top --nodes --sort name");
     assert!(found["guests"].is_null());
     assert_eq!(
         (&found["nodes"][0]["name"], &found["nodes"][1]["name"]),
@@ -54,25 +53,11 @@ fn a_terminal_follows_the_cluster_and_is_left_as_it_was() {
         let daemon = Daemon::start();
         let (mut control, terminal) = terminal();
         let before = tcgetattr(&terminal).unwrap();
-        let side = || Stdio::from(terminal.try_clone().unwrap());
-        let mut command = daemon.command(&["top"]);
-        let mut child = command
-            .stdin(side())
-            .stdout(side())
-            .stderr(side())
-            .spawn()
-            .unwrap();
+        let mut child = daemon.at_terminal("top", &terminal);
         let mut shown = String::new();
-        let mut read_until = |text: &str| {
-            while !shown.contains(text) {
-                let mut chunk = [0; 4096];
-                let length = control.read(&mut chunk).unwrap();
-                shown.push_str(&String::from_utf8_lossy(&chunk[..length]));
-            }
-        };
-        read_until("by processor");
-        daemon.ok(&["vm", "create", "web"]);
-        read_until("\nweb ");
+        read_until(&mut control, &mut shown, "by processor");
+        daemon.ok("vm create web");
+        read_until(&mut control, &mut shown, "\nweb ");
         let code = match end {
             End::Key(key) => {
                 control.write_all(b"m").unwrap();
@@ -93,7 +78,7 @@ fn a_terminal_follows_the_cluster_and_is_left_as_it_was() {
         let after = tcgetattr(&terminal).unwrap();
         assert_eq!(after.local_modes, before.local_modes, "{end:?}");
         assert_eq!(after.input_modes, before.input_modes, "{end:?}");
-        drop((command, terminal));
+        drop(terminal);
         let mut last = Vec::new();
         // The other end is closed: an error, after all that was written.
         let _ = control.read_to_end(&mut last);

@@ -1,40 +1,11 @@
 //! Snapshots of a guest whose process is in a jail: whoever asks for one makes its files.
 
-use std::path::Path;
-
-use godwit_guest::guest_process::assignment::Assignment;
-use godwit_guest::guest_process::client::{Client, ClientError};
-use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
-use godwit_guest::migrate::Described;
+use godwit_guest::guest_process::client::ClientError;
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::id::GuestId;
 use godwit_proto::process::{GuestState, Overrides, Request};
-use godwit_vmm::processor::ProcessorChoice;
 
-use super::{spec, state};
-use crate::support::{GODWIT, Running, godwit, names};
-
-/// A process in a jail, which has no guest yet.
-fn jailed(dir: &Path) -> (GuestProcess, Client) {
-    let dir = dir.join("jailed");
-    std::fs::create_dir(&dir).unwrap();
-    let program = GuestProgram {
-        allows_tcp: false,
-        chaos: false,
-        path: GODWIT.into(),
-        processor: ProcessorChoice::Auto,
-        jail: true,
-    };
-    let described = Described {
-        spec: spec(),
-        moves: Vec::new(),
-    };
-    let guest = GuestId::from_bytes([1; 16]);
-    let assignment = Assignment::new(guest, described, None, program.jail);
-    let process = program.spawn(&dir, &assignment, &[]).unwrap();
-    let client = process.client().unwrap();
-    (process.kill_on_drop(true), client)
-}
+use super::{jailed, spec, state};
+use crate::support::{Running, godwit, names};
 
 fn code(refused: Result<impl std::fmt::Debug, ClientError>) -> ErrorCode {
     refused.unwrap_err().coded().code()
@@ -43,35 +14,27 @@ fn code(refused: Result<impl std::fmt::Debug, ClientError>) -> ErrorCode {
 #[test]
 fn a_snapshot_of_a_guest_in_a_jail_is_written_by_who_asks_for_it_and_restored() {
     let dir = tempfile::tempdir().unwrap();
-    let (_process, mut client) = jailed(dir.path());
+    let (_process, mut client) = jailed(dir.path(), "jailed", spec());
     client.create(&spec()).unwrap();
     client.start().unwrap();
-    let snapshot = [
-        "vmm-ctl",
-        "--socket",
-        "jailed/guest.sock",
-        "snapshot",
-        "snap",
-    ];
-    let taken = godwit(dir.path(), &snapshot);
+    let snapshot = "vmm-ctl --socket jailed/guest.sock snapshot snap";
+    let taken = godwit(dir.path(), snapshot);
     assert_eq!(taken.code, Some(0), "{taken:?}");
     assert_eq!(state(&mut client), GuestState::Running);
     // It is there: another one is refused, and the guest runs on.
-    let again = godwit(dir.path(), &snapshot);
+    let again = godwit(dir.path(), snapshot);
     assert_eq!(again.code, Some(25), "{again:?}");
     assert_eq!(state(&mut client), GuestState::Running);
 
-    let restore = ["restore", "snap", "--eager", "--serial", "stdio"];
-    let mut restored = Running::start(dir.path(), &restore);
+    let mut restored = Running::start(dir.path(), "restore snap --eager --serial stdio");
     restored.line("heartbeat");
-    restored.type_keys(b"\x01x");
-    assert_eq!(restored.end().code, Some(0));
+    restored.quit();
 }
 
 #[test]
 fn a_process_in_a_jail_says_that_it_reaches_no_directory_and_leaves_nothing_there() {
     let dir = tempfile::tempdir().unwrap();
-    let (_process, mut client) = jailed(dir.path());
+    let (_process, mut client) = jailed(dir.path(), "jailed", spec());
     let place = dir.path().join("snap").to_str().unwrap().to_owned();
     let restored = client.restore(&place, false, Overrides::default());
     assert_eq!(code(restored), ErrorCode::InJail);

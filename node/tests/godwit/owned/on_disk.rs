@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{DiskLease, DiskOwner, LeaseProfile};
 use godwit_proto::id::{Epoch, NodeId};
-use godwit_proto::process::{
-    DiskTerms, ExitReason, GuestState, Leaving, Mandate, MandateState, Origin,
-};
+use godwit_proto::process::{DiskTerms, ExitReason, GuestState, Mandate, MandateState, Origin};
 use godwit_proto::record::Record;
 use godwit_testkit::stays_true;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{MOVE, awaiting_with, leaving, mandate, process, proof, spec, state, until};
+use super::{MOVE, awaiting_with, mandate, parting, process, proof, spec, state, until};
 use crate::moving::request;
 use crate::support::PATIENCE;
 
@@ -113,9 +111,7 @@ fn the_lease_on_the_disk_goes_along_with_a_guest_that_is_moved() {
     target.prove(proof(6, Duration::from_secs(20))).unwrap();
     source.leave(MOVE, request(&to, &token)).unwrap();
     source.open_window().unwrap();
-    until(&mut source, |source| {
-        matches!(leaving(source), Some(Leaving::Ended { .. }))
-    });
+    parting(&mut source);
     assert_eq!(source.standing().unwrap().state, MandateState::Over);
     until(&mut target, |_| {
         found(dir.path()).owner.epoch == Epoch::new(6)
