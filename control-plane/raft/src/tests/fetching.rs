@@ -1,9 +1,9 @@
 //! Tests replicas outside of the Raft group.
 
 use godwit_control_plane::state::State;
-use godwit_proto::raft::{FetchRequest, LogId, RaftCall, Vote, VoteRequest};
+use godwit_proto::raft::{FetchRequest, LogId, RaftCall, VoteRequest};
 
-use super::hub::{Hub, eventually, member, networks, node, role_where};
+use super::hub::{Hub, eventually, member, networks, node, role_where, vote};
 use crate::HandleError;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -67,11 +67,7 @@ async fn who_is_no_voter_is_down_or_knows_no_leader_is_an_error_and_nothing_chan
     assert!(down.contains("it is down"), "{down}");
     // The replica votes for a candidate that is gone.
     let stands = VoteRequest {
-        vote: Vote {
-            term: 1000,
-            node: node(2),
-            committed: false,
-        },
+        vote: vote(1000, 2, false),
         last: Some(LogId {
             term: 999,
             leader: node(2),
@@ -91,10 +87,7 @@ async fn the_log_is_read_by_members_only() {
     for call in [0, 1].map(|piece| RaftCall::Fetch(FetchRequest { after: None, piece })) {
         // Node 4 has a certificate, but never asked to become a member.
         let refused = hub.say(4, 1, call).await;
-        assert!(
-            matches!(refused, Err(HandleError::NotMember(id)) if id == node(4)),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(HandleError::NotMember(id)) if id == node(4));
     }
     hub.admit(4).await;
     let call = RaftCall::Fetch(FetchRequest {

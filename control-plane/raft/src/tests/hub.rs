@@ -8,7 +8,7 @@ use std::time::Duration;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{Command, Entry, EntryHeader, NodeCommand, ResourceCommand, Response};
 use godwit_proto::id::{ClusterId, NetworkId, NodeId, RequestId, Timestamp};
-use godwit_proto::raft::{Member, RaftCall, RaftReply, RaftRequest};
+use godwit_proto::raft::{Member, RaftCall, RaftReply, RaftRequest, Vote};
 use godwit_proto::record::Record;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,6 +21,11 @@ use crate::{
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 /// Longer than any step takes, even on a busy machine.
 pub(super) const LONG: Duration = Duration::from_secs(30);
+pub(super) const EMPTY: Size = Size {
+    nodes: 0,
+    guests: 0,
+    services: 0,
+};
 /// With the default timing, a stall of 280 ms causes an election. Most tests rely on their leader.
 const RELAXED: Timing = Timing {
     heartbeat: Duration::from_millis(80),
@@ -38,6 +43,25 @@ pub(super) fn member(number: u8) -> Member {
         id: node(number),
         address: format!("node-{number}"),
     }
+}
+
+pub(super) fn vote(term: u64, number: u8, committed: bool) -> Vote {
+    Vote {
+        term,
+        node: node(number),
+        committed,
+    }
+}
+
+/// The number of the leader that this replica knows.
+pub(super) fn leader_of(replica: &Replica) -> u8 {
+    let leader = replica.role().borrow().leader.clone();
+    leader.unwrap().id.as_bytes()[0]
+}
+
+/// Of the replicas 1 to 3.
+pub(super) fn others(number: u8) -> Vec<u8> {
+    [1, 2, 3].into_iter().filter(|n| *n != number).collect()
 }
 
 /// An entry that creates the network with this number.
@@ -146,6 +170,13 @@ impl Hub {
             timing: RELAXED,
             limits: Limits::default(),
         }
+    }
+
+    /// A cluster with replica 1 as the only voter.
+    pub(super) async fn of_one() -> Self {
+        let hub = Self::new();
+        hub.begin().await;
+        hub
     }
 
     /// Three voters; the first one created the cluster.
@@ -419,13 +450,8 @@ pub(super) fn is_applied(committed: &Committed) -> bool {
 
 /// An entry that the state machine refuses.
 pub(super) fn refused_entry() -> Entry {
-    Entry {
-        command: Command::Node(NodeCommand::Uncordon {
-            node: node(77),
-            plan: None,
-        }),
-        ..entry(u64::MAX)
-    }
+    let (node, plan) = (node(77), None);
+    about(u64::MAX, NodeCommand::Uncordon { node, plan })
 }
 
 fn about(number: u64, command: NodeCommand) -> Entry {
@@ -437,24 +463,15 @@ fn about(number: u64, command: NodeCommand) -> Entry {
 
 /// An entry with which this node joins.
 pub(super) fn joins(number: u8) -> Entry {
-    let size = Size {
-        nodes: 0,
-        guests: 0,
-        services: 0,
-    };
-    let mut report = Workload::new(size, 1).node(number.into());
+    let mut report = Workload::new(EMPTY, 1).node(number.into());
     report.id = node(number);
     // The pools and networks that the node reaches do not matter here.
     (report.pools, report.networks) = Default::default();
-    let report = Box::new(report);
-    let lower_baseline = true;
-    about(
-        1000 + u64::from(number),
-        NodeCommand::Join {
-            report,
-            lower_baseline,
-        },
-    )
+    let join = NodeCommand::Join {
+        report: Box::new(report),
+        lower_baseline: true,
+    };
+    about(1000 + u64::from(number), join)
 }
 
 /// An entry that removes this node.

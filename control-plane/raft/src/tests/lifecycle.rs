@@ -7,15 +7,15 @@ use godwit_proto::cluster::Response;
 use tokio::task::JoinSet;
 
 use super::hub::{
-    Hub, LONG, entry, eventually, is_applied, member, networks, node, refused_entry, role_where,
+    Hub, LONG, entry, eventually, is_applied, member, networks, node, others, refused_entry,
+    role_where,
 };
 use crate::store::StoreError;
 use crate::{InitializeError, OpenError, ProposeError, ReadError, Replica};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_voter_commits_and_is_read_at_once() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     let replica = hub.replica(1);
     let mut changes = replica.changes();
     let committed = replica.propose(entry(1)).await.unwrap();
@@ -32,14 +32,10 @@ async fn one_voter_commits_and_is_read_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_state_refuses_is_committed_and_answered_with_the_reason() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     let replica = hub.replica(1);
     let committed = replica.propose(refused_entry()).await.unwrap();
-    assert!(
-        matches!(committed.response, Response::Refused(_)),
-        "{committed:?}"
-    );
+    assert_matches!(committed.response, Response::Refused(_));
     let before = replica.propose(entry(1)).await.unwrap();
     let again = replica.propose(entry(1)).await.unwrap();
     assert_eq!(
@@ -55,13 +51,10 @@ async fn a_cluster_is_begun_once_and_by_its_own_node() {
     let other = replica.initialize(member(2)).await;
     assert!(matches!(other, Err(InitializeError::OtherNode(id)) if id == node(2)));
     let nobody = replica.propose(entry(1)).await;
-    assert!(matches!(
-        nobody,
-        Err(ProposeError::NotLeader { leader: None })
-    ));
+    assert_matches!(nobody, Err(ProposeError::NotLeader { leader: None }));
     replica.initialize(member(1)).await.unwrap();
     let again = replica.initialize(member(1)).await;
-    assert!(matches!(again, Err(InitializeError::Exists)), "{again:?}");
+    assert_matches!(again, Err(InitializeError::Exists));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,11 +63,7 @@ async fn a_follower_names_the_leader_and_gets_what_was_committed() {
     let leader = hub.leader().await;
     let role = leader.role().borrow().clone();
     leader.propose(entry(1)).await.unwrap();
-    for number in hub
-        .numbers()
-        .into_iter()
-        .filter(|n| Some(node(*n)) != role.leader.as_ref().map(|l| l.id))
-    {
+    for number in others(role.leader.as_ref().unwrap().id.as_bytes()[0]) {
         let follower = hub.replica(number);
         role_where(&follower, |role| role.leader.is_some()).await;
         let Err(ProposeError::NotLeader {
@@ -85,10 +74,7 @@ async fn a_follower_names_the_leader_and_gets_what_was_committed() {
         };
         assert_eq!(Some(&named), role.leader.as_ref());
         let read = follower.linearize().await;
-        assert!(
-            matches!(read, Err(ReadError::NotLeader { leader: Some(_) })),
-            "{read:?}"
-        );
+        assert_matches!(read, Err(ReadError::NotLeader { leader: Some(_) }));
         eventually(async || (networks(&follower) == ["net-1"]).then_some(())).await;
     }
 }
@@ -174,8 +160,7 @@ async fn many_bytes_make_a_snapshot_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_shut_down_says_so_and_gives_its_store_free() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     let replica = hub.replica(1);
     let in_use = Replica::open(hub.config(1), std::sync::Arc::new(NoLink)).await;
     let Err(OpenError::Store(error)) = in_use else {
@@ -184,9 +169,9 @@ async fn a_replica_that_was_shut_down_says_so_and_gives_its_store_free() {
     assert!(matches!(*error, StoreError::InUse { .. }), "{error}");
     hub.stop(1).await;
     let late = replica.propose(entry(1)).await;
-    assert!(matches!(late, Err(ProposeError::Shutdown)), "{late:?}");
+    assert_matches!(late, Err(ProposeError::Shutdown));
     let late = replica.linearize().await;
-    assert!(matches!(late, Err(ReadError::Stopped(_))), "{late:?}");
+    assert_matches!(late, Err(ReadError::Stopped(_)));
     assert!(replica.role().borrow().stopped.is_some());
     hub.open(1).await;
     hub.propose(2).await;

@@ -1,12 +1,13 @@
 //! Tests of membership changes: members join, vote, hand over the lead and leave.
 
-use super::hub::{Hub, entry, eventually, joins, member, networks, node, removal, role_where};
+use super::hub::{
+    Hub, entry, eventually, joins, leader_of, member, networks, node, others, removal, role_where,
+};
 use crate::{ChangeError, Member, ProposeError, Role};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_learns_first_and_then_votes() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     hub.propose(1).await;
     hub.join(2).await;
     let leader = hub.leader().await;
@@ -29,8 +30,7 @@ async fn a_member_learns_first_and_then_votes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_that_was_not_told_of_the_others_votes_for_them() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     hub.join(2).await;
     hub.join(3).await;
     role_where(&hub.replica(2), |role| role.members.contains(&member(3))).await;
@@ -49,17 +49,13 @@ async fn a_voter_that_was_not_told_of_the_others_votes_for_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_does_not_know_the_other_members_does_not_vote_yet() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     hub.join(2).await;
     hub.part(&[2]);
     hub.join(3).await;
     let leader = hub.leader().await;
     let early = leader.set_voters([1, 2, 3].map(node).into()).await;
-    assert!(
-        matches!(early, Err(ChangeError::Lagging { node: id, .. }) if id == node(2)),
-        "{early:?}"
-    );
+    assert_matches!(early, Err(ChangeError::Lagging { node: id, .. }) if id == node(2));
     hub.heal();
     hub.set_voters(&[1, 2, 3]).await;
 }
@@ -72,10 +68,10 @@ async fn a_change_of_voters_whose_leader_is_lost_is_ended_by_the_next() {
     let old = hub.leader_among(&[1]).await;
     // The change has two steps. The leader that was asked for it is lost between them.
     hub.delay(10);
-    let others = hub.replica(2);
+    let second = hub.replica(2);
     tokio::select! {
         ended = old.set_voters([node(2), node(3), node(4)].into()) => panic!("{ended:?}"),
-        _ = role_where(&others, |role| role.becoming.is_some()) => {}
+        _ = role_where(&second, |role| role.becoming.is_some()) => {}
     }
     hub.delay(0);
     hub.stop(1).await;
@@ -89,23 +85,16 @@ async fn a_change_of_voters_whose_leader_is_lost_is_ended_by_the_next() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_unknown_or_lacks_the_log_cannot_vote() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     let leader = hub.leader().await;
     let unknown = leader.set_voters([node(1), node(2)].into()).await;
-    assert!(
-        matches!(unknown, Err(ChangeError::NotMember(id)) if id == node(2)),
-        "{unknown:?}"
-    );
+    assert_matches!(unknown, Err(ChangeError::NotMember(id)) if id == node(2));
     // Node 2 is a member, but was never reached.
     leader.add_learners(vec![member(2)]).await.unwrap();
     let lagging = leader.set_voters([node(1), node(2)].into()).await;
-    assert!(
-        matches!(lagging, Err(ChangeError::Lagging { .. })),
-        "{lagging:?}"
-    );
+    assert_matches!(lagging, Err(ChangeError::Lagging { .. }));
     let nobody = leader.set_voters([].into()).await;
-    assert!(matches!(nobody, Err(ChangeError::LastVoter)), "{nobody:?}");
+    assert_matches!(nobody, Err(ChangeError::LastVoter));
     assert_eq!(leader.role().borrow().voters, [node(1)].into());
     leader.propose(entry(1)).await.unwrap();
 }
@@ -117,7 +106,7 @@ async fn a_member_is_removed_and_the_last_voter_is_not() {
     let leader = hub.leader().await;
     leader.remove(node(4)).await.unwrap();
     let gone = leader.remove(node(4)).await;
-    assert!(matches!(gone, Err(ChangeError::NotMember(_))), "{gone:?}");
+    assert_matches!(gone, Err(ChangeError::NotMember(_)));
     hub.stop(4).await;
 
     let role = leader.role().borrow().clone();
@@ -130,43 +119,35 @@ async fn a_member_is_removed_and_the_last_voter_is_not() {
     let role = role_where(&leader, |role| role.members.len() == 1).await;
     assert_eq!(role.voters, [me].into());
     let last = leader.remove(me).await;
-    assert!(matches!(last, Err(ChangeError::LastVoter)), "{last:?}");
+    assert_matches!(last, Err(ChangeError::LastVoter));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_removed_leaves_the_lead_to_another() {
     let hub = Hub::of_three().await;
     let old = hub.leader().await;
-    let me = old.role().borrow().leader.clone().unwrap().id;
+    let gone = leader_of(&old);
+    let me = node(gone);
     old.remove(me).await.unwrap();
     role_where(&old, |role| !role.am_leader).await;
-    let rest: Vec<u8> = hub
-        .numbers()
-        .into_iter()
-        .filter(|n| node(*n) != me)
-        .collect();
-    let new = hub.leader_among(&rest).await;
+    let new = hub.leader_among(&others(gone)).await;
     new.propose(entry(1)).await.unwrap();
     assert!(!new.role().borrow().voters.contains(&me));
     let refused = old.propose(entry(2)).await;
-    assert!(
-        matches!(refused, Err(ProposeError::NotLeader { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(ProposeError::NotLeader { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_was_removed_while_nobody_heard_it_learns_that_another_leads() {
     let hub = Hub::of_three().await;
     let old = hub.leader().await;
-    let me = old.role().borrow().leader.clone().unwrap().id;
-    let gone = me.as_bytes()[0];
+    let gone = leader_of(&old);
+    let me = node(gone);
     for number in hub.numbers() {
         old.propose(joins(number)).await.unwrap();
     }
     hub.part(&[gone]);
-    let mut rest = hub.numbers();
-    rest.retain(|number| *number != gone);
+    let rest = others(gone);
     let new = hub.leader_among(&rest).await;
     new.propose(removal(gone)).await.unwrap();
     new.remove(me).await.unwrap();
@@ -192,15 +173,9 @@ async fn the_lead_is_handed_over_to_whom_it_is_meant_for() {
     }
     let leader = hub.replica(2);
     let nobody = leader.transfer_leader(node(9)).await;
-    assert!(
-        matches!(nobody, Err(ChangeError::NotMember(_))),
-        "{nobody:?}"
-    );
+    assert_matches!(nobody, Err(ChangeError::NotMember(_)));
     let follower = hub.replica(1).transfer_leader(node(3)).await;
-    assert!(
-        matches!(follower, Err(ChangeError::NotLeader { .. })),
-        "{follower:?}"
-    );
+    assert_matches!(follower, Err(ChangeError::NotLeader { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

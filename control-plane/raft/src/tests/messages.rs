@@ -11,16 +11,14 @@ use godwit_proto::raft::{
 };
 use godwit_proto::record::Record;
 
-use super::hub::{CLUSTER, Hub, entry, joins, member, networks, node, removal, role_where};
+use super::hub::{CLUSTER, Hub, entry, joins, member, networks, node, removal, role_where, vote};
 use crate::{BoxFuture, HandleError, LinkError, Member, MessageError, PeerLink, Replica};
+
+const HIGH_TERM: u64 = 1 << 40;
 
 /// A vote higher than any that was granted.
 fn high_vote() -> Vote {
-    Vote {
-        term: 1 << 40,
-        node: node(2),
-        committed: true,
-    }
+    vote(HIGH_TERM, 2, true)
 }
 
 fn request(call: RaftCall) -> RaftRequest {
@@ -66,8 +64,7 @@ fn piece(number: u32, ends: bool, bytes: &[u8]) -> RaftCall {
 
 /// A replica that leads alone, with an unreachable learner 2.
 async fn lone_leader() -> (Hub, Replica) {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     hub.propose(1).await;
     let replica = hub.replica(1);
     replica.add_learners(vec![member(2)]).await.unwrap();
@@ -86,18 +83,12 @@ async fn a_peer_speaks_only_for_itself_and_only_to_this_node_of_this_cluster() {
     let (_hub, replica) = lone_leader().await;
     let right = request(append(vec![]));
     let other_candidate = VoteRequest {
-        vote: Vote {
-            node: node(3),
-            ..high_vote()
-        },
+        vote: vote(HIGH_TERM, 3, true),
         last: None,
         transfer: true,
     };
     let not_leading = AppendRequest {
-        vote: Vote {
-            committed: false,
-            ..high_vote()
-        },
+        vote: vote(HIGH_TERM, 2, false),
         previous: None,
         entries: vec![],
         committed: None,
@@ -131,12 +122,9 @@ async fn a_peer_speaks_only_for_itself_and_only_to_this_node_of_this_cluster() {
         );
     }
     let answer = replica.handle(node(3), &right.encode().unwrap()).await;
-    assert!(
-        matches!(
-            answer,
-            Err(HandleError::Message(MessageError::Sender { .. }))
-        ),
-        "{answer:?}"
+    assert_matches!(
+        answer,
+        Err(HandleError::Message(MessageError::Sender { .. }))
     );
     is_unharmed(&replica).await;
 }
@@ -144,19 +132,16 @@ async fn a_peer_speaks_only_for_itself_and_only_to_this_node_of_this_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_is_listened_to_who_was_removed() {
     let hub = Hub::of_three().await;
-    let vote = VoteRequest {
-        vote: Vote {
-            committed: false,
-            ..high_vote()
-        },
+    let stands = VoteRequest {
+        vote: vote(HIGH_TERM, 2, false),
         last: Some(blank(1 << 39, 1 << 39).id),
         transfer: true,
     };
     let calls = [
         append(vec![]),
         piece(0, false, b"first"),
-        RaftCall::Vote(vote),
-        RaftCall::PreVote(vote),
+        RaftCall::Vote(stands),
+        RaftCall::PreVote(stands),
     ];
     let send = async |to: u8, call: RaftCall| hub.say(2, to, call).await;
     let refused = |answer| matches!(answer, Err(HandleError::NotMember(id)) if id == node(2));
@@ -204,12 +189,9 @@ async fn garbage_is_an_error_whatever_its_length() {
     }
     let long = vec![0; MAX_MESSAGE_BYTES + 1];
     let answer = replica.handle(node(2), &long).await;
-    assert!(
-        matches!(
-            answer,
-            Err(HandleError::Message(MessageError::TooLong { .. }))
-        ),
-        "{answer:?}"
+    assert_matches!(
+        answer,
+        Err(HandleError::Message(MessageError::TooLong { .. }))
     );
     is_unharmed(&replica).await;
 }
@@ -228,20 +210,14 @@ async fn a_snapshot_that_is_none_is_refused_and_one_out_of_order_begins_anew() {
     assert_eq!(send(piece(1, false, b"second")).await.unwrap(), taken(2));
     assert_eq!(send(piece(0, false, b"first")).await.unwrap(), taken(1));
     let garbage = send(piece(1, true, b"last")).await;
-    assert!(
-        matches!(garbage, Err(HandleError::Snapshot(_))),
-        "{garbage:?}"
-    );
+    assert_matches!(garbage, Err(HandleError::Snapshot(_)));
     assert_eq!(send(piece(2, true, b"after")).await.unwrap(), taken(0));
     let no_entry = LogEntry {
         payload: LogPayload::Command(b"no entry".to_vec()),
         ..blank(1, 0)
     };
     let garbage = send(append(vec![no_entry])).await;
-    assert!(
-        matches!(garbage, Err(HandleError::Message(_))),
-        "{garbage:?}"
-    );
+    assert_matches!(garbage, Err(HandleError::Message(_)));
     is_unharmed(&replica).await;
 }
 

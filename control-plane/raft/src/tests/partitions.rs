@@ -5,17 +5,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::hub::{Hub, LONG, entry, eventually, is_applied, networks, node, role_where};
-use crate::{ProposeError, ReadError, Replica, Timing};
-
-fn number_of(replica: &Replica) -> u8 {
-    let leader = replica.role().borrow().leader.clone();
-    leader.unwrap().id.as_bytes()[0]
-}
-
-fn others(number: u8) -> Vec<u8> {
-    [1, 2, 3].into_iter().filter(|n| *n != number).collect()
-}
+use super::hub::{
+    Hub, LONG, entry, eventually, is_applied, leader_of, networks, node, others, role_where,
+};
+use crate::{ProposeError, ReadError, Timing};
 
 /// Waits until all three replicas have applied the same state.
 async fn agree(hub: &Hub) -> Vec<String> {
@@ -30,28 +23,19 @@ async fn agree(hub: &Hub) -> Vec<String> {
 async fn a_leader_alone_says_so_in_time_and_the_others_go_on() {
     let hub = Hub::of_three().await;
     let old = hub.leader().await;
-    let number = number_of(&old);
+    let number = leader_of(&old);
     hub.part(&[number]);
     let asked = Instant::now();
     let lost = old.propose(entry(1)).await;
-    assert!(
-        matches!(lost, Err(ProposeError::NoQuorum | ProposeError::Undecided)),
-        "{lost:?}"
-    );
+    assert_matches!(lost, Err(ProposeError::NoQuorum | ProposeError::Undecided));
     // By now the old leader knows that it has no quorum, and refuses at once.
     let refused = old.propose(entry(2)).await;
-    assert!(
-        matches!(
-            refused,
-            Err(ProposeError::NoQuorum | ProposeError::NotLeader { .. })
-        ),
-        "{refused:?}"
+    assert_matches!(
+        refused,
+        Err(ProposeError::NoQuorum | ProposeError::NotLeader { .. })
     );
     let read = old.linearize().await;
-    assert!(
-        matches!(read, Err(ReadError::NoQuorum | ReadError::NotLeader { .. })),
-        "{read:?}"
-    );
+    assert_matches!(read, Err(ReadError::NoQuorum | ReadError::NotLeader { .. }));
     assert!(asked.elapsed() < LONG, "{:?}", asked.elapsed());
     let before = old.role().borrow().confirmed_at.unwrap();
 
@@ -79,7 +63,7 @@ async fn a_leader_alone_says_so_in_time_and_the_others_go_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_nobody_hears_is_replaced_although_it_hears() {
     let hub = Hub::of_three().await;
-    let number = number_of(&hub.leader().await);
+    let number = leader_of(&hub.leader().await);
     for other in others(number) {
         hub.cut_one_way(number, other);
     }
@@ -97,7 +81,7 @@ async fn a_node_that_was_cut_off_does_not_depose_the_leader() {
     for number in 0..5 {
         let leader = hub.leader().await;
         let term = leader.role().borrow().term;
-        let follower = others(number_of(&leader))[0];
+        let follower = others(leader_of(&leader))[0];
         hub.part(&[follower]);
         // Many times longer than the wait before an election.
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -136,7 +120,7 @@ async fn what_is_acknowledged_over_a_bad_network_is_done_once_everywhere() {
 async fn when_the_leader_is_gone_another_commits_and_it_comes_back_as_a_follower() {
     let hub = Hub::of_three().await;
     for round in 0..3 {
-        let old = number_of(&hub.leader().await);
+        let old = leader_of(&hub.leader().await);
         hub.propose(2 * round).await;
         hub.stop(old).await;
         hub.propose(2 * round + 1).await;
@@ -151,7 +135,7 @@ async fn when_the_leader_is_gone_another_commits_and_it_comes_back_as_a_follower
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_nothing_is_committed_until_it_is_back() {
     let hub = Hub::of_three().await;
-    let leader = number_of(&hub.leader().await);
+    let leader = leader_of(&hub.leader().await);
     let [one, other] = others(leader)[..] else {
         panic!("three are three");
     };
@@ -165,12 +149,6 @@ async fn without_a_majority_nothing_is_committed_until_it_is_back() {
     hub.open(other).await;
     let found = agree(&hub).await;
     assert!(found.contains(&"net-2".into()));
-    assert!(
-        hub.leader()
-            .await
-            .role()
-            .borrow()
-            .voters
-            .contains(&node(leader))
-    );
+    let role = hub.leader().await.role();
+    assert!(role.borrow().voters.contains(&node(leader)));
 }

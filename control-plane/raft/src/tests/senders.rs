@@ -7,16 +7,12 @@ use godwit_proto::raft::{
     SnapshotPiece, StoredMembership, TransferRequest, Vote, VoteRequest,
 };
 
-use super::hub::{Hub, eventually, member, networks, node, role_where};
+use super::hub::{Hub, eventually, member, networks, node, role_where, vote};
 use crate::{HandleError, Replica, Role};
 
 /// A vote of a node, higher than any that was granted.
 fn high(number: u8, committed: bool) -> Vote {
-    Vote {
-        term: 1 << 40,
-        node: node(number),
-        committed,
-    }
+    vote(1 << 40, number, committed)
 }
 
 /// All requests with which a node could take over the cluster. The first one makes it the only
@@ -105,8 +101,7 @@ async fn nobody_but_a_voter_leads_or_is_voted_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_voter_believes_nobody_else_also_when_it_reaches_nobody() {
-    let hub = Hub::new();
-    hub.begin().await;
+    let hub = Hub::of_one().await;
     hub.join(2).await;
     hub.part(&[1]);
     for from in [2, 6] {
@@ -231,19 +226,15 @@ async fn a_leader_that_was_replaced_while_away_is_told_that_another_leads() {
         role_where(&hub.replica(number), |role| !role.voters.contains(&node(1))).await;
     }
     let heartbeat = RaftCall::Append(AppendRequest {
-        vote: Vote {
-            term: 1,
-            node: node(1),
-            committed: true,
-        },
+        vote: vote(1, 1, true),
         previous: None,
         entries: vec![],
         committed: None,
     });
     let answer = hub.say(1, 4, heartbeat).await.unwrap();
-    assert!(
-        matches!(answer, RaftReply::Append(AppendReply::HigherVote(vote)) if vote.node != node(1)),
-        "{answer:?}"
+    assert_matches!(
+        answer,
+        RaftReply::Append(AppendReply::HigherVote(vote)) if vote.node != node(1)
     );
     hub.heal();
     role_where(&old, |role| !role.am_leader).await;

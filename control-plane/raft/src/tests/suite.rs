@@ -39,11 +39,7 @@ impl StoreBuilder<TypeConfig, Log, ReplicatedState, TempDir> for Builder {
     }
 }
 
-#[test]
-fn the_library_s_own_tests_of_a_store_pass() {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(Suite::test_all(Builder)).unwrap();
+#[tokio::test(flavor = "multi_thread")]
+async fn the_library_s_own_tests_of_a_store_pass() {
+    Suite::test_all(Builder).await.unwrap();
 }

@@ -7,7 +7,7 @@ use godwit_control_plane::workload::Random;
 use godwit_proto::raft::{LogId, Vote};
 
 use super::disk::{Image, SimDisk};
-use super::{all, append, entry, vote};
+use super::{all, append, entries, entry, vote};
 use crate::store::{Logged, Store};
 
 /// A write to a store.
@@ -153,7 +153,7 @@ async fn a_full_disk_acknowledges_nothing_and_spoils_nothing() {
     let store = SimDisk::new(disk.image()).open().unwrap();
     assert_eq!(store.vote(), None);
     let found = all(&store).await;
-    let wanted: Vec<_> = (0..acknowledged).map(|index| entry(1, index)).collect();
+    let wanted = entries(0..acknowledged);
     assert!(
         found.starts_with(&wanted),
         "{} of {acknowledged}",

@@ -8,7 +8,9 @@ use godwit_proto::raft::{LogEntry, Marks, SnapshotHead, Vote};
 use godwit_proto::record::{Kind, Record};
 
 use super::disk::{Image, Name, SimDisk};
-use super::{all, append, config, entry, id, identity, is_damage, membership, open, purge, vote};
+use super::{
+    all, append, config, entries, entry, id, identity, is_damage, membership, open, purge, vote,
+};
 use crate::store::frame::{self, FrameBuilder, Head};
 use crate::store::{Ends, Logged, Store, StoreError};
 
@@ -37,9 +39,7 @@ impl Content {
 
 /// Writes every kind of data to a store.
 async fn fill(store: &Store) {
-    append(store, (0..60).map(|index| entry(1, index)).collect())
-        .await
-        .unwrap();
+    append(store, entries(0..60)).await.unwrap();
     let chunks = vec![vec![3; 5000], vec![4; 100]];
     let saved = store.save_snapshot(Some(id(1, 20)), membership(1), &chunks);
     saved.await.unwrap();
@@ -210,9 +210,7 @@ async fn a_store_that_was_found_damaged_stays_closed() {
 async fn opened_after(from: u64, records: &[&[u8]]) -> Result<Content, StoreError> {
     let disk = SimDisk::new(Image::new());
     let store = disk.open().unwrap();
-    append(&store, vec![entry(1, 0), entry(1, 1)])
-        .await
-        .unwrap();
+    append(&store, entries(0..2)).await.unwrap();
     let mut image = disk.image();
     store.close().await;
     let mut frame = FrameBuilder::new();

@@ -54,14 +54,9 @@ struct SimFile {
 
 impl SimDisk {
     pub(super) fn new(image: Image) -> Self {
-        let files = image.into_iter().map(|(name, bytes)| {
-            let file = SimFile {
-                synced: bytes.clone(),
-                bytes,
-                unsynced: Vec::new(),
-            };
-            (name, file)
-        });
+        let files = image
+            .into_iter()
+            .map(|(name, bytes)| (name, SimFile::new(bytes)));
         Self(Arc::new(Mutex::new(Sim {
             files: files.collect(),
             removed: Image::new(),
@@ -148,12 +143,7 @@ impl Files for SimDisk {
             sim.operate()?;
             sim.files.remove(&name);
             sim.check_room(bytes)?;
-            let file = SimFile {
-                bytes: vec![0; bytes],
-                synced: vec![0; bytes],
-                unsynced: Vec::new(),
-            };
-            sim.files.insert(name, file);
+            sim.files.insert(name, SimFile::new(vec![0; bytes]));
             Ok::<(), io::Error>(())
         })?;
         Ok(Arc::new(self.file(name)))
@@ -209,20 +199,33 @@ impl Sim {
 }
 
 impl SimFile {
+    fn new(bytes: Vec<u8>) -> Self {
+        Self {
+            synced: bytes.clone(),
+            bytes,
+            unsynced: Vec::new(),
+        }
+    }
+
     fn after_power_loss(&self, random: &mut Random) -> Vec<u8> {
         let mut bytes = self.synced.clone();
         for (at, written) in &self.unsynced {
             for (sector, part) in written.chunks(SECTOR).enumerate() {
                 let start = at + sector * SECTOR;
-                let end = start + part.len();
                 if random.below(2) == 0 {
-                    bytes.resize(bytes.len().max(end), 0);
-                    bytes[start..end].copy_from_slice(part);
+                    write_at(&mut bytes, start, part);
                 }
             }
         }
         bytes
     }
+}
+
+/// Extends `bytes` if the write ends beyond them.
+fn write_at(bytes: &mut Vec<u8>, start: usize, data: &[u8]) {
+    let end = start + data.len();
+    bytes.resize(bytes.len().max(end), 0);
+    bytes[start..end].copy_from_slice(data);
 }
 
 /// An open file of the disk.
@@ -283,13 +286,8 @@ impl StorageBackend for OpenFile {
     fn sync_data(&self) -> io::Result<()> {
         self.operate(0)?;
         self.with(|file| {
-            let SimFile {
-                synced, unsynced, ..
-            } = file;
-            for (start, written) in unsynced.drain(..) {
-                let end = start + written.len();
-                synced.resize(synced.len().max(end), 0);
-                synced[start..end].copy_from_slice(&written);
+            for (start, written) in file.unsynced.drain(..) {
+                write_at(&mut file.synced, start, &written);
             }
             Ok(())
         })?;
@@ -299,11 +297,9 @@ impl StorageBackend for OpenFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let start = usize::try_from(offset).unwrap();
-        let end = start + data.len();
-        self.operate(end)?;
+        self.operate(start + data.len())?;
         self.with(|file| {
-            file.bytes.resize(file.bytes.len().max(end), 0);
-            file.bytes[start..end].copy_from_slice(data);
+            write_at(&mut file.bytes, start, data);
             file.unsynced.push((start, data.to_vec()));
             Ok(())
         })

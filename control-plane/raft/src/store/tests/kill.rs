@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
-use super::{all, append, entry, open};
+use super::{all, append, entries, entry, open};
 
 /// The environment variable that names the child's store directory.
 const DIRECTORY: &str = "GODWIT_STORE_CHILD";
@@ -18,8 +18,8 @@ impl Drop for Killed {
     }
 }
 
-#[test]
-fn everything_acknowledged_survives_kill_9() {
+#[tokio::test]
+async fn everything_acknowledged_survives_kill_9() {
     let directory = tempfile::tempdir().unwrap();
     let mut acknowledged = None;
     for lines in [1, 40, 7, 150, 90] {
@@ -38,41 +38,25 @@ fn everything_acknowledged_survives_kill_9() {
         child.0.kill().unwrap();
         drop(child);
         let wanted: u64 = acknowledged.expect("the child never acknowledged anything");
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .unwrap();
-        runtime.block_on(async {
-            let store = open(directory.path());
-            let found = all(&store).await;
-            assert!(found.len() as u64 > wanted, "{} of {wanted}", found.len());
-            let right = (0..).map(|index| entry(1, index));
-            assert!(
-                found
-                    .into_iter()
-                    .zip(right)
-                    .all(|(found, right)| found == right)
-            );
-            store.close().await;
-        });
+        let store = open(directory.path());
+        let found = all(&store).await;
+        assert!(found.len() as u64 > wanted, "{} of {wanted}", found.len());
+        assert!(found == entries(0..found.len() as u64));
+        store.close().await;
     }
 }
 
-#[test]
+#[tokio::test]
 #[ignore = "a part of the test above, in a process of its own"]
-fn appends_until_it_is_killed() {
+async fn appends_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else {
         return;
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let store = open(directory.as_ref());
-        let first = store.ends().last.map_or(0, |last| last.index + 1);
-        // Ends at some point in case the parent never kills this process.
-        for index in first..first + 100_000 {
-            append(&store, vec![entry(1, index)]).await.unwrap();
-            println!("durable {index}");
-        }
-    });
+    let store = open(directory.as_ref());
+    let first = store.ends().last.map_or(0, |last| last.index + 1);
+    // Ends at some point in case the parent never kills this process.
+    for index in first..first + 100_000 {
+        append(&store, vec![entry(1, index)]).await.unwrap();
+        println!("durable {index}");
+    }
 }

@@ -11,6 +11,7 @@ pub(crate) mod simulated;
 mod snapshots;
 mod writing;
 
+use std::ops::Range;
 use std::path::Path;
 
 use godwit_proto::cluster::{ClusterCommand, Command as StateCommand, Entry, EntryHeader};
@@ -58,6 +59,11 @@ fn entry(term: u64, index: u64) -> Logged {
         id: id(term, index),
         payload,
     }
+}
+
+/// The entries of term 1 with these indexes.
+fn entries(indexes: Range<u64>) -> Vec<Logged> {
+    indexes.map(|index| entry(1, index)).collect()
 }
 
 fn command(term: u64, index: u64) -> Command {

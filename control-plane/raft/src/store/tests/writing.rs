@@ -4,7 +4,7 @@ use godwit_proto::raft::LogId;
 use tokio::sync::mpsc;
 
 use super::disk::{Image, SimDisk};
-use super::{all, append, entry, id, identity, open, vote};
+use super::{all, append, entries, entry, id, identity, open, vote};
 use crate::store::writer::gather;
 use crate::store::{Store, StoreError};
 
@@ -45,8 +45,7 @@ async fn what_is_on_disk_is_told_from_what_is_about_to_be() {
     assert!(store.is_on_disk(vote(2), None));
     assert!(!store.is_on_disk(vote(4), None));
 
-    let ten = (0..10).map(|index| entry(1, index)).collect();
-    store.append(ten, drop).await.unwrap();
+    store.append(entries(0..10), drop).await.unwrap();
     assert!(!asks(&store, 1, 0));
     // While the ten entries are written, the last two are replaced.
     let batch = gather(jobs.recv().await, &mut jobs);
@@ -69,9 +68,7 @@ async fn what_is_on_disk_is_told_from_what_is_about_to_be() {
 async fn entries_that_leave_a_gap_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
-    append(&store, vec![entry(1, 0), entry(1, 1)])
-        .await
-        .unwrap();
+    append(&store, entries(0..2)).await.unwrap();
     for entries in [
         vec![entry(1, 3)],
         vec![entry(1, 1)],
@@ -101,9 +98,7 @@ async fn what_is_committed_elsewhere_is_not_noted_beyond_this_disk() {
     };
     assert_eq!(reopened(Some(id(1, 3))).await, None);
     let store = open(directory.path());
-    append(&store, (0..6).map(|index| entry(1, index)).collect())
-        .await
-        .unwrap();
+    append(&store, entries(0..6)).await.unwrap();
     store.close().await;
     assert_eq!(reopened(Some(id(1, 3))).await, Some(id(1, 3)));
     assert_eq!(reopened(Some(id(1, 6))).await, Some(id(1, 3)));

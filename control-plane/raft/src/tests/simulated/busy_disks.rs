@@ -20,9 +20,7 @@ const PAUSE: Duration = Duration::from_millis(30);
 const VERY_BUSY: Duration = Duration::from_secs(6);
 
 async fn run(seed: u64) {
-    let voters = if seed.is_multiple_of(3) { 5 } else { 3 };
-    let machines = Machines::of(voters, seed).await;
-    let leader = machines.leads().expect("somebody leads");
+    let (machines, leader) = Machines::with_leader(seed).await;
     let replica = machines.replica(leader).expect("it runs");
     let mut role = replica.role();
     role.mark_unchanged();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use godwit_control_plane::history::{Answer, Call, Record, Refused, Slot};
 use godwit_control_plane::state::State;
-use godwit_control_plane::workload::{Random, Size, Workload};
+use godwit_control_plane::workload::{Random, Workload};
 use godwit_proto::cluster::{
     Command, Entry, EntryHeader, Labels, NodeCommand, ResourceCommand, Response,
 };
@@ -15,7 +15,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{NetworkId, NodeId, RequestId, Revision, Timestamp};
 use tokio::time::{sleep, timeout};
 
-use super::super::hub::node;
+use super::super::hub::{EMPTY, node};
 use super::{Machines, Running};
 use crate::{Committed, ProposeError};
 
@@ -121,12 +121,7 @@ impl Clients {
             numbers: Arc::new(AtomicU64::new(1)),
             seen: Arc::default(),
         };
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = Workload::new(EMPTY, 1);
         for place in 0..NETWORK {
             let mut report = workload.node(0);
             report.id = place_node(place);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use godwit_proto::raft::{RaftCall, RaftRequest, TransferRequest, Vote};
+use godwit_proto::raft::{RaftCall, RaftRequest, TransferRequest};
 use godwit_proto::record::Record;
 use tokio::time::sleep;
 
-use super::super::hub::{CLUSTER, entry, member, networks, node};
+use super::super::hub::{CLUSTER, entry, member, networks, node, vote};
 use super::{Machines, on_virtual_time};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -14,11 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Makes a follower of `leader` stand for election, as if a late heartbeat had let it win the pre-vote.
 async fn stand(machines: &Machines, candidate: u8, leader: u8) {
     let replica = machines.replica(candidate).unwrap();
-    let vote = Vote {
-        term: replica.role().borrow().term,
-        node: node(leader),
-        committed: true,
-    };
+    let vote = vote(replica.role().borrow().term, leader, true);
     let to = node(candidate);
     let request = RaftRequest {
         cluster: CLUSTER,

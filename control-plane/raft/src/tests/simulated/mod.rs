@@ -121,6 +121,14 @@ impl Machines {
         machines
     }
 
+    /// Five voters for every third seed, and otherwise three. Also returns their leader.
+    async fn with_leader(seed: u64) -> (Self, u8) {
+        let voters = if seed.is_multiple_of(3) { 5 } else { 3 };
+        let machines = Self::of(voters, seed).await;
+        let leader = machines.leads().expect("somebody leads");
+        (machines, leader)
+    }
+
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -13,18 +13,11 @@ const A_MOMENT: Duration = Duration::from_millis(500);
 /// Shorter than the shortest lease of a node.
 const REPLACED_WITHIN: Duration = Duration::from_secs(2);
 
-async fn with_leader(seed: u64) -> (Machines, u8) {
-    let voters = if seed.is_multiple_of(3) { 5 } else { 3 };
-    let machines = Machines::of(voters, seed).await;
-    let leader = machines.leads().expect("somebody leads");
-    (machines, leader)
-}
-
 #[test]
 fn a_leader_that_gets_no_answer_for_a_moment_keeps_its_place() {
     for seed in 0..SEEDS {
         on_virtual_time(async {
-            let (machines, leader) = with_leader(seed).await;
+            let (machines, leader) = Machines::with_leader(seed).await;
             let replica = machines.replica(leader).unwrap();
             let term = replica.role().borrow().term;
             for number in 0..5 {
@@ -44,7 +37,7 @@ fn a_leader_that_gets_no_answer_for_a_moment_keeps_its_place() {
 fn a_leader_that_gets_no_answer_any_more_is_replaced_also_while_it_is_asked_to_read() {
     for seed in 0..SEEDS {
         on_virtual_time(async {
-            let (machines, old) = with_leader(seed).await;
+            let (machines, old) = Machines::with_leader(seed).await;
             machines.cut_off(old, true, false);
             // Each read makes it send heartbeats.
             let reader = machines.replica(old).unwrap();
