@@ -2,20 +2,17 @@
 
 use godwit_control_plane::agent::Action;
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, BootTest, Command, FailoverPolicy, Guest, GuestCommand,
-    GuestTemplate, Job, Labels, NewGuest, ObservedState, Owner, Ownership, PlannedVolume,
-    RunIntent, Task,
+    BackupCommand, BackupTarget, BootTest, Command, Guest, GuestTemplate, Job, JobResult,
+    ObservedState, Owner, Ownership, PlannedVolume, RunIntent, Task,
 };
 use godwit_proto::id::GuestId;
 
+use super::commands::{self, create_test_vm, finish_job, new_guest, start};
 use super::jobs::failure;
 use super::world::World;
 
 fn stop(vm: &Guest) -> Option<Command> {
-    (vm.intent == RunIntent::Running).then_some(Command::Guest(GuestCommand::Stop {
-        guest: vm.id,
-        expected: None,
-    }))
+    (vm.intent == RunIntent::Running).then_some(commands::stop(vm.id))
 }
 
 impl World {
@@ -35,20 +32,12 @@ impl World {
             data_bytes: 0,
             replicas: 1,
         });
-        let new = NewGuest {
-            id: GuestId::from_bytes(id),
-            name: format!("verify-{}", self.requests),
-            labels: Labels::none(),
-            template: GuestTemplate {
-                networks: Vec::new(),
-                slots: Default::default(),
-                ..original.template.clone()
-            },
-            failover: FailoverPolicy::Never,
-            options: Default::default(),
-            tuning: Default::default(),
-            details: Default::default(),
+        let template = GuestTemplate {
+            networks: Vec::new(),
+            slots: Default::default(),
+            ..original.template.clone()
         };
+        let new = new_guest(id, format!("verify-{}", self.requests), template);
         Some(Task::BootTest(Box::new(BootTest {
             target: self.truth.objects::<BackupTarget>().next()?.id,
             backup: "1".into(),
@@ -75,29 +64,12 @@ impl World {
         if !is_own || self.random.one_in(30) {
             return Some(failure(job));
         }
-        let (id, attempt) = (job.id, job.attempt);
         Some(match self.hosts[host].view.0.guest(test.new.id) {
-            None => Command::Backup(BackupCommand::CreateTestVm {
-                job: id,
-                attempt,
-                sizes: vec![1 << 30; job.volumes.len()],
-            }),
-            Some(vm) if vm.ownership.highest == Ownership::NEW.highest => {
-                Command::Guest(GuestCommand::Start {
-                    guest: vm.id,
-                    node: test.node,
-                    expected: None,
-                    use_reserve: false,
-                })
-            }
+            None => create_test_vm(job, vec![1 << 30; job.volumes.len()]),
+            Some(vm) if vm.ownership.highest == Ownership::NEW.highest => start(vm.id, test.node),
             Some(vm) if vm.ownership.owner == Owner::Nobody => {
                 self.count("boot tests");
-                Command::Backup(BackupCommand::FinishJob {
-                    job: id,
-                    attempt,
-                    sizes: Vec::new(),
-                    result: Box::default(),
-                })
+                finish_job(job, Vec::new(), JobResult::default())
             }
             Some(vm) => stop(vm).filter(|_| vm.observed.state == ObservedState::Running)?,
         })

@@ -45,6 +45,15 @@ pub(super) struct Daemon {
     pub(super) changes: BTreeMap<super::host::Key, super::hot_plug::Attempt>,
 }
 
+impl Daemon {
+    pub(super) fn as_leader(&mut self) -> Option<&mut Leader> {
+        match &mut self.role {
+            Role::Leader(leader) => Some(leader),
+            _ => None,
+        }
+    }
+}
+
 impl World {
     /// Starts a daemon, with only its disk and the existing guest processes.
     pub(super) fn start_daemon(&mut self, host: usize) {
@@ -134,7 +143,7 @@ impl World {
             Message::Appended { term, id } => self.appended(host, from, term, id),
             Message::Ping { term, began } => self.pinged(host, from, term, began),
             Message::Pong { term, began } => self.ponged(host, from, term, began),
-            Message::Higher { term } => self.higher(host, term),
+            Message::Higher { term } => self.see_term(host, term),
             Message::Heartbeat(heartbeat) => self.heard(host, from, &heartbeat),
             Message::Answer(answer) => self.answered(host, &answer),
             Message::Push(desired) => self.learn(host, &desired),
@@ -218,8 +227,7 @@ impl World {
     pub(super) fn lead(&mut self, host: usize) {
         let clock = self.clock(host);
         let found = &mut self.hosts[host];
-        let Some(Role::Leader(leader)) = found.daemon.as_mut().map(|daemon| &mut daemon.role)
-        else {
+        let Some(leader) = found.daemon.as_mut().and_then(Daemon::as_leader) else {
             return;
         };
         let Some(controller) = &mut leader.controller else {
@@ -262,8 +270,7 @@ impl World {
     fn heard(&mut self, host: usize, from: usize, heartbeat: &Heartbeat) {
         let clock = self.clock(host);
         let found = &mut self.hosts[host];
-        let Some(Role::Leader(leader)) = found.daemon.as_mut().map(|daemon| &mut daemon.role)
-        else {
+        let Some(leader) = found.daemon.as_mut().and_then(Daemon::as_leader) else {
             return;
         };
         let Some(controller) = &mut leader.controller else {
@@ -286,10 +293,19 @@ impl World {
         while daemon.asked.len() > 32 {
             daemon.asked.pop_first();
         }
-        let leads = matches!(daemon.role, Role::Leader(_));
-        let leader = if leads { Some(host) } else { daemon.leader };
+        self.send_to_leader(host, Message::Heartbeat(heartbeat));
+    }
+
+    fn send_to_leader(&mut self, host: usize, message: Message) {
+        let leader = self.hosts[host]
+            .daemon
+            .as_ref()
+            .and_then(|daemon| match daemon.role {
+                Role::Leader(_) => Some(host),
+                _ => daemon.leader,
+            });
         if let Some(leader) = leader {
-            self.send(host, leader, Message::Heartbeat(heartbeat));
+            self.send(host, leader, message);
         }
     }
 
@@ -379,15 +395,7 @@ impl World {
                     self.after(delay, Event::Recorded { host, boot, ledger });
                 }
             }
-            Action::Propose(command) => {
-                let daemon = self.hosts[host].daemon.as_ref();
-                let leads = daemon.is_some_and(|daemon| matches!(daemon.role, Role::Leader(_)));
-                let leader = daemon.and_then(|daemon| daemon.leader);
-                let leader = if leads { Some(host) } else { leader };
-                if let Some(leader) = leader {
-                    self.send(host, leader, Message::Propose(command, None));
-                }
-            }
+            Action::Propose(command) => self.send_to_leader(host, Message::Propose(command, None)),
             action => self.ask_process(host, action),
         }
     }

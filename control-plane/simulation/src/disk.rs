@@ -25,13 +25,17 @@ pub(super) struct DiskEnd {
 }
 
 impl World {
+    pub(super) fn disk_owner(&self, host: usize, key: Key) -> DiskOwner {
+        DiskOwner {
+            node: self.hosts[host].id,
+            epoch: key.1,
+        }
+    }
+
     /// A process starts to take the lease of its guest.
     pub(super) fn open_disk(&mut self, host: usize, key: Key, relinquished_by: Option<DiskOwner>) {
         let (clock, now, bound) = (self.clock(host), self.now, self.setup.bound());
-        let me = DiskOwner {
-            node: self.hosts[host].id,
-            epoch: key.1,
-        };
+        let me = self.disk_owner(host, key);
         let timing = DiskTiming {
             lease: Duration::from_millis(LEASE.duration_ms.into()),
             renew: Duration::from_millis(LEASE.renew_ms.into()),
@@ -58,10 +62,7 @@ impl World {
     /// Releases the lease of a guest that was stopped in an orderly way, so that its next owner
     /// need not wait.
     pub(super) fn release_disk(&mut self, host: usize, key: Key) {
-        let me = DiskOwner {
-            node: self.hosts[host].id,
-            epoch: key.1,
-        };
+        let me = self.disk_owner(host, key);
         let sector = self.sectors.get_mut(&key.0);
         if let Some(sector) = sector.filter(|sector| sector.owner == me) {
             sector.released = true;

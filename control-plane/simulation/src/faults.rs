@@ -12,6 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, OperationId, RebalanceId, RequestId};
 use godwit_proto::migrate::Terms;
 
+use super::commands::{control, start, stop, uncordon};
 use super::host::Key;
 use super::process::Timer;
 use super::world::{Event, Message, World};
@@ -130,13 +131,12 @@ impl World {
         let nodes: Vec<NodeId> = nodes.map(|node| node.id).collect();
         let leader = (0..self.setup.voters).find(|voter| self.leader(*voter).is_some());
         for node in nodes {
-            let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: None });
             let leader = leader.unwrap_or(0);
-            self.send(leader, leader, Message::Propose(uncordon, None));
+            self.send(leader, leader, Message::Propose(uncordon(node), None));
         }
         let paused = self.truth.guests().filter(|guest| guest.controls.is_paused);
         for guest in Vec::from_iter(paused.map(|guest| guest.id)) {
-            self.user(super::hot_plug::command(guest, GuestControl::Resume));
+            self.user(control(guest, GuestControl::Resume));
         }
         if let Some(command) = self.unpublish_blocking_port() {
             self.user(command);
@@ -289,17 +289,13 @@ impl World {
             4 => self.after(moment, Event::Fault(Fault::PowerCut(host, length))),
             // The VM runs at the target, whose daemon cannot tell the log. Then one or both hosts lose power.
             5 | 6 => {
-                self.kill_daemon(target.0);
-                self.after(length, Event::StartDaemon { host: target.0 });
+                self.strike(Fault::KillDaemon(target.0, length));
                 for host in [host, target.0] {
                     let (moment, length) = (self.between(0, 1_500), self.between(500, 10_000));
                     self.after(moment, Event::Fault(Fault::PowerCut(host, length)));
                 }
             }
-            _ => {
-                self.kill_daemon(host);
-                self.after(length, Event::StartDaemon { host });
-            }
+            _ => self.strike(Fault::KillDaemon(host, length)),
         }
     }
 
@@ -367,10 +363,7 @@ impl World {
     fn wish(&mut self) -> Option<Command> {
         // WRK-08 is about stopped VMs in shared pools, which are rare without a bias.
         if self.setup.has_workers && self.setup.has_jobs && self.random.one_in(16) {
-            return Some(Command::Guest(GuestCommand::Stop {
-                guest: self.truth.guest_named("g2")?.id,
-                expected: None,
-            }));
+            return Some(stop(self.truth.guest_named("g2")?.id));
         }
         if self.setup.has_jobs && self.random.one_in(2) {
             let id = self.id();
@@ -381,10 +374,7 @@ impl World {
         let expected = None;
         let id = guest.id;
         match self.random.below(16) {
-            0 => Some(Command::Guest(GuestCommand::Stop {
-                guest: id,
-                expected,
-            })),
+            0 => Some(stop(id)),
             1 => {
                 let failover = match self.random.below(2) {
                     0 => FailoverPolicy::Never,
@@ -425,12 +415,7 @@ impl World {
                     .truth
                     .nodes()
                     .find(|node| node.scheduling != Scheduling::Enabled);
-                busy.map(|node| {
-                    Command::Node(NodeCommand::Uncordon {
-                        node: node.id,
-                        plan: None,
-                    })
-                })
+                busy.map(|node| uncordon(node.id))
             }
             // This command needs feature level 3.
             4 if self.setup.upgrades() => {
@@ -467,12 +452,7 @@ impl World {
                     guest.intent == RunIntent::Stopped && guest.ownership.owner == Owner::Nobody
                 })?;
                 let node = self.place(stopped, Purpose::Start)?;
-                Some(Command::Guest(GuestCommand::Start {
-                    guest: stopped.id,
-                    node,
-                    expected,
-                    use_reserve: false,
-                }))
+                Some(start(stopped.id, node))
             }
             _ => self.migration_wish(guest),
         }

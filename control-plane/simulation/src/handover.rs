@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use godwit_control_plane::agent::{End, Stage};
 use godwit_control_plane::ownership::RunEvent;
-use godwit_proto::cluster::{DiskOwner, MigrationReason};
+use godwit_proto::cluster::MigrationReason;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 
@@ -32,13 +32,18 @@ pub(super) struct Move {
     taken: bool,
 }
 
-fn error(code: ErrorCode, message: &str) -> CodedError {
-    CodedError::new(code, message)
-}
-
 impl World {
+    fn sending(&mut self, host: usize, key: Key) -> Option<&mut Move> {
+        self.process(host, key)?.sending.as_mut()
+    }
+
+    fn is_receiving(&mut self, host: usize, key: Key) -> bool {
+        let process = self.process(host, key);
+        process.is_some_and(|process| process.receiving.is_some())
+    }
+
     fn moving(&mut self, host: usize, key: Key, migration: MigrationId) -> Option<&mut Move> {
-        let sending = self.process(host, key)?.sending.as_mut();
+        let sending = self.sending(host, key);
         sending.filter(|sending| sending.migration == migration)
     }
 
@@ -78,12 +83,12 @@ impl World {
     }
 
     /// The handover did not happen, so the guest continues here.
-    fn keep(&mut self, host: usize, key: Key, error: CodedError) {
-        let Some(sending) = self.process(host, key).and_then(|p| p.sending.as_mut()) else {
+    fn keep(&mut self, host: usize, key: Key, code: ErrorCode, message: &str) {
+        let Some(sending) = self.sending(host, key) else {
             return;
         };
         if let Stage::Copying | Stage::WantsWindow | Stage::MaySwitch = sending.stage {
-            sending.stage = Stage::Kept(error);
+            sending.stage = Stage::Kept(CodedError::new(code, message));
             sending.paused = false;
             self.count("moves that failed before the handover");
             self.look(host, key);
@@ -107,7 +112,7 @@ impl World {
 
     pub(super) fn cancel(&mut self, host: usize, guest: GuestId, migration: MigrationId) {
         if let Some(key) = self.key_of(host, guest, migration) {
-            self.keep(host, key, error(ErrorCode::Cancelled, "cancelled"));
+            self.keep(host, key, ErrorCode::Cancelled, "cancelled");
         }
     }
 
@@ -139,28 +144,27 @@ impl World {
         match timer {
             Timer::Copied => self.copied(host, key),
             Timer::SwitchOver => {
-                let sending = self.process(host, key).and_then(|p| p.sending.as_ref());
+                let sending = self.sending(host, key);
                 if sending.is_some_and(|sending| sending.stage == Stage::MaySwitch) {
-                    self.keep(
-                        host,
-                        key,
-                        error(ErrorCode::TimedOut, "the target is silent"),
-                    );
+                    self.keep(host, key, ErrorCode::TimedOut, "the target is silent");
                 }
             }
             Timer::Resend => self.say_again(host, key),
             Timer::RecoveryOver => {
-                let sending = self.process(host, key).and_then(|p| p.sending.as_mut());
+                let sending = self.sending(host, key);
                 if let Some(sending) = sending.filter(|sending| !sending.taken)
                     && let Stage::Relinquished { serving, lost } = &mut sending.stage
                 {
                     *serving = false;
-                    *lost = Some(error(ErrorCode::Unconfirmed, "the target is silent"));
+                    *lost = Some(CodedError::new(
+                        ErrorCode::Unconfirmed,
+                        "the target is silent",
+                    ));
                     self.count("handovers of unknown fate");
                 }
             }
             Timer::Served => {
-                let sending = self.process(host, key).and_then(|p| p.sending.as_mut());
+                let sending = self.sending(host, key);
                 if let Some(sending) = sending
                     && let Stage::Relinquished { serving, .. } = &mut sending.stage
                 {
@@ -173,38 +177,26 @@ impl World {
                     receiving.listens = true;
                 }
             }
-            Timer::PatienceOver => {
-                let waits = self
-                    .process(host, key)
-                    .is_some_and(|p| p.receiving.is_some());
-                if waits {
-                    let error = error(ErrorCode::TimedOut, "nobody came");
-                    self.end(host, key, Some(&End::NeverRan(error)));
-                    self.count("targets that gave up");
-                }
+            Timer::PatienceOver if self.is_receiving(host, key) => {
+                let error = CodedError::new(ErrorCode::TimedOut, "nobody came");
+                self.end(host, key, Some(&End::NeverRan(error)));
+                self.count("targets that gave up");
             }
             _ => {}
         }
     }
 
     fn copied(&mut self, host: usize, key: Key) {
-        let sending = self.process(host, key).and_then(|p| p.sending.as_ref());
+        let sending = self.sending(host, key);
         let Some(sending) = sending.filter(|sending| sending.stage == Stage::Copying) else {
             return;
         };
         let (target, to) = (sending.target, sending.to);
-        let is_there = self
-            .process(target, to)
-            .is_some_and(|p| p.receiving.is_some());
-        if self.is_cut(host, target) || !is_there {
-            self.keep(
-                host,
-                key,
-                error(ErrorCode::LinkLost, "the target is not there"),
-            );
+        if self.is_cut(host, target) || !self.is_receiving(target, to) {
+            self.keep(host, key, ErrorCode::LinkLost, "the target is not there");
             return;
         }
-        let sending = self.process(host, key).and_then(|p| p.sending.as_mut());
+        let sending = self.sending(host, key);
         sending.expect("it was there").stage = Stage::WantsWindow;
     }
 
@@ -289,7 +281,7 @@ impl World {
                 }
             }
             Signal::PagesLost => {
-                let error = error(ErrorCode::PagesLost, "the source has died");
+                let error = CodedError::new(ErrorCode::PagesLost, "the source has died");
                 self.end(host, key, Some(&End::Failed(error)));
                 self.count("guests that lost pages");
             }
@@ -323,11 +315,7 @@ impl World {
         self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
         self.tell(host, key, RunEvent::HandedOver);
         if self.sectors.contains_key(&key.0) {
-            let source = DiskOwner {
-                node: self.hosts[from_host].id,
-                epoch: from.1,
-            };
-            self.open_disk(host, key, Some(source));
+            self.open_disk(host, key, Some(self.disk_owner(from_host, from)));
         }
     }
 
@@ -370,7 +358,7 @@ impl World {
         });
         let needs = needs.map(|sending| (sending.target, sending.to));
         self.note(|| format!("host {host}: {} at {} crashes", key.0, key.1));
-        let error = error(ErrorCode::GuestCrashed, "killed");
+        let error = CodedError::new(ErrorCode::GuestCrashed, "killed");
         self.end(host, key, Some(&End::Failed(error)));
         if let Some((target, to)) = needs {
             self.signalled(host, target, to, Signal::PagesLost);

@@ -8,11 +8,11 @@ use godwit_control_plane::workload::{change_of, random_change};
 use godwit_proto::cluster::{
     ChangeStatus, Command, DesiredGuest, Guest, GuestCommand, GuestControl,
 };
-use godwit_proto::id::{Generation, GuestId};
+use godwit_proto::id::Generation;
 
-use super::Broken;
 use super::hardware::{Request, RequestError};
 use super::world::World;
+use super::{Broken, commands};
 
 /// How long an attempt waits for the guest. The real daemon waits longer, which would leave fewer changes in a run.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,14 +27,6 @@ pub(super) struct Attempt {
     failure: Option<String>,
     /// It does nothing until then.
     idle_until: Duration,
-}
-
-pub(super) fn command(guest: GuestId, control: GuestControl) -> Command {
-    Command::Guest(GuestCommand::Control {
-        guest,
-        control: Box::new(control),
-        expected: None,
-    })
 }
 
 impl World {
@@ -61,7 +53,7 @@ impl World {
             }
             _ => random_change(&mut self.random, &self.truth, guest),
         };
-        command(guest.id, control)
+        commands::control(guest.id, control)
     }
 
     /// Other requests rarely migrate a VM before its guest has released a device.

@@ -4,13 +4,14 @@
 use godwit_control_plane::agent::Action;
 use godwit_control_plane::state::JobPlace;
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, Command, GuestCommand, ImageContent, Job, JobPhase, JobResult,
-    JobSource, Owner, RunIntent, Task,
+    BackupCommand, BackupTarget, Command, Job, JobPhase, JobResult, JobSource, Owner, RunIntent,
+    Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId};
 
 use super::Broken;
+use super::commands::{create_job, fail_job, finish_job, finish_template, stop};
 use super::world::World;
 
 /// How far a daemon has come with a job.
@@ -70,10 +71,7 @@ impl World {
                 memory: false,
             },
         };
-        Some(Command::Backup(BackupCommand::CreateJob(
-            JobId::from_bytes(id),
-            Box::new(task),
-        )))
+        Some(create_job(id, task))
     }
 
     pub(super) fn work_on_jobs(&mut self, host: usize) {
@@ -203,50 +201,26 @@ impl World {
                     Err(_) => failure(job),
                 };
             }
-            return Command::Guest(GuestCommand::Stop {
-                guest,
-                expected: None,
-            });
+            return stop(guest);
         }
         // The real daemon learns from the response that its result was rejected.
         if self.random.one_in(30) {
             return failure(job);
         }
         if let Task::Template { .. } = job.task {
-            let image = Box::new(ImageContent {
-                size_bytes: 1 << 30,
-                digest: [0; 32],
-                startup: None,
-                provisioning: Default::default(),
-            });
-            return Command::Backup(BackupCommand::FinishTemplate {
-                job: job.id,
-                attempt: job.attempt,
-                result: Box::default(),
-                image,
-            });
+            return finish_template(job, 1 << 30);
         }
-        let mut result = Box::<JobResult>::default();
+        let mut result = JobResult::default();
         if matches!(job.task, Task::Backup { .. }) && view.has_level_4() {
             // Unlike the simulated clocks, revisions never repeat.
             (result.backup, result.taken_ms) =
                 (Some(job.id.to_string()), Some(job.meta.revision.get()));
         }
-        Command::Backup(BackupCommand::FinishJob {
-            job: job.id,
-            attempt: job.attempt,
-            sizes: vec![1 << 30; job.volumes.len()],
-            result,
-        })
+        finish_job(job, vec![1 << 30; job.volumes.len()], result)
     }
 }
 
 pub(super) fn failure(job: &Job) -> Command {
-    let error = Box::new(CodedError::new(ErrorCode::WrongState, "interrupted"));
-    Command::Backup(BackupCommand::FailJob {
-        job: job.id,
-        attempt: job.attempt,
-        error,
-        is_transient: true,
-    })
+    let error = CodedError::new(ErrorCode::WrongState, "interrupted");
+    fail_job(job, error, true)
 }

@@ -17,6 +17,7 @@
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `partial_faults` | switch outages, HA pauses, and nodes that report faults |
 //! | `upgrade` | a rolling upgrade, and the feature level |
+//! | `commands` | the commands that both simulations propose |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
 //! | `lost_peer_tests` | a node that dies during a handover and stays down |
@@ -33,6 +34,7 @@
 
 mod boot_tests;
 mod checks;
+mod commands;
 mod daemon;
 mod disk;
 mod faults;

@@ -62,7 +62,7 @@ impl World {
     }
 
     /// A host learns of a term. If the term is newer, the host stops leading or campaigning.
-    fn see_term(&mut self, host: usize, term: u64) {
+    pub(super) fn see_term(&mut self, host: usize, term: u64) {
         if term > self.promised(host) {
             self.hosts[host].disk.promised = term;
             self.step_down(host);
@@ -177,10 +177,7 @@ impl World {
     }
 
     pub(super) fn leader(&mut self, host: usize) -> Option<&mut Leader> {
-        match &mut self.hosts[host].daemon.as_mut()?.role {
-            Role::Leader(leader) => Some(leader),
-            _ => None,
-        }
+        self.hosts[host].daemon.as_mut()?.as_leader()
     }
 
     /// The leader appends a command to its log.
@@ -256,10 +253,7 @@ impl World {
             open.holders.insert(host);
         }
         for voter in 0..self.setup.voters {
-            let leads = match self.hosts[voter].daemon.as_ref().map(|daemon| &daemon.role) {
-                Some(Role::Leader(leader)) => leader.term == term,
-                _ => false,
-            };
+            let leads = self.leader(voter).is_some_and(|leader| leader.term == term);
             if leads && voter == host {
                 self.appended(voter, host, term, id);
             } else if leads {
@@ -440,10 +434,6 @@ impl World {
         }
     }
 
-    pub(super) fn higher(&mut self, host: usize, term: u64) {
-        self.see_term(host, term);
-    }
-
     /// Proposes a command of a leader's controller.
     pub(super) fn propose_own(&mut self, host: usize, command: Command) {
         if self.setup.broken == Broken::ForwardedLapse
@@ -452,13 +442,8 @@ impl World {
             }) = command
         {
             // Breaks the rule: the real leader accepts the command as its own.
-            let leaders = (0..self.setup.voters).filter_map(|voter| {
-                let daemon = self.hosts[voter].daemon.as_ref()?;
-                match &daemon.role {
-                    Role::Leader(leader) => Some((leader.term, voter)),
-                    _ => None,
-                }
-            });
+            let leaders =
+                (0..self.setup.voters).filter_map(|voter| Some((self.leader(voter)?.term, voter)));
             if let Some((_, latest)) = leaders.max() {
                 let reign = self.truth.reign();
                 let lapse = NodeCommand::LapseLease {

@@ -32,9 +32,7 @@ enum Death {
 
 impl World {
     fn advance(&mut self, time: Duration) {
-        let end = self.now + time;
-        self.until(end);
-        self.now = end;
+        self.pass(time);
         assert_eq!(self.wrong, None);
     }
 

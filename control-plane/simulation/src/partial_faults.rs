@@ -8,7 +8,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::PoolId;
 
 use super::faults::Fault;
-use super::tests::variable;
+use super::tests::{chosen_seeds, variable};
 use super::world::World;
 use super::{FAULTS, Setup};
 
@@ -17,7 +17,7 @@ const fn seconds(count: u64) -> Duration {
 }
 
 impl World {
-    fn pass(&mut self, time: Duration) {
+    pub(super) fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         self.until(end);
         self.now = end;
@@ -64,8 +64,7 @@ impl World {
 }
 
 fn each_seed(default_count: u64, setup: impl Fn(u64) -> Setup, mut run: impl FnMut(World, u64)) {
-    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
-    for seed in first..first + variable("GODWIT_SIM_SEEDS").unwrap_or(default_count) {
+    for seed in chosen_seeds(default_count) {
         run(World::new(setup(seed)), seed);
     }
 }

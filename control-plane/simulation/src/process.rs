@@ -6,7 +6,7 @@ use std::time::Duration;
 use godwit_control_plane::agent::{Action, Doing, End, Found, Launch, Sending};
 use godwit_control_plane::lease::DiskEvent;
 use godwit_control_plane::ownership::{Origin, RunCommand, RunEvent, Runner};
-use godwit_proto::cluster::{DiskOwner, Owner};
+use godwit_proto::cluster::Owner;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 
@@ -297,9 +297,7 @@ impl World {
         self.look(host, key);
         self.tell(host, key, RunEvent::Tick);
         if had_disk {
-            let epoch = from.1;
-            let node = self.hosts[host].id;
-            self.open_disk(host, key, Some(DiskOwner { node, epoch }));
+            self.open_disk(host, key, Some(self.disk_owner(host, from)));
         }
         self.prove(host);
     }
@@ -326,18 +324,11 @@ impl World {
     }
 
     pub(super) fn process_timer(&mut self, host: usize, key: Key, birth: u64, timer: Timer) {
-        let now = self.now;
         let Some(process) = self.process(host, key).filter(|p| p.birth == birth) else {
             return;
         };
         if let Some(until) = process.stopped_until {
-            let event = Event::Process {
-                host,
-                key,
-                birth,
-                timer,
-            };
-            self.at(until.max(now), event);
+            self.timer(host, key, until.saturating_sub(self.now), timer);
             return;
         }
         process.unread &= timer != Timer::Adopted;

@@ -2,14 +2,15 @@
 
 use godwit_control_plane::workload::Workload;
 use godwit_proto::cluster::{
-    AccessCommand, AccessRole, Command, Credential, FailoverPolicy, Grant, Guest, GuestCommand,
-    GuestControl, GuestDetails, GuestEdit, GuestTemplate, Labels, NewGuest, Object, Owner, Quota,
-    ResourceCommand, Response, VolumeAttachment,
+    AccessCommand, AccessRole, Command, Credential, Grant, Guest, GuestCommand, GuestControl,
+    GuestDetails, GuestEdit, GuestTemplate, Object, Owner, Quota, ResourceCommand, Response,
+    VolumeAttachment,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::hardware::HardwareOptions;
-use godwit_proto::id::{Epoch, GuestId, IdentityId, PoolId, ProjectId, VolumeId};
+use godwit_proto::id::{Epoch, IdentityId, PoolId, ProjectId, VolumeId};
 
+use super::commands::new_guest;
 use super::world::World;
 use super::{Broken, Setup};
 
@@ -143,27 +144,19 @@ impl World {
                     volume: VolumeId::from_bytes([4; 16]),
                     read_only: false,
                 });
-                GuestCommand::Create(Box::new(NewGuest {
-                    id: GuestId::from_bytes(id),
-                    name,
-                    labels: Labels::none(),
-                    template: GuestTemplate {
-                        vcpus: size as u32,
-                        memory_bytes: GIB,
-                        volumes: Vec::from_iter(foreign),
-                        networks: Vec::new(),
-                        slots: Default::default(),
-                        hardware: HardwareOptions {
-                            hot_plug: true,
-                            ..HardwareOptions::default()
-                        },
-                        ..guest.template.clone()
+                let template = GuestTemplate {
+                    vcpus: size as u32,
+                    memory_bytes: GIB,
+                    volumes: Vec::from_iter(foreign),
+                    networks: Vec::new(),
+                    slots: Default::default(),
+                    hardware: HardwareOptions {
+                        hot_plug: true,
+                        ..HardwareOptions::default()
                     },
-                    failover: FailoverPolicy::Never,
-                    options: Default::default(),
-                    tuning: Default::default(),
-                    details: Default::default(),
-                }))
+                    ..guest.template.clone()
+                };
+                GuestCommand::Create(Box::new(new_guest(id, name, template)))
             }
         })
     }

@@ -1,18 +1,20 @@
 //! Runs many seeds, and breaks each rule on purpose.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use godwit_control_plane::scheduler::{Demand, Purpose, Scheduler};
-use godwit_control_plane::workload::{Random, Size, Workload};
+use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{
-    AccessCommand, BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy,
-    FeatureLevel, GuestCommand, Labels, NodeCommand, Owner, PoolKind, Quota, RaiseLevel, RbdPool,
-    ResourceCommand, TargetAccess, VolumeContent,
+    AccessCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel,
+    GuestCommand, Labels, NodeCommand, Owner, PoolKind, Quota, RaiseLevel, RbdPool,
+    ResourceCommand, VolumeContent,
 };
 use godwit_proto::device::{Connection, DiskBus, Requested};
-use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
+use godwit_proto::id::{GuestId, NodeId, PoolId, VolumeId};
 
+use super::commands::{empty_cluster, put_target, start};
 use super::host::{Disk, Host};
 use super::world::{Event, Failure, World};
 use super::{Broken, LEASE, Setup, projects};
@@ -34,12 +36,7 @@ impl World {
     /// With `on_rbd`, the volumes of HA VMs are in an RBD pool instead of a shared directory.
     fn with_storage(setup: Setup, on_rbd: bool) -> Self {
         let mut random = Random::new(setup.seed);
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = empty_cluster();
         let settings = workload.state.settings();
         let configure = ClusterCommand::Configure {
             settings: Desired {
@@ -110,21 +107,7 @@ impl World {
             projects::create(&mut workload);
         }
         if setup.has_jobs {
-            let access = Box::new(TargetAccess {
-                location: "/backups".into(),
-                endpoint: None,
-                region: None,
-                repository: "1".into(),
-                secret_digest: [0; 32],
-            });
-            workload
-                .apply(Command::Backup(BackupCommand::PutTarget {
-                    id: TargetId::from_bytes([1; 16]),
-                    name: "target".into(),
-                    access,
-                    expected: None,
-                }))
-                .unwrap();
+            workload.apply(put_target("target")).unwrap();
         }
         let numbers = match setup.has_standbys {
             true => vec![2, 5],
@@ -180,14 +163,7 @@ impl World {
             let found = state.guest(guest).unwrap();
             let demand = Demand::new(state, state.inventory(), found, Purpose::Start);
             let node = Scheduler::new().choose(state.inventory(), &demand).unwrap();
-            let expected = None;
-            let start = GuestCommand::Start {
-                guest,
-                node,
-                expected,
-                use_reserve: false,
-            };
-            workload.apply(Command::Guest(start)).unwrap();
+            workload.apply(start(guest, node)).unwrap();
         }
         for number in (1..=4).filter(|_| setup.changes_hardware()) {
             let create = ResourceCommand::CreateVolume {
@@ -236,6 +212,13 @@ impl World {
         }
         world
     }
+
+    /// Cuts all links of a host, until the test restores them.
+    fn isolate(&mut self, host: usize) {
+        let others = (0..self.hosts.len()).filter(|other| *other != host);
+        let links = others.map(|other| (host.min(other), host.max(other)));
+        self.cut.extend(links);
+    }
 }
 
 fn run(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
@@ -255,20 +238,20 @@ fn run_or_trace(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
     })
 }
 
-fn seeds(first: u64, count: u64, has_jobs: bool) -> BTreeMap<&'static str, u64> {
-    seeds_with(first, count, |seed| Setup {
-        has_jobs,
-        ..Setup::of_seed(seed)
-    })
+/// The seeds that the environment asks for, or else `count` of them.
+pub(super) fn chosen_seeds(count: u64) -> Range<u64> {
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    first..first + variable("GODWIT_SIM_SEEDS").unwrap_or(count)
 }
 
-pub(super) fn seeds_with(
-    first: u64,
-    count: u64,
+/// Runs the chosen seeds. Returns their number, and how often each situation occurred.
+pub(super) fn run_seeds(
+    default_count: u64,
     setup: impl Fn(u64) -> Setup,
-) -> BTreeMap<&'static str, u64> {
-    let mut seen = BTreeMap::new();
-    for seed in first..first + count {
+) -> (u64, BTreeMap<&'static str, u64>) {
+    let (seeds, mut seen) = (chosen_seeds(default_count), BTreeMap::new());
+    let count = seeds.end - seeds.start;
+    for seed in seeds {
         match run_or_trace(setup(seed)) {
             Ok(found) => {
                 for (what, count) in found {
@@ -281,7 +264,8 @@ pub(super) fn seeds_with(
             ),
         }
     }
-    seen
+    println!("{count} seeds: {seen:#?}");
+    (count, seen)
 }
 
 pub(super) fn variable(name: &str) -> Option<u64> {
@@ -290,10 +274,7 @@ pub(super) fn variable(name: &str) -> Option<u64> {
 
 #[test]
 fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards() {
-    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(2 * QUICK_SEEDS);
-    let seen = seeds(first, count, false);
-    println!("{count} seeds: {seen:#?}");
+    let (count, seen) = run_seeds(2 * QUICK_SEEDS, Setup::of_seed);
     if count >= SEEDS / 2 {
         for what in [
             "acknowledged",
@@ -342,9 +323,10 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
 
 #[test]
 fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(QUICK_SEEDS);
-    let seen = seeds(variable("GODWIT_SIM_FIRST").unwrap_or(0), count, true);
-    println!("{count} seeds: {seen:#?}");
+    let (count, seen) = run_seeds(QUICK_SEEDS, |seed| Setup {
+        has_jobs: true,
+        ..Setup::of_seed(seed)
+    });
     for what in [
         "backups",
         "backups that were interrupted",
@@ -365,16 +347,13 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
 
 #[test]
 fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
-    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(QUICK_SEEDS);
-    let seen = seeds_with(first, count, |seed| Setup {
+    let (count, seen) = run_seeds(QUICK_SEEDS, |seed| Setup {
         nodes: 6,
         voters: 3,
         has_jobs: seed % 2 == 1,
         has_workers: true,
         ..Setup::of_seed(seed)
     });
-    println!("{count} seeds: {seen:#?}");
     for what in [
         "handovers from workers",
         "handovers to workers",
@@ -389,11 +368,11 @@ fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
     }
 }
 
-/// Runs seeds until one detects the broken rule, and returns the failure.
+/// Runs seeds until one detects the broken rule, and checks that an `expected` property fails.
 ///
 /// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
 /// to find even that one after any change of the scheduler, which changes all runs.
-fn found(broken: Broken) -> String {
+fn assert_found(broken: Broken, expected: &[&str]) {
     // These only save time: seeds that are likely to detect the rarer rules.
     let first = match broken {
         Broken::ForwardedLapse => 16,
@@ -410,8 +389,11 @@ fn found(broken: Broken) -> String {
             ..Setup::of_seed(seed)
         };
         if let Err(failure) = run(setup) {
-            println!("{broken:?}: seed {seed}: {}", failure.what);
-            return failure.what;
+            let what = failure.what;
+            println!("{broken:?}: seed {seed}: {what}");
+            let is_expected = expected.iter().any(|name| what.starts_with(name));
+            assert!(is_expected, "{broken:?}: {what}");
+            return;
         }
     }
     panic!("the simulation does not see what {broken:?} does");
@@ -434,7 +416,6 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::NoLevelGate,
         Broken::NoSourceCheck,
     ] {
-        let what = found(broken);
         let expected: &[&str] = match broken {
             // A target that has forgotten its process also claims that it never ran the VM.
             Broken::NoLedger => &["begun once", "memory fits the disks"],
@@ -452,10 +433,7 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             ],
             _ => &["one runner", "not taken while it runs"],
         };
-        assert!(
-            expected.iter().any(|name| what.starts_with(name)),
-            "{broken:?}: {what}"
-        );
+        assert_found(broken, expected);
     }
 }
 
@@ -470,11 +448,7 @@ fn each_rule_of_hardware_changes_that_is_broken_on_purpose_is_found() {
         (Broken::EarlyRemoval, &["same hardware"]),
         (Broken::SingleReport, &["healed"]),
     ] {
-        let what = found(broken);
-        assert!(
-            expected.iter().any(|name| what.starts_with(name)),
-            "{broken:?}: {what}"
-        );
+        assert_found(broken, expected);
     }
 }
 
@@ -483,12 +457,7 @@ fn a_project_above_its_quota_is_found() {
     let mut world = World::new(Setup::of_seed(12));
     world.check_project();
     assert_eq!(world.wrong, None);
-    let size = Size {
-        nodes: 0,
-        guests: 0,
-        services: 0,
-    };
-    let mut workload = Workload::new(size, 1);
+    let mut workload = empty_cluster();
     workload.state = world.truth;
     let quota = Quota {
         vcpus: Some(1),
@@ -558,22 +527,12 @@ fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_d
         world.until(20 * second);
         let guest = world.truth.guest_named("g2").unwrap().id;
         let owner = |world: &World| {
-            world
-                .truth
-                .guest(guest)
-                .unwrap()
-                .ownership
-                .runners()
-                .next()
-                .unwrap()
+            let ownership = &world.truth.guest(guest).unwrap().ownership;
+            ownership.runners().next().unwrap()
         };
         let (node, epoch) = owner(&world);
         let host = world.host_of(node);
-        world.cut.extend(
-            (0..5)
-                .filter(|other| *other != host)
-                .map(|other| (host.min(other), host.max(other))),
-        );
+        world.isolate(host);
         world.until(32 * second);
         assert!(!world.truth.holds_lease(node), "seed {seed}");
         // The next leader finds the lease expired, and has seen no renewal yet.
@@ -620,10 +579,7 @@ fn a_vm_on_rbd_has_no_disk_lease_and_fails_over_in_a_partition() {
             (0..5).filter(runs).collect()
         };
         let host = runners(&world)[0];
-        let others = (0..5).filter(|other| *other != host);
-        world
-            .cut
-            .extend(others.map(|other| (host.min(other), host.max(other))));
+        world.isolate(host);
         world.until(Duration::from_secs(50));
         let after = runners(&world);
         assert!(

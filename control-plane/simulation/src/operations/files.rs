@@ -113,6 +113,10 @@ impl World {
         self.file(volume, replica).copied().filter(|_| is_usable)
     }
 
+    pub(super) fn propose_change(&mut self, volume: &Volume, change: ReplicaChange) {
+        self.propose(Proposer::Node, replica_command(volume.id, change));
+    }
+
     pub(super) fn supervise(&mut self, volume: &Volume, awake: &[bool]) {
         let found = replication(volume);
         for old in &found.removed {
@@ -126,10 +130,7 @@ impl World {
                         Evidence::Removed(volume, old, header),
                     );
                 }
-                self.propose(
-                    Proposer::Node,
-                    replica_command(volume.id, ReplicaChange::Erased(old.id)),
-                );
+                self.propose_change(volume, ReplicaChange::Erased(old.id));
             }
         }
         if volume.erasing {
@@ -156,7 +157,7 @@ impl World {
                 && is_free
                 && let Some(change) = self.check_files(volume, replica)
             {
-                self.propose(Proposer::Node, replica_command(volume.id, change));
+                self.propose_change(volume, change);
             }
         }
     }

@@ -2,17 +2,17 @@
 
 use godwit_control_plane::state::{JobPlace, State};
 use godwit_proto::cluster::{
-    BackupCommand, Command, Guest, ImageContent, Job, JobPhase, ObservedState, Owner, Ownership,
+    BackupCommand, Command, Guest, Job, JobPhase, JobResult, ObservedState, Owner, Ownership,
     RunIntent, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
 use super::files::{Content, File, replication};
-use super::requests::{start, stop};
 use super::setup::DISK_BYTES;
 use super::vms::Process;
 use super::world::{Proposer, World};
+use crate::commands::{create_test_vm, fail_job, finish_job, finish_template, start, stop};
 
 /// How long an attempt waits for replicas, or for its VM.
 const TIMEOUT_S: u64 = 60;
@@ -151,11 +151,7 @@ impl World {
                 });
             }
             Step::Boot => match vm {
-                None => Command::Backup(BackupCommand::CreateTestVm {
-                    job: id,
-                    attempt,
-                    sizes,
-                }),
+                None => create_test_vm(job, sizes),
                 Some(vm) if vm.ownership.highest == Ownership::NEW.highest => start(vm.id, me),
                 Some(vm) => {
                     return (vm.observed.state == ObservedState::Running).then_some(Step::PowerOff);
@@ -171,31 +167,10 @@ impl World {
                 return (vm?.ownership.owner == Owner::Nobody).then_some(Step::Finish);
             }
             Step::Finish if matches!(job.task, Task::Template { .. }) => {
-                let image = Box::new(ImageContent {
-                    size_bytes: DISK_BYTES,
-                    digest: [0; 32],
-                    startup: None,
-                    provisioning: Default::default(),
-                });
-                Command::Backup(BackupCommand::FinishTemplate {
-                    job: id,
-                    attempt,
-                    result: Box::default(),
-                    image,
-                })
+                finish_template(job, DISK_BYTES)
             }
-            Step::Finish => Command::Backup(BackupCommand::FinishJob {
-                job: id,
-                attempt,
-                sizes,
-                result: Box::default(),
-            }),
-            Step::Failed(error, is_transient) => Command::Backup(BackupCommand::FailJob {
-                job: id,
-                attempt,
-                error: Box::new(error.clone()),
-                is_transient: *is_transient,
-            }),
+            Step::Finish => finish_job(job, sizes, JobResult::default()),
+            Step::Failed(error, is_transient) => fail_job(job, error.clone(), *is_transient),
         };
         self.propose(Proposer::Job(me, id), command);
         None

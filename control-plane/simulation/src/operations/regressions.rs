@@ -31,32 +31,31 @@ fn change(world: &mut World, change: ReplicaChange) {
         .unwrap();
 }
 
-#[test]
-fn a_dispute_lasts_while_a_copy_of_the_other_side_remains() {
+/// The replicas 1 and 2 have disagreed, replica 3 was added, and 2 was then promoted.
+fn with_promoted_dispute() -> World {
     let mut world = with_volume();
     for step in [
         ReplicaChange::Report(1, TIE),
         ReplicaChange::SetWanted(3),
         ReplicaChange::Promote(2),
-        ReplicaChange::Discard(1),
     ] {
         change(&mut world, step);
         world.recover();
     }
+    world
+}
+
+#[test]
+fn a_dispute_lasts_while_a_copy_of_the_other_side_remains() {
+    let mut world = with_promoted_dispute();
+    change(&mut world, ReplicaChange::Discard(1));
+    world.recover();
     assert!(replication(&volume(&world)).replica(2).unwrap().is_disputed);
 }
 
 #[test]
 fn a_copy_inherits_the_dispute_of_a_source_that_drops_out() {
-    let mut world = with_volume();
-    for step in [
-        ReplicaChange::Report(1, TIE),
-        ReplicaChange::SetWanted(3),
-        ReplicaChange::Promote(2),
-    ] {
-        change(&mut world, step);
-        world.recover();
-    }
+    let mut world = with_promoted_dispute();
     let before = replication(&volume(&world)).clone();
     assert!(!before.replica(3).unwrap().is_disputed);
     let dropped = WriterReport::Drop {

@@ -3,18 +3,19 @@
 use godwit_control_plane::state::Cancellation;
 use godwit_control_plane::workload::change_of;
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, BootTest, Command, FailoverPolicy, Guest, GuestCommand,
-    GuestControl, Labels, MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NewGuest,
-    NodeCommand, OperationRecord, OperationType as Type, PlannedVolume, RebalanceCommand,
-    RebalanceMove, ReplicaChange, ResourceCommand, Task,
+    AbortCause, BackupCommand, BootTest, Command, Guest, GuestCommand, GuestControl,
+    MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NodeCommand, OperationRecord,
+    OperationType as Type, PlannedVolume, RebalanceCommand, RebalanceMove, ReplicaChange,
+    ResourceCommand, Task,
 };
-use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId, OperationId, RebalanceId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, RebalanceId};
 use godwit_proto::migrate::Terms;
 
 use super::files::{replica_command, replication};
-use super::setup::{DISK_BYTES, NODES, POOLS, TARGET, VMS};
-use super::vms::{abort, control};
+use super::setup::{DISK_BYTES, NODES, POOLS, VMS};
+use super::vms::abort;
 use super::world::{Proposer, World};
+use crate::commands::{TARGET, control, create_job, new_guest, start, stop, uncordon};
 
 const MAX_DISKS: usize = 3;
 /// Long enough for a lease to expire.
@@ -24,22 +25,6 @@ const FAILOVER_OUTAGE_S: u64 = 8;
 pub(super) fn modeled_types() -> impl Iterator<Item = Type> {
     let all = Type::ALL.iter().copied();
     all.filter(|kind| !matches!(kind, Type::StandbySeeding | Type::CaReplacement))
-}
-
-pub(super) const fn start(guest: GuestId, node: NodeId) -> Command {
-    Command::Guest(GuestCommand::Start {
-        guest,
-        node,
-        expected: None,
-        use_reserve: false,
-    })
-}
-
-pub(super) const fn stop(guest: GuestId) -> Command {
-    Command::Guest(GuestCommand::Stop {
-        guest,
-        expected: None,
-    })
 }
 
 impl World {
@@ -72,22 +57,8 @@ impl World {
             self.state.snapshots_of(guest).map(|one| one.id),
         ));
         let (migration, target) = (MigrationId::from_bytes(id), TARGET);
-        let job = |task| {
-            Command::Backup(BackupCommand::CreateJob(
-                JobId::from_bytes(id),
-                Box::new(task),
-            ))
-        };
-        let new = NewGuest {
-            id: GuestId::from_bytes(id),
-            name: name.clone(),
-            labels: Labels::none(),
-            template: vm.template.clone(),
-            failover: FailoverPolicy::Never,
-            options: Default::default(),
-            tuning: Default::default(),
-            details: Default::default(),
-        };
+        let job = |task| create_job(id, task);
+        let new = new_guest(id, name.clone(), vm.template.clone());
         let disks = vec![
             PlannedVolume {
                 pool: POOLS[0],
@@ -265,7 +236,7 @@ impl World {
     }
 
     pub(super) fn uncordon(&mut self, node: NodeId) -> Option<()> {
-        self.ask(Command::Node(NodeCommand::Uncordon { node, plan: None }))
+        self.ask(uncordon(node))
     }
 
     pub(super) fn random_request(&mut self) -> Option<()> {

@@ -2,20 +2,21 @@
 
 use std::rc::Rc;
 
-use godwit_control_plane::workload::{Random, Size, Workload};
+use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FeatureLevel, GuestCommand,
-    GuestTemplate, Labels, NewGuest, NodeCommand, NodeReport, PoolChange, PoolKind, PoolStatus,
-    RaiseLevel, ReplicaChange, ResourceCommand, TargetAccess, VolumeAttachment, VolumeContent,
+    ClusterCommand, Command, CpuChoice, Desired, FeatureLevel, GuestCommand, GuestTemplate, Labels,
+    NewGuest, NodeCommand, NodeReport, PoolChange, PoolKind, PoolStatus, RaiseLevel, ReplicaChange,
+    ResourceCommand, VolumeAttachment, VolumeContent,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::hardware::HardwareOptions;
-use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
+use godwit_proto::id::{GuestId, NodeId, PoolId, VolumeId};
 use godwit_proto::pc::MachineType;
 
 use super::files::{Content, File, replica_command};
 use super::world::World;
+use crate::commands::{empty_cluster, put_target};
 
 pub(super) const NODES: [NodeId; 4] = [node(0), node(1), node(2), node(3)];
 pub(super) const NODE_WITHOUT_TPM: NodeId = NODES[0];
@@ -27,13 +28,7 @@ pub(super) const VMS: [GuestId; 2] = [
     GuestId::from_bytes([0xa0; 16]),
     GuestId::from_bytes([0xa1; 16]),
 ];
-pub(super) const TARGET: TargetId = TargetId::from_bytes([1; 16]);
 pub(super) const DISK_BYTES: u64 = 1 << 30;
-const EMPTY: Size = Size {
-    nodes: 0,
-    guests: 0,
-    services: 0,
-};
 
 const fn node(index: u8) -> NodeId {
     NodeId::from_bytes([index + 1; 16])
@@ -52,30 +47,18 @@ pub(super) fn raise(level: FeatureLevel) -> Command {
 
 impl World {
     pub(super) fn new(level: FeatureLevel, seed: u64) -> Self {
-        let mut workload = Workload::new(EMPTY, 1);
+        let mut workload = empty_cluster();
         let settings = Desired {
             lease: crate::LEASE,
             ..workload.state.settings().unchanged()
         };
-        let access = Box::new(TargetAccess {
-            location: "/backups".into(),
-            endpoint: None,
-            region: None,
-            repository: "1".into(),
-            secret_digest: [0; 32],
-        });
         let mut commands = vec![
             raise(level),
             Command::Cluster(ClusterCommand::Configure {
                 settings,
                 expected: None,
             }),
-            Command::Backup(BackupCommand::PutTarget {
-                id: TARGET,
-                name: "offsite".into(),
-                access,
-                expected: None,
-            }),
+            put_target("offsite"),
         ];
         for (id, name) in POOLS.into_iter().zip(["first", "second"]) {
             commands.push(Command::Resource(ResourceCommand::CreatePool {
@@ -178,7 +161,7 @@ impl World {
             .map(|nodes| self.create_disk(nodes).unwrap())
             .collect();
         self.recover();
-        let model = Workload::new(EMPTY, 1).guest();
+        let model = empty_cluster().guest();
         let mut template = GuestTemplate {
             vcpus: 1,
             hardware: HardwareOptions {

@@ -12,6 +12,7 @@ use super::checks::Violation;
 use super::files::replication;
 use super::setup::NODE_WITHOUT_TPM;
 use super::world::{Proposer, World};
+use crate::commands::control;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Process {
@@ -27,14 +28,6 @@ pub(super) fn abort(migration: MigrationId, cause: AbortCause) -> Command {
         migration,
         cause,
         error: CodedError::new(ErrorCode::Cancelled, "interrupted"),
-    })
-}
-
-pub(super) fn control(guest: GuestId, control: GuestControl) -> Command {
-    Command::Guest(GuestCommand::Control {
-        guest,
-        control: Box::new(control),
-        expected: None,
     })
 }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use godwit_proto::cluster::{ReplicaChange, SyncState, Volume, VolumeReplica, WriterReport};
 
 use super::checks::Violation;
-use super::files::{File, replica_command, replication};
+use super::files::{File, replication};
 use super::vms::Process;
-use super::world::{Proposer, World};
+use super::world::World;
 
 const DROP_AFTER_S: u64 = 2;
 const RESTART_DELAY_S: u64 = 10;
@@ -53,10 +53,17 @@ impl World {
     }
 
     fn report(&mut self, volume: &Volume, term: u64, report: WriterReport) {
-        self.propose(
-            Proposer::Node,
-            replica_command(volume.id, ReplicaChange::Report(term, report)),
-        );
+        self.propose_change(volume, ReplicaChange::Report(term, report));
+    }
+
+    fn report_drop(&mut self, volume: &Volume, peer: &VolumeReplica, reason: &str) {
+        let found = replication(volume);
+        let report = WriterReport::Drop {
+            replica: peer.id,
+            version: found.version,
+            reason: reason.into(),
+        };
+        self.report(volume, found.writer.term, report);
     }
 
     fn store_term(&mut self, volume: &Volume, replica: &VolumeReplica, term: u64) {
@@ -132,7 +139,7 @@ impl World {
         (primary, own): (&VolumeReplica, &File),
         peer: &VolumeReplica,
     ) -> Option<bool> {
-        let (found, is_member, now) = (replication(volume), self.is_member(volume, peer), self.now);
+        let (is_member, now) = (self.is_member(volume, peer), self.now);
         let reason = match self.open(volume, peer) {
             Some(file)
                 if own.generation().is_older_than(file.generation())
@@ -157,15 +164,7 @@ impl World {
             },
         };
         if let Some(reason) = reason.filter(|_| is_member || peer.error.is_none()) {
-            self.report(
-                volume,
-                found.writer.term,
-                WriterReport::Drop {
-                    replica: peer.id,
-                    version: found.version,
-                    reason: reason.into(),
-                },
-            );
+            self.report_drop(volume, peer, reason);
         }
         Some(false)
     }
@@ -187,15 +186,7 @@ impl World {
             && (peer.is_disputed || own.generation().is_older_than(file.generation()))
         {
             if peer.error.is_none() {
-                self.report(
-                    volume,
-                    term,
-                    WriterReport::Drop {
-                        replica: peer.id,
-                        version,
-                        reason: "it has other data".into(),
-                    },
-                );
+                self.report_drop(volume, peer, "it has other data");
             }
             return (!peer.is_discarded)
                 .then(|| self.report(volume, term, WriterReport::Diverged(peer.id)));

@@ -170,7 +170,7 @@ impl World {
             2 | 3 => change_of(guest, |wanted| wanted.vcpus = wanted.vcpus % 3 + 1),
             _ => GuestControl::Resume,
         };
-        crate::hot_plug::command(guest.id, control)
+        crate::commands::control(guest.id, control)
     }
 
     /// Why a VM is not protected, if it should be.

@@ -6,7 +6,7 @@ use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::faults::Fault;
-use crate::tests::{seeds_with, variable};
+use crate::tests::{run_seeds, variable};
 use crate::world::World;
 use crate::{Broken, Setup};
 
@@ -21,14 +21,9 @@ pub(super) fn setup(seed: u64) -> Setup {
     }
 }
 
-fn run_seeds(count: u64, expected: &[&str]) {
+fn assert_reached(count: u64, expected: &[&str]) {
     let chosen = variable("GODWIT_SIM_SEEDS");
-    let seen = seeds_with(
-        variable("GODWIT_SIM_FIRST").unwrap_or(0),
-        chosen.unwrap_or(count),
-        setup,
-    );
-    println!("{seen:#?}");
+    let (_, seen) = run_seeds(count, setup);
     for what in expected {
         assert!(chosen.is_some() || seen.contains_key(what), "no {what}");
     }
@@ -36,7 +31,7 @@ fn run_seeds(count: u64, expected: &[&str]) {
 
 #[test]
 fn no_takeover_contradicts_what_a_client_has_seen() {
-    run_seeds(
+    assert_reached(
         SEEDS,
         &[
             "takeovers that undo writes",
@@ -50,7 +45,7 @@ fn no_takeover_contradicts_what_a_client_has_seen() {
 #[test]
 #[ignore = "takes minutes"]
 fn no_takeover_contradicts_a_client_in_a_thousand_seeds() {
-    run_seeds(
+    assert_reached(
         1_000,
         &[
             "failed takeovers",

@@ -1,0 +1,127 @@
+//! The commands that both simulations propose, with the options that neither of them varies.
+
+use godwit_control_plane::workload::{Size, Workload};
+use godwit_proto::cluster::{
+    BackupCommand, Command, FailoverPolicy, GuestCommand, GuestControl, GuestTemplate,
+    ImageContent, Job, JobResult, Labels, NewGuest, NodeCommand, TargetAccess, Task,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{GuestId, JobId, NodeId, TargetId};
+
+pub(super) const TARGET: TargetId = TargetId::from_bytes([1; 16]);
+
+/// A cluster without nodes and VMs.
+pub(super) fn empty_cluster() -> Workload {
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    Workload::new(size, 1)
+}
+
+pub(super) fn put_target(name: &str) -> Command {
+    let access = Box::new(TargetAccess {
+        location: "/backups".into(),
+        endpoint: None,
+        region: None,
+        repository: "1".into(),
+        secret_digest: [0; 32],
+    });
+    Command::Backup(BackupCommand::PutTarget {
+        id: TARGET,
+        name: name.into(),
+        access,
+        expected: None,
+    })
+}
+
+/// A VM without failover.
+pub(super) fn new_guest(id: [u8; 16], name: String, template: GuestTemplate) -> NewGuest {
+    NewGuest {
+        id: GuestId::from_bytes(id),
+        name,
+        labels: Labels::none(),
+        template,
+        failover: FailoverPolicy::Never,
+        options: Default::default(),
+        tuning: Default::default(),
+        details: Default::default(),
+    }
+}
+
+pub(super) const fn start(guest: GuestId, node: NodeId) -> Command {
+    Command::Guest(GuestCommand::Start {
+        guest,
+        node,
+        expected: None,
+        use_reserve: false,
+    })
+}
+
+pub(super) const fn stop(guest: GuestId) -> Command {
+    Command::Guest(GuestCommand::Stop {
+        guest,
+        expected: None,
+    })
+}
+
+pub(super) fn control(guest: GuestId, control: GuestControl) -> Command {
+    Command::Guest(GuestCommand::Control {
+        guest,
+        control: Box::new(control),
+        expected: None,
+    })
+}
+
+pub(super) const fn uncordon(node: NodeId) -> Command {
+    Command::Node(NodeCommand::Uncordon { node, plan: None })
+}
+
+pub(super) fn create_job(id: [u8; 16], task: Task) -> Command {
+    Command::Backup(BackupCommand::CreateJob(
+        JobId::from_bytes(id),
+        Box::new(task),
+    ))
+}
+
+pub(super) const fn create_test_vm(job: &Job, sizes: Vec<u64>) -> Command {
+    Command::Backup(BackupCommand::CreateTestVm {
+        job: job.id,
+        attempt: job.attempt,
+        sizes,
+    })
+}
+
+pub(super) fn finish_job(job: &Job, sizes: Vec<u64>, result: JobResult) -> Command {
+    Command::Backup(BackupCommand::FinishJob {
+        job: job.id,
+        attempt: job.attempt,
+        sizes,
+        result: Box::new(result),
+    })
+}
+
+pub(super) fn finish_template(job: &Job, size_bytes: u64) -> Command {
+    let image = Box::new(ImageContent {
+        size_bytes,
+        digest: [0; 32],
+        startup: None,
+        provisioning: Default::default(),
+    });
+    Command::Backup(BackupCommand::FinishTemplate {
+        job: job.id,
+        attempt: job.attempt,
+        result: Box::default(),
+        image,
+    })
+}
+
+pub(super) fn fail_job(job: &Job, error: CodedError, is_transient: bool) -> Command {
+    Command::Backup(BackupCommand::FailJob {
+        job: job.id,
+        attempt: job.attempt,
+        error: Box::new(error),
+        is_transient,
+    })
+}
