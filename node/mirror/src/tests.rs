@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -22,42 +23,59 @@ const SIZE: u64 = (20 << 20) + 512;
 const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
 pub(crate) fn files(replica: u64) -> (ReplicaFiles, File) {
+    let files = empty_files(replica, SIZE, 0xff);
+    let data = files.data.try_clone().unwrap();
+    (files, data)
+}
+
+/// The files of a replica without data. Each byte of its marks is `marks`.
+pub(crate) fn empty_files(replica: u64, size_bytes: u64, marks: u8) -> ReplicaFiles {
     let [data, metadata] = [(); 2].map(|()| tempfile::tempfile().unwrap());
-    data.set_len(SIZE).unwrap();
+    data.set_len(size_bytes).unwrap();
     let header = ReplicaHeader {
         node: NODE,
         replica,
-        size_bytes: SIZE,
+        size_bytes,
         inode: 1,
         term: 0,
         seal: 0,
         generation: Default::default(),
         file_id: 0,
     };
-    metadata
-        .write_all_at(&header.encode_file(&[0xff]), 0)
-        .unwrap();
-    (
-        ReplicaFiles {
-            data: data.try_clone().unwrap(),
-            guest_data: data.try_clone().unwrap(),
-            metadata,
-        },
+    let content = header.encode_file(&vec![marks; header.marks_bytes()]);
+    metadata.write_all_at(&content, 0).unwrap();
+    ReplicaFiles {
+        guest_data: data.try_clone().unwrap(),
         data,
-    )
+        metadata,
+    }
+}
+
+/// A volume whose second replica is new.
+pub(crate) fn two_replicas() -> Replication {
+    let (pool, now) = (PoolId::from_bytes([2; 16]), Timestamp::from_millis(0));
+    let mut view = Replication::new(NODE, pool, 2, now);
+    view.replicas.push(VolumeReplica::new(2, NODE, pool, now));
+    view
+}
+
+/// The mirror of a VM that boots on `files`.
+pub(crate) fn boot(order: &Order, files: ReplicaFiles) -> Arc<Mirror> {
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    mirror
+}
+
+fn has_admission(mirror: &Mirror, order: &Order) -> bool {
+    let reports = mirror.handle(order.clone(), None).reports;
+    reports
+        .iter()
+        .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
 }
 
 /// The server of replica 2, its data, and an order for the writer of term 1.
 pub(crate) fn server() -> (ReplicaProcess, File, Order) {
-    let (pool, now, epoch) = (
-        PoolId::from_bytes([2; 16]),
-        Timestamp::from_millis(0),
-        Some(Epoch::new(1)),
-    );
-    let mut replication = Replication::new(NODE, pool, 2, now);
-    replication
-        .replicas
-        .push(VolumeReplica::new(2, NODE, pool, now));
+    let (mut replication, epoch) = (two_replicas(), Some(Epoch::new(1)));
     (replication.writer.epoch, replication.writer.certificate) =
         (epoch, Some(Network::get().unwrap().certificate()));
     let mut order = Order {
@@ -74,14 +92,8 @@ pub(crate) fn server() -> (ReplicaProcess, File, Order) {
     let process = ReplicaProcess::start(2, UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
     let (files, data) = files(2);
     order.replication.replicas[1].server = process.handle(order.clone(), Some(files)).server;
-    (
-        process,
-        data,
-        Order {
-            files: Some(1),
-            ..order
-        },
-    )
+    order.files = Some(1);
+    (process, data, order)
 }
 
 #[test]
@@ -91,8 +103,7 @@ fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
     primary
         .write_all_at(&vec![1; 5 << 20], SIZE - (5 << 20))
         .unwrap();
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order.clone(), Some(files));
+    let mirror = boot(&order, files);
     let mut count = 0;
     until("the admission is proposed", || {
         count += 1;
@@ -103,11 +114,7 @@ fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
         ] {
             mirror.write(&change, &|| false).unwrap().unwrap();
         }
-        mirror
-            .handle(order.clone(), None)
-            .reports
-            .iter()
-            .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
+        has_admission(&mirror, &order)
     });
     let ticket = mirror.flush(&|| false).unwrap();
     until("the flush completes", || mirror.flushed() >= ticket);
@@ -155,8 +162,7 @@ fn an_enlarged_primary_stays_writable_and_is_not_copied() {
     let (_server, _, order) = server();
     let (files, primary) = files(1);
     primary.set_len(2 * SIZE).unwrap();
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order.clone(), Some(files));
+    let mirror = boot(&order, files);
     mirror.wait_open().unwrap();
     mirror.handle(order, None);
     assert!(mirror.bypass(&[]).is_some());
@@ -169,12 +175,7 @@ fn read(file: &File, offset: u64) -> [u8; 4] {
 }
 
 fn await_admission(mirror: &Mirror, order: &Order) {
-    until("the admission is proposed", || {
-        let reports = mirror.handle(order.clone(), None).reports;
-        reports
-            .iter()
-            .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
-    });
+    until("the admission is proposed", || has_admission(mirror, order));
 }
 
 #[test]
@@ -182,8 +183,7 @@ fn a_hang_is_reported_without_the_lock_and_the_disk_continues_on_the_other_repli
     let (_server, copy, mut order) = server();
     order.may_detach = true;
     let (files, primary) = files(1);
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order.clone(), Some(files));
+    let mirror = boot(&order, files);
     mirror.wait_open().unwrap();
     await_admission(&mirror, &order);
     let set = |order: &mut Order, index: usize, sync| {
@@ -296,8 +296,7 @@ fn replicas_grow_in_the_stream_and_a_flush_waits_for_the_slowest() {
     let (_server, copy, mut order) = server();
     let (files, primary) = files(1);
     let metadata = files.metadata.try_clone().unwrap();
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order.clone(), Some(files));
+    let mirror = boot(&order, files);
     await_admission(&mirror, &order);
     order.replication.replicas[1].sync = SyncState::InSync;
     order.replication.version += 1;
@@ -334,8 +333,7 @@ fn the_end_of_an_enlarged_primary_is_copied_once_the_volume_has_its_size() {
     let (_server, copy, mut order) = server();
     let (files, primary) = files(1);
     primary.write_all_at(b"tail", 2 * SIZE - 4).unwrap();
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order.clone(), Some(files));
+    let mirror = boot(&order, files);
     mirror.wait_open().unwrap();
     // Direct writes of a busy guest never pause.
     let direct = mirror.bypass(&[]).unwrap();
@@ -397,8 +395,7 @@ fn a_target_that_dies_in_the_handover_window_does_not_keep_a_vcpu_waiting() {
         certificate: None,
     });
     view.is_handover_open = true;
-    let mirror = Mirror::new(Start::Boot, None).unwrap();
-    mirror.handle(order, Some(files(1).0));
+    let mirror = boot(&order, files(1).0);
     let ticket = mirror.flush(&|| false).unwrap();
     until("the wait ends", || mirror.is_blocked());
     assert!(mirror.flushed() < ticket);

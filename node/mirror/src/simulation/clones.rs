@@ -94,9 +94,6 @@ fn after_a_crash_the_replicas_are_reported_equal_only_when_they_are() {
             world.cut_power(node);
             world.restore(node);
         }
-        assert!((0..100_000).any(|_| {
-            world.step();
-            world.check_equal_report()
-        }));
+        world.until("a report of equal replicas", World::check_equal_report);
     }
 }

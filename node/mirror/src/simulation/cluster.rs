@@ -9,8 +9,8 @@ use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{
     AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, GuestCommand, GuestControl,
     HardwareReport, Labels, MigrationCommand, MigrationReason, NodeCommand, NodeReport,
-    ObservedState, Owner, PoolKind, RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaServer,
-    Replication, ResourceCommand, VolumeAttachment, Window,
+    ObservedState, Owner, PoolKind, RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaId,
+    ReplicaServer, Replication, ResourceCommand, VolumeAttachment, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, VolumeId};
@@ -112,6 +112,14 @@ pub(super) fn committed_size(log: &Workload) -> u64 {
     log.state.volume(VOLUME).unwrap().size_bytes / SCALE
 }
 
+pub(super) fn control(control: GuestControl) -> Command {
+    Command::Guest(GuestCommand::Control {
+        guest: VM,
+        control: Box::new(control),
+        expected: None,
+    })
+}
+
 impl World {
     fn commit(&mut self, event: &'static str, command: Command) {
         if self.is_traced {
@@ -122,6 +130,11 @@ impl World {
             Err(refusal) if self.is_traced => println!("  rejected: {refusal:?}"),
             Err(_) => {}
         }
+    }
+
+    /// Commits a command that no test counts.
+    fn apply(&mut self, command: Command) {
+        self.commit("other entry", command);
     }
 
     pub(super) fn change(&mut self, change: ReplicaChange) {
@@ -148,13 +161,10 @@ impl World {
 
     pub(super) fn grow(&mut self) {
         let size = committed_size(&self.log) + 1 + self.random.below(20);
-        self.commit(
-            "other entry",
-            Command::Resource(ResourceCommand::GrowVolume {
-                id: VOLUME,
-                size_bytes: size.min(SIZE as u64) * SCALE,
-            }),
-        );
+        self.apply(Command::Resource(ResourceCommand::GrowVolume {
+            id: VOLUME,
+            size_bytes: size.min(SIZE as u64) * SCALE,
+        }));
     }
 
     /// Reports the end of a hardware change, which would block a migration.
@@ -174,12 +184,7 @@ impl World {
             memory_bytes: template.memory_bytes,
             problem: None,
         };
-        let command = GuestCommand::Control {
-            guest: VM,
-            control: Box::new(GuestControl::Report(report)),
-            expected: None,
-        };
-        self.commit("other entry", Command::Guest(command));
+        self.apply(control(GuestControl::Report(report)));
     }
 
     /// Expires a lease at any time, even while the VM keeps running there.
@@ -189,14 +194,11 @@ impl World {
             .lease(node)
             .map(|lease| lease.incarnation)
             .unwrap_or_default();
-        self.commit(
-            "other entry",
-            Command::Node(NodeCommand::LapseLease {
-                node,
-                incarnation,
-                reign: state.reign(),
-            }),
-        );
+        self.apply(Command::Node(NodeCommand::LapseLease {
+            node,
+            incarnation,
+            reign: state.reign(),
+        }));
     }
 
     pub(super) fn migrate(&mut self, target: u8) {
@@ -259,15 +261,12 @@ impl World {
         }
         let (guest, node, state) = (VM, id(node), &self.log.state);
         if self.owner() == Owner::Nobody && !self.keeps_vm_stopped {
-            self.commit(
-                "other entry",
-                Command::Guest(GuestCommand::Start {
-                    guest,
-                    node,
-                    expected: None,
-                    use_reserve: false,
-                }),
-            );
+            self.apply(Command::Guest(GuestCommand::Start {
+                guest,
+                node,
+                expected: None,
+                use_reserve: false,
+            }));
         } else if state.check_fail_over(state.guest(VM).unwrap()).is_ok() {
             let (event, command) = match self.random.one_in(8) {
                 true => ("release", GuestCommand::Release { guest }),
@@ -285,10 +284,7 @@ impl World {
     /// One round of a daemon: takes the committed state, and makes files and processes match it.
     pub(super) fn supervise(&mut self, node: u8) {
         if !self.log.state.holds_lease(id(node)) {
-            self.commit(
-                "other entry",
-                Command::Node(NodeCommand::GrantLease { node: id(node) }),
-            );
+            self.apply(Command::Node(NodeCommand::GrantLease { node: id(node) }));
         }
         let (view, size) = (committed(&self.log).clone(), committed_size(&self.log));
         for replica in view
@@ -297,14 +293,8 @@ impl World {
             .filter(|replica| replica.node == id(node))
         {
             let (_, disk) = self.disks.entry(replica.id).or_insert_with(|| {
-                (
-                    node,
-                    Rc::new(RefCell::new(Disk::for_replica(
-                        replica,
-                        size,
-                        self.random.number(),
-                    ))),
-                )
+                let disk = Disk::for_replica(replica, size, self.random.number());
+                (node, Rc::new(RefCell::new(disk)))
             });
             disk.borrow_mut().length = size;
             if view.unconfirmed.contains(&replica.id) {
@@ -312,11 +302,7 @@ impl World {
                     .push(ReplicaChange::Confirm(replica.id, view.version));
             }
             let files = [(replica.id, Open::new(disk))].into();
-            let running = self
-                .processes
-                .iter()
-                .find(|one| one.serves == Some(replica.id))
-                .map(|one| one.certificate);
+            let running = self.server(replica.id).map(|one| one.certificate);
             let certificate = running.unwrap_or_else(|| {
                 self.spawn(Process {
                     node,
@@ -376,18 +362,14 @@ impl World {
                     .vm_process(node, epoch, true)
                     .map(|process| process.guest.is_some())
                 {
-                    Some(true) => self.commit(
-                        "other entry",
-                        Command::Migration(MigrationCommand::Complete {
-                            migration,
-                            epoch,
-                            receipt: Some("{}".into()),
-                        }),
-                    ),
-                    Some(false) => self.commit(
-                        "other entry",
-                        Command::Migration(MigrationCommand::OpenWindow { migration }),
-                    ),
+                    Some(true) => self.apply(Command::Migration(MigrationCommand::Complete {
+                        migration,
+                        epoch,
+                        receipt: Some("{}".into()),
+                    })),
+                    Some(false) => self.apply(Command::Migration(MigrationCommand::OpenWindow {
+                        migration,
+                    })),
                     None => self.abort(if is_open {
                         AbortCause::TargetGone
                     } else {
@@ -411,6 +393,11 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    pub(super) fn server(&self, replica: ReplicaId) -> Option<&Process> {
+        let mut processes = self.processes.iter();
+        processes.find(|one| one.serves == Some(replica))
     }
 
     /// The process of an epoch, which is started only once.

@@ -7,9 +7,10 @@ use godwit_proto::cluster::{DigestCheck, ReplicaChange, ReplicaId, VolumeReplica
 
 use super::cluster::committed;
 use super::disk::{Disk, INITIAL_SIZE, Open};
+use super::process::Process;
 use super::{NODES, World};
 use crate::rules::digests::{EMPTY, NONE, contribution};
-use crate::rules::{Medium, Replica, Request, Response};
+use crate::rules::{Medium, Replica, Request, Response, Writer};
 
 const SEEDS: u64 = 24;
 
@@ -53,6 +54,12 @@ impl World {
 
     pub(super) fn primary(&self) -> ReplicaId {
         committed(&self.log).writer.replica
+    }
+
+    /// The first replica besides the primary that is in sync.
+    pub(super) fn secondary(&self) -> Option<VolumeReplica> {
+        let mut in_sync = committed(&self.log).in_sync();
+        in_sync.find(|one| one.id != self.primary()).cloned()
     }
 
     /// Ends all processes in an orderly way.
@@ -264,10 +271,7 @@ fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
             world.processes.clear();
             world.connections.clear();
             let flushes = world.events["flush"];
-            assert!((0..100_000).any(|_| {
-                world.step();
-                world.events["flush"] > flushes
-            }));
+            world.until("a flush", |world| world.events["flush"] > flushes);
         }
         // A VM that has started on the newer replica has lost nothing.
         if world.primary() == 2 {
@@ -444,6 +448,11 @@ fn bit_rot_in_a_single_replica_is_reported_also_after_it_was_copied() {
     }
 }
 
+fn writer_of(processes: &mut [Process], term: u64) -> &mut Writer<Open> {
+    let mut writers = processes.iter_mut().filter_map(|one| one.writer.as_mut());
+    writers.find(|one| one.identity().term == term).unwrap()
+}
+
 #[test]
 fn a_write_during_a_scrub_does_not_hide_what_it_has_found() {
     let mut world = World::singles().next().unwrap();
@@ -451,13 +460,7 @@ fn a_write_during_a_scrub_does_not_hide_what_it_has_found() {
     world.rot(world.primary());
     world.change(ReplicaChange::Scrub);
     let (view, now) = (committed(&world.log).clone(), world.now);
-    let mut writers = world
-        .processes
-        .iter_mut()
-        .filter_map(|one| one.writer.as_mut());
-    let writer = writers
-        .find(|writer| writer.identity().term == view.writer.term)
-        .unwrap();
+    let writer = writer_of(&mut world.processes, view.writer.term);
     writer.set_view(&view, None, now);
     // The last job follows the readings.
     while let Some(job) = writer.next_job(now) {
@@ -479,13 +482,7 @@ fn a_canceled_scrub_reports_the_damage_that_it_has_found() {
     world.change(ReplicaChange::Scrub);
     let (view, now) = (committed(&world.log).clone(), world.now);
     world.change(ReplicaChange::CancelScrub);
-    let mut writers = world
-        .processes
-        .iter_mut()
-        .filter_map(|one| one.writer.as_mut());
-    let writer = writers
-        .find(|writer| writer.identity().term == view.writer.term)
-        .unwrap();
+    let writer = writer_of(&mut world.processes, view.writer.term);
     writer.set_view(&view, None, now);
     while let Some(job) = writer.next_job(now) {
         writer.finish_job(job.run(), now);
@@ -551,12 +548,7 @@ fn a_bad_sector_of_the_primary_is_rewritten_while_the_vm_runs() {
     for seed in 0..SEEDS {
         let mut world = World::with_replicas(seed, 2 + (seed / 2 % 2) as u8);
         let (owner, primary) = (world.owner(), world.primary());
-        let data = world
-            .disk(primary)
-            .cached
-            .iter()
-            .position(|byte| *byte != 0);
-        world.disk(primary).bad_sector = data.map(|at| at as u64);
+        world.disk(primary).spoil_first_data();
         if seed % 2 == 0 {
             world.read_interval = 1;
             (0..5000).for_each(|_| world.step());
@@ -575,8 +567,7 @@ fn a_bad_sector_of_the_primary_is_rewritten_while_the_vm_runs() {
 fn a_sector_that_no_replica_can_read_fails_the_primary_or_is_reported() {
     let spoil = |world: &World| {
         for (_, disk) in world.disks.values() {
-            let mut disk = disk.borrow_mut();
-            disk.bad_sector = (0..).find(|at| disk.cached[*at as usize] != 0);
+            disk.borrow_mut().spoil_first_data().unwrap();
         }
     };
     let mut world = World::with_replicas(0, 2);
@@ -626,10 +617,9 @@ fn a_power_cut_right_after_a_first_copy_does_not_spread_bit_rot() {
             world.change(ReplicaChange::SetWanted(3));
             new = 3;
         }
-        assert!((0..100_000).any(|_| {
-            world.step();
+        world.until("the admission", |world| {
             committed(&world.log).in_sync().any(|one| one.id == new)
-        }));
+        });
         let (rotten, other) = if seed % 2 == 0 { (new, 1) } else { (1, new) };
         let other = world.disks[&other].1.clone();
         let intact = other.borrow().durable;

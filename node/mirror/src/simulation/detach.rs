@@ -11,8 +11,7 @@ use crate::rules::HANG_REASON;
 
 impl World {
     pub(super) fn hang(&mut self, node: u8) {
-        let disks = self.disks.values().filter(|(on, _)| *on == node);
-        disks.for_each(|(_, disk)| disk.borrow_mut().is_hung = true);
+        self.disks_on(node).for_each(|mut disk| disk.is_hung = true);
     }
 
     pub(super) fn hang_primary(&mut self) {
@@ -91,14 +90,6 @@ impl World {
 
     fn count(&self, event: &str) -> u64 {
         self.events.get(event).copied().unwrap_or(0)
-    }
-
-    fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let is_reached = (0..100_000).any(|_| {
-            self.step();
-            holds(self)
-        });
-        assert!(is_reached, "never: {what}; {:#?}", committed(&self.log));
     }
 
     /// Waits until the guest has flushed and read without its primary. Returns a replica on which it does.
@@ -217,14 +208,12 @@ fn when_all_disks_hang_the_vm_waits_and_the_last_replica_stays_in_sync() {
             let replica = world.until_detached();
             let view = committed(&world.log);
             let (term, version, reason) = (view.writer.term, view.version, "slow".into());
-            world.change(ReplicaChange::Report(
-                term,
-                WriterReport::Drop {
-                    replica,
-                    version,
-                    reason,
-                },
-            ));
+            let drop = WriterReport::Drop {
+                replica,
+                version,
+                reason,
+            };
+            world.change(ReplicaChange::Report(term, drop));
         }
         (0..NODES).for_each(|node| world.hang(node));
         for _ in 0..100 {

@@ -140,6 +140,13 @@ impl Disk {
         }
     }
 
+    /// Makes the first byte that is not zero unreadable. Returns its offset, if there is one.
+    pub(super) fn spoil_first_data(&mut self) -> Option<u64> {
+        let data = self.cached.iter().position(|byte| *byte != 0);
+        self.bad_sector = data.map(|at| at as u64);
+        self.bad_sector
+    }
+
     /// Ends all faults.
     pub(super) fn recover(&mut self) {
         (self.fault, self.is_hung) = (None, false);

@@ -30,14 +30,6 @@ fn running() -> impl Iterator<Item = World> {
 }
 
 impl World {
-    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) {
-        let has_ended = (0..100_000).any(|_| {
-            self.step();
-            is_done(self)
-        });
-        assert!(has_ended, "{:#?}", committed(&self.log));
-    }
-
     fn has_admission(&self) -> bool {
         committed(&self.log).in_sync().count() > 1
     }
@@ -51,13 +43,15 @@ impl World {
 
     fn copy(&mut self, change: ReplicaChange) -> ReplicaId {
         self.change(change);
-        self.run_until(|world| world.finished_copy().is_some());
+        self.until("the end of the copy", |world| {
+            world.finished_copy().is_some()
+        });
         self.finished_copy().unwrap()
     }
 
     /// Cuts the power at the moment of the admission, and damages the primary.
     fn assert_rot_stays_local(&mut self) {
-        self.run_until(Self::has_admission);
+        self.until("the admission", Self::has_admission);
         let members: Vec<_> = committed(&self.log).in_sync().map(|one| one.id).collect();
         let intact = self.disk(self.primary()).durable;
         (0..NODES).for_each(|node| self.cut_power(node));
@@ -84,10 +78,12 @@ fn an_absent_replica_does_not_preserve_the_marks_of_its_slow_copy() {
     for mut world in sources() {
         let older = world.copy(ReplicaChange::SetWanted(2));
         world.jobs_resume_at = world.now + Duration::from_secs(15);
-        world.run_until(World::has_admission);
+        world.until("the admission", World::has_admission);
         world.nodes[usize::from(world.disks[&older].0)].is_isolated = true;
         world.change(ReplicaChange::SetWanted(3));
-        world.run_until(|world| committed(&world.log).in_sync().any(|one| one.id > older));
+        world.until("a third replica", |world| {
+            committed(&world.log).in_sync().any(|one| one.id > older)
+        });
         world.assert_rot_stays_local();
     }
 }
@@ -109,7 +105,9 @@ fn a_full_primary_does_not_spread_bit_rot() {
         (0..world.random.below(150)).for_each(|_| world.step());
         world.disk(world.primary()).rejects_metadata = true;
         let end = world.now + Duration::from_secs(15);
-        world.run_until(|world| world.now > end || world.has_admission());
+        world.until("15 s or the admission", |world| {
+            world.now > end || world.has_admission()
+        });
         world.disk(world.primary()).rejects_metadata = false;
         world.assert_rot_stays_local();
     }
@@ -120,6 +118,6 @@ fn a_single_replica_can_leave_a_pool_that_has_no_space_for_its_metadata() {
     for mut world in running() {
         let target = world.copy(ReplicaChange::MovePool(POOLS[1]));
         world.disk(world.primary()).rejects_metadata = true;
-        world.run_until(|world| world.primary() == target);
+        world.until("the pool switch", |world| world.primary() == target);
     }
 }

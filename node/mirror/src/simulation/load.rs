@@ -6,17 +6,15 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use godwit_proto::cluster::{
-    ReplicaServer, Replication, SyncState, VolumeReplica, VolumeWriter, WriterReport,
-};
-use godwit_proto::id::{Epoch, NodeId, Timestamp};
+use godwit_proto::cluster::{ReplicaServer, Replication, SyncState, VolumeWriter, WriterReport};
+use godwit_proto::id::Epoch;
 
-use super::cluster::POOLS;
 use super::disk::{Disk, INITIAL_SIZE, Open};
 use crate::rules::{
     Amount, Change, DirtyWindow, HEARTBEAT_INTERVAL, LinkEvent, RECEIPT, Replica, Request,
     Response, Weight, Writer,
 };
+use crate::tests::two_replicas;
 
 const MS: Duration = Duration::from_millis(1);
 /// The primary's time for one write.
@@ -78,19 +76,11 @@ struct Load {
 impl Load {
     /// The replica's disk is `factor` times slower than the primary's. The windows have had time to adapt.
     fn new(factor: u32) -> Self {
-        let (node, time, now) = (
-            NodeId::from_bytes([1; 16]),
-            Timestamp::from_millis(0),
-            Duration::ZERO,
-        );
-        let mut view = Replication::new(node, POOLS[0], 2, time);
-        view.replicas.push(VolumeReplica {
-            sync: SyncState::InSync,
-            server: Some(ReplicaServer {
-                address: "127.0.0.1:1".into(),
-                certificate: [2; 32],
-            }),
-            ..VolumeReplica::new(2, node, POOLS[0], time)
+        let (mut view, now) = (two_replicas(), Duration::ZERO);
+        view.replicas[1].sync = SyncState::InSync;
+        view.replicas[1].server = Some(ReplicaServer {
+            address: "127.0.0.1:1".into(),
+            certificate: [2; 32],
         });
         (view.writer.epoch, view.writer.certificate) = (Some(Epoch::new(1)), Some([1; 32]));
         let [primary, replica] = [1, 2].map(|seed| {

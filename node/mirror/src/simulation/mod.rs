@@ -20,7 +20,7 @@ mod process;
 mod saved_blocks;
 mod standby;
 
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -169,6 +169,16 @@ impl World {
         assert_eq!(contents.len(), 1, "the replicas differ");
     }
 
+    /// Takes at least one step, and more until the condition holds.
+    #[track_caller]
+    fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
+        let is_reached = (0..100_000).any(|_| {
+            self.step();
+            holds(self)
+        });
+        assert!(is_reached, "never: {what}; {:#?}", committed(&self.log));
+    }
+
     fn step(&mut self) {
         self.now += Duration::from_millis(self.random.below(3));
         let (node, pick) = (
@@ -221,11 +231,6 @@ impl World {
         if self.is_traced {
             println!("{:?} disturbance {kind} on n{node}", self.now);
         }
-        let disks = self
-            .disks
-            .values()
-            .filter(|(on, _)| *on == node)
-            .map(|(_, disk)| disk.borrow_mut());
         match kind {
             0 | 1 => self.cut_power(node),
             2 if self.random.one_in(3) => {
@@ -244,9 +249,9 @@ impl World {
                 .iter_mut()
                 .filter(|_| self.random.one_in(2))
                 .for_each(Connection::close),
-            9 => disks.for_each(|mut disk| disk.fault = Some(ErrorKind::Other)),
-            10 => disks.for_each(|mut disk| disk.fault = Some(ErrorKind::StorageFull)),
-            11 => disks.for_each(|mut disk| disk.write_back()),
+            9 => self.fail_disks(node, ErrorKind::Other),
+            10 => self.fail_disks(node, ErrorKind::StorageFull),
+            11 => self.disks_on(node).for_each(|mut disk| disk.write_back()),
             12 => self.expire_lease(node),
             13..16 => self.now += Duration::from_secs(self.random.below(15)),
             16..21 => self.migrate(node),
@@ -266,21 +271,25 @@ impl World {
         }
     }
 
+    fn disks_on(&self, node: u8) -> impl Iterator<Item = RefMut<'_, Disk>> {
+        let disks = self.disks.values().filter(move |(on, _)| *on == node);
+        disks.map(|(_, disk)| disk.borrow_mut())
+    }
+
+    fn fail_disks(&self, node: u8, kind: ErrorKind) {
+        self.disks_on(node)
+            .for_each(|mut disk| disk.fault = Some(kind));
+    }
+
     fn cut_power(&mut self, node: u8) {
         self.note("power cut");
         self.processes.retain(|one| one.node != node);
-        self.disks
-            .values()
-            .filter(|(on, _)| *on == node)
-            .for_each(|(_, disk)| disk.borrow_mut().cut_power());
+        self.disks_on(node).for_each(|mut disk| disk.cut_power());
         self.nodes[usize::from(node)].is_off = true;
     }
 
     fn restore(&mut self, node: u8) {
-        self.disks
-            .values()
-            .filter(|(on, _)| *on == node)
-            .for_each(|(_, disk)| disk.borrow_mut().recover());
+        self.disks_on(node).for_each(|mut disk| disk.recover());
         let node = &mut self.nodes[usize::from(node)];
         (node.is_off, node.has_no_daemon, node.is_isolated) = (false, false, false);
     }
@@ -339,15 +348,9 @@ impl World {
         };
         let is_clean = |id| {
             self.disks.get(&id).is_some_and(|(_, disk)| {
-                disk.borrow().size == committed_size(&self.log)
-                    && (view.wanted == 1
-                        || disk
-                            .borrow()
-                            .metadata
-                            .marks
-                            .0
-                            .iter()
-                            .all(|marks| *marks == 0))
+                let disk = disk.borrow();
+                disk.size == committed_size(&self.log)
+                    && (view.wanted == 1 || disk.metadata.marks.0.iter().all(|marks| *marks == 0))
             })
         };
         self.processes
@@ -441,21 +444,8 @@ fn a_scrub_rewrites_what_a_replica_cannot_read() {
     world.write_interval = 1;
     (0..STEPS).for_each(|_| world.step());
     world.recover();
-    let view = committed(&world.log);
-    let copy = world.disks[&view
-        .in_sync()
-        .find(|one| one.id != view.writer.replica)
-        .unwrap()
-        .id]
-        .1
-        .clone();
-    let sector = copy
-        .borrow()
-        .cached
-        .iter()
-        .position(|byte| *byte != 0)
-        .unwrap();
-    copy.borrow_mut().bad_sector = Some(sector as u64);
+    let copy = world.disks[&world.secondary().unwrap().id].1.clone();
+    copy.borrow_mut().spoil_first_data().unwrap();
     world.change(ReplicaChange::Scrub);
     world.recover();
     assert_eq!(copy.borrow().bad_sector, None);

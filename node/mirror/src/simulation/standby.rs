@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use godwit_control_plane::workload::Random;
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, GuestCommand, GuestControl, ReplicaChange, StandbyChange,
-    StandbyCommand,
+    FailoverPolicy, GuestControl, ReplicaChange, StandbyChange, StandbyCommand,
 };
 use godwit_proto::id::{Epoch, NodeId};
 
 use super::World;
-use super::cluster::{VM, committed, id, number};
+use super::cluster::{VM, committed, control, id, number};
 use super::disk::{Content, Disk, INITIAL_SIZE, Open};
 use super::network::Connection;
 use super::process::Process;
@@ -30,13 +29,10 @@ impl World {
             node,
             change,
         });
-        let control = Box::new(GuestControl::Standby(command));
-        let command = GuestCommand::Control {
-            guest: VM,
-            control,
-            expected: None,
-        };
-        self.log.apply(Command::Guest(command)).ok().map(drop)
+        self.log
+            .apply(control(GuestControl::Standby(command)))
+            .ok()
+            .map(drop)
     }
 
     fn vm_writer(&mut self) -> &mut Writer<Open> {
@@ -75,7 +71,7 @@ impl World {
     /// Arms a standby, and lets it take over after a fault. Returns how that has ended.
     fn lose_primary(&mut self) -> Option<&'static str> {
         let view = committed(&self.log).clone();
-        let copy = view.in_sync().find(|one| one.id != view.writer.replica)?;
+        let copy = self.secondary()?;
         let (old, new) = (number(view.primary()?.node), number(copy.node));
         self.supervise(old);
         let epoch = self.log.state.guest(VM)?.ownership.highest.next();
@@ -114,11 +110,7 @@ impl World {
             .iter_mut()
             .filter(|one| one.link.replica == copy.id);
         served.for_each(Connection::time_out);
-        let server = self
-            .processes
-            .iter()
-            .find(|one| one.serves == Some(copy.id))
-            .unwrap();
+        let server = self.server(copy.id).unwrap();
         let term = self.disk(copy.id).metadata.term;
         let Some(entries) = server.undo.take().into_entries(term, rewind.checkpoint) else {
             assert!(fault <= 1, "the undo log was lost without a cause");
@@ -196,17 +188,9 @@ fn a_lost_undo_log_fails_the_barrier_but_not_the_replica_or_the_next_standby() {
         world.change(ReplicaChange::SetWanted(2));
         world.write_for(500);
         world.recover();
-        let view = committed(&world.log).clone();
-        let copy = view
-            .in_sync()
-            .find(|one| one.id != view.writer.replica)
-            .unwrap();
+        let copy = world.secondary().unwrap();
         world.protect(copy.node).unwrap();
-        let server = world
-            .processes
-            .iter()
-            .find(|one| one.serves == Some(copy.id));
-        server.unwrap().undo.borrow_mut().lose(loss);
+        world.server(copy.id).unwrap().undo.borrow_mut().lose(loss);
         world.write_interval = 1;
         let failure = (10..5000).find_map(|checkpoint| {
             world.step();

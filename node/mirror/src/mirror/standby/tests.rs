@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use super::*;
 use crate::control::{Order, ReplicaFiles};
 use crate::rules::{Change, Medium, Request, UndoRequest};
-use crate::tests::{files, server};
+use crate::tests::{boot, files, server};
 use crate::{ReplicaProcess, Start};
 
 const STANDBY: NodeId = NodeId::from_bytes([9; 16]);
@@ -54,14 +54,11 @@ impl Volume {
         let status = server.handle(order.clone(), Some(reopen(&copy)));
         let replica = &mut order.replication.replicas[1];
         (replica.node, replica.sync, replica.server) = (STANDBY, SyncState::InSync, status.server);
-        let primary = Mirror::new(Start::Boot, None).unwrap();
-        primary.handle(
-            Order {
-                files: Some(1),
-                ..order.clone()
-            },
-            Some(files(1).0),
-        );
+        let for_primary = Order {
+            files: Some(1),
+            ..order.clone()
+        };
+        let primary = boot(&for_primary, files(1).0);
         primary.wait_open().unwrap();
         let volume = Self {
             primary,

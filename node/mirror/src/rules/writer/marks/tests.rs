@@ -1,52 +1,26 @@
-use std::os::unix::fs::FileExt;
-
-use godwit_proto::cluster::{Replication, VolumeReplica};
-use godwit_proto::id::{NodeId, PoolId, Timestamp};
-use godwit_proto::replica_file::{REGION_BYTES, ReplicaHeader};
+use godwit_proto::replica_file::REGION_BYTES;
 
 use super::*;
-use crate::control::ReplicaFiles;
 use crate::files::{Files, LockedFiles};
 use crate::rules::Change;
 use crate::rules::compare::digest;
 use crate::rules::digests::Digests;
 use crate::rules::sparse::SparseChunk;
+use crate::tests::{empty_files, two_replicas};
 use crate::wire::Frame;
 
 /// 1 TiB, whose marks take two pages.
 const REGIONS: u64 = 1 << 16;
-const NODE: NodeId = NodeId::from_bytes([1; 16]);
 const NOW: Duration = Duration::ZERO;
 
 /// An empty replica without marks.
 fn replica() -> Replica<LockedFiles> {
-    let [data, metadata] = [(); 2].map(|()| tempfile::tempfile().unwrap());
-    let header = ReplicaHeader {
-        node: NODE,
-        replica: 1,
-        size_bytes: REGIONS * REGION_BYTES,
-        inode: 1,
-        term: 0,
-        seal: 0,
-        generation: Default::default(),
-        file_id: 0,
-    };
-    data.set_len(header.size_bytes).unwrap();
-    let content = header.encode_file(&vec![0; header.marks_bytes()]);
-    metadata.write_all_at(&content, 0).unwrap();
-    let files = Files::new(ReplicaFiles {
-        guest_data: data.try_clone().unwrap(),
-        data,
-        metadata,
-    });
+    let files = Files::new(empty_files(1, REGIONS * REGION_BYTES, 0));
     Replica::open(files.try_lock().unwrap().unwrap(), 1).unwrap()
 }
 
 fn writer() -> Writer<LockedFiles> {
-    let (pool, at) = (PoolId::from_bytes([2; 16]), Timestamp::from_millis(0));
-    let mut view = Replication::new(NODE, pool, 2, at);
-    view.replicas.push(VolumeReplica::new(2, NODE, pool, at));
-    let mut writer = Writer::new(replica(), &view, [0; 32], 0, 0, NOW).unwrap();
+    let mut writer = Writer::new(replica(), &two_replicas(), [0; 32], 0, 0, NOW).unwrap();
     writer.peers[0].stage = Stage::Synced;
     writer
 }
