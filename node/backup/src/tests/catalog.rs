@@ -47,11 +47,7 @@ fn damage_snapshot(store: &dyn Store, name: &str) -> Result<(), Error> {
 fn lose_both(store: &dyn Store, name: &str) -> Result<(), Error> {
     let path = format!("catalog/{name}");
     lose_snapshot(store, name).and(store.remove(&path))?;
-    Err(Error::Io {
-        operation: "write",
-        path,
-        source: std::io::ErrorKind::NotFound.into(),
-    })
+    Err(io_error("write", &path, ErrorKind::NotFound))
 }
 
 fn lose_locks(store: &dyn Store, _: &str) -> Result<(), Error> {
@@ -94,8 +90,7 @@ fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
     }
     for fault in [damage_snapshot, lose_locks] {
         failed_backup(&repository, "snapshots/", fault);
-        let pruned = repository.prune(NO_LOSS, &|_, _| {});
-        assert!(matches!(pruned, Err(Error::NeedsRepair(_))));
+        assert!(needs_repair(&repository));
     }
 }
 
@@ -111,9 +106,8 @@ fn a_snapshot_that_is_lost_while_a_verification_copies_it_is_reported() {
         folder: "catalog/",
         fault: lose_snapshot,
     });
-    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
-    verify();
-    assert_eq!(ids(&verify().absent), [lost]);
+    verify(&repository);
+    assert_eq!(ids(&verify(&repository).absent), [lost]);
 }
 
 #[test]
@@ -129,20 +123,26 @@ fn jobs_warn_while_a_target_allows_no_catalog() {
     store.denied.lock().unwrap().push("write catalog/");
     let committed = back_up();
     assert!(committed.warning.unwrap().contains("permission denied"));
-    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
-    assert!(verify().catalog_warning.is_some());
-    let pruned = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+    assert!(verify(&repository).catalog_warning.is_some());
+    let pruned = prune(&repository);
     assert!(pruned.catalog_warning.is_some());
     store.denied.lock().unwrap().push("write ");
-    assert!(verify().catalog_warning.is_some(), "without a lock");
+    assert!(
+        verify(&repository).catalog_warning.is_some(),
+        "without a lock"
+    );
 
     store.denied.lock().unwrap().clear();
-    assert_eq!(verify().catalog_warning, None);
+    assert_eq!(verify(&repository).catalog_warning, None);
     let copies = repository.ids(Folder::Catalog).unwrap();
     assert!(copies.contains(&committed.snapshot.id));
     assert_eq!(back_up().warning, None);
     store.denied.lock().unwrap().push("write ");
-    assert_eq!(verify().catalog_warning, None, "no copy is missing");
+    assert_eq!(
+        verify(&repository).catalog_warning,
+        None,
+        "no copy is missing"
+    );
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn the_deletion_of_the_last_backup_does_not_explain_the_loss_of_a_later_one() {
     let tree = repository.snapshot(lost).unwrap().tree;
     lose_snapshot(&*repository.store, &lost.to_string()).unwrap();
 
-    let pruned = repository.prune(NO_LOSS, &|_, _| {});
+    let pruned = try_prune(&repository);
     assert!(matches!(pruned, Err(Error::NeedsRepair(_))), "{pruned:?}");
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let (recovered, _) = repository.snapshots().unwrap();
@@ -203,10 +203,7 @@ fn a_prune_with_a_read_only_catalog_reports_an_absent_backup() {
     lose_snapshot(&*store, &lost.to_string()).unwrap();
     store.put(EMPTIED, &[]).unwrap();
     *store.denied.lock().unwrap() = vec!["write catalog/", "remove catalog/"];
-    assert_eq!(
-        ids(&repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent),
-        [lost]
-    );
+    assert_eq!(ids(&prune(&repository).absent), [lost]);
 }
 
 #[test]
@@ -221,12 +218,11 @@ fn a_backup_that_vanishes_with_its_data_is_reported_until_its_copy_is_removed() 
             repository.store.remove(&folder.path(*id)).unwrap();
         }
     }
-    let verify = || repository.verify(|_| true, &|_, _| {}).unwrap();
     let lost = [lost];
-    assert_eq!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().erased, lost);
-    assert_eq!(verify().erased, lost);
+    assert_eq!(prune(&repository).erased, lost);
+    assert_eq!(verify(&repository).erased, lost);
     repository.remove_copies(&[lost[0].id]).unwrap();
-    assert!(verify().erased.is_empty());
+    assert!(verify(&repository).erased.is_empty());
 }
 
 #[test]
@@ -266,13 +262,11 @@ fn a_prune_spares_a_lost_backup_whose_files_return_in_any_order() {
             repository.forget(sharing).unwrap();
         }
         let has_lost = !repository.missing(expected).unwrap().lost.is_empty();
-        let _ = repository.prune(
-            PruneOptions {
-                has_lost,
-                is_forced,
-            },
-            &|_, _| {},
-        );
+        let options = PruneOptions {
+            has_lost,
+            is_forced,
+        };
+        let _ = repository.prune(options, &|_, _| {});
         for (path, content) in late {
             store.put(path, &content).unwrap();
         }
@@ -385,7 +379,7 @@ fn the_data_of_backups_without_snapshot_and_copy_outlasts_a_backup_and_a_prune()
         }
         assert_eq!(repository.missing(last.clone()).unwrap().lost, last);
         back_up_small(&repository, 3);
-        repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+        prune(&repository);
         let repaired = repository.repair(Id::default(), &|_, _| {}).unwrap();
         assert_eq!((repaired.selected, repaired.affected.len()), (3, 0));
         assert_eq!(repository.missing(last).unwrap(), Missing::default());
@@ -401,10 +395,7 @@ fn the_deletion_of_the_last_backup_is_recorded_before_it_happens() {
     // As if the power had failed right after the removal.
     store.denied.lock().unwrap().clear();
     lose_both(&*store, &id.to_string()).unwrap_err();
-    assert_eq!(
-        repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
-        0
-    );
+    assert_eq!(prune(&repository).stored_bytes, 0);
 }
 
 #[test]
@@ -416,14 +407,8 @@ fn the_record_of_a_thousand_deleted_backups_fits_in_one_block() {
     });
     assert!(one + 999 * (two - one) <= 4096, "{one}, then {two} bytes");
     for _ in 0..2 {
-        assert_eq!(
-            repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent.len(),
-            2
-        );
+        assert_eq!(prune(&repository).absent.len(), 2);
     }
     let repository = repository.with_catalog(false);
-    assert_eq!(
-        repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
-        0
-    );
+    assert_eq!(prune(&repository).stored_bytes, 0);
 }

@@ -29,6 +29,13 @@ enum Fault {
     Unreadable,
 }
 
+const FAULTS: [Fault; 4] = [
+    Fault::Missing,
+    Fault::Truncated,
+    Fault::Altered,
+    Fault::Unreadable,
+];
+
 /// A directory with bad sectors, and with a policy.
 pub(super) struct Faulty {
     inner: Arc<dyn Store>,
@@ -54,18 +61,9 @@ impl Faulty {
 
     fn check(&self, operation: &'static str, path: &str) -> Result<(), Error> {
         let request = format!("{operation} {path}");
-        match self
-            .denied
-            .lock()
-            .unwrap()
-            .iter()
-            .any(|start| request.starts_with(start))
-        {
-            true => Err(Error::Io {
-                operation,
-                path: path.into(),
-                source: std::io::ErrorKind::PermissionDenied.into(),
-            }),
+        let denied = self.denied.lock().unwrap();
+        match denied.iter().any(|start| request.starts_with(start)) {
+            true => Err(io_error(operation, path, ErrorKind::PermissionDenied)),
             false => Ok(()),
         }
     }
@@ -105,11 +103,7 @@ impl Store for Faulty {
                 && range.as_ref().is_none_or(|range| range.contains(at))
         };
         if self.bad_sectors.lock().unwrap().iter().any(is_hit) {
-            return Err(Error::Io {
-                operation: "read",
-                path: path.into(),
-                source: rustix::io::Errno::IO.into(),
-            });
+            return Err(io_error("read", path, rustix::io::Errno::IO));
         }
         self.inner.get(path, range)
     }
@@ -135,10 +129,6 @@ pub(super) fn back_up_small(repository: &Repository, seed: u64) -> Id {
 pub(super) fn pack_of(repository: &Repository, kind: Kind, blob: Id) -> String {
     let index = Index::load(repository, true).unwrap();
     Folder::Data.path(index.packs[index.find(kind, blob)[0].1 as usize])
-}
-
-fn verify(repository: &Repository) -> Verified {
-    repository.verify(|_| true, &|_, _| {}).unwrap()
 }
 
 fn is_clean(found: &Verified) -> bool {
@@ -213,7 +203,7 @@ fn check_damage(part: Part, fault: Fault, seed: usize, asks_restic: bool) {
         store.denied.lock().unwrap().clear();
     }
     if part != Part::UnusedPack {
-        let _ = own.prune(NO_LOSS, &|_, _| {});
+        let _ = try_prune(&own);
     }
 
     own.repair_keys("", PASSWORD).unwrap();
@@ -231,7 +221,7 @@ fn check_damage(part: Part, fault: Fault, seed: usize, asks_restic: bool) {
         _ => backups.push((backup, 2)),
     }
     let new = unlock().unwrap();
-    new.prune(NO_LOSS, &|_, _| {}).unwrap();
+    prune(&new);
     assert!(new.id() == old.id() && is_clean(&verify(&new)));
     for (id, seed) in backups {
         assert!(restore(&new, id).unwrap() == small_disk(seed));
@@ -256,12 +246,7 @@ fn check_table(seed: usize, asks_restic: impl Fn(Fault) -> bool) {
         PackHeader,
         UnusedPack,
     ] {
-        for fault in [
-            Fault::Missing,
-            Fault::Truncated,
-            Fault::Altered,
-            Fault::Unreadable,
-        ] {
+        for fault in FAULTS {
             check_damage(part, fault, seed, asks_restic(fault));
         }
     }
@@ -287,22 +272,16 @@ fn a_prune_deletes_nothing_while_folders_are_missing_and_a_repair_rebuilds_them(
     for missing in 1..8 {
         let (dir, mut repository) = repository();
         let seeds = [1, 2];
-        seeds
-            .iter()
-            .for_each(|seed| _ = back_up_small(&repository, *seed));
+        for seed in seeds {
+            back_up_small(&repository, seed);
+        }
         for (bit, folder) in ["catalog", "snapshots", "index"].iter().enumerate() {
             if missing >> bit & 1 == 1 {
                 fs::remove_dir_all(dir.path().join(folder)).unwrap();
             }
         }
         assert_eq!(is_clean(&verify(&repository)), missing == 1);
-        assert_eq!(
-            matches!(
-                repository.prune(NO_LOSS, &|_, _| {}),
-                Err(Error::NeedsRepair(_))
-            ),
-            missing != 1
-        );
+        assert_eq!(needs_repair(&repository), missing != 1);
         assert!(is_clean(
             &repository.repair(repository.id(), &|_, _| {}).unwrap()
         ));
@@ -312,10 +291,7 @@ fn a_prune_deletes_nothing_while_folders_are_missing_and_a_repair_rebuilds_them(
             assert!(restore(&repository, snapshot.id).unwrap() == small_disk(seed));
             repository.forget(snapshot.id).unwrap();
         }
-        assert_eq!(
-            repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes,
-            0
-        );
+        assert_eq!(prune(&repository).stored_bytes, 0);
     }
 }
 
@@ -330,11 +306,8 @@ fn no_backup_relies_on_a_pack_that_a_restore_or_a_verification_could_not_read() 
         let may_delete = denied.is_empty();
         *store.denied.lock().unwrap() = denied;
         let backup = back_up_small(&repository, 1);
-        store.inject(
-            &pack_of(&repository, Kind::Data, Id::of(&small_disk(1))),
-            Fault::Unreadable,
-            |_| 100,
-        );
+        let pack = pack_of(&repository, Kind::Data, Id::of(&small_disk(1)));
+        store.inject(&pack, Fault::Unreadable, |_| 100);
         match verifies {
             true => assert_eq!(verify(&repository).affected.len(), 1),
             false => assert!(restore(&repository, backup).is_err()),
@@ -370,7 +343,7 @@ fn files_that_were_unreadable_for_a_while_cost_no_backup() {
         for denied in [vec![denied], vec![]] {
             *store.denied.lock().unwrap() = denied;
             let _ = repository.verify(|_| true, &|_, _| {});
-            let _ = repository.prune(NO_LOSS, &|_, _| {});
+            let _ = try_prune(&repository);
             let _ = repository.repair(repository.id(), &|_, _| {});
         }
         assert!(is_clean(&verify(&repository)), "{denied}");
@@ -387,16 +360,13 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
         store.remove(&Folder::Snapshots.path(gone)).unwrap();
         let found = verify(&repository);
         assert!(ids(&found.absent) == [gone] && found.bad_files.is_empty());
-        assert_eq!(
-            ids(&repository.prune(NO_LOSS, &|_, _| {}).unwrap().absent),
-            [gone]
-        );
+        assert_eq!(ids(&prune(&repository).absent), [gone]);
 
         store.get(crate::absent::ABSENT, None).unwrap();
         miss_for_days(&repository, gone, days);
         // If the job fails before it has reported the loss, the next one does.
         for frees in [!is_kept, false] {
-            let pruned = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+            let pruned = prune(&repository);
             assert_eq!(pruned.freed_bytes > 0, frees);
             let reported = if is_kept {
                 pruned.absent
@@ -414,8 +384,7 @@ fn a_snapshot_that_another_program_deletes_fails_no_job_and_is_kept_for_a_while(
 
 #[test]
 fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
-    use Fault::{Altered, Missing, Truncated, Unreadable};
-    for fault in [Missing, Truncated, Altered, Unreadable] {
+    for fault in FAULTS {
         for kind in [Kind::Tree, Kind::Data] {
             let (_dir, store, repository) = Faulty::repository();
             back_up_small(&repository, 1);
@@ -425,7 +394,7 @@ fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
                 Kind::Data => Id::of(&small_disk(2)),
             };
             store.inject(&pack_of(&repository, kind, blob), fault, |_| 20);
-            store.inject(&Folder::Snapshots.path(lost.id), Missing, |_| 0);
+            store.inject(&Folder::Snapshots.path(lost.id), Fault::Missing, |_| 0);
             for _ in 0..2 {
                 assert_eq!(
                     ids(&verify(&repository).absent),
@@ -433,10 +402,7 @@ fn a_lost_snapshot_stays_reported_if_one_of_its_packs_is_damaged_too() {
                     "{fault:?} {kind:?}"
                 );
             }
-            assert!(
-                repository.prune(NO_LOSS, &|_, _| {}).is_err(),
-                "{fault:?} {kind:?}"
-            );
+            assert!(try_prune(&repository).is_err(), "{fault:?} {kind:?}");
         }
     }
 }
@@ -448,10 +414,7 @@ fn an_earlier_deletion_of_all_backups_does_not_explain_a_later_loss() {
     repository.forget(back_up_small(&repository, 1)).unwrap();
     back_up_small(&repository, 2);
     fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
-    assert!(matches!(
-        repository.prune(NO_LOSS, &|_, _| {}),
-        Err(Error::NeedsRepair(_))
-    ));
+    assert!(needs_repair(&repository));
 }
 
 #[test]

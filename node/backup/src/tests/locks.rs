@@ -15,7 +15,7 @@ fn a_target_that_denies_deletions_rejects_only_prunes() {
         let expired = serde_json::json!({"time": jiff::Timestamp::UNIX_EPOCH, "exclusive": true});
         repository.save(Folder::Locks, &expired).unwrap();
         assert!(matches!(
-            repository.prune(NO_LOSS, &|_, _| {}),
+            try_prune(&repository),
             Err(Error::CannotDelete(_))
         ));
         let backup = back_up_small(&repository, 1);
@@ -41,7 +41,7 @@ fn a_restore_follows_the_chunks_that_a_prune_moves() {
     let lock = repository.lock(true).unwrap();
     let reader = Reader::open(&repository, backup).unwrap();
     drop(lock);
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 4096);
+    assert!(prune(&repository).freed_bytes > 4096);
     reader.read_file("vm.json").unwrap();
     assert!(reader.bad_files().is_empty());
 }

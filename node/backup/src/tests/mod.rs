@@ -8,6 +8,7 @@ mod prune;
 mod s3;
 
 use std::fs;
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -98,18 +99,9 @@ fn try_back_up(
         writer.write_file("vm.json", br#"{"id":"1","guest":{"name":"web"}}"#)?,
         file,
     ];
-    Ok((
-        writer
-            .commit(
-                "web",
-                jiff::Timestamp::now(),
-                vec!["godwit-vm=1".into()],
-                &files,
-            )?
-            .snapshot
-            .id,
-        written,
-    ))
+    let tags = vec!["godwit-vm=1".into()];
+    let committed = writer.commit("web", jiff::Timestamp::now(), tags, &files)?;
+    Ok((committed.snapshot.id, written))
 }
 
 fn back_up(repository: &Repository, disk: &[u8], changed: Range<usize>) -> (Id, WrittenDisk) {
@@ -126,6 +118,45 @@ fn restore(repository: &Repository, backup: Id) -> Result<Vec<u8>, Error> {
     };
     reader.restore(file, &write, &|_| {})?;
     Ok(disk.into_inner().unwrap())
+}
+
+fn try_prune(repository: &Repository) -> Result<Pruned, Error> {
+    repository.prune(NO_LOSS, &|_, _| {})
+}
+
+#[track_caller]
+fn prune(repository: &Repository) -> Pruned {
+    try_prune(repository).unwrap()
+}
+
+/// Whether a prune refuses to work until the repository is repaired.
+fn needs_repair(repository: &Repository) -> bool {
+    matches!(try_prune(repository), Err(Error::NeedsRepair(_)))
+}
+
+#[track_caller]
+fn verify(repository: &Repository) -> Verified {
+    repository.verify(|_| true, &|_, _| {}).unwrap()
+}
+
+fn try_repair(repository: &Repository) -> Result<Verified, Error> {
+    repository.clone().repair(Id::default(), &|_, _| {})
+}
+
+fn io_error(operation: &'static str, path: &str, source: impl Into<std::io::Error>) -> Error {
+    Error::Io {
+        operation,
+        path: path.into(),
+        source: source.into(),
+    }
+}
+
+/// Takes `amount` from `budget`, if that has enough left.
+fn spend(budget: &AtomicUsize, amount: usize) -> bool {
+    let rest = |left: usize| left.checked_sub(amount);
+    budget
+        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, rest)
+        .is_ok()
 }
 
 fn ids(snapshots: &[Snapshot]) -> Vec<Id> {
@@ -204,26 +235,18 @@ fn restic_checks_restores_and_prunes_what_was_written_and_its_own_snapshots_surv
     assert!(restore(&repository, third).unwrap() == disk);
 
     let files = tempfile::tempdir().unwrap();
-    fs::write(files.path().join("notes"), "not a VM").unwrap();
+    let notes = files.path().join("notes");
+    fs::write(&notes, "not a VM").unwrap();
     restic(dir, &["backup", files.path().to_str().unwrap()]);
     repository.forget(second).unwrap();
     // What restic has pruned looks like a loss, until the cluster has recorded it and a user has acknowledged it.
-    let limited = repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+    let limited = prune(&repository);
     assert_eq!((limited.freed_bytes, limited.erased.len()), (0, 1));
     repository.remove_copies(&ids(&limited.erased)).unwrap();
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 4 << 20);
+    assert!(prune(&repository).freed_bytes > 4 << 20);
     restic(dir, &["check", "--read-data"]);
-    assert_eq!(
-        restic(
-            dir,
-            &[
-                "dump",
-                "latest",
-                files.path().join("notes").to_str().unwrap()
-            ]
-        ),
-        b"not a VM"
-    );
+    let dumped = restic(dir, &["dump", "latest", notes.to_str().unwrap()]);
+    assert_eq!(dumped, b"not a VM");
     assert!(restore(&repository, third).unwrap() == disk);
 }
 
@@ -301,14 +324,14 @@ fn a_missing_or_damaged_pack_names_its_backups_and_the_next_backup_heals_them() 
             Err(Error::Lost(_))
         ));
         assert!(matches!(
-            repository.prune(NO_LOSS, &|_, _| {}),
+            try_prune(&repository),
             Err(Error::Lost(_) | Error::NeedsRepair(_))
         ));
 
         let (_, written) = back_up(&repository, &disk, 0..0);
         assert!(is_deleted || written.read_bytes == 1 << 20, "{written:?}");
         assert!(restore(&repository, backups[0]).unwrap() == disk);
-        let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
+        let verified = verify(&repository);
         assert!(
             verified.affected.is_empty()
                 && verified.bad_files.is_empty()
@@ -326,10 +349,7 @@ fn backups_share_a_repository_but_exclude_a_prune() {
     let (dir, repository) = repository();
     let (disk, writer) = (disk(2), Writer::begin(&repository).unwrap());
     back_up(&repository, &disk, 0..0);
-    assert!(matches!(
-        repository.prune(NO_LOSS, &|_, _| {}),
-        Err(Error::Locked(_))
-    ));
+    assert!(matches!(try_prune(&repository), Err(Error::Locked(_))));
 
     // As `restic unlock --remove-all` does. A prune may have run since.
     fs::remove_dir_all(dir.path().join("locks")).unwrap();
@@ -348,11 +368,11 @@ fn backups_share_a_repository_but_exclude_a_prune() {
 struct Failing {
     inner: std::sync::Arc<dyn Store>,
     left: AtomicUsize,
-    kind: std::io::ErrorKind,
+    kind: ErrorKind,
 }
 
 impl Failing {
-    fn wrap(repository: &Repository, left: usize, kind: std::io::ErrorKind) -> Repository {
+    fn wrap(repository: &Repository, left: usize, kind: ErrorKind) -> Repository {
         let mut failing = repository.clone();
         failing.store = std::sync::Arc::new(Self {
             inner: repository.store.clone(),
@@ -363,20 +383,9 @@ impl Failing {
     }
 
     fn step(&self, path: &str) -> Result<(), Error> {
-        let take = || {
-            self.left
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
-                    left.checked_sub(1)
-                })
-                .is_ok()
-        };
-        match path.starts_with("locks") || take() {
+        match path.starts_with("locks") || spend(&self.left, 1) {
             true => Ok(()),
-            false => Err(Error::Io {
-                operation: "write",
-                path: path.into(),
-                source: self.kind.into(),
-            }),
+            false => Err(io_error("write", path, self.kind)),
         }
     }
 }
@@ -406,17 +415,10 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
     let mut backups = vec![(back_up(&repository, &disk, 0..0).0, disk.clone())];
     let mut outcomes = Vec::new();
     for left in (0..15).chain([1000]) {
-        let kind = [
-            std::io::ErrorKind::StorageFull,
-            std::io::ErrorKind::BrokenPipe,
-        ][left % 2];
+        let kind = [ErrorKind::StorageFull, ErrorKind::BrokenPipe][left % 2];
         fill(&mut disk[..2 * MIB], left as u64 + 2);
-        let made = try_back_up(
-            &Failing::wrap(&repository, left, kind),
-            &disk,
-            0..2 * MIB,
-            false,
-        );
+        let failing = || Failing::wrap(&repository, left, kind);
+        let made = try_back_up(&failing(), &disk, 0..2 * MIB, false);
         if matches!(made, Err(Error::NotCataloged(_))) {
             let ids = repository.ids(Folder::Snapshots).unwrap();
             let kept = ids.into_iter().find(|id| *id != backups[0].0).unwrap();
@@ -430,12 +432,7 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
             .drain(..backups.len() - 1)
             .for_each(|(id, _)| repository.forget(id).unwrap());
 
-        outcomes.push((
-            made.is_ok(),
-            Failing::wrap(&repository, left, kind)
-                .prune(NO_LOSS, &|_, _| {})
-                .is_ok(),
-        ));
+        outcomes.push((made.is_ok(), try_prune(&failing()).is_ok()));
         assert!(
             restore(&repository, backups[0].0).unwrap() == disk,
             "after {left} steps"
@@ -443,15 +440,12 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
     }
     assert_eq!((outcomes[0], outcomes[15]), ((false, false), (true, true)));
     // A backup that lacked only its snapshot when the target failed looks lost, and is complete.
-    let repaired = repository
-        .clone()
-        .repair(Id::default(), &|_, _| {})
-        .unwrap();
+    let repaired = try_repair(&repository).unwrap();
     assert!(repaired.selected > 1 && repaired.affected.is_empty());
     for id in repository.ids(Folder::Snapshots).unwrap() {
         if id != backups[0].0 {
             repository.forget(id).unwrap();
         }
     }
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes < 6 << 20);
+    assert!(prune(&repository).stored_bytes < 6 << 20);
 }

@@ -1,7 +1,5 @@
 //! A prune frees a backup's data at once only if its deletion is recorded (BAK-40).
 
-use std::io::ErrorKind;
-
 use super::damage::{Faulty, back_up_small, pack_of, small_disk};
 use super::*;
 use crate::pack::{Encoder, Kind, Packer};
@@ -14,24 +12,9 @@ fn lose(repository: &Repository, id: Id) -> Id {
     tree
 }
 
-fn prune(repository: &Repository) -> Pruned {
-    repository.prune(NO_LOSS, &|_, _| {}).unwrap()
-}
-
-fn count_absent(repository: &Repository) -> usize {
-    repository
-        .verify(|_| true, &|_, _| {})
-        .unwrap()
-        .absent
-        .len()
-}
-
 /// Checks that a repair leaves exactly the backups with these `seeds`.
 fn assert_recovers(repository: &Repository, seeds: &[u64]) {
-    repository
-        .clone()
-        .repair(Id::default(), &|_, _| {})
-        .unwrap();
+    try_repair(repository).unwrap();
     assert!(prune(repository).absent.is_empty());
     let snapshots = repository.snapshots().unwrap().0;
     assert_eq!(snapshots.len(), seeds.len());
@@ -52,18 +35,13 @@ fn a_backup_without_snapshot_and_copy_is_reported_and_recovered_but_a_deleted_on
         if has_restic() {
             restic(dir.path(), &["check"]);
         }
-        assert_eq!(count_absent(&repository), 1);
+        assert_eq!(verify(&repository).absent.len(), 1);
         let pruned = prune(&repository);
         assert!(pruned.absent.len() == 1 && pruned.freed_bytes > 4096);
         assert_recovers(&repository, &[1, 3]);
         for folder in [Folder::Catalog, Folder::Locks] {
-            assert!(
-                store
-                    .list(folder)
-                    .unwrap()
-                    .iter()
-                    .all(|(_, size)| *size > 0)
-            );
+            let files = store.list(folder).unwrap();
+            assert!(files.iter().all(|(_, size)| *size > 0));
         }
     }
 }
@@ -89,11 +67,8 @@ fn a_lost_backup_outlasts_prunes_that_cannot_read_its_tree() {
     let request = format!("read {}", pack_of(&repository, Kind::Tree, tree));
     store.denied.lock().unwrap().push(request.leak());
     for _ in 0..2 {
-        repository.prune(NO_LOSS, &|_, _| {}).unwrap_err();
-        repository
-            .clone()
-            .repair(Id::default(), &|_, _| {})
-            .unwrap_err();
+        try_prune(&repository).unwrap_err();
+        try_repair(&repository).unwrap_err();
     }
     store.denied.lock().unwrap().clear();
     assert_recovers(&repository, &[1, 2]);
@@ -106,11 +81,11 @@ fn a_backup_that_has_also_lost_its_tree_stops_prunes_until_a_repair() {
     let tree = lose(&repository, back_up_small(&repository, 2));
     let pack = pack_of(&repository, Kind::Tree, tree);
     repository.store.remove(&pack).unwrap();
-    let pruned = repository.prune(NO_LOSS, &|_, _| {});
+    let pruned = try_prune(&repository);
     assert!(matches!(pruned, Err(Error::NeedsRepair(files)) if files == [pack.as_str()]));
-    let verified = repository.verify(|_| true, &|_, _| {}).unwrap();
+    let verified = verify(&repository);
     assert_eq!(verified.bad_files, [pack.as_str()]);
-    let repaired = repository.clone().repair(Id::default(), &|_, _| {});
+    let repaired = try_repair(&repository);
     assert_eq!(repaired.unwrap().abandoned, [pack]);
     assert_recovers(&repository, &[1]);
 }
@@ -124,7 +99,7 @@ fn the_data_of_a_lost_backup_is_freed_after_its_period() {
     for (days, absent) in [(13, 1), (15, 0)] {
         miss_for_days(&repository, lost, days);
         assert_eq!(prune(&repository).freed_bytes == 0, absent == 1);
-        assert_eq!(count_absent(&repository), absent);
+        assert_eq!(verify(&repository).absent.len(), absent);
     }
 }
 
@@ -141,9 +116,9 @@ fn a_crash_at_any_step_of_a_deletion_a_prune_or_a_repair_neither_loses_nor_reviv
         if repository.snapshot(deleted).is_ok() {
             repository.forget(deleted).unwrap();
         }
-        let is_pruned = crashing().prune(NO_LOSS, &|_, _| {}).is_ok();
-        assert_eq!(count_absent(&repository), 2, "after {left} steps");
-        let is_repaired = crashing().repair(Id::default(), &|_, _| {}).is_ok();
+        let is_pruned = try_prune(&crashing()).is_ok();
+        assert_eq!(verify(&repository).absent.len(), 2, "after {left} steps");
+        let is_repaired = try_repair(&crashing()).is_ok();
         completed.push([is_deleted, is_pruned, is_repaired]);
         prune(&repository);
         assert_recovers(&repository, &[1, 3, 4]);
@@ -160,7 +135,7 @@ fn a_failed_deletion_does_not_explain_a_later_loss() {
         repository.forget(kept).unwrap_err();
         store.denied.lock().unwrap().clear();
         if verifies {
-            count_absent(&repository);
+            verify(&repository);
         }
         lose(&repository, kept);
         assert_recovers(&repository, &[1, 2]);
@@ -193,7 +168,7 @@ fn a_lost_cluster_backup_is_recovered_but_a_restored_vm_in_a_snapshot_of_restic_
     let tags = vec!["godwit-cluster=c".into()];
     let committed = writer.commit("c.cluster", jiff::Timestamp::now(), tags, &files);
     let tree = lose(&repository, committed.unwrap().snapshot.id);
-    assert_eq!(count_absent(&repository), 1);
+    assert_eq!(verify(&repository).absent.len(), 1);
     assert_eq!(repository.missing_snapshots().unwrap()[0].tree, tree);
     repository.repair(Id::default(), &|_, _| {}).unwrap();
     let last = repository.snapshots().unwrap().0.pop().unwrap();
@@ -211,7 +186,7 @@ fn a_lost_backup_returns_with_its_id_and_tags_although_a_pack_was_missing_for_a_
         let content = repository.read(&pack, None).unwrap();
         repository.store.remove(&pack).unwrap();
         for _ in 0..2 {
-            let pruned = repository.prune(NO_LOSS, &|_, _| {});
+            let pruned = try_prune(&repository);
             assert_eq!(
                 pruned.ok().map(|one| one.absent.len()),
                 (kind == Kind::Data).then_some(1)
@@ -264,7 +239,7 @@ fn a_tree_of_format_version_3_is_recovered() {
     let pack = pack_of(&repository, Kind::Data, Id::of(definition));
     let content = repository.read(&pack, None).unwrap();
     repository.store.remove(&pack).unwrap();
-    let repaired = repository.clone().repair(Id::default(), &|_, _| {});
+    let repaired = try_repair(&repository);
     assert_eq!(repaired.unwrap().absent.len(), 1);
     repository.store.put(&pack, &content).unwrap();
     assert_recovers(&repository, &[1]);

@@ -13,7 +13,7 @@ fn a_prune_does_not_follow_a_link_into_another_repository() {
         )
         .unwrap();
     }
-    assert!(pruned.prune(NO_LOSS, &|_, _| {}).is_err());
+    assert!(try_prune(&pruned).is_err());
     assert!(restore(&kept, backup).unwrap() == disk(1));
 }
 
@@ -25,20 +25,9 @@ impl Store for Full {
         self.0.create()
     }
     fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        let take = || {
-            self.1
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |free| {
-                    free.checked_sub(bytes.len())
-                })
-                .is_ok()
-        };
-        match path.starts_with("locks") || take() {
+        match path.starts_with("locks") || spend(&self.1, bytes.len()) {
             true => self.0.put(path, bytes),
-            false => Err(Error::Io {
-                operation: "write",
-                path: path.into(),
-                source: std::io::ErrorKind::StorageFull.into(),
-            }),
+            false => Err(io_error("write", path, ErrorKind::StorageFull)),
         }
     }
     fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
@@ -68,7 +57,7 @@ fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
     let new = back_up(&repository, &disk, 0..disk.len()).0;
     repository.forget(old).unwrap();
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 10 << 20);
+    assert!(prune(&repository).freed_bytes > 10 << 20);
     assert!(restore(&repository, new).unwrap() == disk);
 }
 
@@ -78,20 +67,14 @@ fn back_up_twice(repository: &Repository, disk: &[u8]) -> Id {
     let writers = [(); 2].map(|()| Writer::begin(repository).unwrap());
     let ids = writers.map(|writer| {
         let plan = writer.plan(size_bytes, None, |_| true, true);
-        let chunks = writer
-            .write_disk(plan, &mut Bytes(disk), &|_| {})
-            .unwrap()
-            .chunks;
+        let written = writer.write_disk(plan, &mut Bytes(disk), &|_| {});
         let file = StoredFile {
             name: "disk0.raw".into(),
             size_bytes,
-            chunks,
+            chunks: written.unwrap().chunks,
         };
-        writer
-            .commit("web", jiff::Timestamp::now(), Vec::new(), &[file])
-            .unwrap()
-            .snapshot
-            .id
+        let committed = writer.commit("web", jiff::Timestamp::now(), Vec::new(), &[file]);
+        committed.unwrap().snapshot.id
     });
     ids[0]
 }
@@ -118,7 +101,7 @@ fn a_prune_deletes_duplicates_without_free_space() {
     let (_dir, mut repository) = repository();
     let backup = back_up_twice(&repository, &disk(8));
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes > 7 << 20);
+    assert!(prune(&repository).freed_bytes > 7 << 20);
     assert!(restore(&repository, backup).unwrap() == disk(8));
 }
 
@@ -134,10 +117,10 @@ fn of_two_copies_a_prune_keeps_the_intact_one() {
             &dir.path()
                 .join(Folder::Data.path(large.nth(damaged).unwrap().0)),
         );
-        assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().stored_bytes < 9 << 20);
+        assert!(prune(&repository).stored_bytes < 9 << 20);
         assert!(restore(&repository, backup).unwrap() == disk(8));
         let before = packs(&repository);
-        repository.prune(NO_LOSS, &|_, _| {}).unwrap();
+        prune(&repository);
         assert_eq!(packs(&repository), before);
     }
 }
@@ -153,9 +136,8 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
     repository.forget(old).unwrap();
     damage(&pack);
     let before = packs(&repository);
-    assert!(
-        matches!(repository.prune(NO_LOSS, &|_, _| {}), Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0]))
-    );
+    let pruned = try_prune(&repository);
+    assert!(matches!(pruned, Err(Error::NeedsRepair(names)) if pack.ends_with(&names[0])));
     assert_eq!(packs(&repository), before);
 }
 
@@ -211,9 +193,6 @@ fn a_prune_keeps_the_packs_of_a_damaged_index_while_the_other_copy_is_damaged_to
     let data = listed.iter().max_by_key(|pack| pack.blobs.len()).unwrap();
     damage(&dir.path().join(Folder::Data.path(data.id)));
     let before = packs(&repository);
-    assert!(matches!(
-        repository.prune(NO_LOSS, &|_, _| {}),
-        Err(Error::NeedsRepair(_))
-    ));
+    assert!(needs_repair(&repository));
     assert_eq!(packs(&repository), before);
 }

@@ -298,7 +298,7 @@ fn throttling_dropped_connections_and_paged_listings_do_not_matter_and_a_read_on
     let (snapshots, _) = repository.snapshots().unwrap();
     assert_eq!(snapshots.len(), 5);
     repository.forget(snapshots[1].id).unwrap();
-    assert!(repository.prune(NO_LOSS, &|_, _| {}).unwrap().freed_bytes >= 1 << 20);
+    assert!(prune(&repository).freed_bytes >= 1 << 20);
 
     server.bucket().denied_methods = &["PUT", "DELETE"];
     assert!(restore(&repository, last).unwrap() == disk);
