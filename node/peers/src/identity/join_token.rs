@@ -294,6 +294,10 @@ mod tests {
         (dir, tokens)
     }
 
+    fn issue(tokens: &IssuedTokens, lifetime: Duration) -> JoinToken {
+        tokens.issue(NODE, b"a", lifetime, Vec::new()).unwrap()
+    }
+
     #[test]
     fn a_token_is_read_as_it_was_written_and_damage_is_seen() {
         let (_dir, tokens) = tokens();
@@ -323,7 +327,7 @@ mod tests {
     #[test]
     fn a_token_from_a_clock_that_was_ahead_has_expired() {
         let (_dir, tokens) = tokens();
-        let token = tokens.issue(NODE, b"a", 3 * MAX_AHEAD, Vec::new()).unwrap();
+        let token = issue(&tokens, 3 * MAX_AHEAD);
         let file = fs::File::open(tokens.path(&token.secret)).unwrap();
         file.set_modified(SystemTime::now() + 2 * MAX_AHEAD)
             .unwrap();
@@ -335,7 +339,7 @@ mod tests {
     fn a_token_is_used_once() {
         let (dir, tokens) = tokens();
         let lifetime = Duration::from_secs(60);
-        let token = tokens.issue(NODE, b"a", lifetime, Vec::new()).unwrap();
+        let token = issue(&tokens, lifetime);
         // A restarted node also knows the token.
         let tokens = IssuedTokens::open(dir.path()).unwrap();
         let node = tokens.look_up(&token.secret).unwrap();
@@ -349,15 +353,10 @@ mod tests {
     #[test]
     fn the_issuer_of_a_token_decides_whether_it_admits_a_worker() {
         let (_dir, tokens) = tokens();
-        let issue = || {
-            tokens
-                .issue(NODE, b"a", Duration::from_secs(60), Vec::new())
-                .unwrap()
-        };
-        let worker = issue();
+        let worker = issue(&tokens, Duration::from_secs(60));
         tokens.limit_to_worker(&worker).unwrap();
         tokens.bind(&worker, "a creator b").unwrap();
-        let member = issue();
+        let member = issue(&tokens, Duration::from_secs(60));
         assert_eq!(
             tokens.creator(&worker.secret).unwrap().unwrap(),
             "a creator b"
@@ -372,9 +371,7 @@ mod tests {
     #[test]
     fn a_token_that_has_expired_is_worth_nothing() {
         let (dir, tokens) = tokens();
-        let token = tokens
-            .issue(NODE, b"a", Duration::ZERO, Vec::new())
-            .unwrap();
+        let token = issue(&tokens, Duration::ZERO);
         for refused in [
             tokens.look_up(&token.secret).map(drop),
             tokens.redeem(&token.secret),
@@ -382,12 +379,8 @@ mod tests {
             let error = refused.unwrap_err();
             assert!(error.to_string().contains("expired"), "{error}");
         }
-        tokens
-            .issue(NODE, b"a", Duration::ZERO, Vec::new())
-            .unwrap();
-        tokens
-            .issue(NODE, b"a", Duration::from_secs(9), Vec::new())
-            .unwrap();
+        issue(&tokens, Duration::ZERO);
+        issue(&tokens, Duration::from_secs(9));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -1,9 +1,9 @@
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::id::NodeId;
+use godwit_proto::id::{GuestId, NodeId};
 use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerRequest, PeerResponse};
 use godwit_proto::process::ConsoleKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,6 +13,11 @@ use super::{BoxFuture, Handler, PeerServer, Peers, Reply, join};
 use crate::identity::{Authority, ClientIdentity, Credentials, IssuedTokens, JoinToken, KeyPair};
 
 const LONG: Duration = Duration::from_secs(20);
+const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const CONSOLE: PeerRequest = PeerRequest::Console {
+    guest: GuestId::from_bytes([1; 16]),
+    which: ConsoleKind::Serial,
+};
 
 fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 16])
@@ -79,8 +84,7 @@ struct Node {
 
 fn node(number: u8, authority: Authority) -> Node {
     let credentials = Credentials::first(id(number), &authority).unwrap();
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    node_at(any, &credentials, authority)
+    node_at(ANY_PORT, &credentials, authority)
 }
 
 fn node_at(address: SocketAddr, credentials: &Credentials, authority: Authority) -> Node {
@@ -107,10 +111,33 @@ fn same(authority: &Authority) -> Authority {
     Authority::from_sent(authority.certificate(), &authority.key().to_der()).unwrap()
 }
 
+/// The nodes 1 and 2 of a new cluster.
+fn pair() -> (Node, Node) {
+    let authority = Authority::generate().unwrap();
+    (node(1, same(&authority)), node(2, authority))
+}
+
+fn at_wrong_address(peer: &Peer) -> Peer {
+    Peer {
+        id: peer.id,
+        address: "127.0.0.1:1".into(),
+    }
+}
+
+fn join_request(secret: [u8; 16], key: &KeyPair) -> JoinRequest {
+    JoinRequest {
+        secret,
+        public_key: key.public().to_vec(),
+        program: "0.1.0".into(),
+        name: "node".into(),
+        level: None,
+        witness: false,
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_comes_with_the_proven_id_of_who_asks() {
-    let authority = Authority::generate().unwrap();
-    let (one, two) = (node(1, same(&authority)), node(2, authority));
+    let (one, two) = pair();
     for bytes in [vec![], vec![7; 3 << 20]] {
         let request = PeerRequest::Raft(bytes.clone());
         let answer = one.peers.call(&two.here, &request, LONG).await.unwrap();
@@ -123,11 +150,8 @@ async fn a_request_comes_with_the_proven_id_of_who_asks() {
 async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificate() {
     let authority = Authority::generate().unwrap();
     let first = Credentials::first(id(1), &authority).unwrap();
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let (one, copy) = (
-        node_at(any, &first, same(&authority)),
-        Peers::bind(any, &first).unwrap(),
-    );
+    let one = node_at(ANY_PORT, &first, same(&authority));
+    let copy = Peers::bind(ANY_PORT, &first).unwrap();
     let two = node(2, same(&authority));
     let is_served = async |peers: &Peers| match peers
         .call(&two.here, &PeerRequest::Wake, LONG)
@@ -141,11 +165,7 @@ async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificat
         }
     };
     assert!(is_served(&copy).await);
-    let console = PeerRequest::Console {
-        guest: godwit_proto::id::GuestId::from_bytes([1; 16]),
-        which: ConsoleKind::Serial,
-    };
-    let mut stream = one.peers.stream(&two.here, &console, LONG).await.unwrap();
+    let mut stream = one.peers.stream(&two.here, &CONSOLE, LONG).await.unwrap();
     let [renewed, unreported] = [(); 2].map(|()| {
         let key = KeyPair::generate().unwrap();
         let certificate = authority.renew(id(1), key.public(), 1).unwrap();
@@ -160,7 +180,7 @@ async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificat
         .set_generations([(id(1), (1, renewed.digest()))].into());
     assert!(is_served(&one.peers).await);
     assert!(!is_served(&copy).await, "on a connection from before");
-    let other = Peers::bind(any, &first).unwrap();
+    let other = Peers::bind(ANY_PORT, &first).unwrap();
     other.set_certificates(&unreported).unwrap();
     assert!(
         !is_served(&other).await,
@@ -176,7 +196,6 @@ async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificat
 async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
     let [old, new] = [(); 2].map(|()| Authority::generate().unwrap());
     let cas = [&old, &new].map(|ca| ca.certificate().to_vec());
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     // All trust both CAs, so that only node 2 has a reason to reject a peer.
     let prepared = |number| {
         let mut credentials = Credentials::first(id(number), &old).unwrap();
@@ -191,8 +210,8 @@ async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
             .unwrap()
     };
     let (first, second) = (prepared(1), prepared(2));
-    let one = node_at(any, &first, same(&old));
-    let two = node_at(any, &second, same(&old));
+    let one = node_at(ANY_PORT, &first, same(&old));
+    let two = node_at(ANY_PORT, &second, same(&old));
     let switched = renewed(&second);
     two.peers.set_certificates(&switched).unwrap();
     let wake = PeerRequest::Wake;
@@ -207,7 +226,7 @@ async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
         panic!("{on_old_connection:?}");
     };
     assert_eq!(error.code(), ErrorCode::CertificateInvalid);
-    let restarted = Peers::bind(any, &first).unwrap();
+    let restarted = Peers::bind(ANY_PORT, &first).unwrap();
     for rejected in [
         restarted.call(&two.here, &wake, LONG).await,
         two.peers.call_there(&one.here, &wake, LONG).await,
@@ -232,16 +251,11 @@ async fn a_stream_with_a_superseded_certificate_ends_within_an_hour() {
     let authority = Authority::generate().unwrap();
     let two = node(2, same(&authority));
     two.peers.set_recheck_interval(interval);
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let console = PeerRequest::Console {
-        guest: godwit_proto::id::GuestId::from_bytes([1; 16]),
-        which: ConsoleKind::Serial,
-    };
     // A new member can open a stream before this node has heard of it.
     for caller in [id(1), UNKNOWN] {
         let credentials = Credentials::first(caller, &authority).unwrap();
-        let peers = Peers::bind(any, &credentials).unwrap();
-        let mut stream = peers.stream(&two.here, &console, LONG).await.unwrap();
+        let peers = Peers::bind(ANY_PORT, &credentials).unwrap();
+        let mut stream = peers.stream(&two.here, &CONSOLE, LONG).await.unwrap();
         let mut byte = [0];
         let early = tokio::time::timeout(interval * 5, stream.read(&mut byte)).await;
         assert!(early.is_err(), "{caller} is still current: {early:?}");
@@ -258,14 +272,10 @@ async fn a_stream_with_a_superseded_certificate_ends_within_an_hour() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_called_is_asked_on_its_own_connection() {
-    let authority = Authority::generate().unwrap();
-    let (one, two) = (node(1, same(&authority)), node(2, authority));
+    let (one, two) = pair();
     let request = PeerRequest::Raft(vec![1]);
     one.peers.call(&two.here, &request, LONG).await.unwrap();
-    let nowhere = Peer {
-        address: "127.0.0.1:1".into(),
-        ..one.here.clone()
-    };
+    let nowhere = at_wrong_address(&one.here);
     two.peers.call(&nowhere, &request, LONG).await.unwrap();
     assert_eq!(*one.echo.asked.lock().unwrap(), [Some(id(2))]);
 }
@@ -274,7 +284,7 @@ async fn a_node_that_has_called_is_asked_on_its_own_connection() {
 async fn a_connection_that_a_node_opened_before_it_served_is_served_too() {
     let authority = Authority::generate().unwrap();
     let credentials = Credentials::first(id(1), &authority).unwrap();
-    let starting = Peers::bind((Ipv4Addr::LOCALHOST, 0).into(), &credentials).unwrap();
+    let starting = Peers::bind(ANY_PORT, &credentials).unwrap();
     let (echo, two) = (node(3, same(&authority)).echo, node(2, authority));
     let request = PeerRequest::Raft(vec![1]);
     starting.call(&two.here, &request, LONG).await.unwrap();
@@ -290,14 +300,10 @@ async fn a_connection_that_a_node_opened_before_it_served_is_served_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_asked_of_a_node_at_its_address_goes_over_no_connection_that_it_made() {
-    let authority = Authority::generate().unwrap();
-    let (one, two) = (node(1, same(&authority)), node(2, authority));
+    let (one, two) = pair();
     let request = PeerRequest::Raft(vec![1]);
     one.peers.call(&two.here, &request, LONG).await.unwrap();
-    let nowhere = Peer {
-        address: "127.0.0.1:1".into(),
-        ..one.here.clone()
-    };
+    let nowhere = at_wrong_address(&one.here);
     let soon = Duration::from_millis(300);
     let lost = two.peers.call_there(&nowhere, &request, soon).await;
     assert!(lost.unwrap_err().unsent);
@@ -314,12 +320,7 @@ async fn what_is_asked_of_a_node_at_its_address_goes_over_no_connection_that_it_
 async fn a_node_that_is_not_known_to_be_a_member_has_one_request_under_way() {
     let authority = Authority::generate().unwrap();
     let one = node(1, same(&authority));
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let unknown = node_at(
-        any,
-        &Credentials::first(UNKNOWN, &authority).unwrap(),
-        same(&authority),
-    );
+    let unknown = node(UNKNOWN.as_bytes()[0], same(&authority));
     let known = node(2, authority);
     let soon = Duration::from_millis(500);
     for (peers, goes_on) in [(&unknown.peers, false), (&known.peers, true)] {
@@ -361,8 +362,7 @@ fn who_talks_on_to_a_node_that_was_killed_is_told_by_the_one_in_its_place() {
     let authority = Authority::generate().unwrap();
     let credentials = Credentials::first(id(2), &authority).unwrap();
     let one = here.block_on(async { node(1, same(&authority)) });
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let two = killed.block_on(async { node_at(any, &credentials, same(&authority)) });
+    let two = killed.block_on(async { node_at(ANY_PORT, &credentials, same(&authority)) });
     let (there, address) = (two.here.clone(), two.peers.address().unwrap());
     let call = || {
         let request = PeerRequest::Raft(vec![1]);
@@ -409,20 +409,12 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
     let token = issued.issue(id(1), authority.certificate(), LONG, addresses);
     let token = token.unwrap();
     let key = KeyPair::generate().unwrap();
-    let request = JoinRequest {
-        secret: token.secret,
-        public_key: key.public().to_vec(),
-        program: "0.1.0".into(),
-        name: "node".into(),
-        level: None,
-        witness: false,
-    };
+    let request = join_request(token.secret, &key);
     let joined = join(&token, request.clone()).await.unwrap();
     assert_eq!(joined.node, id(9));
     // With these credentials the machine is a node.
     let credentials = Credentials::joined(joined, key);
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let nine = Peers::bind(any, &credentials).unwrap();
+    let nine = Peers::bind(ANY_PORT, &credentials).unwrap();
     let ask = PeerRequest::Raft(vec![2]);
     nine.call(&one.here, &ask, LONG).await.unwrap();
     assert_eq!(*one.echo.asked.lock().unwrap(), [None, Some(id(9))]);
@@ -453,7 +445,7 @@ async fn machines_without_a_certificate_hold_little_and_the_oldest_makes_room() 
     let config = super::tls::joiner(hash.as_ref().try_into().unwrap()).unwrap();
     let one = node(1, authority);
     let there = one.here.address.parse().unwrap();
-    let endpoint = quinn::Endpoint::client(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
+    let endpoint = quinn::Endpoint::client(ANY_PORT).unwrap();
     let connect = async || {
         let connecting = endpoint.connect_with(config.clone(), there, "node.godwit");
         connecting.unwrap().await.unwrap()
@@ -504,14 +496,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
     let token = issued.issue(id(1), authority.certificate(), LONG, addresses);
     let token = token.unwrap().to_text().parse().unwrap();
     let key = KeyPair::generate().unwrap();
-    let request = JoinRequest {
-        secret: [0; 16],
-        public_key: key.public().to_vec(),
-        program: "0.1.0".into(),
-        name: "node".into(),
-        level: None,
-        witness: false,
-    };
+    let request = join_request([0; 16], &key);
     let credentials = Credentials::joined(join(&token, request).await.unwrap(), key);
     let nine = Peers::bind(any, &credentials).unwrap();
     let ask = PeerRequest::Raft(vec![2]);
@@ -520,8 +505,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_does_not_answer_or_is_gone_is_given_up_in_time() {
-    let authority = Authority::generate().unwrap();
-    let (one, two) = (node(1, same(&authority)), node(2, authority));
+    let (one, two) = pair();
     // The handshake may take longer than the short timeout.
     one.peers
         .call(&two.here, &PeerRequest::Wake, LONG)
@@ -534,23 +518,15 @@ async fn a_peer_that_does_not_answer_or_is_gone_is_given_up_in_time() {
     drop(two);
     let request = PeerRequest::Raft(vec![1]);
     one.peers.call(&here, &request, LONG).await.unwrap_err();
-    let nobody = Peer {
-        address: "127.0.0.1:1".into(),
-        ..here
-    };
+    let nobody = at_wrong_address(&here);
     let error = one.peers.call(&nobody, &request, soon).await.unwrap_err();
     assert!(error.unsent, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_carries_raw_bytes_after_the_answer() {
-    let authority = Authority::generate().unwrap();
-    let (one, two) = (node(1, same(&authority)), node(2, authority));
-    let request = PeerRequest::Console {
-        guest: godwit_proto::id::GuestId::from_bytes([5; 16]),
-        which: ConsoleKind::Serial,
-    };
-    let mut stream = one.peers.stream(&two.here, &request, LONG).await.unwrap();
+    let (one, two) = pair();
+    let mut stream = one.peers.stream(&two.here, &CONSOLE, LONG).await.unwrap();
     stream.write_all(b"hello").await.unwrap();
     let mut bytes = [0; 5];
     stream.read_exact(&mut bytes).await.unwrap();
@@ -562,16 +538,8 @@ async fn a_client_of_the_api_is_no_node_and_not_even_a_stranger() {
     let authority = Authority::generate().unwrap();
     let client = ClientIdentity::issue(&authority, "eve", LONG).unwrap();
     let one = node(1, authority);
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let eve = Peers::bind(any, &client.pose_as(id(9))).unwrap();
-    let join = PeerRequest::Join(JoinRequest {
-        secret: [0; 16],
-        public_key: KeyPair::generate().unwrap().public().to_vec(),
-        program: "0.1.0".into(),
-        name: "node".into(),
-        level: None,
-        witness: false,
-    });
+    let eve = Peers::bind(ANY_PORT, &client.pose_as(id(9))).unwrap();
+    let join = PeerRequest::Join(join_request([0; 16], &KeyPair::generate().unwrap()));
     for request in [join, PeerRequest::Raft(vec![1])] {
         let refused = eve.call(&one.here, &request, LONG).await.unwrap_err();
         assert!(refused.to_string().contains("certificate"), "{refused}");
@@ -597,8 +565,7 @@ async fn a_machine_of_another_version_is_refused_with_both_versions_named() {
     let issued = IssuedTokens::open(dir.path()).unwrap();
     let token = issued.issue(id(1), authority.certificate(), LONG, Vec::new());
     let one = node(1, authority);
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let endpoint = quinn::Endpoint::client(any).unwrap();
+    let endpoint = quinn::Endpoint::client(ANY_PORT).unwrap();
     let config = super::tls::joiner(token.unwrap().authority).unwrap();
     let there = one.here.address.parse().unwrap();
     let connecting = endpoint.connect_with(config, there, "node.godwit");
