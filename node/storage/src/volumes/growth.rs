@@ -222,44 +222,16 @@ mod tests {
     use std::fs;
 
     use godwit_control_plane::volumes::ReplicaAction;
-    use godwit_proto::cluster::{Meta, PoolKind, Replication, SyncState, VolumeReplica};
-    use godwit_proto::id::{NodeId, Timestamp};
 
     use super::*;
     use crate::test_node;
 
     #[test]
     fn a_replica_is_extended_in_place_and_stays_valid_for_an_older_state() {
-        let (_dir, path, layout) = test_node::layout();
-        let storage = test_node::open(&layout, b"ca");
-        let directory = path.join("pool");
-        fs::create_dir(&directory).unwrap();
-        let pool = test_node::pool(&directory, PoolKind::Local);
-        assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
-        let now = Timestamp::from_millis(0);
-        let mut replication = Replication::new(storage.node, pool.id, 2, now);
-        replication.last_replica = 2;
-        replication.replicas.push(VolumeReplica {
-            sync: SyncState::InSync,
-            ..VolumeReplica::new(2, NodeId::from_bytes([1; 16]), pool.id, now)
-        });
-        let mut replica = replication.replicas[0].clone();
+        let (_dir, storage, pool, directory) = test_node::with_pool();
         let id = VolumeId::from_bytes([2; 16]);
-        let volume = |size_bytes| Volume {
-            id,
-            meta: Meta::default(),
-            pool: pool.id,
-            node: Some(storage.node),
-            size_bytes,
-            attached: None,
-            growth: None,
-            erasing: false,
-            content: None,
-            replication: Some(Box::new(replication.clone())),
-            holder: None,
-            inherited_id: None,
-            restored_from: None,
-        };
+        let volume = |size_bytes| test_node::replicated_volume(id, size_bytes);
+        let mut replica = volume(512).replication.unwrap().replicas.remove(0);
         let file = directory.join(id.to_string());
         fs::write(&file, [7; 512]).unwrap();
         let adopted = storage.check_replica(&pool, &volume(512), &replica);

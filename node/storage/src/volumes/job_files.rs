@@ -163,8 +163,7 @@ impl Storage {
 mod tests {
     use std::fs;
 
-    use godwit_proto::cluster::{Meta, Replication, SyncState, VolumeReplica};
-    use godwit_proto::id::{NodeId, Timestamp, VolumeId};
+    use godwit_proto::id::VolumeId;
 
     use super::super::replicas::metadata_name;
     use super::*;
@@ -172,39 +171,13 @@ mod tests {
 
     #[test]
     fn a_job_reads_no_replica_that_fails_its_check() {
-        let (_dir, path, layout) = test_node::layout();
-        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
-        fs::create_dir(&directory).unwrap();
-        let pool = test_node::pool(&directory, PoolKind::Local);
-        assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
+        let (_dir, storage, pool, directory) = test_node::with_pool();
+        let path = directory.parent().unwrap();
         for (number, fault) in (1..).zip(["none", "older", "replaced", "truncated", "no metadata"])
         {
-            let (id, now) = (
-                VolumeId::from_bytes([number; 16]),
-                Timestamp::from_millis(0),
-            );
-            let mut replication = Replication::new(storage.node, pool.id, 2, now);
-            replication.last_replica = 2;
-            replication.replicas.push(VolumeReplica {
-                sync: SyncState::InSync,
-                ..VolumeReplica::new(2, NodeId::from_bytes([1; 16]), pool.id, now)
-            });
-            let own = replication.replicas[0].clone();
-            let mut volume = Volume {
-                id,
-                meta: Meta::default(),
-                pool: pool.id,
-                node: Some(storage.node),
-                size_bytes: 512,
-                attached: None,
-                growth: None,
-                erasing: false,
-                content: None,
-                replication: Some(Box::new(replication)),
-                holder: None,
-                inherited_id: None,
-                restored_from: None,
-            };
+            let id = VolumeId::from_bytes([number; 16]);
+            let mut volume = test_node::replicated_volume(id, 512);
+            let own = volume.replication.as_ref().unwrap().replicas[0].clone();
             let file = directory.join(id.to_string());
             fs::write(&file, [7; 512]).unwrap();
             storage.check_replica(&pool, &volume, &own).unwrap();
@@ -220,7 +193,7 @@ mod tests {
                 "no metadata" => fs::remove_file(directory.join(metadata_name(id))).unwrap(),
                 _ => {}
             }
-            let read = storage.volume_file(&pool, &volume, JobAccess::Read, &path);
+            let read = storage.volume_file(&pool, &volume, JobAccess::Read, path);
             assert_eq!(read.is_ok(), fault == "none", "{fault}");
         }
     }

@@ -314,8 +314,6 @@ mod tests {
     use godwit_control_plane::state::State;
     use godwit_control_plane::volumes::retained_name;
     use godwit_proto::api::RetentionReason;
-    use godwit_proto::cluster::Meta;
-    use godwit_proto::id::RetainedCopyId;
     use godwit_proto::replica_file::{DataGeneration, ReplicaHeader};
 
     use super::super::replicas::metadata_name;
@@ -344,24 +342,11 @@ mod tests {
     /// Settles a copy whose node lost power after the steps in `done`. Only the file of a restored volume may remain.
     fn assert_recovers(phase: RetentionPhase, done: &[Step], report: &RetentionChange) {
         for replica in [None, Some(2)] {
-            let (_dir, path, layout) = test_node::layout();
-            let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
-            fs::create_dir(&directory).unwrap();
-            let pool = test_node::pool(&directory, PoolKind::Local);
-            storage.probe_pool(&pool, &[], |_| true).unwrap();
+            let (_dir, storage, pool, directory) = test_node::with_pool();
             let file = VolumeId::from_bytes([1; 16]);
             let copies = [RetainedCopy {
-                id: RetainedCopyId::from_bytes([4; 16]),
-                meta: Meta::default(),
-                volume: file,
-                file,
                 replica,
-                pool: pool.id,
-                node: Some(storage.node),
-                size_bytes: 8192,
-                reason: RetentionReason::Rollback,
-                phase,
-                damage: None,
+                ..test_node::retained_copy(file, 8192, phase)
             }];
             let [old, retained, metadata, new] = [
                 file.to_string(),
@@ -462,25 +447,9 @@ mod tests {
 
     #[test]
     fn the_old_disk_of_a_rollback_gives_up_its_file_name() {
-        let (_dir, path, layout) = test_node::layout();
-        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
-        fs::create_dir(&directory).unwrap();
-        let pool = test_node::pool(&directory, PoolKind::Local);
-        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let (_dir, storage, pool, directory) = test_node::with_pool();
         let [file, new] = [1, 2].map(|byte| VolumeId::from_bytes([byte; 16]));
-        let mut copy = RetainedCopy {
-            id: RetainedCopyId::from_bytes([4; 16]),
-            meta: Meta::default(),
-            volume: file,
-            file,
-            replica: None,
-            pool: pool.id,
-            node: Some(storage.node),
-            size_bytes: 3,
-            reason: RetentionReason::Rollback,
-            phase: RetentionPhase::Kept,
-            damage: None,
-        };
+        let mut copy = test_node::retained_copy(file, 3, RetentionPhase::Kept);
         let settle = |copy: RetainedCopy| {
             let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
             reports.remove(0).unwrap()
@@ -503,11 +472,7 @@ mod tests {
 
     #[test]
     fn a_restore_can_be_repeated_and_no_step_touches_a_later_replica() {
-        let (_dir, path, layout) = test_node::layout();
-        let (storage, directory) = (test_node::open(&layout, b"ca"), path.join("pool"));
-        fs::create_dir(&directory).unwrap();
-        let pool = test_node::pool(&directory, PoolKind::Local);
-        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let (_dir, storage, pool, directory) = test_node::with_pool();
         let [file, new, other] = [1, 2, 3].map(|byte| VolumeId::from_bytes([byte; 16]));
         fs::write(directory.join(file.to_string()), "live").unwrap();
         fs::write(directory.join(retained_name(file, 2)), "old").unwrap();
@@ -528,17 +493,9 @@ mod tests {
             (RetentionPhase::Deleting, Some(RetentionChange::Gone)),
         ] {
             let copy = RetainedCopy {
-                id: RetainedCopyId::from_bytes([4; 16]),
-                meta: Meta::default(),
-                volume: file,
-                file,
                 replica: Some(2),
-                pool: pool.id,
-                node: Some(storage.node),
-                size_bytes: 4,
                 reason: RetentionReason::Stale,
-                phase,
-                damage: None,
+                ..test_node::retained_copy(file, 4, phase)
             };
             let mut reports = storage.settle_retained(&pool, &[copy]).unwrap();
             assert_eq!(reports.remove(0).unwrap(), report);

@@ -155,9 +155,9 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use godwit_proto::cluster::{
-        Meta, Pool, PoolKind, Replication, RetainedCopy, RetentionPhase, Volume, VolumeReplica,
+        Pool, Replication, RetainedCopy, RetentionPhase, Volume, VolumeReplica,
     };
-    use godwit_proto::id::{NodeId, RetainedCopyId, Timestamp};
+    use godwit_proto::id::{NodeId, Timestamp};
 
     use super::*;
     use crate::test_node;
@@ -168,11 +168,7 @@ mod tests {
 
     /// Calls `test` with a volume whose second replica is on this node, and has saved a block.
     fn with_saved_block(test: impl FnOnce(&Storage, &Pool, &Directory, Volume)) {
-        let (_dir, path, layout) = test_node::layout();
-        let (storage, path) = (test_node::open(&layout, b"ca"), path.join("pool"));
-        fs::create_dir(&path).unwrap();
-        let pool = test_node::pool(&path, PoolKind::Local);
-        storage.probe_pool(&pool, &[], |_| true).unwrap();
+        let (_dir, storage, pool, path) = test_node::with_pool();
         let (other, own) = (
             NodeId::from_bytes([9; 16]),
             VolumeReplica::new(2, storage.node, pool.id, EPOCH),
@@ -182,19 +178,10 @@ mod tests {
         replication.replicas[0].is_created = true;
         replication.replicas.push(own.clone());
         let volume = Volume {
-            id: FILE,
-            meta: Meta::default(),
-            pool: pool.id,
             node: Some(other),
-            size_bytes: 4096,
-            attached: None,
-            growth: None,
-            erasing: false,
-            content: None,
             replication: Some(Box::new(replication)),
-            holder: None,
             inherited_id: Some(PUBLIC),
-            restored_from: None,
+            ..test_node::replicated_volume(FILE, 4096)
         };
         storage.check_replica(&pool, &volume, &own).unwrap();
         let directory = Directory::open(&path).unwrap();
@@ -223,17 +210,9 @@ mod tests {
                     }
                     _ => {
                         let copy = RetainedCopy {
-                            id: RetainedCopyId::from_bytes([4; 16]),
-                            meta: Meta::default(),
                             volume: PUBLIC,
-                            file: FILE,
                             replica: Some(own.id),
-                            pool: pool.id,
-                            node: Some(storage.node),
-                            size_bytes: 4096,
-                            reason: RetentionReason::Rollback,
-                            phase: RetentionPhase::Deleting,
-                            damage: None,
+                            ..test_node::retained_copy(FILE, 4096, RetentionPhase::Deleting)
                         };
                         storage.settle_retained(pool, &[copy]).unwrap();
                     }
