@@ -19,6 +19,8 @@ pub mod opened;
 pub mod payload;
 pub mod processor;
 pub mod secure_boot;
+#[cfg(test)]
+mod testing;
 pub mod vcpu;
 
 pub use devices::tpm;

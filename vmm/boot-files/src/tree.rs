@@ -103,6 +103,22 @@ pub(crate) struct Entry {
     pub(crate) known: Option<Node>,
 }
 
+impl Entry {
+    pub(crate) fn new(name: &[u8], node: u64) -> Self {
+        Self {
+            name: name.to_vec(),
+            node,
+            known: None,
+        }
+    }
+}
+
+/// Consecutive blocks of a file; `start` is `None` in a hole.
+pub(crate) struct Run {
+    pub(crate) start: Option<u64>,
+    pub(crate) blocks: u64,
+}
+
 /// As Linux has it.
 pub(crate) const MOST_LINKS: usize = 40;
 pub(crate) const LONGEST_PATH: usize = 4096;

@@ -7,7 +7,7 @@ mod log;
 
 use crate::BootFilesError;
 use crate::disk::{Region, be16, be32, be64};
-use crate::tree::{Attributes, Entry, Journal, Kind, Node, Tree, uuid_text};
+use crate::tree::{Attributes, Entry, Journal, Kind, Node, Run, Tree, uuid_text};
 
 const PLACE: &str = "XFS file system";
 
@@ -52,12 +52,6 @@ struct Inode {
     extents: u64,
     /// The data itself, its extents, or the root of a tree of them.
     fork: Vec<u8>,
-}
-
-/// Consecutive blocks of a file; `start` is `None` in a hole.
-struct Run {
-    start: Option<u64>,
-    blocks: u64,
 }
 
 fn damaged<T>(what: &'static str) -> Result<T, BootFilesError> {
@@ -257,7 +251,7 @@ impl<'a> Xfs<'a> {
                 true => be64(number, 0),
                 false => be32(number, 0).into(),
             };
-            entries.push(entry(&behind[..length], node));
+            entries.push(Entry::new(&behind[..length], node));
             rest = &behind[number_at + width..];
         }
         entries
@@ -286,7 +280,7 @@ impl<'a> Xfs<'a> {
                 _ => {
                     let length = usize::from(rest[8]);
                     if let Some(name) = rest.get(9..9 + length) {
-                        entries.push(entry(name, be64(rest, 0)));
+                        entries.push(Entry::new(name, be64(rest, 0)));
                     }
                     (9 + length + usize::from(self.has_file_types) + 2).next_multiple_of(8)
                 }
@@ -294,14 +288,6 @@ impl<'a> Xfs<'a> {
             rest = rest.get(length..).unwrap_or_default();
         }
         Ok(())
-    }
-}
-
-fn entry(name: &[u8], node: u64) -> Entry {
-    Entry {
-        name: name.to_vec(),
-        node,
-        known: None,
     }
 }
 
@@ -345,7 +331,7 @@ impl Tree for Xfs<'_> {
     }
 
     fn root(&self) -> Result<Node, BootFilesError> {
-        self.node(&entry(b"", self.root))
+        self.node(&Entry::new(b"", self.root))
     }
 
     fn entries(&self, folder: Node) -> Result<Vec<Entry>, BootFilesError> {

@@ -1,13 +1,11 @@
 //! Loads a bzImage and enters it in 64-bit mode (Linux x86 boot protocol, "64-bit Boot Protocol").
 
-use std::io::SeekFrom;
-
 use linux_loader::bootparam::{XLF_KERNEL_64, setup_header};
 use linux_loader::loader::KernelLoader;
 use linux_loader::loader::bzimage::BzImage;
 use vm_memory::{ByteValued, GuestAddress};
 
-use super::error::{BootError, Part};
+use super::error::BootError;
 use super::image::Image;
 use super::{Kernel, KernelStart, LowRam};
 use crate::memory::GuestMemory;
@@ -64,18 +62,7 @@ pub(super) fn load<F: Image>(
 /// Reads the header fields that this kernel's protocol version has and zeroes the rest, as the
 /// protocol requires: code begins where the shorter header ends.
 fn read_header<F: Image>(image: &mut F, len: u64) -> Result<setup_header, BootError> {
-    let needed = HEADER_OFFSET + size_of::<setup_header>() as u64;
-    if len < needed {
-        return Err(BootError::Truncated { needed, len });
-    }
-    let mut header = setup_header::default();
-    image
-        .seek(SeekFrom::Start(HEADER_OFFSET))
-        .and_then(|_| image.read_exact(header.as_mut_slice()))
-        .map_err(|source| BootError::Read {
-            part: Part::Kernel,
-            source,
-        })?;
+    let mut header: setup_header = super::elf::read_at(image, HEADER_OFFSET, len)?;
     let displacement = usize::from(header.jump.to_le_bytes()[1]);
     let used = HEADER_END_BASE + displacement - HEADER_OFFSET as usize;
     if let Some(beyond) = header.as_mut_slice().get_mut(used..) {

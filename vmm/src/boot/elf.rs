@@ -289,7 +289,7 @@ fn in_file(offset: u64, count: u64, len: u64) -> Result<(), BootError> {
     Ok(())
 }
 
-fn read_at<F: Image, T: ByteValued + Default>(
+pub(super) fn read_at<F: Image, T: ByteValued + Default>(
     image: &mut F,
     offset: u64,
     len: u64,

@@ -28,10 +28,7 @@ pub(super) fn add_devices(
         return Ok(firmware.add_bios(None, ram, pio)?);
     }
     let cmos = Cmos::start(&ram.system_ranges(), interrupts.line(RTC_IRQ)?);
-    let cmos = cmos.map_err(|source| GuestError::Device {
-        device: "CMOS clock",
-        source,
-    })?;
+    let cmos = cmos.map_err(GuestError::device("CMOS clock"))?;
     Ok(firmware.add_bios(Some(cmos), ram, pio)?)
 }
 

@@ -39,7 +39,7 @@ pub(super) fn add(
     }
     let zone = match config.pc.rtc {
         RtcBase::Utc => TimeZone::UTC,
-        RtcBase::Local => local_zone(files).map_err(failed(
+        RtcBase::Local => local_zone(files).map_err(GuestError::device(
             "RTC from /etc/localtime (repair that file, or use --rtc utc)",
         ))?,
     };
@@ -55,7 +55,8 @@ pub(super) fn add(
         power,
     };
     let cmos = cmos_memory(&config.ram_size().system_ranges(config.platform));
-    let chipset = Chipset::start(cmos, &zone, generation_id, outputs).map_err(failed("RTC"))?;
+    let chipset =
+        Chipset::start(cmos, &zone, generation_id, outputs).map_err(GuestError::device("RTC"))?;
     chipset.register(pio, mmio)?;
     Ok(Some(chipset))
 }
@@ -77,7 +78,7 @@ fn random_id() -> Result<VmGenerationId, GuestError> {
     // Requests of up to 256 bytes are never short.
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(io::Error::from)
-        .map_err(failed("VM generation ID"))?;
+        .map_err(GuestError::device("VM generation ID"))?;
     Ok(VmGenerationId::from_bytes(bytes))
 }
 
@@ -92,8 +93,4 @@ fn local_zone(files: &OpenedFiles) -> io::Result<TimeZone> {
     file.rewind()?;
     file.take(MAX_TIME_ZONE_BYTES).read_to_end(&mut content)?;
     TimeZone::tzif("local", &content).map_err(io::Error::other)
-}
-
-fn failed(device: &'static str) -> impl Fn(io::Error) -> GuestError {
-    move |source| GuestError::Device { device, source }
 }

@@ -123,7 +123,7 @@ impl Builder<'_> {
         listed: &Device,
         handles: &mut Handles,
     ) -> Result<Option<Arc<dyn PciFunction>>, GuestError> {
-        let failed = |device| move |source| GuestError::Device { device, source };
+        let failed = GuestError::device;
         let device: Box<dyn VirtioDevice> = match listed.kind {
             DeviceKind::Cdrom if listed.connection.bus == DiskBus::Sata => {
                 let disk = self.disk(&listed.id, handles)?;

@@ -189,6 +189,11 @@ pub enum GuestError {
 }
 
 impl GuestError {
+    /// Converts the error of setting up `device`.
+    pub(super) fn device(device: &'static str) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Device { device, source }
+    }
+
     /// The error code that users see as the exit code.
     pub fn code(&self) -> ErrorCode {
         match self {

@@ -167,10 +167,7 @@ impl Hardware {
             interrupts.line(SERIAL_IRQ)?,
             output.wrap(attachments.serial),
         )
-        .map_err(|source| GuestError::Device {
-            device: "serial port",
-            source,
-        })?;
+        .map_err(GuestError::device("serial port"))?;
         serial.register(&mut pio)?;
         let pci = PciRoot::with_topology(platform, Topology::of(&config.devices));
         let report = signals.clone();
@@ -474,14 +471,9 @@ impl Hardware {
         if cards.is_empty() {
             return Ok(());
         }
-        let announcer = Announcer::start(cards, extra).map_err(|source| GuestError::Device {
-            device: "NIC announcement thread",
-            source,
-        })?;
-        *self
-            .announcer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(announcer);
+        let announcer = Announcer::start(cards, extra)
+            .map_err(GuestError::device("NIC announcement thread"))?;
+        *locked(&self.announcer) = Some(announcer);
         Ok(())
     }
 

@@ -1,8 +1,9 @@
 //! Disk and network rate limits of a VM.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::Guest;
+use super::hardware::locked;
 use crate::devices::virtio::net::NetHandle;
 use crate::devices::virtio::rate_limiter::RateLimiter;
 
@@ -38,8 +39,7 @@ impl Guest {
     pub fn set_io_limits(&self, limits: IoLimits) {
         let limiters = &self.machine.limiters;
         // Held throughout, so that concurrent calls cannot leave a mix of their limits.
-        let current = limiters.current.lock();
-        let mut current = current.unwrap_or_else(PoisonError::into_inner);
+        let mut current = locked(&limiters.current);
         if std::mem::replace(&mut *current, limits) == limits {
             return;
         }

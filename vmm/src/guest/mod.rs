@@ -47,7 +47,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use godwit_proto::guest::GuestSpec;
@@ -58,7 +58,7 @@ use crate::bus::Bus;
 use crate::config::GuestConfig;
 use crate::devices::chipset::pm::Event;
 use crate::devices::serial::Serial;
-use crate::devices::terminal::{NullSink, Sink};
+use crate::devices::terminal::Sink;
 use crate::devices::virtio::console::Console;
 use crate::fence::{Fence, Stall};
 use crate::interrupt::LevelLine;
@@ -92,7 +92,9 @@ pub use snapshot::PartialSnapshot;
 use event::{Inbox, Signal, Signals};
 use hardware::{Claiming, Hardware, locked};
 
-/// The connections of a guest to this process and its host.
+/// The connections of a guest to this process and its host. By default, the serial port's output is dropped, and there is
+/// no console.
+#[derive(Default)]
 pub struct Attachments {
     /// Where the serial port's output goes. Input goes through [`Guest::serial`].
     pub serial: Box<dyn Sink>,
@@ -137,26 +139,6 @@ pub struct InheritedResources {
     pub memory: File,
     /// The queues of its network cards' taps, by the cards' ids; `None` if the other process opens the taps.
     pub taps: Option<TapQueues>,
-}
-
-impl Default for Attachments {
-    /// A serial port whose output is dropped, and no console.
-    fn default() -> Self {
-        Self {
-            serial: Box::new(NullSink),
-            console: None,
-            processor: ProcessorChoice::default(),
-            dirty_tracking: DirtyTracking::default(),
-            inherited: None,
-            taps: None,
-            files: OpenedFiles::default(),
-            has_lease: false,
-            retries_disk_errors: false,
-            mtus: BTreeMap::new(),
-            mirrors: BTreeMap::new(),
-            test_devices: None,
-        }
-    }
 }
 
 /// How a snapshot is restored.
@@ -480,7 +462,7 @@ impl Guest {
 
     /// Watches for the first frame that the guest sends on any network card after its last resume.
     pub fn watch_first_frame(&self) -> FirstFrameWatch {
-        let resumed = *self.resumed.lock().unwrap_or_else(PoisonError::into_inner);
+        let resumed = *locked(&self.resumed);
         FirstFrameWatch::new(resumed, self.machine.cards())
     }
 
@@ -490,7 +472,7 @@ impl Guest {
     /// # Errors
     /// [`GuestError::Vcpu`] when the throttling thread cannot be started.
     pub fn throttle(&self, index: usize, percent: u8) -> Result<(), GuestError> {
-        let mut throttle = self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut throttle = locked(&self.throttle);
         if throttle.is_none() {
             *throttle = Some(Throttle::start(self.machine.vcpus())?);
         }
@@ -502,7 +484,7 @@ impl Guest {
 
     /// The guest's statistics.
     pub fn stats(&self) -> GuestStats {
-        let started = *self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        let started = *locked(&self.started);
         let phase = self.current();
         GuestStats {
             state: match phase {
@@ -532,7 +514,7 @@ impl Guest {
     }
 
     fn phase(&self) -> MutexGuard<'_, Phase> {
-        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.phase)
     }
 
     fn current(&self) -> Phase {
@@ -540,11 +522,11 @@ impl Guest {
     }
 
     fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.turn)
     }
 
     fn arriving(&self) -> MutexGuard<'_, Option<Arc<PostCopy>>> {
-        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.arriving)
     }
 
     /// Refuses a request that would lose pages which are still arriving.
@@ -559,7 +541,7 @@ impl Guest {
     }
 
     fn lazy(&self) -> MutexGuard<'_, Option<LazyFill>> {
-        self.lazy.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.lazy)
     }
 }
 
@@ -579,12 +561,7 @@ impl Drop for Guest {
         }
         drop(self.lazy().take());
         self.end_post_copy();
-        drop(
-            self.throttle
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take(),
-        );
+        drop(locked(&self.throttle).take());
         locked(&self.machine.vcpus).clear();
         locked(&self.machine.spare_vcpus).clear();
         self.machine.pci.quiesce_all();

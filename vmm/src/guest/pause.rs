@@ -3,9 +3,9 @@
 //! Both park the vCPUs first and the devices' workers after them. A full pause then waits for the disks' syncs. A light pause
 //! does not, and leaves clocks, timers and the phase alone, so that it can be repeated hundreds of times a second.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use super::hardware::locked;
 use super::{Guest, GuestError, Phase, SavedState, restore, save, wrong_state};
 use crate::devices::Pause;
 use crate::devices::tpm::Tpm;
@@ -27,10 +27,9 @@ impl Guest {
         }
         self.machine.claim_disks()?;
         if let Some(flash) = &self.machine.flash {
-            flash.resume().map_err(|source| GuestError::Device {
-                device: "UEFI variable writer thread",
-                source,
-            })?;
+            flash
+                .resume()
+                .map_err(GuestError::device("UEFI variable writer thread"))?;
         }
         self.machine.power.resume()?;
         if let Some(chipset) = &self.machine.optional.chipset {
@@ -56,11 +55,8 @@ impl Guest {
         self.machine.tpm.iter().for_each(Tpm::resume);
         *self.phase() = Phase::Running;
         let now = Instant::now();
-        *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
-        self.started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert(now);
+        *locked(&self.resumed) = Some(now);
+        locked(&self.started).get_or_insert(now);
         Ok(())
     }
 

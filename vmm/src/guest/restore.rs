@@ -85,34 +85,20 @@ impl SavedGuest {
 
     /// Checks that the records describe the same machine.
     fn check(&self) -> Result<(), GuestError> {
-        let mismatch = |what, found, here| Err(GuestError::Mismatch { what, found, here });
         let size = file_bytes(&self.spec);
-        if self.layout.size_bytes != size {
-            return mismatch("bytes of memory", self.layout.size_bytes, size);
-        }
+        check_same("bytes of memory", self.layout.size_bytes, size)?;
         let page_size = u64::from(self.layout.page_size);
         let huge = self.spec.memory.huge_pages == HugePages::Huge2M;
         let spec_page_size = if huge { 2 << 20 } else { PAGE_SIZE };
-        if page_size != spec_page_size {
-            return mismatch("bytes per page", page_size, spec_page_size);
-        }
+        check_same("bytes per page", page_size, spec_page_size)?;
         let found = self.firmware.len() as u64;
         let pc = self.spec.hardware.pc;
         let here = has_firmware(&self.spec).max((pc.hyperv || pc.is_pc()).into());
-        if found != here {
-            return mismatch("sets of firmware ports", found, here);
-        }
-        let (found, here) = (self.bios.is_some().into(), has_bios(&self.spec));
-        if found != here {
-            return mismatch("sets of BIOS devices", found, here);
-        }
-        let (found, here) = (
-            self.chipset.is_some().into(),
-            self.spec.hardware.pc.is_pc().into(),
-        );
-        if found != here {
-            return mismatch("PC chipsets", found, here);
-        }
+        check_same("sets of firmware ports", found, here)?;
+        let found = self.bios.is_some().into();
+        check_same("sets of BIOS devices", found, has_bios(&self.spec))?;
+        let found = self.chipset.is_some().into();
+        check_same("PC chipsets", found, pc.is_pc().into())?;
         let pointer = DeviceType::Input as u16;
         let mut devices = self.pci_devices.iter();
         let has_pointer = self.spec.boot.kernel.has_screen();
@@ -128,85 +114,56 @@ impl SavedGuest {
                 .zip(&expected)
                 .all(|(saved, here)| (saved.start, saved.len) == (here.start, here.len));
         if !same {
-            return mismatch(
-                "memory ranges in a different address map",
-                self.layout.ranges.len() as u64,
-                expected.len() as u64,
-            );
+            return Err(GuestError::Mismatch {
+                what: "memory ranges in a different address map",
+                found: self.layout.ranges.len() as u64,
+                here: expected.len() as u64,
+            });
         }
-        let vcpus = u64::from(self.spec.vcpus);
-        if self.vcpus.len() as u64 != vcpus {
-            return mismatch("vCPUs", self.vcpus.len() as u64, vcpus);
+        check_same("vCPUs", self.vcpus.len() as u64, self.spec.vcpus.into())?;
+        for (index, vcpu) in (0_u32..).zip(&self.vcpus) {
+            check_same("as a vCPU index", vcpu.index.into(), index.into())?;
         }
-        for (index, vcpu) in (0..).zip(&self.vcpus) {
-            if vcpu.index != index {
-                return mismatch("as a vCPU index", vcpu.index.into(), index.into());
-            }
+        Ok(())
+    }
+
+    /// Checks that the state belongs to a machine like that of `here`. Paths and taps may differ, as
+    /// they depend on the host.
+    fn check_fits(&self, here: &GuestSpec) -> Result<(), GuestError> {
+        for ((what, found), (_, here)) in parts(&self.spec).into_iter().zip(parts(here)) {
+            check_same(what, found, here)?;
         }
         Ok(())
     }
 }
 
-impl SavedGuest {
-    /// Checks that the state belongs to a machine like that of `here`. Paths and taps may differ, as
-    /// they depend on the host.
-    fn check_fits(&self, here: &GuestSpec) -> Result<(), GuestError> {
-        let saved = &self.spec;
-        for (what, found, here) in [
-            ("vCPUs", saved.vcpus.into(), here.vcpus.into()),
-            ("firmware", has_firmware(saved), has_firmware(here)),
-            ("sets of BIOS devices", has_bios(saved), has_bios(here)),
-            (
-                "screens",
-                saved.boot.kernel.has_screen().into(),
-                here.boot.kernel.has_screen().into(),
-            ),
-            (
-                "bytes of memory",
-                saved.memory.size_bytes,
-                here.memory.size_bytes,
-            ),
-            (
-                "bytes of memory that can be added",
-                RamSize::of(saved).added,
-                RamSize::of(here).added,
-            ),
-            (
-                "PC chipsets",
-                saved.hardware.pc.is_pc().into(),
-                here.hardware.pc.is_pc().into(),
-            ),
-            ("vCPUs at most", max_vcpus(saved), max_vcpus(here)),
-            (
-                "watchdogs",
-                saved.hardware.watchdog.into(),
-                here.hardware.watchdog.into(),
-            ),
-            ("disks", saved.disks.len() as u64, here.disks.len() as u64),
-            ("NICs", saved.nets.len() as u64, here.nets.len() as u64),
-            (
-                "sets of Hyper-V enlightenments",
-                saved.hardware.pc.hyperv.into(),
-                here.hardware.pc.hyperv.into(),
-            ),
-            ("entropy devices", saved.rng.into(), here.rng.into()),
-            (
-                "guest agent ports",
-                saved.guest_agent.into(),
-                here.guest_agent.into(),
-            ),
-            (
-                "consoles",
-                saved.console.is_some().into(),
-                here.console.is_some().into(),
-            ),
-        ] {
-            if found != here {
-                return Err(GuestError::Mismatch { what, found, here });
-            }
-        }
-        Ok(())
+fn check_same(what: &'static str, found: u64, here: u64) -> Result<(), GuestError> {
+    match found == here {
+        true => Ok(()),
+        false => Err(GuestError::Mismatch { what, found, here }),
     }
+}
+
+/// How many of each part a machine has.
+fn parts(spec: &GuestSpec) -> [(&'static str, u64); 15] {
+    let pc = spec.hardware.pc;
+    [
+        ("vCPUs", spec.vcpus.into()),
+        ("firmware", has_firmware(spec)),
+        ("sets of BIOS devices", has_bios(spec)),
+        ("screens", spec.boot.kernel.has_screen().into()),
+        ("bytes of memory", spec.memory.size_bytes),
+        ("bytes of memory that can be added", RamSize::of(spec).added),
+        ("PC chipsets", pc.is_pc().into()),
+        ("vCPUs at most", max_vcpus(spec)),
+        ("watchdogs", spec.hardware.watchdog.into()),
+        ("disks", spec.disks.len() as u64),
+        ("NICs", spec.nets.len() as u64),
+        ("sets of Hyper-V enlightenments", pc.hyperv.into()),
+        ("entropy devices", spec.rng.into()),
+        ("guest agent ports", spec.guest_agent.into()),
+        ("consoles", spec.console.is_some().into()),
+    ]
 }
 
 /// The length of the guest's memory file.
@@ -436,14 +393,7 @@ fn check_length(file: &File, path: &Path, expected: u64) -> Result<(), GuestErro
             source,
         })?
         .len();
-    if len != expected {
-        return Err(GuestError::Mismatch {
-            what: "bytes in its memory file",
-            found: len,
-            here: expected,
-        });
-    }
-    Ok(())
+    check_same("bytes in its memory file", len, expected)
 }
 
 fn apply_overrides(spec: &mut GuestSpec, overrides: &Overrides) -> Result<(), GuestError> {

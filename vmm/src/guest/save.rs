@@ -8,6 +8,8 @@ use godwit_proto::state::memory::{MemoryLayout, MemoryRange};
 
 use super::error::GuestError;
 use super::{Guest, time};
+use crate::devices::chipset::Chipset;
+use crate::devices::tpm::Tpm;
 use crate::processor::Moment;
 
 type WriteRecord = Box<dyn FnOnce(&mut RecordWriter) -> Result<(), RecordError>>;
@@ -26,6 +28,12 @@ impl SavedState {
 
     fn push(&mut self, record: impl Record + 'static) {
         self.0.push(Box::new(move |writer| writer.push(&record)));
+    }
+
+    fn extend(&mut self, records: impl IntoIterator<Item = impl Record + 'static>) {
+        for record in records {
+            self.push(record);
+        }
     }
 
     fn write(self) -> Result<RecordWriter, RecordError> {
@@ -83,32 +91,17 @@ pub(super) fn state(guest: &Guest) -> Result<SavedState, GuestError> {
     records.push(machine.power.save());
     if let Some(firmware) = &machine.firmware {
         records.push(firmware.save());
-        if let Some(screen) = firmware.save_screen() {
-            records.push(screen);
-        }
-        if let Some(bios) = firmware.save_bios() {
-            records.push(bios);
-        }
+        records.extend(firmware.save_screen());
+        records.extend(firmware.save_bios());
     }
-    if let Some(chipset) = &machine.optional.chipset {
-        records.push(chipset.save());
-    }
-    if let Some(flash) = &machine.flash {
-        records.push(flash.save());
-    }
-    if let Some(controller) = &machine.optional.hot_plug {
-        records.push(controller.save());
-    }
-    if let Some((watchdog, _)) = &machine.optional.watchdog {
-        records.push(watchdog.save());
-    }
-    if let Some(tpm) = &machine.tpm {
-        records.push(tpm.save());
-    }
+    let optional = &machine.optional;
+    records.extend(optional.chipset.as_ref().map(Chipset::save));
+    records.extend(machine.flash.as_ref().map(|flash| flash.save()));
+    records.extend(optional.hot_plug.as_ref().map(|device| device.save()));
+    records.extend(optional.watchdog.as_ref().map(|(timer, _)| timer.save()));
+    records.extend(machine.tpm.as_ref().map(Tpm::save));
     records.push(root);
-    for device in devices {
-        records.push(device);
-    }
+    records.extend(devices);
     Ok(records)
 }
 

@@ -79,7 +79,7 @@ pub enum KvmError {
 }
 
 impl KvmError {
-    pub(super) fn ioctl(operation: &'static str) -> impl Fn(kvm_ioctls::Error) -> Self {
+    pub(super) fn ioctl<E: Into<io::Error>>(operation: &'static str) -> impl Fn(E) -> Self {
         move |errno| Self::Ioctl {
             operation,
             source: errno.into(),

@@ -25,10 +25,9 @@ extern "C" fn ignore(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_vo
 /// # Errors
 /// [`KvmError::Ioctl`] when the kernel refuses the handler.
 pub(crate) fn install_kick_handler() -> Result<(), KvmError> {
-    register_signal_handler(SIGRTMIN() + KICK_SIGNAL, ignore).map_err(|errno| KvmError::Ioctl {
-        operation: "install the signal handler that stops vCPUs",
-        source: errno.into(),
-    })
+    register_signal_handler(SIGRTMIN() + KICK_SIGNAL, ignore).map_err(KvmError::ioctl(
+        "install the signal handler that stops vCPUs",
+    ))
 }
 
 /// A second mapping of a vCPU's `kvm_run`, through which other threads set `immediate_exit`.

@@ -178,17 +178,12 @@ impl Vcpu {
     }
 
     fn tsc_offset(&self) -> Result<Option<u64>, KvmError> {
-        vcpu_attr::tsc_offset(self.fd()).map_err(|source| KvmError::Ioctl {
-            operation: "read the offset of a vCPU's TSC",
-            source,
-        })
+        vcpu_attr::tsc_offset(self.fd()).map_err(KvmError::ioctl("read the offset of a vCPU's TSC"))
     }
 
     fn set_tsc_offset(&self, offset: u64) -> Result<(), KvmError> {
-        vcpu_attr::set_tsc_offset(self.fd(), offset).map_err(|source| KvmError::Ioctl {
-            operation: "set the offset of a vCPU's TSC",
-            source,
-        })
+        vcpu_attr::set_tsc_offset(self.fd(), offset)
+            .map_err(KvmError::ioctl("set the offset of a vCPU's TSC"))
     }
 }
 

@@ -217,12 +217,8 @@ impl Vm {
             first_page + u64::from(pages) <= slot.len / PAGE_SIZE,
             "the pages are in the slot"
         );
-        dirty::clear_dirty_log(&*self.fd, slot.slot, first_page, pages, bitmap).map_err(|source| {
-            KvmError::Ioctl {
-                operation: "clear the dirty bitmap",
-                source,
-            }
-        })
+        dirty::clear_dirty_log(&*self.fd, slot.slot, first_page, pages, bitmap)
+            .map_err(KvmError::ioctl("clear the dirty bitmap"))
     }
 
     /// Protects again every page that was harvested from a ring. Returns their number.
@@ -230,10 +226,7 @@ impl Vm {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn reset_dirty_rings(&self) -> Result<u32, KvmError> {
-        dirty::reset_rings(&*self.fd).map_err(|source| KvmError::Ioctl {
-            operation: "reset the dirty rings",
-            source,
-        })
+        dirty::reset_rings(&*self.fd).map_err(KvmError::ioctl("reset the dirty rings"))
     }
 
     /// Creates vCPU `index`.
@@ -245,20 +238,13 @@ impl Vm {
             .fd
             .create_vcpu(u64::from(index))
             .map_err(KvmError::ioctl("create a vCPU"))?;
-        let kicker = Kicker::map(&fd, self.fd.run_size()).map_err(|source| KvmError::Ioctl {
-            operation: "map a vCPU",
-            source,
-        })?;
+        let kicker = Kicker::map(&fd, self.fd.run_size()).map_err(KvmError::ioctl("map a vCPU"))?;
         let ring = match self.ring_entries {
             0 => None,
-            entries => {
-                Some(
-                    dirty::DirtyRing::map(&fd, entries).map_err(|source| KvmError::Ioctl {
-                        operation: "map a vCPU's dirty ring",
-                        source,
-                    })?,
-                )
-            }
+            entries => Some(
+                dirty::DirtyRing::map(&fd, entries)
+                    .map_err(KvmError::ioctl("map a vCPU's dirty ring"))?,
+            ),
         };
         let vcpu = Vcpu::new(index, fd, ring, self.xsave_bytes);
         vcpu.set_power_on_msrs()?;

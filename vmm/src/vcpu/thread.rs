@@ -193,14 +193,9 @@ impl VcpuHandle {
     }
 
     fn interrupt(&self, request: fn(SyncSender<()>) -> Request) -> Result<Answer<()>, VcpuError> {
-        let (reply, answer) = mpsc::sync_channel(1);
-        self.send(request(reply), "pause")?;
+        let answer = self.ask("pause", request)?;
         self.kick();
-        Ok(Answer {
-            index: self.index,
-            request: "pause",
-            answer,
-        })
+        Ok(answer)
     }
 
     /// Asks a paused vCPU for its state, with its TSC as of `moment`. All vCPUs share `moment`, which must
@@ -212,13 +207,7 @@ impl VcpuHandle {
         &self,
         moment: Arc<Moment>,
     ) -> Result<Answer<Result<VcpuState, ProcessorError>>, VcpuError> {
-        let (reply, answer) = mpsc::sync_channel(1);
-        self.send(Request::Save(moment, reply), "save")?;
-        Ok(Answer {
-            index: self.index,
-            request: "save",
-            answer,
-        })
+        self.ask("save", |reply| Request::Save(moment, reply))
     }
 
     /// As [`VcpuHandle::save`], on the calling thread. Waking the vCPU's thread and waiting for it takes longer than saving.
@@ -268,14 +257,8 @@ impl VcpuHandle {
         state: VcpuState,
         moment: Option<Arc<Moment>>,
     ) -> Result<Restoring, VcpuError> {
-        let (reply, answer) = mpsc::sync_channel(1);
-        let request = Request::Restore(Box::new(state), moment, reply);
-        self.send(request, "restore")?;
-        Ok(Answer {
-            index: self.index,
-            request: "restore",
-            answer,
-        })
+        let state = Box::new(state);
+        self.ask("restore", |reply| Request::Restore(state, moment, reply))
     }
 
     /// Makes KVM compare the TSC of a paused vCPU with the one that was set last.
@@ -283,15 +266,8 @@ impl VcpuHandle {
     /// # Errors
     /// [`VcpuError`].
     pub(crate) fn sync_tsc(&self) -> Result<(), VcpuError> {
-        let (index, request) = (self.index, "synchronize the TSC");
-        let (reply, answer) = mpsc::sync_channel(1);
-        self.send(Request::SyncTsc(reply), request)?;
-        Answer {
-            index,
-            request,
-            answer,
-        }
-        .wait_done()
+        let answer = self.ask("synchronize the TSC", Request::SyncTsc)?;
+        answer.wait_done()
     }
 
     /// Points a paused vCPU at a kernel's entry.
@@ -302,13 +278,7 @@ impl VcpuHandle {
         &self,
         registers: BootRegisters,
     ) -> Result<Answer<Result<(), ProcessorError>>, VcpuError> {
-        let (reply, answer) = mpsc::sync_channel(1);
-        self.send(Request::Boot(Box::new(registers), reply), "boot")?;
-        Ok(Answer {
-            index: self.index,
-            request: "boot",
-            answer,
-        })
+        self.ask("boot", |reply| Request::Boot(Box::new(registers), reply))
     }
 
     /// Keeps a running vCPU out of the guest for `duration`, or until its next request.
@@ -324,6 +294,21 @@ impl VcpuHandle {
         if self.requests.send(Request::Exit).is_ok() {
             self.kick();
         }
+    }
+
+    /// Sends a request that carries the channel for its answer.
+    fn ask<T>(
+        &self,
+        name: &'static str,
+        request: impl FnOnce(SyncSender<T>) -> Request,
+    ) -> Result<Answer<T>, VcpuError> {
+        let (reply, answer) = mpsc::sync_channel(1);
+        self.send(request(reply), name)?;
+        Ok(Answer {
+            index: self.index,
+            request: name,
+            answer,
+        })
     }
 
     fn send(&self, request: Request, name: &'static str) -> Result<(), VcpuError> {

@@ -3,18 +3,16 @@
 mod vga;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
 use godwit_testkit::skipped;
-use godwit_vmm::devices::serial::Sink;
 use godwit_vmm::devices::terminal::InputPort;
-use godwit_vmm::guest::{Attachments, Guest, GuestEvent, RestoreOptions, Shown, open_files};
+use godwit_vmm::guest::{Attachments, Guest, GuestEvent, Shown, open_files};
 use godwit_vmm::processor::ProcessorChoice;
 
-use crate::support::PATIENCE;
+use crate::support::{PATIENCE, Tape, firmware_spec, refusal, restore};
 
 mod sata;
 
@@ -38,18 +36,9 @@ const ECHO: &[&[u8]] = &[
     b"\x2e\xa0\xfd\x7d\xcd\x10\xeb\xdc",         // mov al, cs:[0x7dfd]; int 0x10; jmp next
 ];
 
-#[derive(Clone, Default)]
-struct Output(Arc<Mutex<Vec<u8>>>);
-
-impl Sink for Output {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0.lock().unwrap().extend(bytes);
-    }
-}
-
 struct Pc {
     guest: Guest,
-    output: Output,
+    output: Tape,
     timeout: Duration,
     processor: ProcessorChoice,
     /// Whether the guest is handed over to a new machine again and again while it runs.
@@ -62,7 +51,7 @@ impl Pc {
     }
 
     fn start_on(spec: &GuestSpec, processor: ProcessorChoice) -> Self {
-        let output = Output::default();
+        let output = Tape::default();
         let attachments = Attachments {
             processor,
             ..attachments(spec, &output)
@@ -164,7 +153,7 @@ fn processor() -> ProcessorChoice {
     }
 }
 
-fn attachments(spec: &GuestSpec, output: &Output) -> Attachments {
+fn attachments(spec: &GuestSpec, output: &Tape) -> Attachments {
     Attachments {
         serial: Box::new(output.clone()),
         files: open_files(spec),
@@ -180,9 +169,7 @@ pub(crate) fn spec(disks: &[(&str, &str)]) -> Option<GuestSpec> {
         skipped!("{missing} is not installed");
         return None;
     }
-    let mut spec = crate::support::spec("");
-    spec.memory.size_bytes = 128 << 20;
-    (spec.boot.kernel, spec.boot.cmdline) = (Kernel::Bios(BIOS.into()), None);
+    let mut spec = firmware_spec(Kernel::Bios, BIOS);
     let disk = |&(id, path): &(&str, &str)| DiskSpec {
         read_only: id.starts_with("cdrom"),
         discard: false,
@@ -255,7 +242,7 @@ fn the_first_disk_boots_and_survives_handovers_a_snapshot_and_a_reset() {
     pc.guest.pause().unwrap();
     pc.guest.relinquish().unwrap();
     let attachments = attachments(&spec, &pc.output);
-    pc.guest = Guest::restore(&snapshot, &RestoreOptions::default(), attachments).unwrap();
+    pc.guest = restore(&snapshot, false, attachments).unwrap();
     pc.guest.resume().unwrap();
     pc.is_restless = false;
     pc.type_in("y");
@@ -318,14 +305,10 @@ fn memtest_passes_its_first_tests_with_64_and_32_bits() {
 #[test]
 fn a_file_that_is_no_bios_is_rejected() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let mut spec = crate::support::spec("");
-    spec.memory.size_bytes = 128 << 20;
-    spec.boot.kernel = Kernel::Bios(file.path().to_str().unwrap().into());
-    spec.boot.cmdline = None;
+    let spec = firmware_spec(Kernel::Bios, &file);
     for len in [0, 100, 128 << 10, 1 << 20] {
         file.as_file().set_len(len).unwrap();
-        let error = Guest::build(&spec, Attachments::default());
-        let error = error.err().unwrap().coded();
+        let error = refusal(&spec);
         assert_eq!(error.code(), ErrorCode::KernelImage);
         assert!(error.to_string().contains("not a BIOS image"), "{error}");
     }

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use godwit_proto::guest::{DiskSpec, GuestSpec};
+use godwit_proto::guest::GuestSpec;
 use godwit_vmm::guest::Guest;
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, disk, field, spec};
 
 const INTERVAL: Duration = Duration::from_millis(5);
 
@@ -16,21 +16,14 @@ fn with_disk(cmdline: &str, path: &Path) -> GuestSpec {
     std::fs::write(path, vec![0; 2 << 20]).unwrap();
     let mut spec = spec(cmdline);
     spec.rng = true;
-    spec.disks.push(DiskSpec {
-        discard: false,
-        ..DiskSpec::new("data", path.to_str().unwrap())
-    });
+    spec.disks.push(disk("data", path));
     spec
 }
 
 /// The guest's next report about its disk, which must show no fault.
 fn disk_report(vm: &mut Running) -> String {
     vm.drain();
-    let line = vm.line("blk writes=");
-    for fault in ["lost", "repeated", "errors"] {
-        assert_eq!(field(&line, fault), 0, "{line}");
-    }
-    line
+    vm.disk_report()
 }
 
 #[test]

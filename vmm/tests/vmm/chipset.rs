@@ -8,10 +8,12 @@ use godwit_proto::record::RecordReader;
 use godwit_proto::state::chipset::ChipsetState;
 use godwit_proto::state::firmware::VariableFlashState;
 use godwit_testkit::skipped;
-use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
+use godwit_vmm::guest::{Attachments, Guest};
 use godwit_vmm::processor::ProcessorChoice;
 use godwit_vmm::secure_boot;
 use tempfile::NamedTempFile;
+
+use crate::support::{firmware_spec, on, refusal, restore};
 
 const OVMF: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 
@@ -20,10 +22,8 @@ fn pc() -> (GuestSpec, NamedTempFile) {
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(&[&[0; 40][..], b"_FVH", &[0xf4; 4052]].concat())
         .unwrap();
-    let mut spec = crate::support::spec("");
-    spec.memory.size_bytes = 128 << 20;
-    spec.boot.kernel = Kernel::Firmware(file.path().to_str().unwrap().into());
-    (spec.boot.cmdline, spec.hardware.pc.machine) = (None, MachineType::Pc);
+    let mut spec = firmware_spec(Kernel::Firmware, &file);
+    spec.hardware.pc.machine = MachineType::Pc;
     (spec, file)
 }
 
@@ -54,11 +54,7 @@ fn a_restore_keeps_the_local_time_and_announces_a_new_generation() {
     let mut seen = vec![chipset(&guest).generation_id];
     guest.snapshot(&snapshot).unwrap();
     for _ in 0..2 {
-        let restored = Guest::restore(
-            &snapshot,
-            &RestoreOptions::default(),
-            Attachments::default(),
-        );
+        let restored = restore(&snapshot, false, Attachments::default());
         let state = chipset(&restored.unwrap());
         let hour = (state.rtc.realtime_ns / 3_600_000_000_000 + 9) % 24;
         assert_eq!(
@@ -75,10 +71,7 @@ fn a_restore_keeps_the_local_time_and_announces_a_new_generation() {
 fn a_vm_with_secure_boot_gets_keys_or_does_not_start() {
     let (mut spec, _firmware) = pc();
     spec.hardware.pc.secure_boot = true;
-    let error = Guest::build(&spec, Attachments::default())
-        .err()
-        .unwrap()
-        .coded();
+    let error = refusal(&spec);
     assert!(
         error.message.contains("cannot enforce Secure Boot"),
         "{error}"
@@ -88,11 +81,7 @@ fn a_vm_with_secure_boot_gets_keys_or_does_not_start() {
         return;
     }
     spec.boot.kernel = Kernel::Firmware(OVMF.into());
-    let attachments = Attachments {
-        processor: ProcessorChoice::Software,
-        ..Attachments::default()
-    };
-    let state = saved(&Guest::build(&spec, attachments).unwrap());
+    let state = saved(&Guest::build(&spec, on(ProcessorChoice::Software)).unwrap());
     let flash: VariableFlashState = RecordReader::new(&state).unwrap().one().unwrap();
     let mut store = vec![0xff; 1 << 20];
     for (number, page) in flash.pages {

@@ -5,11 +5,9 @@ use std::path::Path;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
 use godwit_vmm::devices::terminal::InputPort;
-use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
-use godwit_vmm::opened::OpenedFiles;
 use godwit_vmm::processor::ProcessorChoice;
 
-use crate::support::{Running, spec};
+use crate::support::{Running, firmware_spec, on, refusal};
 
 /// 32-bit code that answers each byte from the serial port with a line of two: the low byte of the host bridge's device
 /// id, and a letter, which is the next one each time.
@@ -71,10 +69,7 @@ fn disk(dir: &Path, id: &str, read_only: bool) -> DiskSpec {
 fn with_firmware(dir: &Path) -> GuestSpec {
     let path = dir.join("CLOUDHV.fd");
     std::fs::write(&path, firmware()).unwrap();
-    let mut spec = spec("");
-    spec.memory.size_bytes = 128 << 20;
-    spec.boot.kernel = Kernel::CloudHv(path.to_str().unwrap().into());
-    spec.boot.cmdline = None;
+    let mut spec = firmware_spec(Kernel::CloudHv, &path);
     spec.disks = vec![
         disk(dir, "system", false),
         disk(dir, "cdrom0", true),
@@ -93,18 +88,11 @@ fn next(guest: &mut Running) -> String {
 fn a_guest_goes_on_in_its_machine_when_it_is_restored_and_begins_again_when_it_is_reset() {
     let place = tempfile::tempdir().unwrap();
     let spec = with_firmware(place.path());
-    let files = OpenedFiles::default();
     for (name, processor, lazy) in [
         ("host", ProcessorChoice::Auto, false),
         ("software", ProcessorChoice::Software, true),
     ] {
-        let on = |attachments| Attachments {
-            processor,
-            ..attachments
-        };
-        let mut original =
-            Running::made_of(&files, |attachments| Guest::build(&spec, on(attachments)));
-        original.guest.resume().unwrap();
+        let mut original = Running::build_with(&spec, on(processor)).resumed();
         assert!(original.guest.screen().is_none());
         // The firmware knows its machine by the host bridge 8086:0d57.
         assert_eq!(next(&mut original), "\x57a", "{name}");
@@ -113,14 +101,7 @@ fn a_guest_goes_on_in_its_machine_when_it_is_restored_and_begins_again_when_it_i
         original.guest.snapshot(&dir).unwrap();
         drop(original);
 
-        let options = RestoreOptions {
-            lazy,
-            ..Default::default()
-        };
-        let mut restored = Running::made_of(&files, |attachments| {
-            Guest::restore(&dir, &options, on(attachments))
-        });
-        restored.guest.resume().unwrap();
+        let mut restored = Running::restore(&dir, lazy, on(processor)).resumed();
         assert_eq!(next(&mut restored), "\x57c", "{name}");
         restored.guest.reset().unwrap();
         assert_eq!(next(&mut restored), "\x57a", "{name}");
@@ -146,14 +127,7 @@ fn a_guest_moves_to_the_same_machine_and_to_no_other() {
     assert!(error.to_string().contains("screens"), "{error}");
     drop(other);
 
-    let files = OpenedFiles::default();
-    let mut target = Running::made_of(&files, |attachments| {
-        let attachments = Attachments {
-            inherited: Some(source.guest.inherited().unwrap()),
-            ..attachments
-        };
-        Guest::build_waiting(&spec, attachments)
-    });
+    let mut target = source.successor(&spec);
     target.guest.take_state(&state).unwrap();
     source.guest.relinquish().unwrap();
     target.guest.resume().unwrap();
@@ -168,14 +142,10 @@ fn firmware_of_the_other_kind_is_refused_at_a_start() {
         unreachable!("it has this firmware")
     };
     spec.boot.kernel = Kernel::Firmware(path.clone());
-    let refused = |spec: &GuestSpec| {
-        let error = Guest::build(spec, Attachments::default()).err().unwrap();
-        error.coded().code()
-    };
-    assert_eq!(refused(&spec), ErrorCode::KernelImage);
+    assert_eq!(refusal(&spec).code(), ErrorCode::KernelImage);
     let mut volume = vec![0; 4096];
     volume[40..44].copy_from_slice(b"_FVH");
     std::fs::write(&path, volume).unwrap();
     spec.boot.kernel = Kernel::CloudHv(path);
-    assert_eq!(refused(&spec), ErrorCode::KernelImage);
+    assert_eq!(refusal(&spec).code(), ErrorCode::KernelImage);
 }

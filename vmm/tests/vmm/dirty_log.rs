@@ -6,15 +6,23 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use godwit_proto::PageSet;
-use godwit_proto::guest::{DiskSpec, GuestSpec, HugePages};
+use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_testkit::skipped;
-use godwit_vmm::guest::DirtyTracking;
+use godwit_vmm::guest::{Attachments, DirtyTracking};
 use godwit_vmm::kvm::Hypervisor;
 use godwit_vmm::memory::GuestRam;
 
-use crate::support::{Running, spec};
+use crate::support::{Running, disk, spec, start_logging};
 
 const PAGE: u64 = 4096;
+
+fn start(spec: &GuestSpec, dirty_tracking: DirtyTracking) -> Running {
+    let attachments = Attachments {
+        dirty_tracking,
+        ..Attachments::default()
+    };
+    Running::build_with(spec, attachments).resumed()
+}
 
 fn copy_pages(ram: &GuestRam, pages: &PageSet, copy: &File) {
     let mut buffer = vec![0; PAGE as usize];
@@ -26,18 +34,14 @@ fn copy_pages(ram: &GuestRam, pages: &PageSet, copy: &File) {
 
 /// Updates a copy of the guest's memory only from the log, and compares them at the end.
 fn assert_the_log_is_complete(spec: &GuestSpec, tracking: DirtyTracking) {
-    let mut guest = Running::build_with(spec, tracking);
-    guest.guest.resume().unwrap();
+    let mut guest = start(spec, tracking);
     guest.line("check id=0 cpu=");
     let ram = guest.guest.ram().clone();
     let log = guest.guest.dirty_log().clone();
     let copy = tempfile::tempfile().unwrap();
     copy.set_len(ram.bytes()).unwrap();
 
-    log.start().unwrap();
-    let mut dirty = PageSet::empty(ram.bytes() / PAGE);
-    log.collect(&mut dirty).unwrap();
-    log.arm(&dirty).unwrap();
+    let mut dirty = start_logging(&guest.guest);
     let mut all = vec![0; 1 << 20];
     for offset in (0..ram.bytes()).step_by(1 << 20) {
         ram.file().read_exact_at(&mut all, offset).unwrap();
@@ -115,8 +119,8 @@ fn small_pages_change_nothing() {
 
 #[test]
 fn what_devices_write_is_in_the_log() {
-    let disk = tempfile::NamedTempFile::new().unwrap();
-    disk.as_file().set_len(16 << 20).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(16 << 20).unwrap();
     for tracking in [DirtyTracking::Bitmap, DirtyTracking::Ring] {
         if tracking == DirtyTracking::Ring && !has_rings() {
             skipped!("this KVM has no dirty ring");
@@ -124,10 +128,7 @@ fn what_devices_write_is_in_the_log() {
         }
         let mut spec = spec("every=20 check=4M,rate:1000 blk=size:2M");
         spec.vcpus = 2;
-        spec.disks = vec![DiskSpec {
-            discard: false,
-            ..DiskSpec::new("d", disk.path().to_str().unwrap())
-        }];
+        spec.disks = vec![disk("d", &file)];
         assert_the_log_is_complete(&spec, tracking);
     }
 }
@@ -140,8 +141,7 @@ fn the_ring_of_a_large_guest_has_only_what_was_written() {
     }
     let mut spec = spec("heartbeat=20");
     spec.memory.size_bytes = 65 << 30;
-    let guest = Running::build_with(&spec, DirtyTracking::Ring);
-    guest.guest.resume().unwrap();
+    let guest = start(&spec, DirtyTracking::Ring);
     let (ram, log) = (guest.guest.ram(), guest.guest.dirty_log());
     log.start().unwrap();
     ram.write(ram.bytes() - 1, &[1]).unwrap();
@@ -155,12 +155,8 @@ fn the_ring_of_a_large_guest_has_only_what_was_written() {
 fn a_reset_leaves_no_page_out_of_the_log() {
     let guest = Running::start(&spec("heartbeat=20"));
     let (ram, log) = (guest.guest.ram(), guest.guest.dirty_log());
-    log.start().unwrap();
-    let mut dirty = PageSet::empty(ram.bytes() / PAGE);
-    log.collect(&mut dirty).unwrap();
-    log.arm(&dirty).unwrap();
+    let mut dirty = start_logging(&guest.guest);
     guest.guest.reset().unwrap();
-    dirty.clear();
     log.collect(&mut dirty).unwrap();
     assert_eq!(dirty.count(), ram.bytes() / PAGE);
 }
@@ -178,16 +174,11 @@ fn writes_on_both_sides_of_a_slot_boundary_are_logged() {
             "every=20 dirty=64K,at:{START},rate:2000,pattern:seq"
         ));
         spec.memory.size_bytes = 12 << 30;
-        let mut guest = Running::build_with(&spec, tracking);
-        guest.guest.resume().unwrap();
+        let mut guest = start(&spec, tracking);
         let (ram, log) = (guest.guest.ram().clone(), guest.guest.dirty_log().clone());
         let high = ram.slots().last().unwrap();
         let first = high.first_page + (START - high.guest_address) / PAGE;
-        log.start().unwrap();
-        let mut dirty = PageSet::empty(ram.bytes() / PAGE);
-        log.collect(&mut dirty).unwrap();
-        log.arm(&dirty).unwrap();
-        dirty.clear();
+        let mut dirty = start_logging(&guest.guest);
         let is_logged = (0..1000).any(|_| {
             guest.line("dirty id=0 cpu=");
             log.collect(&mut dirty).unwrap();

@@ -1,7 +1,7 @@
 //! A guest with firmware: its ports and the memory behind its reset vector go with its state.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
@@ -16,11 +16,10 @@ use godwit_proto::state::screen::ScreenState;
 use godwit_proto::state::serial::SerialState;
 use godwit_proto::state::vcpu::VcpuState;
 use godwit_vmm::devices::terminal::InputPort;
-use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
-use godwit_vmm::opened::OpenedFiles;
+use godwit_vmm::guest::Guest;
 use godwit_vmm::processor::ProcessorChoice;
 
-use crate::support::{Running, spec};
+use crate::support::{Running, disk, firmware_spec, on, refusal, restore, spec};
 
 /// 16-bit code that writes the configuration device's signature to the serial port: one letter, in a line, for each byte
 /// that it receives there.
@@ -72,22 +71,23 @@ fn firmware(code: &[&[u8]]) -> Vec<u8> {
     image
 }
 
+/// A new directory, and the file in it that has the [`firmware`] with this code.
+fn install(code: &[&[u8]]) -> (tempfile::TempDir, PathBuf) {
+    let place = tempfile::tempdir().unwrap();
+    let path = place.path().join("firmware.fd");
+    std::fs::write(&path, firmware(code)).unwrap();
+    (place, path)
+}
+
 fn with_firmware(path: &Path) -> GuestSpec {
-    let mut spec = spec("");
-    spec.memory.size_bytes = 128 << 20;
-    spec.boot.kernel = Kernel::Firmware(path.to_str().unwrap().into());
-    spec.boot.cmdline = None;
-    spec
+    firmware_spec(Kernel::Firmware, path)
 }
 
 /// As [`with_firmware`], with a new file for the variables.
 fn with_variables(path: &Path, variables: &Path) -> GuestSpec {
     File::create(variables).unwrap().set_len(1 << 20).unwrap();
     let mut spec = with_firmware(path);
-    spec.disks.push(DiskSpec {
-        discard: false,
-        ..DiskSpec::new(DiskSpec::UEFI_VARIABLES, variables.to_str().unwrap())
-    });
+    spec.disks.push(disk(DiskSpec::UEFI_VARIABLES, variables));
     spec
 }
 
@@ -104,36 +104,19 @@ fn tell(guest: &mut Running, byte: u8) -> String {
 
 #[test]
 fn a_restored_guest_goes_on_in_its_firmware_and_a_reset_begins_it_again() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("firmware.fd");
-    std::fs::write(&path, firmware(SPELLS)).unwrap();
-    let files = OpenedFiles::default();
+    let (place, path) = install(SPELLS);
     for (name, processor, lazy) in [
         ("host", ProcessorChoice::Auto, false),
         ("software", ProcessorChoice::Software, true),
     ] {
-        let on = |attachments| Attachments {
-            processor,
-            ..attachments
-        };
-        let mut original = Running::made_of(&files, |attachments| {
-            Guest::build(&with_firmware(&path), on(attachments))
-        });
-        original.guest.resume().unwrap();
+        let mut original = Running::build_with(&with_firmware(&path), on(processor)).resumed();
         assert_eq!(next(&mut original), "Q");
         assert_eq!(next(&mut original), "E");
         original.guest.pause().unwrap();
         let dir = place.path().join(name);
         original.guest.snapshot(&dir).unwrap();
         drop(original);
-        let options = RestoreOptions {
-            lazy,
-            ..Default::default()
-        };
-        let mut restored = Running::made_of(&files, |attachments| {
-            Guest::restore(&dir, &options, on(attachments))
-        });
-        restored.guest.resume().unwrap();
+        let mut restored = Running::restore(&dir, lazy, on(processor)).resumed();
         assert_eq!(next(&mut restored), "M");
         restored.guest.reset().unwrap();
         assert_eq!(next(&mut restored), "Q");
@@ -154,20 +137,9 @@ fn a_string_input_reads_its_port_once_for_each_element() {
         b"\xb2\xf8\xb1\x0f\xf3\x6e", // mov dl, 0xf8; mov cl, 15; rep outsb
         b"\xb0\x0a\xee\xf4",      // mov al, 10; out dx, al; hlt
     ];
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("firmware.fd");
-    std::fs::write(&path, firmware(CODE)).unwrap();
+    let (_dir, path) = install(CODE);
     for processor in [ProcessorChoice::Auto, ProcessorChoice::Software] {
-        let mut running = Running::made_of(&OpenedFiles::default(), |attachments| {
-            Guest::build(
-                &with_firmware(&path),
-                Attachments {
-                    processor,
-                    ..attachments
-                },
-            )
-        });
-        running.guest.resume().unwrap();
+        let mut running = Running::build_with(&with_firmware(&path), on(processor)).resumed();
         assert_eq!(running.line(""), "QEMUdef\0def\0xxx", "{processor}");
     }
 }
@@ -210,16 +182,13 @@ fn without_last_device(state: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_cd_is_in_a_drive_if_the_guest_has_firmware_and_else_a_disk_as_in_older_builds() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("firmware.fd");
-    std::fs::write(&path, firmware(SPELLS)).unwrap();
+    let (place, path) = install(SPELLS);
     let disk = |id: &str, read_only| {
         let path = place.path().join(id);
         std::fs::write(&path, [0; 4096]).unwrap();
         DiskSpec {
             read_only,
-            discard: false,
-            ..DiskSpec::new(id, path.to_str().unwrap())
+            ..disk(id, path)
         }
     };
     // Virtio types: block 2, SCSI 8, pointer 18.
@@ -233,11 +202,7 @@ fn a_cd_is_in_a_drive_if_the_guest_has_firmware_and_else_a_disk_as_in_older_buil
             disk("cdrom1", false),
             disk("cdroms", true),
         ];
-        let on = || Attachments {
-            processor: ProcessorChoice::Software,
-            ..Attachments::default()
-        };
-        let guest = Guest::build(&spec, on()).unwrap();
+        let guest = Guest::build(&spec, on(ProcessorChoice::Software)).unwrap();
         guest.resume().unwrap();
         let dir = tempfile::tempdir_in(&place).unwrap();
         let dir = dir.path().join("snapshot");
@@ -246,30 +211,26 @@ fn a_cd_is_in_a_drive_if_the_guest_has_firmware_and_else_a_disk_as_in_older_buil
         let (_, devices) = split(&std::fs::read(dir.join("state")).unwrap());
         let types = devices.iter().map(|device| device.transport.device_type);
         assert_eq!(types.collect::<Vec<_>>(), expected);
-        drop(Guest::restore(&dir, &RestoreOptions::default(), on()).unwrap());
+        drop(restore(&dir, false, on(ProcessorChoice::Software)).unwrap());
     }
 }
 
 #[test]
 fn a_guest_with_firmware_but_no_pointer_is_refused_by_name() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("firmware.fd");
-    std::fs::write(&path, firmware(SPELLS)).unwrap();
-    let on = || Attachments {
-        processor: ProcessorChoice::Software,
-        ..Attachments::default()
-    };
-    let guest = Guest::build(&with_firmware(&path), on()).unwrap();
+    let (place, path) = install(SPELLS);
+    let guest = Guest::build(&with_firmware(&path), on(ProcessorChoice::Software)).unwrap();
     guest.resume().unwrap();
     let dir = place.path().join("snapshot");
     guest.snapshot(&dir).unwrap();
     drop(guest);
-    let options = RestoreOptions::default();
-    drop(Guest::restore(&dir, &options, on()).unwrap());
+    drop(restore(&dir, false, on(ProcessorChoice::Software)).unwrap());
     let state = dir.join("state");
     let older = without_last_device(&std::fs::read(&state).unwrap());
     std::fs::write(&state, older).unwrap();
-    let error = Guest::restore(&dir, &options, on()).err().unwrap().coded();
+    let error = restore(&dir, false, on(ProcessorChoice::Software))
+        .err()
+        .unwrap()
+        .coded();
     assert_eq!(error.code(), ErrorCode::SnapshotInvalid);
     assert!(error.to_string().contains("no pointer"), "{error}");
 }
@@ -277,25 +238,13 @@ fn a_guest_with_firmware_but_no_pointer_is_refused_by_name() {
 #[test]
 fn variables_outlast_a_reset_which_clears_memory_and_the_end_of_the_guest_and_return_with_a_snapshot()
  {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("firmware.fd");
-    std::fs::write(&path, firmware(REMEMBERS)).unwrap();
-    let files = OpenedFiles::default();
+    let (place, path) = install(REMEMBERS);
     for (name, processor) in [
         ("host", ProcessorChoice::Auto),
         ("software", ProcessorChoice::Software),
     ] {
         let spec = with_variables(&path, &place.path().join(format!("{name}.uefi")));
-        let on = |attachments| Attachments {
-            processor,
-            ..attachments
-        };
-        let build = || {
-            let guest =
-                Running::made_of(&files, |attachments| Guest::build(&spec, on(attachments)));
-            guest.guest.resume().unwrap();
-            guest
-        };
+        let build = || Running::build_with(&spec, on(processor)).resumed();
         let mut first = build();
         assert_eq!(tell(&mut first, b'a'), "\u{fffd}\0", "{name}: erased, zero");
         assert_eq!(tell(&mut first, b'b'), "aa", "{name}");
@@ -310,11 +259,7 @@ fn variables_outlast_a_reset_which_clears_memory_and_the_end_of_the_guest_and_re
         let mut second = build();
         assert_eq!(tell(&mut second, b'f'), "e\0", "{name}: the next start");
         drop(second);
-        let restored = Running::made_of(&files, |attachments| {
-            Guest::restore(&dir, &RestoreOptions::default(), on(attachments))
-        });
-        restored.guest.resume().unwrap();
-        drop(restored);
+        drop(Running::restore(&dir, false, on(processor)).resumed());
         let mut last = build();
         assert_eq!(tell(&mut last, b'g'), "d\0", "{name}: the snapshot's");
     }
@@ -322,22 +267,13 @@ fn variables_outlast_a_reset_which_clears_memory_and_the_end_of_the_guest_and_re
 
 #[test]
 fn a_guest_that_is_moved_has_its_variables_there_and_in_the_file_there() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("firmware.fd");
-    std::fs::write(&path, firmware(REMEMBERS)).unwrap();
+    let (place, path) = install(REMEMBERS);
     let [here, there] =
         ["here", "there"].map(|name| with_variables(&path, &place.path().join(name)));
     let mut source = Running::start(&here);
     tell(&mut source, b'a');
     source.guest.pause().unwrap();
-    let files = OpenedFiles::default();
-    let mut target = Running::made_of(&files, |attachments| {
-        let attachments = Attachments {
-            inherited: Some(source.guest.inherited().unwrap()),
-            ..attachments
-        };
-        Guest::build_waiting(&there, attachments)
-    });
+    let mut target = source.successor(&there);
     let state = source.guest.save().unwrap();
     target.guest.take_state(&state).unwrap();
     source.guest.relinquish().unwrap();
@@ -353,8 +289,7 @@ fn a_file_that_is_no_firmware_is_refused() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("disk.img");
     std::fs::write(&path, [0; 8192]).unwrap();
-    let error = Guest::build(&with_firmware(&path), Attachments::default());
-    let error = error.err().unwrap().coded();
+    let error = refusal(&with_firmware(&path));
     assert_eq!(error.code(), ErrorCode::KernelImage);
     assert!(
         error.to_string().contains("not x86-64 UEFI firmware"),

@@ -14,12 +14,12 @@ use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
 use godwit_vmm::memory::post_copy::Arrival;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
-use crate::support::{Running, spec};
+use crate::support::{Running, restore, spec};
 
 const SELF_CHECK: &str = "heartbeat=20 every=50 check=8M,rate:20000,verify:50000 regs";
 
-#[test]
-fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
+/// A paused guest that checks itself, and one that waits to replace it.
+fn paused_and_waiting() -> (Running, Running) {
     let spec = godwit_proto::guest::GuestSpec {
         vcpus: 2,
         rng: true,
@@ -28,8 +28,12 @@ fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
     let mut source = Running::start(&spec);
     assert_eq!(source.report("check id=", "wrong"), 0);
     source.guest.pause().unwrap();
+    (source, Running::build_waiting(&spec))
+}
 
-    let mut target = Running::build_waiting(&spec);
+#[test]
+fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
+    let (source, mut target) = paused_and_waiting();
     assert_eq!(
         target.guest.resume().unwrap_err().code(),
         ErrorCode::WrongState
@@ -189,13 +193,12 @@ fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
     };
     let here = kvm.host_cpu().unwrap().physical_bits();
     set_bits(here + 1);
-    let restored = Guest::restore(&dir, &RestoreOptions::default(), Attachments::default());
+    let restored = restore(&dir, false, Attachments::default());
     let error = restored.map(drop).unwrap_err();
     assert_eq!(error.code(), ErrorCode::CpuIncompatible, "{error}");
 
     set_bits(here.min(39));
-    let mut narrow = Running::restore(&dir, false);
-    narrow.guest.resume().unwrap();
+    let mut narrow = Running::resume_from(&dir, false);
     narrow.line("heartbeat ");
 }
 
@@ -222,16 +225,7 @@ fn the_state_of_another_machine_is_refused() {
 #[test]
 fn a_guest_runs_while_its_memory_follows_and_is_not_reset_before_it_is_there() {
     const PAGE: usize = 4096;
-    let spec = godwit_proto::guest::GuestSpec {
-        vcpus: 2,
-        rng: true,
-        ..spec(SELF_CHECK)
-    };
-    let mut source = Running::start(&spec);
-    assert_eq!(source.report("check id=", "wrong"), 0);
-    source.guest.pause().unwrap();
-
-    let mut target = Running::build_waiting(&spec);
+    let (source, mut target) = paused_and_waiting();
     let from = source.guest.ram().clone();
     let pages = from.bytes() / PAGE as u64;
     let (sender, faults) = std::sync::mpsc::channel();

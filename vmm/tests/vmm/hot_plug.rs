@@ -10,9 +10,9 @@ use godwit_proto::guest::{DiskSpec, GuestSpec, HugePages, NetSpec};
 use godwit_proto::hardware::Headroom;
 use godwit_proto::process::DeviceStats;
 use godwit_vmm::devices::virtio::net::{ETHERNET_MTU, NetConfig, make_tap};
-use godwit_vmm::guest::{Attachments, Guest, GuestEvent, RestoreOptions};
+use godwit_vmm::guest::{Attachments, GuestEvent};
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, field, restore, spec};
 
 const MIB: u64 = 1 << 20;
 const BOOT_MEMORY: u64 = 64 * MIB;
@@ -37,10 +37,7 @@ fn disk(dir: &Path, id: &str) -> DiskSpec {
     if !dir.join(id).exists() {
         File::create(dir.join(id)).unwrap().set_len(MIB).unwrap();
     }
-    DiskSpec {
-        discard: false,
-        ..DiskSpec::new(id, dir.join(id).to_str().unwrap())
-    }
+    crate::support::disk(id, dir.join(id))
 }
 
 fn set_len(disk: &DiskSpec, bytes: u64) {
@@ -76,15 +73,13 @@ impl Running {
         }
     }
 
+    fn plug(&self, slot: u8, disk: DiskSpec) {
+        self.guest.plug_disk((slot, Virtio), disk, None).unwrap();
+    }
+
     fn save_to(self, dir: &Path) {
         self.guest.pause().unwrap();
         self.guest.snapshot(dir).unwrap();
-    }
-
-    fn resume_from(dir: &Path) -> Self {
-        let restored = Self::restore(dir, false);
-        restored.guest.resume().unwrap();
-        restored
     }
 
     /// Waits until the guest has flushed more writes to the disk in `SLOT`, and returns the last one.
@@ -151,9 +146,7 @@ fn a_disk_is_added_grown_removed_and_added_again_with_all_its_writes() {
     let data = disk(dir.path(), "data");
     let mut vm = Running::start(&pluggable(""));
     vm.expect("heartbeat ");
-    vm.guest
-        .plug_disk((SLOT, Virtio), data.clone(), None)
-        .unwrap();
+    vm.plug(SLOT, data.clone());
     assert!(vm.expect("added-blk-verify ").contains(" serial=data "));
     vm.await_flush();
 
@@ -188,9 +181,7 @@ fn a_disk_is_added_grown_removed_and_added_again_with_all_its_writes() {
         let last = vm.eject("data");
         vm.guest.unplug("data").unwrap();
         assert_eq!(vm.guest.hardware_status().devices, [""; 0]);
-        vm.guest
-            .plug_disk((SLOT, Virtio), data.clone(), None)
-            .unwrap();
+        vm.plug(SLOT, data.clone());
         assert_eq!(vm.await_verify(), last);
         vm.await_flush();
     }
@@ -208,9 +199,7 @@ fn the_guest_does_not_write_to_an_added_disk_with_other_data() {
     let content = vec![7; MIB as usize];
     fs::write(dir.path().join("data"), &content).unwrap();
     let mut vm = Running::start(&pluggable(""));
-    vm.guest
-        .plug_disk((SLOT, Virtio), disk(dir.path(), "data"), None)
-        .unwrap();
+    vm.plug(SLOT, disk(dir.path(), "data"));
     assert!(vm.expect("hot-plug unused ").ends_with("reason=has-data"));
     vm.guest.request_removal("data", true);
     vm.expect("hot-plug ejected ");
@@ -268,7 +257,7 @@ fn vcpus_and_memory_come_and_go_also_across_a_restore() {
     vm.await_memory(32 * MIB);
 
     vm.save_to(&dir.path().join("snapshot"));
-    let mut vm = Running::resume_from(&dir.path().join("snapshot"));
+    let mut vm = Running::resume_from(&dir.path().join("snapshot"), false);
     assert_eq!(vm.guest.hardware_status().vcpus, 3);
     vm.await_memory(32 * MIB);
 
@@ -293,9 +282,7 @@ fn vcpus_and_memory_come_and_go_also_across_a_restore() {
 fn what_is_ejected_but_not_removed_stays_so_after_a_migration_or_a_restore() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = Running::start(&pluggable(""));
-    vm.guest
-        .plug_disk((SLOT, Virtio), disk(dir.path(), "data"), None)
-        .unwrap();
+    vm.plug(SLOT, disk(dir.path(), "data"));
     vm.await_flush();
     vm.guest.request_vcpus(2).unwrap();
     vm.await_vcpu(1);
@@ -323,7 +310,7 @@ fn what_is_ejected_but_not_removed_stays_so_after_a_migration_or_a_restore() {
     target.expect("heartbeat ");
     drop(target);
 
-    let mut restored = Running::resume_from(&dir.path().join("snapshot"));
+    let mut restored = Running::resume_from(&dir.path().join("snapshot"), false);
     restored.expect("heartbeat ");
     assert!(restored.guest.has_ejected("data"));
     restored.guest.request_vcpus(2).unwrap();
@@ -337,12 +324,8 @@ fn what_is_ejected_but_not_removed_stays_so_after_a_migration_or_a_restore() {
 fn a_reset_completes_the_removals_that_the_guest_has_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let mut vm = Running::start(&pluggable("hot-plug=eject:off,adopt:on"));
-    vm.guest
-        .plug_disk((SLOT, Virtio), disk(dir.path(), "kept"), None)
-        .unwrap();
-    vm.guest
-        .plug_disk((SLOT + 1, Virtio), disk(dir.path(), "gone"), None)
-        .unwrap();
+    vm.plug(SLOT, disk(dir.path(), "kept"));
+    vm.plug(SLOT + 1, disk(dir.path(), "gone"));
     vm.guest.request_vcpus(3).unwrap();
     vm.guest.request_memory(BOOT_MEMORY + 8 * MIB);
     vm.await_memory(8 * MIB);
@@ -392,18 +375,12 @@ fn a_restored_disk_may_have_grown_but_not_shrunk() {
     let dir = tempfile::tempdir().unwrap();
     let (data, snapshot) = (disk(dir.path(), "data"), dir.path().join("snapshot"));
     let mut vm = Running::start(&pluggable(""));
-    vm.guest
-        .plug_disk((SLOT, Virtio), data.clone(), None)
-        .unwrap();
+    vm.plug(SLOT, data.clone());
     vm.await_flush();
     vm.save_to(&snapshot);
 
     set_len(&data, MIB / 2);
-    let restored = Guest::restore(
-        &snapshot,
-        &RestoreOptions::default(),
-        Attachments::default(),
-    );
+    let restored = restore(&snapshot, false, Attachments::default());
     let error = error_chain(&restored.err().unwrap());
     assert!(
         error.contains("2048 sectors, but this one has 1024"),
@@ -411,7 +388,7 @@ fn a_restored_disk_may_have_grown_but_not_shrunk() {
     );
 
     set_len(&data, 3 * MIB);
-    let mut vm = Running::resume_from(&snapshot);
+    let mut vm = Running::resume_from(&snapshot, false);
     assert_eq!(field(&vm.expect("hot-plug grown "), "bytes"), 3 * MIB);
     vm.await_flush();
 }
@@ -429,7 +406,7 @@ fn reported_pages_return_to_the_host_and_the_others_stay_intact() {
             );
         }
         vm.save_to(&dir.path().join(generation));
-        vm = Running::resume_from(&dir.path().join(generation));
+        vm = Running::resume_from(&dir.path().join(generation), false);
     }
 
     // The guest reads one page of each reported range, which would bring a whole huge page back.
@@ -451,7 +428,7 @@ fn a_watchdog_without_pings_resets_the_guest_and_a_panic_is_counted() {
     assert_eq!(vm.counter(DeviceStats::PANICS), 0);
 
     vm.save_to(&dir.path().join("snapshot"));
-    let mut vm = Running::resume_from(&dir.path().join("snapshot"));
+    let mut vm = Running::resume_from(&dir.path().join("snapshot"), false);
     assert_eq!(vm.event(), GuestEvent::Reset);
     assert_eq!(vm.counter(DeviceStats::WATCHDOG_RESETS), 1);
     vm.guest.reset().unwrap();

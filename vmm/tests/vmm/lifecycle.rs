@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use godwit_testkit::{Load, claim, stays_true};
-use godwit_vmm::guest::{Attachments, Guest, GuestEvent};
+use godwit_vmm::guest::{Guest, GuestEvent};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, field, on, spec};
 
 #[test]
 fn the_built_in_guest_beats() {
@@ -134,10 +134,7 @@ fn a_host_without_hyperv_rejects_a_vm_that_needs_it() {
     let mut spec = spec("");
     spec.hardware.pc.hyperv = true;
     for build in [Guest::build, Guest::build_waiting] {
-        let attachments = Attachments {
-            processor: ProcessorChoice::Software,
-            ..Attachments::default()
-        };
+        let attachments = on(ProcessorChoice::Software);
         let error = build(&spec, attachments).err().unwrap().to_string();
         assert!(error.contains("does not support Hyper-V"), "{error}");
     }

@@ -4,26 +4,23 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
-use godwit_vmm::guest::{Attachments, Guest, GuestError, RestoreOptions, open_files};
+use godwit_vmm::guest::{Attachments, Guest, GuestError, open_files};
 use godwit_vmm::opened::OpenedFiles;
 use godwit_vmm::payload;
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, disk, spec};
 
 /// A guest whose kernel, initrd and disk are in `dir`.
 fn of_files(dir: &Path) -> GuestSpec {
     let path = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     fs::write(path("kernel"), payload::ELF).unwrap();
     fs::write(path("initrd"), "not looked at").unwrap();
-    let disk = fs::File::create(path("disk")).unwrap();
-    disk.set_len(32 << 20).unwrap();
+    let file = fs::File::create(path("disk")).unwrap();
+    file.set_len(32 << 20).unwrap();
     let mut spec = spec("heartbeat=20 every=50 blk=size:4M");
     spec.boot.kernel = Kernel::File(path("kernel"));
     spec.boot.initrd = Some(path("initrd"));
-    spec.disks.push(DiskSpec {
-        discard: false,
-        ..DiskSpec::new("a", path("disk"))
-    });
+    spec.disks.push(disk("a", path("disk")));
     spec
 }
 
@@ -39,24 +36,23 @@ fn opened(dir: &Path) -> (GuestSpec, OpenedFiles, PathBuf) {
     (spec, files, elsewhere.join("disk"))
 }
 
-fn assert_boots(guest: &mut Running) {
-    guest.line("godwit-payload ");
-    assert_writes(guest);
+fn with(files: &OpenedFiles) -> Attachments {
+    Attachments {
+        files: files.clone(),
+        ..Attachments::default()
+    }
 }
 
-fn assert_writes(guest: &mut Running) {
-    let line = guest.line("blk writes=");
-    for counter in ["lost", "repeated", "errors"] {
-        assert_eq!(field(&line, counter), 0, "{line}");
-    }
+fn assert_boots(guest: &mut Running) {
+    guest.line("godwit-payload ");
+    guest.disk_report();
 }
 
 #[test]
 fn a_guest_is_built_reset_and_restored_when_the_names_of_its_files_are_gone() {
     let dir = tempfile::tempdir().unwrap();
     let (spec, files, _) = opened(dir.path());
-    let mut guest = Running::made_of(&files, |attachments| Guest::build(&spec, attachments));
-    guest.guest.resume().unwrap();
+    let mut guest = Running::build_with(&spec, with(&files)).resumed();
     assert_boots(&mut guest);
     guest.guest.reset().unwrap();
     assert_boots(&mut guest);
@@ -65,12 +61,8 @@ fn a_guest_is_built_reset_and_restored_when_the_names_of_its_files_are_gone() {
     guest.guest.pause().unwrap();
     guest.guest.snapshot(&snapshot).unwrap();
     drop(guest);
-    let options = RestoreOptions::default();
-    let mut restored = Running::made_of(&files, |attachments| {
-        Guest::restore(&snapshot, &options, attachments)
-    });
-    restored.guest.resume().unwrap();
-    assert_writes(&mut restored);
+    let mut restored = Running::restore(&snapshot, false, with(&files)).resumed();
+    restored.disk_report();
     restored.guest.reset().unwrap();
     assert_boots(&mut restored);
 }
@@ -90,9 +82,7 @@ fn a_guest_that_waits_for_another_has_the_disk_from_then_on_and_until_its_end() 
     };
     let source = Guest::build(&other, Attachments::default()).unwrap();
     source.resume().unwrap();
-    let waiting = Running::made_of(&files, |attachments| {
-        Guest::build_waiting(&spec, attachments)
-    });
+    let waiting = Running::made_of(with(&files), |all| Guest::build_waiting(&spec, all));
     source.pause().unwrap();
     let state = source.save().unwrap();
     waiting.guest.take_state(&state).unwrap();
@@ -114,13 +104,7 @@ fn a_file_that_could_not_be_opened_is_told_when_the_guest_is_built() {
         let spec = of_files(dir.path());
         let path = dir.path().join(missing);
         fs::remove_file(&path).unwrap();
-        let build = |files| {
-            let attachments = Attachments {
-                files,
-                ..Attachments::default()
-            };
-            Guest::build(&spec, attachments).err().unwrap().coded()
-        };
+        let build = |files| Guest::build(&spec, with(&files)).err().unwrap().coded();
         let files = open_files(&spec);
         let now = build(OpenedFiles::default());
         fs::write(path, payload::ELF).unwrap();

@@ -3,7 +3,8 @@
 //!
 //! QEMU emulates the CPU, so `/dev/kvm` is not needed. Skipped if QEMU is not installed.
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
@@ -11,10 +12,13 @@ use std::time::{Duration, Instant};
 
 use godwit_vmm::payload;
 
+use crate::support::field;
+
 const QEMU: &str = "qemu-system-x86_64";
 const PATIENCE: Duration = Duration::from_secs(120);
 
-fn qemu_is_there() -> bool {
+/// A directory for the files of a test. `None` skips the test.
+fn qemu_dir() -> Option<tempfile::TempDir> {
     let found = Command::new(QEMU)
         .arg("--version")
         .stdout(Stdio::null())
@@ -23,7 +27,7 @@ fn qemu_is_there() -> bool {
     if !found {
         godwit_testkit::skipped!("{QEMU} is not installed, the payload was not tried under it");
     }
-    found
+    found.then(|| tempfile::tempdir().unwrap())
 }
 
 /// A guest under QEMU; killed when dropped.
@@ -39,26 +43,8 @@ impl Guest {
         let kernel = dir.join("payload.elf");
         fs::write(&kernel, payload::ELF).unwrap();
         let mut child = Command::new(QEMU)
-            .args([
-                "-accel",
-                "tcg",
-                "-m",
-                "64",
-                "-smp",
-                "2",
-                "-nodefaults",
-                "-no-user-config",
-            ])
-            .args([
-                "-display",
-                "none",
-                "-serial",
-                "stdio",
-                "-no-reboot",
-                "-M",
-                "q35",
-                "-kernel",
-            ])
+            .args("-accel tcg -m 64 -smp 2 -nodefaults -no-user-config".split(' '))
+            .args("-display none -serial stdio -no-reboot -M q35 -kernel".split(' '))
             .arg(kernel)
             .args(["-append", cmdline])
             .args(args)
@@ -118,17 +104,6 @@ impl Drop for Guest {
     }
 }
 
-/// The value of `key=` in a line.
-fn value(line: &str, key: &str) -> u64 {
-    let found = line
-        .split(' ')
-        .find_map(|word| word.strip_prefix(key)?.strip_prefix('='));
-    found
-        .unwrap_or_else(|| panic!("no {key} in {line:?}"))
-        .parse()
-        .unwrap()
-}
-
 fn with<'a>(lines: &'a [String], start: &str) -> Vec<&'a String> {
     lines
         .iter()
@@ -138,25 +113,22 @@ fn with<'a>(lines: &'a [String], start: &str) -> Vec<&'a String> {
 
 #[test]
 fn it_says_who_it_is_beats_and_powers_off() {
-    if !qemu_is_there() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let lines = Guest::start(dir.path(), "heartbeat=50 for=1000 nonsense=1", &[]).finish();
     assert!(
         lines[0].starts_with("godwit-payload version=1 cpus=2 memory_bytes="),
         "{lines:?}"
     );
-    let memory = value(&lines[0], "memory_bytes");
+    let memory = field(&lines[0], "memory_bytes");
     assert!(((60 << 20)..=(64 << 20)).contains(&memory), "{memory}");
     assert_eq!(with(&lines, "error"), ["error option=nonsense=1"]);
     assert_eq!(with(&lines, "smp"), ["smp online=2"]);
     let beats = with(&lines, "heartbeat");
     assert!(beats.len() > 2, "{lines:#?}");
     for (seq, beat) in (1..).zip(&beats) {
-        assert_eq!(value(beat, "seq"), seq);
+        assert_eq!(field(beat, "seq"), seq);
     }
-    let times: Vec<_> = beats.iter().map(|beat| value(beat, "time_ns")).collect();
+    let times: Vec<_> = beats.iter().map(|beat| field(beat, "time_ns")).collect();
     assert!(times.is_sorted_by(|a, b| a < b), "{times:?}");
     // A late beat can come just before a punctual one, but none comes before its turn.
     for (periods, &time) in (0..).zip(&times) {
@@ -167,11 +139,8 @@ fn it_says_who_it_is_beats_and_powers_off() {
 
 #[test]
 fn a_page_changed_behind_its_back_is_found_and_no_other() {
-    if !qemu_is_there() {
-        return;
-    }
     const MEMORY: u64 = 64 << 20;
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let memory = dir.path().join("memory");
     let backend = format!(
         "memory-backend-file,id=m,size=64M,share=on,mem-path={}",
@@ -183,22 +152,20 @@ fn a_page_changed_behind_its_back_is_found_and_no_other() {
     guest.wait_for("check id=0 cpu=1 pages=1024");
     // The checked region is near the end of memory, in the part of the last worker.
     let at = MEMORY - (3 << 20);
-    let mut file = File::options()
+    let file = File::options()
         .read(true)
         .write(true)
         .open(&memory)
         .unwrap();
     let mut byte = [0];
-    file.seek(SeekFrom::Start(at + 1234)).unwrap();
-    file.read_exact(&mut byte).unwrap();
-    file.seek(SeekFrom::Start(at + 1234)).unwrap();
-    file.write_all(&[!byte[0]]).unwrap();
+    file.read_exact_at(&mut byte, at + 1234).unwrap();
+    file.write_all_at(&[!byte[0]], at + 1234).unwrap();
     let wrong = guest.wait_for("check wrong");
     assert!(
         wrong.starts_with(&format!("check wrong gpa={at:#x} what=checksum ")),
         "{wrong}"
     );
-    let count = |line: String| value(&line, "wrong");
+    let count = |line: String| field(&line, "wrong");
     assert_eq!(count(guest.wait_for("check id=0 cpu=1 pages")), 1);
     assert_eq!(count(guest.wait_for("check id=0 cpu=0 pages")), 0);
     assert_eq!(
@@ -210,10 +177,7 @@ fn a_page_changed_behind_its_back_is_found_and_no_other() {
 
 #[test]
 fn memory_is_dirtied_at_the_rate_asked_for() {
-    if !qemu_is_there() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let line = "dirty=4M,rate:500,theta:0.9,entropy:50 regs=cpu:0 for=4000";
     let lines = Guest::start(dir.path(), line, &[]).finish();
     assert_eq!(
@@ -227,22 +191,19 @@ fn memory_is_dirtied_at_the_rate_asked_for() {
     assert!(
         reports
             .iter()
-            .all(|line| (1..=510).contains(&value(line, "rate"))),
+            .all(|line| (1..=510).contains(&field(line, "rate"))),
         "{reports:?}"
     );
     let regs = with(&lines, "regs id=1 cpu=0");
     assert!(
-        !regs.is_empty() && regs.iter().all(|line| value(line, "wrong") == 0),
+        !regs.is_empty() && regs.iter().all(|line| field(line, "wrong") == 0),
         "{lines:#?}"
     );
 }
 
 #[test]
 fn a_second_boot_finds_what_the_first_wrote_and_a_hole_where_one_was_made() {
-    if !qemu_is_there() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let disk = dir.path().join("disk");
     File::create(&disk).unwrap().set_len(1 << 20).unwrap();
     let drive = format!("file={},if=none,id=d,format=raw", disk.display());
@@ -261,24 +222,24 @@ fn a_second_boot_finds_what_the_first_wrote_and_a_hole_where_one_was_made() {
         .last()
         .expect("a report")
         .to_string();
-    let acknowledged = value(&written, "last");
+    let acknowledged = field(&written, "last");
     assert!(
-        acknowledged > 20 && value(&written, "verified") > 0,
+        acknowledged > 20 && field(&written, "verified") > 0,
         "{written}"
     );
     for key in ["lost", "repeated", "errors"] {
-        assert_eq!(value(&written, key), 0, "{written}");
+        assert_eq!(field(&written, key), 0, "{written}");
     }
-    let durable = value(&written, "durable");
+    let durable = field(&written, "durable");
     assert!(durable > 0 && durable <= acknowledged, "{written}");
 
     let verify = |why: &str| {
         let lines = Guest::start(dir.path(), "blk=mode:verify end=poweroff", &args).finish();
         let found = with(&lines, "blk-verify").first().expect(why).to_string();
         (
-            value(&found, "last"),
-            value(&found, "complete"),
-            value(&found, "bad"),
+            field(&found, "last"),
+            field(&found, "complete"),
+            field(&found, "bad"),
         )
     };
     let (last, complete, bad) = verify("the second boot's verdict");
@@ -288,21 +249,16 @@ fn a_second_boot_finds_what_the_first_wrote_and_a_hole_where_one_was_made() {
     );
 
     // Undo write 7 and tear write 8.
-    let mut file = File::options().write(true).open(&disk).unwrap();
-    file.seek(SeekFrom::Start(7 * 4096)).unwrap();
-    file.write_all(&[0; 4096]).unwrap();
-    file.seek(SeekFrom::Start(8 * 4096 + 512)).unwrap();
-    file.write_all(&[0; 512]).unwrap();
+    let file = File::options().write(true).open(&disk).unwrap();
+    file.write_all_at(&[0; 4096], 7 * 4096).unwrap();
+    file.write_all_at(&[0; 512], 8 * 4096 + 512).unwrap();
     let (after, complete, bad) = verify("the third boot's verdict");
     assert_eq!((after, complete, bad), (last, 6, 1));
 }
 
 #[test]
 fn entropy_is_read_and_a_missing_device_is_named() {
-    if !qemu_is_there() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let args = [
         "-device",
         "pcie-root-port,id=below,slot=1",
@@ -312,7 +268,7 @@ fn entropy_is_read_and_a_missing_device_is_named() {
     let lines = Guest::start(dir.path(), "rng=bytes:9000 net blk end=reset", &args).finish();
     let rng = with(&lines, "rng");
     assert_eq!(rng.len(), 1, "{lines:#?}");
-    assert_eq!(value(rng[0], "bytes"), 9_000);
+    assert_eq!(field(rng[0], "bytes"), 9_000);
     assert!(rng[0].contains("check=ok"), "{rng:?}");
     let errors = with(&lines, "error");
     assert_eq!(
@@ -327,10 +283,7 @@ fn entropy_is_read_and_a_missing_device_is_named() {
 
 #[test]
 fn a_fault_is_reported_with_its_address() {
-    if !qemu_is_there() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
+    let Some(dir) = qemu_dir() else { return };
     let guest = Guest::start(dir.path(), "end=fault", &[]);
     let fault = guest.wait_for("fault vector=14");
     assert!(fault.contains(" addr=0x7f00dead0000 error=0x6 "), "{fault}");

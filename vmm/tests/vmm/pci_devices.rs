@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use godwit_proto::guest::DiskSpec;
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::pci::PciDeviceState;
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, disk, field, spec};
 
 /// The built-in guest with an entropy device, from which it reads `bytes`.
 fn drawing(bytes: u64) -> godwit_proto::guest::GuestSpec {
@@ -50,8 +49,7 @@ fn a_device_at_work_goes_on_after_a_snapshot_is_restored() {
         assert!(guest.drain().iter().all(|line| !line.starts_with("rng ")));
         guest.guest.snapshot(&snapshot).unwrap();
         drop(guest);
-        guest = Running::restore(&snapshot, false);
-        guest.guest.resume().unwrap();
+        guest = Running::resume_from(&snapshot, false);
     }
     let line = guest.line("rng ");
     assert!(line.contains("check=ok"), "{line}");
@@ -66,10 +64,7 @@ fn a_guest_finds_its_devices_in_slots_with_gaps_also_after_a_restore() {
     spec.rng = true;
     for id in ["high", "low"] {
         std::fs::write(path(id), vec![0; 2 << 20]).unwrap();
-        spec.disks.push(DiskSpec {
-            discard: false,
-            ..DiskSpec::new(id, path(id).to_str().unwrap())
-        });
+        spec.disks.push(disk(id, path(id)));
     }
     spec.slots = spec
         .device_set()
@@ -91,8 +86,7 @@ fn a_guest_finds_its_devices_in_slots_with_gaps_also_after_a_restore() {
         assert_eq!(saved.collect::<Vec<_>>(), [(1, 4), (7, 2), (31, 2)]);
         guest.guest.snapshot(&path(generation)).unwrap();
         drop(guest);
-        guest = Running::restore(&path(generation), false);
-        guest.guest.resume().unwrap();
+        guest = Running::resume_from(&path(generation), false);
     }
     // The guest writes to the first disk that it finds on the bus.
     let is_written = |id| {

@@ -13,7 +13,7 @@ use godwit_vmm::guest::{
     Attachments, Guest, GuestError, GuestEvent, PartialSnapshot, RestoreOptions,
 };
 
-use crate::support::{Running, field, spec};
+use crate::support::{Running, disk, field, restore, spec};
 
 /// Makes the guest check its own memory, registers and timers.
 const SELF_CHECK: &str = "heartbeat=20 every=50 check=8M,rate:20000,verify:50000 regs";
@@ -57,7 +57,7 @@ fn a_restored_guest_goes_on_where_it_was() {
             let partial = original.replace_partial_line(Vec::new());
             drop(original);
 
-            let mut restored = Running::restore(&dir, lazy);
+            let mut restored = Running::restore(&dir, lazy, Attachments::default());
             restored.replace_partial_line(partial);
             restored.guest.resume().unwrap();
             // The first heartbeat may have read the clock before the pause.
@@ -134,8 +134,7 @@ fn nothing_resumes_a_guest_while_its_memory_is_written() {
         }
         writer.join().unwrap();
     });
-    let mut restored = Running::restore(&dir, false);
-    restored.guest.resume().unwrap();
+    let mut restored = Running::resume_from(&dir, false);
     assert_healthy(&mut restored, 2);
 }
 
@@ -148,8 +147,7 @@ fn a_chain_of_ten_restores_stays_healthy() {
         let dir = place.path().join(turn.to_string());
         guest.guest.snapshot(&dir).unwrap();
         drop(guest);
-        guest = Running::restore(&dir, turn % 2 == 0);
-        guest.guest.resume().unwrap();
+        guest = Running::resume_from(&dir, turn % 2 == 0);
     }
     assert_healthy(&mut guest, 1);
 }
@@ -165,25 +163,20 @@ fn no_disk_write_is_lost_or_repeated_over_a_restore() {
     config.vcpus = 2;
     for (id, path) in [("a", &path), ("b", &other)] {
         config.disks.push(DiskSpec {
-            discard: false,
             queues: (id == "a").then_some(4),
-            ..DiskSpec::new(id, path.to_str().unwrap())
+            ..disk(id, path)
         });
     }
     let mut guest = Running::start(&config);
     for turn in 0..4 {
         for _ in 0..4 {
-            let line = guest.line("blk writes=");
-            for counter in ["lost", "repeated", "errors"] {
-                assert_eq!(field(&line, counter), 0, "{line}");
-            }
+            guest.disk_report();
         }
         let dir = place.path().join(turn.to_string());
         guest.guest.pause().unwrap();
         guest.guest.snapshot(&dir).unwrap();
         drop(guest);
-        guest = Running::restore(&dir, true);
-        guest.guest.resume().unwrap();
+        guest = Running::resume_from(&dir, true);
     }
     let line = guest.line("blk writes=");
     assert!(field(&line, "writes") > 0);
@@ -197,8 +190,7 @@ fn a_restored_guest_can_be_reset() {
     guest.line("heartbeat ");
     guest.guest.snapshot(&dir).unwrap();
     drop(guest);
-    let mut restored = Running::restore(&dir, true);
-    restored.guest.resume().unwrap();
+    let mut restored = Running::resume_from(&dir, true);
     restored.line("heartbeat ");
     restored.guest.reset().unwrap();
     restored.line("godwit-payload ");
@@ -215,11 +207,7 @@ fn snapshot_in(place: &Path) -> std::path::PathBuf {
 }
 
 fn refused(dir: &Path, lazy: bool) -> GuestError {
-    let options = RestoreOptions {
-        lazy,
-        ..Default::default()
-    };
-    match Guest::restore(dir, &options, Attachments::default()) {
+    match restore(dir, lazy, Attachments::default()) {
         Ok(_) => panic!("a damaged snapshot was restored"),
         Err(error) => error,
     }
@@ -319,8 +307,7 @@ fn a_lazy_guest_that_meets_damaged_memory_is_stopped() {
     drop(guest);
     // The region that the guest checks is at the end of its memory.
     damage_memory(&dir, (62 << 20) + 77);
-    let mut lazy = Running::restore(&dir, true);
-    lazy.guest.resume().unwrap();
+    let mut lazy = Running::resume_from(&dir, true);
     match lazy.event() {
         GuestEvent::MemoryLost { cause } => assert!(cause.contains("corrupt"), "{cause}"),
         other => panic!("{other:?}"),
@@ -379,8 +366,7 @@ fn a_snapshot_is_written_to_open_files_and_appears_when_it_is_published() {
     }
     guest.guest.pause().expect("it still runs");
     drop(guest);
-    let mut restored = Running::restore(&dir, false);
-    restored.guest.resume().unwrap();
+    let mut restored = Running::resume_from(&dir, false);
     restored.line("heartbeat ");
 
     drop(PartialSnapshot::create(&place.path().join("never")).unwrap());

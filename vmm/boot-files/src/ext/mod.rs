@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use self::groups::Descriptors;
 use crate::BootFilesError;
 use crate::disk::{Region, le16, le32};
-use crate::tree::{Attributes, Entry, Journal, Kind, Node, Tree, uuid_text};
+use crate::tree::{Attributes, Entry, Journal, Kind, Node, Run, Tree, uuid_text};
 
 const PLACE: &str = "ext4 file system";
 
@@ -57,12 +57,6 @@ struct Inode {
     flags: u32,
     size: u64,
     map: [u8; 60],
-}
-
-/// Consecutive blocks of a file; `start` is `None` in a hole.
-struct Run {
-    start: Option<u64>,
-    blocks: u64,
 }
 
 fn damaged<T>(what: &'static str) -> Result<T, BootFilesError> {
@@ -366,11 +360,7 @@ impl Tree for Ext<'_> {
     }
 
     fn root(&self) -> Result<Node, BootFilesError> {
-        self.node(&Entry {
-            name: Vec::new(),
-            node: ROOT,
-            known: None,
-        })
+        self.node(&Entry::new(b"", ROOT))
     }
 
     fn entries(&self, folder: Node) -> Result<Vec<Entry>, BootFilesError> {
@@ -395,11 +385,7 @@ impl Tree for Ext<'_> {
                 let length = if length < 8 { rest.len() } else { length };
                 let name = rest.get(8..8 + usize::from(rest[6]));
                 if let Some(name) = name.filter(|name| inode != 0 && !name.is_empty()) {
-                    entries.push(Entry {
-                        name: name.to_vec(),
-                        node: inode.into(),
-                        known: None,
-                    });
+                    entries.push(Entry::new(name, inode.into()));
                 }
                 rest = rest.get(length..).unwrap_or_default();
             }

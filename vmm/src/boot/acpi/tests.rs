@@ -7,6 +7,7 @@ use std::process::Command;
 use vm_memory::GuestMemoryMmap;
 
 use super::*;
+use crate::testing::TestMemory;
 
 struct Tables {
     memory: GuestMemory,
@@ -21,26 +22,18 @@ impl Tables {
         Self { memory, rsdp }
     }
 
-    fn bytes(&self, address: u64, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        self.memory
-            .read_slice(&mut bytes, GuestAddress(address))
-            .unwrap();
-        bytes
-    }
-
     /// A table with a standard header, after its length, checksum and location have been checked.
     fn table(&self, address: u64) -> Vec<u8> {
-        let len = u32_at(&self.bytes(address, 36), 4);
+        let len = u32_at(&self.memory.bytes_at(address, 36), 4);
         assert!((36..0x2_0000).contains(&len), "length {len}");
         assert!(address >= boot::RSDP && address + u64::from(len) <= boot::ACPI_END);
-        let table = self.bytes(address, len as usize);
+        let table = self.memory.bytes_at(address, len as usize);
         assert_eq!(sum(&table), 0, "checksum of {:?}", signature(&table));
         table
     }
 
     fn xsdt(&self) -> Vec<u8> {
-        let rsdp = self.bytes(self.rsdp, 36);
+        let rsdp = self.memory.bytes_at(self.rsdp, 36);
         assert_eq!(&rsdp[..8], b"RSD PTR ");
         assert_eq!(rsdp[15], 2, "revision");
         assert_eq!(sum(&rsdp[..20]), 0);
@@ -197,6 +190,20 @@ fn iasl(directory: &Path, arguments: &[&str]) -> Option<String> {
     Some(text)
 }
 
+/// The source of a DSDT, which must compile again without complaint. `None` skips the test.
+fn recompiled(dsdt: &[u8]) -> Option<String> {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    std::fs::write(path.join("DSDT.dat"), dsdt).unwrap();
+    if iasl(path, &["-d", "DSDT.dat"]).is_none() {
+        godwit_testkit::skipped!("iasl is not installed (package acpica-tools)");
+        return None;
+    }
+    let said = iasl(path, &["DSDT.dsl"]).unwrap();
+    assert!(said.contains(" 0 Errors, 0 Warnings"), "{said}");
+    Some(std::fs::read_to_string(path.join("DSDT.dsl")).unwrap())
+}
+
 /// ACPI source as one line without the disassembler's remarks, which differ between versions.
 fn without_comments(source: &str) -> String {
     let code = source.lines().map(|line| {
@@ -266,20 +273,10 @@ fn a_pc_has_interrupt_routes_slot_numbers_and_a_root_for_each_named_bus() {
     let has_slot = |name| ssdt.as_slice().windows(4).any(|bytes| bytes == name);
     assert!(has_slot(b"S001") && !has_slot(b"S002"));
 
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path();
-    std::fs::write(
-        path.join("DSDT.dat"),
-        dsdt(&machine, Platform::Bios).as_slice(),
-    )
-    .unwrap();
-    if iasl(path, &["-d", "DSDT.dat"]).is_none() {
-        godwit_testkit::skipped!("iasl is not installed (package acpica-tools)");
+    let Some(source) = recompiled(dsdt(&machine, Platform::Bios).as_slice()) else {
         return;
-    }
-    let said = iasl(path, &["DSDT.dsl"]).unwrap();
-    assert!(said.contains("0 Errors, 0 Warnings"), "{said}");
-    let source = without_comments(&std::fs::read_to_string(path.join("DSDT.dsl")).unwrap());
+    };
+    let source = without_comments(&source);
     assert_eq!(source.matches("PNP0A08").count(), 3);
     for needle in [
         "Name (_ADR, 0x00020000) Name (_SUN, 0xC0)",
@@ -355,15 +352,9 @@ fn the_aml_of_a_pc_compiles_and_signals_events_without_event_devices() {
     (machine.pc.machine, machine.has_hot_plug) = (godwit_proto::pc::MachineType::Pc, true);
     let mut table = dsdt(&machine, Platform::Q35);
     table.append_slice(&optional::tables(&machine)[0].as_slice()[36..]);
-    let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("DSDT.dat"), table.as_slice()).unwrap();
-    if iasl(directory.path(), &["-d", "DSDT.dat"]).is_none() {
-        godwit_testkit::skipped!("iasl is not installed (package acpica-tools)");
+    let Some(source) = recompiled(table.as_slice()) else {
         return;
-    }
-    let output = iasl(directory.path(), &["DSDT.dsl"]).unwrap();
-    assert!(output.contains(" 0 Errors, 0 Warnings"), "{output}");
-    let source = std::fs::read_to_string(directory.path().join("DSDT.dsl")).unwrap();
+    };
     for needle in [
         "PNP0B00",
         "_GPE._E01",

@@ -28,12 +28,12 @@ fn firmware_for_cloud_hypervisor_is_entered_as_a_kernel_and_finds_the_same() {
         start_info: boot::PVH_START_INFO,
     };
     assert_eq!(entry, expected);
-    let info: hvm_start_info = guest.memory.read_obj(GuestAddress(0x6000)).unwrap();
+    let info: hvm_start_info = guest.memory.value_at(0x6000);
     assert_eq!(info.rsdp_paddr, RSDP);
     assert_eq!(info.nr_modules, 0);
     let ram = (0..u64::from(info.memmap_entries)).filter_map(|index| {
         let address = info.memmap_paddr + index * size_of::<hvm_memmap_table_entry>() as u64;
-        let entry: hvm_memmap_table_entry = guest.memory.read_obj(GuestAddress(address)).unwrap();
+        let entry: hvm_memmap_table_entry = guest.memory.value_at(address);
         (entry.type_ == 1).then_some((entry.addr, entry.addr + entry.size))
     });
     // It places devices from 0xc0000000 on, whatever the size of memory is (edk2, `IndustryStandard/CloudHv.h`).

@@ -171,51 +171,34 @@ fn an_entry_outside_of_the_loaded_bytes_is_refused() {
 
 #[test]
 fn bzimages_that_cannot_be_entered_in_64_bit_mode_are_refused() {
-    let text = refused(&bzimage(setup_header {
-        version: 0x020b,
-        ..header()
-    }));
+    let text = refused(&bzimage_with(|header| header.version = 0x020b));
     assert!(text.contains("boot protocol 2.11"), "{text}");
-    let text = refused(&bzimage(setup_header {
-        xloadflags: 0,
-        ..header()
-    }));
+    let text = refused(&bzimage_with(|header| header.xloadflags = 0));
     assert!(text.contains("no 64-bit entry point"), "{text}");
-    let text = refused(&bzimage(setup_header {
-        loadflags: 0,
-        ..header()
-    }));
+    let text = refused(&bzimage_with(|header| header.loadflags = 0));
     assert!(text.contains("zImage"), "{text}");
 }
 
 #[test]
 fn bzimages_with_absurd_headers_are_refused() {
     for pref_address in [1 << 30, 0xffff_f000, u64::MAX - 4096, u64::MAX] {
-        let text = refused(&bzimage(setup_header {
-            pref_address,
-            ..header()
-        }));
+        let text = refused(&bzimage_with(|header| header.pref_address = pref_address));
         assert!(
             text.contains("needs RAM") || text.contains("end of the address space"),
             "{text}"
         );
     }
-    let text = refused(&bzimage(setup_header {
-        init_size: u32::MAX,
-        ..header()
-    }));
+    let text = refused(&bzimage_with(|header| header.init_size = u32::MAX));
     assert!(text.contains("give the VM at least 4112 MiB"), "{text}");
     for kernel_alignment in [0, 3] {
-        let text = refused(&bzimage(setup_header {
-            kernel_alignment,
-            ..header()
+        let text = refused(&bzimage_with(|header| {
+            header.kernel_alignment = kernel_alignment
         }));
         assert!(text.contains("power of two"), "{text}");
     }
-    let text = refused(&bzimage(setup_header {
-        relocatable_kernel: 0,
-        pref_address: 0x1000,
-        ..header()
+    let text = refused(&bzimage_with(|header| {
+        header.relocatable_kernel = 0;
+        header.pref_address = 0x1000;
     }));
     assert!(text.contains("below 1 MiB"), "{text}");
 }
@@ -265,10 +248,7 @@ fn command_lines_that_a_kernel_cannot_take_are_refused() {
         assert!(text.contains(complaint), "{text}");
     }
 
-    let short = bzimage(setup_header {
-        cmdline_size: 255,
-        ..header()
-    });
+    let short = bzimage_with(|header| header.cmdline_size = 255);
     let guest = Guest::new(64 << 20);
     guest.load_with(&short, None, &"x".repeat(255)).unwrap();
     let text = refusal(guest.load_with(&short, None, &"x".repeat(256)));
@@ -290,12 +270,9 @@ fn a_guest_without_ram_above_1_mib_is_refused() {
 
 /// Checks that no image has changed the structures that the loader wrote below 1 MiB.
 fn boot_area_is_intact(guest: &Guest, entry: &Entry) {
-    let descriptor: u64 = guest
-        .memory
-        .read_obj(GuestAddress(entry.registers().gdt.base))
-        .unwrap();
+    let descriptor: u64 = guest.memory.value_at(entry.registers().gdt.base);
     assert_eq!(descriptor, 0);
-    assert_eq!(guest.bytes(boot::RSDP, 4096), [0xac; 4096]);
+    assert_eq!(guest.memory.bytes_at(boot::RSDP, 4096), [0xac; 4096]);
     let rip = entry.registers().general.rip;
     assert!(
         (boot::HIGH_MEMORY_START..64 << 20).contains(&rip),
@@ -305,10 +282,7 @@ fn boot_area_is_intact(guest: &Guest, entry: &Entry) {
 
 fn try_image(image: &[u8]) {
     let guest = Guest::new(64 << 20);
-    guest
-        .memory
-        .write_slice(&[0xac; 4096], GuestAddress(boot::RSDP))
-        .unwrap();
+    guest.memory.put(boot::RSDP, &[0xac; 4096]);
     match guest.load(image) {
         Ok(entry) => boot_area_is_intact(&guest, &entry),
         Err(error) => assert!(!error.to_string().contains('\n')),

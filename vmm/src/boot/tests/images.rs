@@ -126,3 +126,10 @@ pub(super) fn bzimage(header: setup_header) -> Vec<u8> {
     file.resize(1024 + 4096, 0x90);
     file
 }
+
+/// As [`bzimage`], with a `change` to the usual [`header`].
+pub(super) fn bzimage_with(change: impl FnOnce(&mut setup_header)) -> Vec<u8> {
+    let mut header = header();
+    change(&mut header);
+    bzimage(header)
+}

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io::Write;
 
-use linux_loader::bootparam::{boot_params, setup_header};
+use linux_loader::bootparam::boot_params;
 use linux_loader::start_info::{hvm_memmap_table_entry, hvm_modlist_entry, hvm_start_info};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use super::*;
 use crate::memory::layout::ram_ranges;
-use images::{Elf, LOAD, bzimage, header, note};
+use crate::testing::TestMemory;
+use images::{Elf, LOAD, bzimage, bzimage_with, header, note};
 
 mod cloudhv;
 mod entered;
@@ -57,14 +58,6 @@ impl Guest {
             Some(RSDP),
         )
     }
-
-    fn bytes(&self, address: u64, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        self.memory
-            .read_slice(&mut bytes, GuestAddress(address))
-            .unwrap();
-        bytes
-    }
 }
 
 fn file_of(bytes: &[u8]) -> File {
@@ -98,23 +91,20 @@ fn an_elf_with_a_pvh_note_starts_in_protected_mode_with_its_start_info() {
         }
     );
 
-    let info: hvm_start_info = guest
-        .memory
-        .read_obj(GuestAddress(boot::PVH_START_INFO))
-        .unwrap();
+    let info: hvm_start_info = guest.memory.value_at(boot::PVH_START_INFO);
     assert_eq!(info.magic, 0x336e_c578);
     assert_eq!(info.version, 1);
     assert_eq!(info.rsdp_paddr, RSDP);
-    assert_eq!(guest.bytes(info.cmdline_paddr, 12), b"heartbeat=1\0");
+    assert_eq!(
+        guest.memory.bytes_at(info.cmdline_paddr, 12),
+        b"heartbeat=1\0"
+    );
 
     assert_eq!(info.nr_modules, 1);
-    let module: hvm_modlist_entry = guest
-        .memory
-        .read_obj(GuestAddress(info.modlist_paddr))
-        .unwrap();
+    let module: hvm_modlist_entry = guest.memory.value_at(info.modlist_paddr);
     assert_eq!(module.size, 5000);
     assert_eq!(module.paddr, (64 << 20) - 0x2000);
-    assert_eq!(guest.bytes(module.paddr, 5000), initrd);
+    assert_eq!(guest.memory.bytes_at(module.paddr, 5000), initrd);
 
     let map: Vec<hvm_memmap_table_entry> = (0..u64::from(info.memmap_entries))
         .map(|index| {
@@ -148,17 +138,16 @@ fn an_elf_without_a_note_starts_in_long_mode_with_boot_params() {
             zero_page: boot::ZERO_PAGE
         }
     );
-    let params: boot_params = guest
-        .memory
-        .read_obj(GuestAddress(boot::ZERO_PAGE))
-        .unwrap();
+    let params: boot_params = guest.memory.value_at(boot::ZERO_PAGE);
     assert_eq!({ params.hdr.header }, 0x5372_6448);
     assert_eq!({ params.hdr.boot_flag }, 0xaa55);
     assert_eq!(params.hdr.type_of_loader, 0xff);
     assert_eq!({ params.hdr.ramdisk_size }, 0);
     assert_eq!({ params.acpi_rsdp_addr }, RSDP);
     assert_eq!(
-        guest.bytes(u64::from(params.hdr.cmd_line_ptr), 14),
+        guest
+            .memory
+            .bytes_at(u64::from(params.hdr.cmd_line_ptr), 14),
         b"console=ttyS0\0"
     );
     let table = params.e820_table;
@@ -185,7 +174,7 @@ fn an_elf_without_a_note_starts_in_long_mode_with_boot_params() {
 fn the_page_tables_map_the_first_four_gib_one_to_one() {
     let guest = Guest::new(64 << 20);
     let entry = guest.load(&Elf::small().bytes()).unwrap();
-    let read = |address: u64| -> u64 { guest.memory.read_obj(GuestAddress(address)).unwrap() };
+    let read = |address: u64| -> u64 { guest.memory.value_at(address) };
     let translate = |linear: u64| -> Option<u64> {
         let mut table = entry.registers().cr3;
         for level in [39, 30, 21] {
@@ -235,15 +224,12 @@ fn segments_are_copied_and_the_rest_of_their_memory_is_zeroed() {
     let guest = Guest::new(64 << 20);
     let dirty = vec![0xaa; 0x4000];
     let before = LOAD - 0x1000;
-    guest
-        .memory
-        .write_slice(&dirty, GuestAddress(before))
-        .unwrap();
+    guest.memory.put(before, &dirty);
     guest.load(&Elf::small().bytes()).unwrap();
-    assert_eq!(guest.bytes(before, 0x1000), [0xaa; 0x1000]);
-    assert_eq!(guest.bytes(LOAD, 0x1000), [0x90; 0x1000]);
-    assert_eq!(guest.bytes(LOAD + 0x1000, 0x1000), [0; 0x1000]);
-    assert_eq!(guest.bytes(LOAD + 0x2000, 0x1000), [0xaa; 0x1000]);
+    assert_eq!(guest.memory.bytes_at(before, 0x1000), [0xaa; 0x1000]);
+    assert_eq!(guest.memory.bytes_at(LOAD, 0x1000), [0x90; 0x1000]);
+    assert_eq!(guest.memory.bytes_at(LOAD + 0x1000, 0x1000), [0; 0x1000]);
+    assert_eq!(guest.memory.bytes_at(LOAD + 0x2000, 0x1000), [0xaa; 0x1000]);
 }
 
 #[test]
@@ -285,7 +271,7 @@ fn a_kernel_is_the_same_from_a_file_and_from_memory() {
     )
     .unwrap();
     assert_eq!(from_memory, from_file);
-    assert_eq!(guest.bytes(LOAD, 16), [0x90; 16]);
+    assert_eq!(guest.memory.bytes_at(LOAD, 16), [0x90; 16]);
 }
 
 #[test]
@@ -306,19 +292,18 @@ fn a_bzimage_runs_where_it_prefers_and_keeps_its_header() {
             zero_page: boot::ZERO_PAGE
         }
     );
-    assert_eq!(guest.bytes(0x100_0000, 4096), [0x90; 4096]);
-    let params: boot_params = guest
-        .memory
-        .read_obj(GuestAddress(boot::ZERO_PAGE))
-        .unwrap();
+    assert_eq!(guest.memory.bytes_at(0x100_0000, 4096), [0x90; 4096]);
+    let params: boot_params = guest.memory.value_at(boot::ZERO_PAGE);
     assert_eq!({ params.hdr.version }, 0x020f);
     assert_eq!({ params.hdr.init_size }, 0x10_0000);
     assert_eq!({ params.hdr.code32_start }, 0x100_0000);
     assert_eq!({ params.hdr.ramdisk_size }, 100);
     let ramdisk = u64::from(params.hdr.ramdisk_image);
-    assert_eq!(guest.bytes(ramdisk, 100), initrd);
+    assert_eq!(guest.memory.bytes_at(ramdisk, 100), initrd);
     assert_eq!(
-        guest.bytes(u64::from(params.hdr.cmd_line_ptr), 14),
+        guest
+            .memory
+            .bytes_at(u64::from(params.hdr.cmd_line_ptr), 14),
         b"root=/dev/vda\0"
     );
 }
@@ -327,10 +312,7 @@ fn a_bzimage_runs_where_it_prefers_and_keeps_its_header() {
 fn a_bzimage_that_prefers_an_unaligned_or_low_place_is_moved_up() {
     let guest = Guest::new(64 << 20);
     for (preferred, rip) in [(0x123_4567, 0x140_0200), (0, 0x20_0200)] {
-        let kernel = bzimage(setup_header {
-            pref_address: preferred,
-            ..header()
-        });
+        let kernel = bzimage_with(|header| header.pref_address = preferred);
         let entry = guest.load(&kernel).unwrap();
         assert_eq!(entry.registers().general.rip, rip);
     }
@@ -341,16 +323,12 @@ fn bytes_behind_a_short_setup_header_are_not_believed() {
     let guest = Guest::new(64 << 20);
     // This header ends right after `init_size`; at the place of `handover_offset` there would be
     // code.
-    let kernel = bzimage(setup_header {
-        jump: 0x62eb,
-        handover_offset: 0x9090_9090,
-        ..header()
+    let kernel = bzimage_with(|header| {
+        header.jump = 0x62eb;
+        header.handover_offset = 0x9090_9090;
     });
     guest.load(&kernel).unwrap();
-    let params: boot_params = guest
-        .memory
-        .read_obj(GuestAddress(boot::ZERO_PAGE))
-        .unwrap();
+    let params: boot_params = guest.memory.value_at(boot::ZERO_PAGE);
     assert_eq!({ params.hdr.init_size }, 0x10_0000);
     assert_eq!({ params.hdr.handover_offset }, 0);
 }
@@ -365,17 +343,11 @@ fn a_kernel_may_end_before_its_last_unit_of_16_bytes_is_full() {
 #[test]
 fn an_initrd_stays_below_what_the_kernel_allows() {
     let guest = Guest::new(64 << 20);
-    let kernel = bzimage(setup_header {
-        initrd_addr_max: 0x1ff_ffff,
-        ..header()
-    });
+    let kernel = bzimage_with(|header| header.initrd_addr_max = 0x1ff_ffff);
     guest
         .load_with(&kernel, Some(&mut file_of(&[1; 4096])), "")
         .unwrap();
-    let params: boot_params = guest
-        .memory
-        .read_obj(GuestAddress(boot::ZERO_PAGE))
-        .unwrap();
+    let params: boot_params = guest.memory.value_at(boot::ZERO_PAGE);
     assert_eq!({ params.hdr.ramdisk_image }, 0x1ff_f000);
 }
 

@@ -17,7 +17,7 @@ use crate::devices::pci::{
 };
 use crate::devices::virtio::block::Block;
 use crate::devices::virtio::cdrom::Drive;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::memory::GuestMemory;
 
 const ICH9: Identity = Identity {

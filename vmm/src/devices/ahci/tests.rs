@@ -4,13 +4,13 @@ use godwit_proto::record::Record;
 use godwit_proto::state::ahci::AhciState;
 use godwit_testkit::until;
 use proptest::prelude::*;
-use vm_memory::{Bytes, GuestAddress};
 
 use super::AhciCdrom;
 use super::registers::*;
 use crate::devices::pci::bar_address;
 use crate::devices::virtio::cdrom::tests::{block, content};
 use crate::devices::virtio::mock::{MEMORY, Machine};
+use crate::testing::TestMemory;
 
 const HEADERS: u64 = 0x1000;
 const AREA: u64 = 0x2000;
@@ -77,19 +77,11 @@ impl Host {
     }
 
     fn put(&self, address: u64, bytes: &[u8]) {
-        self.0
-            .memory
-            .write_slice(bytes, GuestAddress(address))
-            .unwrap();
+        self.0.memory.put(address, bytes);
     }
 
     fn bytes(&self, address: u64, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        self.0
-            .memory
-            .read_slice(&mut bytes, GuestAddress(address))
-            .unwrap();
-        bytes
+        self.0.memory.bytes_at(address, len)
     }
 
     /// Restarts the port, and issues a command in slot 5.

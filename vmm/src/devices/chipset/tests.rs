@@ -1,4 +1,3 @@
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use godwit_proto::state::chipset::RtcState;
@@ -7,6 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::devices::firmware::{FirmwarePorts, cmos_memory};
+use crate::testing::TestLevel;
 
 const SECOND: u64 = 1_000_000_000;
 /// From the century to the seconds.
@@ -110,7 +110,7 @@ fn the_pm_timer_has_32_bits_and_interrupts_when_the_highest_changes() {
     assert!(pm.is_interrupting());
 }
 
-struct Wires(Sender<()>, AtomicBool);
+struct Wires(Sender<()>);
 
 impl IrqLine for Wires {
     fn trigger(&self) -> Result<(), InterruptError> {
@@ -119,18 +119,11 @@ impl IrqLine for Wires {
     }
 }
 
-impl LevelLine for Wires {
-    fn set_level(&self, is_asserted: bool) -> Result<(), InterruptError> {
-        self.1.store(is_asserted, Ordering::SeqCst);
-        Ok(())
-    }
-}
-
 struct Board {
     chipset: Chipset,
     pio: Bus,
     mmio: Bus,
-    wires: Arc<Wires>,
+    sci: Arc<TestLevel>,
     edges: Receiver<()>,
     events: Receiver<PowerEvent>,
 }
@@ -138,10 +131,10 @@ struct Board {
 impl Board {
     fn new(id: u8) -> Self {
         let ((edge, edges), (power, events)) = (channel(), channel());
-        let wires = Arc::new(Wires(edge, AtomicBool::new(false)));
+        let sci = Arc::<TestLevel>::default();
         let outputs = Outputs {
-            rtc: wires.clone(),
-            sci: wires.clone(),
+            rtc: Arc::new(Wires(edge)),
+            sci: sci.clone(),
             power: Arc::new(move |event| power.send(event).unwrap()),
         };
         let chipset = Chipset::start(
@@ -158,14 +151,14 @@ impl Board {
             chipset,
             pio,
             mmio,
-            wires,
+            sci,
             edges,
             events,
         }
     }
 
     fn sci(&self) -> bool {
-        self.wires.1.load(Ordering::SeqCst)
+        self.sci.is_asserted()
     }
 }
 

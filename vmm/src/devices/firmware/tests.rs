@@ -1,32 +1,15 @@
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::*;
 use crate::devices::power::PowerEvent;
+use crate::testing::{TestLine, read};
 
 struct Machine {
     ports: FirmwarePorts,
     pio: Bus,
     events: Arc<Mutex<Vec<PowerEvent>>>,
-    interrupts: Arc<Line>,
-}
-
-#[derive(Default)]
-struct Line(AtomicUsize);
-
-impl Line {
-    /// The interrupts since the last call.
-    fn taken(&self) -> usize {
-        self.0.swap(0, Ordering::SeqCst)
-    }
-}
-
-impl IrqLine for Line {
-    fn trigger(&self) -> Result<(), InterruptError> {
-        self.0.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
+    interrupts: Arc<TestLine>,
 }
 
 fn machine() -> Machine {
@@ -39,7 +22,7 @@ fn machine() -> Machine {
         Vec::new(),
     );
     let listener: PowerListener = Arc::new(move |event| seen.lock().unwrap().push(event));
-    let interrupts = Arc::<Line>::default();
+    let interrupts = Arc::<TestLine>::default();
     let ports = FirmwarePorts::of_q35(items, listener, interrupts.clone(), &mut pio).unwrap();
     Machine {
         ports,
@@ -47,12 +30,6 @@ fn machine() -> Machine {
         events,
         interrupts,
     }
-}
-
-fn read<const N: usize>(pio: &Bus, port: u64) -> [u8; N] {
-    let mut data = [0; N];
-    pio.read(port, &mut data);
-    data
 }
 
 fn item(pio: &Bus, number: u16, len: usize) -> Vec<u8> {

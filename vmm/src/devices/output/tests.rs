@@ -1,21 +1,13 @@
 use std::sync::mpsc::{Receiver, channel};
 
 use super::*;
+use crate::testing::Tape;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Clone, Default)]
-struct Tape(Arc<Mutex<Vec<u8>>>);
 
 impl Tape {
     fn take(&self) -> Vec<u8> {
         std::mem::take(&mut *locked(&self.0))
-    }
-}
-
-impl Sink for Tape {
-    fn write(&mut self, bytes: &[u8]) {
-        self.emit(bytes).unwrap();
     }
 }
 

@@ -467,6 +467,7 @@ mod tests {
     use super::*;
     use crate::devices::pci::{BarKind, ConfigSpace, Decoder, Identity};
     use crate::memory::layout::PCI_ECAM_START;
+    use crate::testing::read;
     use std::sync::Mutex;
 
     /// A function that records writes to its BAR.
@@ -521,12 +522,6 @@ mod tests {
         let (mut pio, mut mmio) = (Bus::new(), Bus::new());
         root.register(&mut pio, &mut mmio).unwrap();
         (root, pio, mmio)
-    }
-
-    fn read<const N: usize>(bus: &Bus, address: u64) -> [u8; N] {
-        let mut data = [0; N];
-        bus.read(address, &mut data);
-        data
     }
 
     #[test]

@@ -131,23 +131,13 @@ impl BusDevice for AcpiPower {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{TestLine, read};
     use std::sync::Mutex;
-    use std::sync::atomic::AtomicUsize;
-
-    #[derive(Default)]
-    struct Line(AtomicUsize);
-
-    impl IrqLine for Line {
-        fn trigger(&self) -> Result<(), InterruptError> {
-            self.0.fetch_add(1, Ordering::SeqCst);
-            Ok(())
-        }
-    }
 
     type Seen = Arc<Mutex<Vec<PowerEvent>>>;
 
-    fn machine() -> (Arc<AcpiPower>, Bus, Arc<Line>, Seen) {
-        let line = Arc::new(Line::default());
+    fn machine() -> (Arc<AcpiPower>, Bus, Arc<TestLine>, Seen) {
+        let line = Arc::new(TestLine::default());
         let events = Arc::new(Mutex::new(Vec::new()));
         let seen = events.clone();
         let listener: PowerListener = Arc::new(move |event| seen.lock().unwrap().push(event));
@@ -191,7 +181,7 @@ mod tests {
         let (power, pio, line, events) = machine();
         power.press_power_button().unwrap();
         power.press_power_button().unwrap();
-        assert_eq!(line.0.load(Ordering::SeqCst), 2);
+        assert_eq!(line.count(), 2);
         let read = || {
             let mut pending = [0xff];
             pio.read(0x603, &mut pending);
@@ -211,14 +201,12 @@ mod tests {
         let saved = source.save();
         let (target, pio, line, _) = machine();
         target.restore(&saved).unwrap();
-        assert_eq!(line.0.load(Ordering::SeqCst), 0);
+        assert_eq!(line.count(), 0);
         target.resume().unwrap();
-        assert_eq!(line.0.load(Ordering::SeqCst), 1);
-        let mut pending = [0];
-        pio.read(0x603, &mut pending);
-        assert_eq!(pending, [ACPI_GED_POWER_BUTTON]);
+        assert_eq!(line.count(), 1);
+        assert_eq!(read(&pio, 0x603), [ACPI_GED_POWER_BUTTON]);
         target.resume().unwrap();
-        assert_eq!(line.0.load(Ordering::SeqCst), 1);
+        assert_eq!(line.count(), 1);
         let mut bad = saved;
         bad.pending = 0x80;
         assert_eq!(

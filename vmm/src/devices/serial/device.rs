@@ -159,27 +159,7 @@ impl Space {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::interrupt::InterruptError;
-    use std::sync::atomic::AtomicUsize;
-
-    #[derive(Default)]
-    pub(crate) struct TestLine(pub(crate) AtomicUsize);
-
-    impl IrqLine for TestLine {
-        fn trigger(&self) -> Result<(), InterruptError> {
-            self.0.fetch_add(1, Ordering::SeqCst);
-            Ok(())
-        }
-    }
-
-    #[derive(Clone, Default)]
-    pub(crate) struct Tape(pub(crate) Arc<Mutex<Vec<u8>>>);
-
-    impl Sink for Tape {
-        fn write(&mut self, bytes: &[u8]) {
-            self.0.lock().unwrap().extend_from_slice(bytes);
-        }
-    }
+    use crate::testing::{Tape, TestLine};
 
     pub(crate) fn port() -> (Arc<Serial>, Bus, Arc<TestLine>, Tape) {
         let (line, tape) = (Arc::new(TestLine::default()), Tape::default());
@@ -190,9 +170,7 @@ pub(crate) mod tests {
     }
 
     fn read(pio: &Bus, port: u64) -> u8 {
-        let mut data = [0];
-        pio.read(port, &mut data);
-        data[0]
+        crate::testing::read::<1>(pio, port)[0]
     }
 
     #[test]
@@ -203,7 +181,7 @@ pub(crate) mod tests {
             pio.write(0x3f8, &[*byte]);
         }
         assert_eq!(*tape.0.lock().unwrap(), b"godwit");
-        assert_eq!(line.0.load(Ordering::SeqCst), 0, "interrupts are off");
+        assert_eq!(line.count(), 0, "interrupts are off");
     }
 
     #[test]
@@ -214,7 +192,7 @@ pub(crate) mod tests {
         assert_eq!(serial.enqueue(&sent), 64);
         assert_eq!(serial.enqueue(&sent[64..]), 0);
         assert_eq!(serial.enqueue(&[]), 0);
-        assert_eq!(line.0.load(Ordering::SeqCst), 1);
+        assert_eq!(line.count(), 1);
         assert!(serial.space().read().is_err(), "there is no room yet");
         let mut got = Vec::new();
         while read(&pio, 0x3fd) & 1 == 1 {
@@ -278,7 +256,7 @@ pub(crate) mod tests {
         let (serial, pio, line, _) = port();
         pio.write(0x3f9, &[1]);
         assert_eq!(serial.enqueue(b"half way"), 8);
-        assert_eq!(line.0.load(Ordering::SeqCst), 1);
+        assert_eq!(line.count(), 1);
         let mut got = Vec::new();
         while read(&pio, IDENTIFICATION) & 1 == 0 {
             got.extend((0..4).map(|_| read(&pio, 0x3f8)));
@@ -293,7 +271,7 @@ pub(crate) mod tests {
             serial.enqueue(input.as_bytes());
             for edges in 1..4 {
                 pio.write(0x3f9, &[enable]);
-                assert_eq!(line.0.load(Ordering::SeqCst), edges);
+                assert_eq!(line.count(), edges);
                 pio.write(0x3f9, &[0]);
                 assert_eq!(read(&pio, IDENTIFICATION), 0xc1, "nothing is enabled");
             }

@@ -92,7 +92,7 @@ fn check(state: &SerialState) -> Result<(), SerialStateError> {
 mod tests {
     use super::super::device::tests::port;
     use super::*;
-    use std::sync::atomic::Ordering;
+    use crate::testing::read;
 
     #[test]
     fn unread_input_and_registers_survive_and_the_interrupt_comes_again() {
@@ -104,14 +104,8 @@ mod tests {
         let (target, pio, line, tape) = port();
         target.restore(&saved).unwrap();
         assert_eq!(target.save(), saved);
-        assert_eq!(line.0.load(Ordering::SeqCst), 1);
-        let got: Vec<u8> = (0..6)
-            .map(|_| {
-                let mut byte = [0];
-                pio.read(0x3f8, &mut byte);
-                byte[0]
-            })
-            .collect();
+        assert_eq!(line.count(), 1);
+        let got: Vec<u8> = (0..6).flat_map(|_| read::<1>(&pio, 0x3f8)).collect();
         assert_eq!(got, b"unread");
         pio.write(0x3f8, b"!");
         assert_eq!(*tape.0.lock().unwrap(), b"!", "the sink stayed");

@@ -18,6 +18,12 @@ pub trait Sink: Send {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NullSink;
 
+impl Default for Box<dyn Sink> {
+    fn default() -> Self {
+        Box::new(NullSink)
+    }
+}
+
 impl Sink for NullSink {
     fn write(&mut self, _bytes: &[u8]) {}
 }

@@ -89,6 +89,12 @@ impl Chain {
         }
     }
 
+    /// The error for a chain whose buffers are not what the device needs.
+    pub(super) fn wrong_shape(&self, need: &'static str) -> ChainError {
+        let head = self.head;
+        ChainError::Shape { head, need }
+    }
+
     fn take(
         &mut self,
         chain: DescriptorChain<&GuestMemory>,

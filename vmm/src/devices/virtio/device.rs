@@ -12,11 +12,15 @@
 //! A reset uses `quiesce`: the device completes the requests that it has begun, and its workers end and
 //! return the queues. A pause uses `park`, which leaves the queues with the workers and reports their positions.
 
+use std::error::Error;
+use std::fmt::Display;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use virtio_queue::{Queue, QueueT};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::worker::WorkerControl;
 use crate::devices::Pause;
 use crate::interrupt::InterruptError;
 use crate::memory::GuestMemory;
@@ -91,6 +95,19 @@ pub(crate) trait VirtioInterrupt: Send + Sync {
     fn needs_reset(&self, cause: &str);
 }
 
+impl dyn VirtioInterrupt {
+    /// Whether a worker goes on after it has `served` a queue. After an error, the device needs a reset.
+    pub(super) fn continue_or_reset(&self, served: Result<(), impl Display>) -> ControlFlow<()> {
+        match served {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(error) => {
+                self.needs_reset(&error.to_string());
+                ControlFlow::Break(())
+            }
+        }
+    }
+}
+
 /// A queue that the driver enabled, and the doorbell that makes the device process it.
 pub(crate) struct ActiveQueue {
     /// Its index in the device.
@@ -131,6 +148,28 @@ pub(crate) struct Activation {
     pub interrupt: Arc<dyn VirtioInterrupt>,
 }
 
+impl Activation {
+    /// The error of a `device` that cannot work with these queues.
+    pub(super) fn wrong_queues(&self, device: DeviceType, need: &'static str) -> ActivateError {
+        let enabled = self.queues.iter().map(|queue| queue.index).collect();
+        ActivateError::Queues {
+            device,
+            enabled,
+            need,
+        }
+    }
+
+    /// Takes the queues for a `device` that has `N` and needs all of them.
+    pub(super) fn take_queues<const N: usize>(
+        &mut self,
+        device: DeviceType,
+        need: &'static str,
+    ) -> Result<[ActiveQueue; N], ActivateError> {
+        let error = self.wrong_queues(device, need);
+        std::mem::take(&mut self.queues).try_into().or(Err(error))
+    }
+}
+
 /// A virtio device type behind a transport.
 pub(crate) trait VirtioDevice: Send {
     /// The device type that the driver sees.
@@ -143,17 +182,25 @@ pub(crate) trait VirtioDevice: Send {
     /// Reads device configuration space. Bytes beyond its end read as zero.
     fn read_config(&self, offset: u64, data: &mut [u8]);
     /// Writes device configuration space. Writes to read-only bytes or beyond the end are ignored.
-    fn write_config(&mut self, offset: u64, data: &[u8]);
+    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
     /// Starts the device on `activation.queues`; only called while idle.
     ///
     /// # Errors
     /// [`ActivateError`]; the device is then idle.
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError>;
+    /// The thread of an active device that has only one.
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        None
+    }
     /// Called while active, when [`VirtioInterrupt::irqfd`] may have a different result.
     fn irqfds_changed(&self) {}
     /// Tells the workers to stop without waiting for them, so that the workers of all devices stop
     /// at the same time. [`VirtioDevice::quiesce`] always follows; it may also be called on its own.
-    fn request_quiesce(&self) {}
+    fn request_quiesce(&self) {
+        if let Some(worker) = self.worker() {
+            worker.request_stop();
+        }
+    }
     /// Stops the workers after they have completed every request that was taken off a ring. Returns
     /// the queues in their current state, by rising index; an empty vector when idle.
     fn quiesce(&mut self) -> Vec<ActiveQueue>;
@@ -163,7 +210,11 @@ pub(crate) trait VirtioDevice: Send {
         None
     }
     /// Continues after a light pause.
-    fn unpark(&self) {}
+    fn unpark(&self) {
+        if let Some(worker) = self.worker() {
+            worker.unpark();
+        }
+    }
     /// Forgets what belongs to the driver, which resets the device (2.4); only called while idle.
     fn reset(&mut self) {}
     /// The device's own state, without configuration and rings, as an encoded record of
@@ -185,5 +236,12 @@ pub struct RestoreError {
     pub device: DeviceType,
     /// What is wrong.
     #[source]
-    pub source: Box<dyn std::error::Error + Send + Sync>,
+    pub source: Box<dyn Error + Send + Sync>,
+}
+
+impl RestoreError {
+    pub(super) fn new(device: DeviceType, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        let source = source.into();
+        Self { device, source }
+    }
 }

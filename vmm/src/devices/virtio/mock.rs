@@ -19,11 +19,10 @@ use super::testing::{AVAIL, PATIENCE, TestRing, USED};
 use super::transport::VirtioPciDevice;
 use crate::bus::Bus;
 use crate::devices::pci::{IntxLines, PciRoot, Socket, Topology};
-use crate::interrupt::{
-    Doorbells, InterruptError, LevelLine, MsiController, MsiMessage, MsiVector,
-};
+use crate::interrupt::{Doorbells, InterruptError, MsiController, MsiMessage, MsiVector};
 use crate::memory::GuestMemory;
 use crate::memory::layout::{PCI_CONFIG_PORT, PCI_ECAM_START, Platform, pci_irq};
+use crate::testing::TestLevel;
 
 /// Guest memory, bytes.
 pub(crate) const MEMORY: u64 = 64 << 20;
@@ -176,16 +175,6 @@ pub(crate) struct Machine {
     mmio: Bus,
 }
 
-#[derive(Default)]
-struct TestLevel(AtomicBool);
-
-impl LevelLine for TestLevel {
-    fn set_level(&self, is_asserted: bool) -> Result<(), InterruptError> {
-        self.0.store(is_asserted, Ordering::SeqCst);
-        Ok(())
-    }
-}
-
 impl Machine {
     pub(crate) fn new() -> Self {
         let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY as usize)]).unwrap();
@@ -217,7 +206,7 @@ impl Machine {
 
     /// The level of the line that `slot` shares with others.
     pub(crate) fn is_asserted(&self, slot: u8) -> bool {
-        self.levels[pci_irq(slot) as usize].0.load(Ordering::SeqCst)
+        self.levels[pci_irq(slot) as usize].is_asserted()
     }
 
     fn with_root(memory: GuestMemory, root: Arc<PciRoot>) -> Self {
@@ -252,6 +241,13 @@ impl Machine {
         let machine = Self::new();
         machine.add(1, device);
         machine
+    }
+
+    /// Restores the state of the paused `source`, which must then be saved unchanged. The devices stay paused.
+    pub(crate) fn restore_from(&self, source: &Self) {
+        let (root, saved) = source.root.save().unwrap();
+        self.root.restore(&root, &saved).unwrap().connect();
+        assert_eq!(self.root.save().unwrap(), (root, saved));
     }
 
     /// Reads through configuration mechanism #1.
@@ -520,6 +516,12 @@ impl<'a> Driver<'a> {
     pub(crate) fn kick(&self, queue: u16) {
         self.machine
             .write(self.doorbell(queue), &queue.to_le_bytes());
+    }
+
+    /// Makes a chain available as [`TestRing::push`] does, and rings the doorbell of its queue.
+    pub(crate) fn offer(&self, ring: &mut TestRing, head: u16, buffers: &[(u64, u32, bool)]) {
+        ring.push(head, buffers);
+        self.kick(((ring.base - RINGS) / RING_STRIDE) as u16);
     }
 
     /// Waits for the next used element of `ring`: its head and length.

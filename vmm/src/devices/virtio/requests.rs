@@ -46,20 +46,14 @@ impl<S: Service> Requests<S> {
         service: S,
         activation: Activation,
     ) -> Result<Worker<Self>, ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
         let requests = Self {
             service,
-            queues,
-            memory,
-            interrupt,
+            queues: activation.queues,
+            memory: activation.memory,
+            interrupt: activation.interrupt,
             chain: Chain::default(),
         };
-        Worker::spawn(name, requests).map_err(|source| ActivateError::Worker { device, source })
+        Worker::start(device, name, requests)
     }
 
     pub(super) fn positions(&self) -> Vec<QueuePosition> {
@@ -126,13 +120,7 @@ impl<S: Service> Handler for Requests<S> {
         {
             tracing::warn!(%error, "cannot notify the guest driver");
         }
-        match served {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(cause) => {
-                self.interrupt.needs_reset(&cause);
-                ControlFlow::Break(())
-            }
-        }
+        self.interrupt.continue_or_reset(served)
     }
 }
 

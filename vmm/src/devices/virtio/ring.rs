@@ -5,6 +5,7 @@ use virtio_queue::QueueT;
 use super::chain::{Chain, ChainError};
 use super::used::UsedChains;
 use super::{ActiveQueue, VirtioInterrupt};
+use crate::interrupt::InterruptError;
 use crate::memory::GuestMemory;
 
 /// Why a ring cannot be served; the device then needs a reset.
@@ -60,10 +61,20 @@ impl Ring {
 
     /// Raises an interrupt for the chains that were returned since the last one, if the driver wants one.
     pub(super) fn signal(&mut self, memory: &GuestMemory, interrupt: &dyn VirtioInterrupt) {
-        if self.used.wants_interrupt(&self.active.queue, memory)
-            && let Err(error) = interrupt.used(self.active.index)
-        {
+        if let Err(error) = self.try_signal(memory, interrupt) {
             tracing::warn!(%error, "cannot notify the guest driver of completed requests");
+        }
+    }
+
+    /// As [`Ring::signal`], for a device that reports the error itself.
+    pub(super) fn try_signal(
+        &mut self,
+        memory: &GuestMemory,
+        interrupt: &dyn VirtioInterrupt,
+    ) -> Result<(), InterruptError> {
+        match self.used.wants_interrupt(&self.active.queue, memory) {
+            true => interrupt.used(self.active.index),
+            false => Ok(()),
         }
     }
 }

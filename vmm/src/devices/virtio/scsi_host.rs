@@ -5,7 +5,7 @@ use virtio_bindings::bindings::virtio_scsi::{
     VIRTIO_SCSI_T_AN_QUERY, VIRTIO_SCSI_T_AN_SUBSCRIBE, VIRTIO_SCSI_T_TMF,
 };
 
-use super::chain::{self, Chain, ChainError};
+use super::chain::{self, Chain};
 use super::ring::RingError;
 use crate::devices::scsi::{COMMAND_BYTES, Sense};
 use crate::memory::GuestMemory;
@@ -105,10 +105,8 @@ impl Exchange {
         if chain::total_len(&request) < request_bytes
             || chain::total_len(&response) < response_bytes
         {
-            return Err(RingError::Chain(ChainError::Shape {
-                head: chain.head,
-                need: "must have space for a SCSI command and its response",
-            }));
+            let need = "must have space for a SCSI command and its response";
+            return Err(chain.wrong_shape(need).into());
         }
         let mut bytes = [0; REQUEST_HEAD + COMMAND_BYTES];
         chain::gather(memory, &request, &mut bytes)?;
@@ -164,10 +162,8 @@ pub(super) fn respond_to_control(
     };
     let written = chain::scatter(memory, &chain.writable, response)?;
     if response.is_empty() || written < response.len() {
-        return Err(RingError::Chain(ChainError::Shape {
-            head: chain.head,
-            need: "must have a known control request and space for its response",
-        }));
+        let need = "must have a known control request and space for its response";
+        return Err(chain.wrong_shape(need).into());
     }
     Ok(written)
 }

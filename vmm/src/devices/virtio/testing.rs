@@ -10,7 +10,7 @@ use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-use super::{ActiveQueue, VirtioInterrupt};
+use super::{Activation, ActiveQueue, VirtioInterrupt};
 use crate::interrupt::InterruptError;
 use crate::memory::GuestMemory;
 
@@ -21,9 +21,9 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) const AVAIL: u64 = 0x1000;
 pub(crate) const USED: u64 = 0x2000;
 
-pub(crate) const NEXT: u16 = 1;
-pub(crate) const WRITE: u16 = 2;
-pub(crate) const INDIRECT: u16 = 4;
+const NEXT: u16 = 1;
+const WRITE: u16 = 2;
+const INDIRECT: u16 = 4;
 
 /// Counts the device's notifications to the driver.
 #[derive(Debug, Default)]
@@ -36,6 +36,21 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
+    /// What the transport would give a device whose interrupts go here.
+    pub(crate) fn activation(
+        self: &Arc<Self>,
+        memory: &GuestMemory,
+        features: u64,
+        queues: Vec<ActiveQueue>,
+    ) -> Activation {
+        Activation {
+            memory: memory.clone(),
+            features,
+            queues,
+            interrupt: self.clone(),
+        }
+    }
+
     pub(crate) fn used_count(&self) -> u32 {
         self.used.load(Ordering::SeqCst)
     }
@@ -81,6 +96,18 @@ pub(crate) struct Desc {
     pub(crate) next: u16,
 }
 
+impl Desc {
+    /// Continues the chain at descriptor `next`.
+    pub(crate) fn then(self, next: u16) -> Self {
+        let flags = self.flags | NEXT;
+        Self {
+            flags,
+            next,
+            ..self
+        }
+    }
+}
+
 /// A buffer that the device may read.
 pub(crate) fn readable(address: u64, len: u32) -> Desc {
     Desc {
@@ -94,10 +121,16 @@ pub(crate) fn readable(address: u64, len: u32) -> Desc {
 /// A buffer that the device may write.
 pub(crate) fn writable(address: u64, len: u32) -> Desc {
     Desc {
-        address,
-        len,
         flags: WRITE,
-        next: 0,
+        ..readable(address, len)
+    }
+}
+
+/// A table of `len` bytes with further descriptors.
+pub(crate) fn indirect(address: u64, len: u32) -> Desc {
+    Desc {
+        flags: INDIRECT,
+        ..readable(address, len)
     }
 }
 
@@ -167,8 +200,7 @@ impl TestRing {
             self.next_desc = (self.next_desc + 1) % self.size;
             let mut desc = *desc;
             if i + 1 < chain.len() {
-                desc.flags |= NEXT;
-                desc.next = (index + 1) % self.size;
+                desc = desc.then((index + 1) % self.size);
             }
             self.put_desc(index, desc);
         }

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::{ActivateError, DeviceType};
 use crate::jail::calls::{Part, confine_thread};
 
 /// The token of the stop event; handlers may use every other value.
@@ -311,6 +312,11 @@ impl<H: Handler> Worker<H> {
         })
     }
 
+    /// As [`Worker::spawn`], for the activation of a `device`.
+    pub(super) fn start(device: DeviceType, name: &str, handler: H) -> Result<Self, ActivateError> {
+        Self::spawn(name, handler).map_err(|source| ActivateError::Worker { device, source })
+    }
+
     /// Ends the thread, waits for it and returns the handler.
     ///
     /// # Panics
@@ -328,8 +334,17 @@ impl<H: Handler> Worker<H> {
     }
 }
 
+/// What the owner of a [`Worker`] can ask of it, whatever its handler is.
+pub(crate) trait WorkerControl {
+    /// Continues after [`Worker::park`].
+    fn unpark(&self);
+    /// Tells the thread to end without waiting for it, so that several threads can end at the same
+    /// time.
+    fn request_stop(&self);
+}
+
 impl<H> Worker<H> {
-    /// Interrupts the handler and lends it. It is not called again before [`Worker::unpark`]; no event or timer is lost.
+    /// Interrupts the handler and lends it. It is not called again before [`WorkerControl::unpark`]; no event or timer is lost.
     ///
     /// # Panics
     /// When the handler panicked.
@@ -339,21 +354,21 @@ impl<H> Worker<H> {
         self.handler.lock().expect("the handler has not panicked")
     }
 
-    pub(crate) fn unpark(&self) {
-        self.requested.park.store(false, Ordering::Release);
-        self.wake();
-    }
-
     /// Also ends a handler's own [`thread::park_timeout`], such as a wait for a mirror.
     fn wake(&self) {
         if let Some(handle) = &self.thread {
             handle.thread().unpark();
         }
     }
+}
 
-    /// Tells the thread to end without waiting for it, so that several threads can end at the same
-    /// time.
-    pub(crate) fn request_stop(&self) {
+impl<H> WorkerControl for Worker<H> {
+    fn unpark(&self) {
+        self.requested.park.store(false, Ordering::Release);
+        self.wake();
+    }
+
+    fn request_stop(&self) {
         self.requested.stop.store(true, Ordering::Release);
         self.wake();
         // A write fails only when the counter is full, and then the thread is awake already.

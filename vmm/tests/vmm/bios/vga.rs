@@ -1,9 +1,9 @@
 //! The VGA adapter of machine type `pc`.
 
-use godwit_proto::PageSet;
 use godwit_proto::pc::MachineType;
 
 use super::*;
+use crate::support::start_logging;
 
 /// A boot sector that calls the video BIOS whenever the test has written BX, CX, DX, AX and a flag to [`CALL`].
 const PROXY: &[&[u8]] = &[
@@ -164,10 +164,8 @@ fn video_memory_follows_its_bar_and_is_in_the_dirty_log() {
     }
     let bios = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&bios, image).unwrap();
-    let mut spec = crate::support::spec("");
-    (spec.memory.size_bytes, spec.hardware.pc.machine) = (128 << 20, MachineType::Pc);
-    (spec.boot.kernel, spec.boot.cmdline) =
-        (Kernel::Bios(bios.path().to_str().unwrap().into()), None);
+    let mut spec = firmware_spec(Kernel::Bios, &bios);
+    spec.hardware.pc.machine = MachineType::Pc;
     for processor in [ProcessorChoice::Auto, ProcessorChoice::Software] {
         let attachments = |inherited| Attachments {
             inherited,
@@ -187,15 +185,8 @@ fn video_memory_follows_its_bar_and_is_in_the_dirty_log() {
 
 /// Runs a paused [`WRITER`] until the log has its two pages, and no others of video memory.
 fn assert_writes_are_logged(guest: &Guest) {
-    let (log, first) = (
-        guest.dirty_log(),
-        guest.ram().video_slot().unwrap().first_page,
-    );
-    let mut dirty = PageSet::empty(guest.ram().bytes() / 4096);
-    log.start().unwrap();
-    log.collect(&mut dirty).unwrap();
-    log.arm(&dirty).unwrap();
-    dirty.clear();
+    let first = guest.ram().video_slot().unwrap().first_page;
+    let (log, mut dirty) = (guest.dirty_log(), start_logging(guest));
     guest.resume().unwrap();
     let deadline = Instant::now() + PATIENCE;
     while dirty.words(first, 64) != [1 << 2 | 1 << 5] {

@@ -3,15 +3,14 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_proto::guest::GuestSpec;
-use godwit_vmm::devices::serial::Sink;
 use godwit_vmm::guest::{Attachments, Guest, open_files};
 use godwit_vmm::processor::ProcessorChoice;
 
 use super::{Case, Report};
+use crate::support::Tape;
 
 const MEMORY_MIB: u64 = 256;
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -41,15 +40,7 @@ pub(super) fn boot_disk(suite: &Path, (name, vcpus, arguments): Case) -> Vec<u8>
     fs::write(&config, commands).unwrap();
     let core = tempfile::NamedTempFile::new().unwrap();
     let made = Command::new("grub-mkimage")
-        .args([
-            "-O",
-            "i386-pc",
-            "-p",
-            "(hd0)",
-            "biosdisk",
-            "multiboot",
-            "-c",
-        ])
+        .args("-O i386-pc -p (hd0) biosdisk multiboot -c".split(' '))
         .arg(config.path())
         .arg("-o")
         .arg(core.path())
@@ -78,17 +69,8 @@ pub(super) fn spec(disk: &Path, vcpus: u32) -> GuestSpec {
     spec
 }
 
-#[derive(Clone, Default)]
-struct Output(Arc<Mutex<Vec<u8>>>);
-
-impl Sink for Output {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0.lock().unwrap().extend(bytes);
-    }
-}
-
 pub(super) fn on_godwit(spec: &GuestSpec, processor: ProcessorChoice) -> Report {
-    let output = Output::default();
+    let output = Tape::default();
     let attachments = Attachments {
         serial: Box::new(output.clone()),
         files: open_files(spec),
@@ -117,16 +99,9 @@ pub(super) fn on_qemu(disk: &Path, vcpus: u32, processor: ProcessorChoice) -> Re
     let output = tempfile::NamedTempFile::new().unwrap();
     let mut qemu = Command::new("qemu-system-x86_64")
         .args("-nodefaults -display none -no-reboot -serial stdio -device pc-testdev".split(' '))
-        .args([
-            "-accel",
-            accelerator,
-            "-cpu",
-            cpu,
-            "-smp",
-            &vcpus.to_string(),
-            "-m",
-            &MEMORY_MIB.to_string(),
-        ])
+        .args(["-accel", accelerator, "-cpu", cpu])
+        .args(["-smp", &vcpus.to_string()])
+        .args(["-m", &MEMORY_MIB.to_string()])
         .args([
             "-drive",
             &format!("file={},format=raw,if=virtio,readonly=on", disk.display()),

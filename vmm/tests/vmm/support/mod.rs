@@ -7,12 +7,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use godwit_proto::guest::{GuestSpec, HugePages};
+use godwit_proto::PageSet;
+use godwit_proto::codes::CodedError;
+use godwit_proto::guest::{DiskSpec, GuestSpec, HugePages, Kernel};
 use godwit_vmm::devices::serial::Sink;
-use godwit_vmm::guest::{
-    Attachments, DirtyTracking, Guest, GuestError, GuestEvent, RestoreOptions,
-};
-use godwit_vmm::opened::OpenedFiles;
+use godwit_vmm::guest::{Attachments, Guest, GuestError, GuestEvent, RestoreOptions};
+use godwit_vmm::processor::ProcessorChoice;
 
 /// Longer than any step of these tests takes, even on a loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -23,6 +23,55 @@ pub fn spec(cmdline: &str) -> GuestSpec {
     spec.memory.huge_pages = HugePages::Transparent;
     spec.boot.cmdline = Some(cmdline.into());
     spec
+}
+
+/// A guest with the least memory that the `firmware` needs.
+pub fn firmware_spec(firmware: fn(String) -> Kernel, path: impl AsRef<Path>) -> GuestSpec {
+    let mut spec = spec("");
+    spec.memory.size_bytes = 128 << 20;
+    spec.boot.kernel = firmware(path.as_ref().to_str().unwrap().into());
+    spec.boot.cmdline = None;
+    spec
+}
+
+/// A writable disk without discard.
+pub fn disk(id: &str, path: impl AsRef<Path>) -> DiskSpec {
+    DiskSpec {
+        discard: false,
+        ..DiskSpec::new(id, path.as_ref().to_str().unwrap())
+    }
+}
+
+/// The default attachments, for this kind of processor.
+pub fn on(processor: ProcessorChoice) -> Attachments {
+    Attachments {
+        processor,
+        ..Attachments::default()
+    }
+}
+
+pub fn restore(dir: &Path, lazy: bool, attachments: Attachments) -> Result<Guest, GuestError> {
+    let options = RestoreOptions {
+        lazy,
+        ..Default::default()
+    };
+    Guest::restore(dir, &options, attachments)
+}
+
+/// Why the guest of `spec` cannot be built.
+pub fn refusal(spec: &GuestSpec) -> CodedError {
+    let built = Guest::build(spec, Attachments::default());
+    built.err().expect("it is refused").coded()
+}
+
+/// Records output.
+#[derive(Clone, Default)]
+pub struct Tape(pub Arc<Mutex<Vec<u8>>>);
+
+impl Sink for Tape {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.lock().unwrap().extend(bytes);
+    }
 }
 
 /// Begins the first line of each start of the built-in guest.
@@ -76,64 +125,65 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn build(spec: &GuestSpec) -> Self {
-        Self::build_with(spec, DirtyTracking::Auto)
-    }
-
-    pub fn build_with(spec: &GuestSpec, dirty_tracking: DirtyTracking) -> Self {
-        let (attachments, lines) = attachments(dirty_tracking);
-        let guest = Guest::build(spec, attachments).expect("the guest builds");
-        Self {
-            guest,
-            lines,
-            log: Vec::new(),
-        }
-    }
-
-    /// Creates a guest with `make` from these `files`.
+    /// Creates a guest with `make` from `attachments` and a serial port whose lines are read here.
     pub fn made_of(
-        files: &OpenedFiles,
+        mut attachments: Attachments,
         make: impl FnOnce(Attachments) -> Result<Guest, GuestError>,
     ) -> Self {
-        let (mut attachments, lines) = attachments(DirtyTracking::Auto);
-        attachments.files = files.clone();
+        let (sender, complete) = channel();
+        let partial = Arc::default();
+        attachments.serial = Box::new(Lines {
+            partial: Arc::clone(&partial),
+            lines: sender,
+        });
         Self {
             guest: make(attachments).expect("the guest is made"),
-            lines,
+            lines: Output { partial, complete },
             log: Vec::new(),
         }
+    }
+
+    pub fn build(spec: &GuestSpec) -> Self {
+        Self::build_with(spec, Attachments::default())
+    }
+
+    pub fn build_with(spec: &GuestSpec, attachments: Attachments) -> Self {
+        Self::made_of(attachments, |all| Guest::build(spec, all))
     }
 
     /// Builds the guest of `spec` and runs it.
     pub fn start(spec: &GuestSpec) -> Self {
-        let running = Self::build(spec);
-        running.guest.resume().expect("the guest starts");
-        running
+        Self::build(spec).resumed()
     }
 
     /// Builds a guest that waits for memory and state.
     pub fn build_waiting(spec: &GuestSpec) -> Self {
-        let (attachments, lines) = attachments(DirtyTracking::Auto);
-        let guest = Guest::build_waiting(spec, attachments).expect("the guest builds");
-        Self {
-            guest,
-            lines,
-            log: Vec::new(),
-        }
+        Self::made_of(Attachments::default(), |all| {
+            Guest::build_waiting(spec, all)
+        })
     }
 
-    pub fn restore(dir: &Path, lazy: bool) -> Self {
-        let (attachments, lines) = attachments(DirtyTracking::Auto);
-        let options = RestoreOptions {
-            lazy,
-            ..Default::default()
+    /// Builds a guest that has the memory of this one, and waits for its state.
+    pub fn successor(&self, spec: &GuestSpec) -> Self {
+        let attachments = Attachments {
+            inherited: Some(self.guest.inherited().unwrap()),
+            ..Attachments::default()
         };
-        let guest = Guest::restore(dir, &options, attachments).expect("the snapshot restores");
-        Self {
-            guest,
-            lines,
-            log: Vec::new(),
-        }
+        Self::made_of(attachments, |all| Guest::build_waiting(spec, all))
+    }
+
+    /// Restores a snapshot and runs it.
+    pub fn resume_from(dir: &Path, lazy: bool) -> Self {
+        Self::restore(dir, lazy, Attachments::default()).resumed()
+    }
+
+    pub fn restore(dir: &Path, lazy: bool, attachments: Attachments) -> Self {
+        Self::made_of(attachments, |all| restore(dir, lazy, all))
+    }
+
+    pub fn resumed(self) -> Self {
+        self.guest.resume().expect("the guest runs");
+        self
     }
 
     /// The next line that begins with `prefix`. Panics if there is none in time.
@@ -169,6 +219,15 @@ impl Running {
         }
     }
 
+    /// The guest's next report about its disk, which must show no fault.
+    pub fn disk_report(&mut self) -> String {
+        let line = self.line("blk writes=");
+        for fault in ["lost", "repeated", "errors"] {
+            assert_eq!(field(&line, fault), 0, "{line}");
+        }
+        line
+    }
+
     /// All lines that have arrived but have not been read.
     pub fn drain(&mut self) -> Vec<String> {
         let lines: Vec<_> = self.lines.complete.try_iter().collect();
@@ -189,24 +248,17 @@ impl Running {
     }
 }
 
-fn attachments(dirty_tracking: DirtyTracking) -> (Attachments, Output) {
-    let (sender, complete) = channel();
-    let lines = Output {
-        partial: Arc::default(),
-        complete,
-    };
-    let serial = Box::new(Lines {
-        partial: Arc::clone(&lines.partial),
-        lines: sender,
-    });
-    (
-        Attachments {
-            serial,
-            dirty_tracking,
-            ..Attachments::default()
-        },
-        lines,
-    )
+/// Starts the dirty log so that it has only later writes, and returns an empty set for them.
+pub fn start_logging(guest: &Guest) -> PageSet {
+    let (log, mut dirty) = (
+        guest.dirty_log(),
+        PageSet::empty(guest.ram().bytes() / 4096),
+    );
+    log.start().unwrap();
+    log.collect(&mut dirty).unwrap();
+    log.arm(&dirty).unwrap();
+    dirty.clear();
+    dirty
 }
 
 /// The value after `key=` in a line of the guest.

@@ -18,7 +18,10 @@ const PROGRAM: u8 = 0x10;
 const READ_ARRAY: u8 = 0xff;
 
 fn flash_on(config: &BlockConfig) -> Arc<VariableFlash> {
-    let disk = Block::open(config, &OpenedFiles::default()).unwrap();
+    flash_of(&Block::open(config, &OpenedFiles::default()).unwrap())
+}
+
+fn flash_of(disk: &Block) -> Arc<VariableFlash> {
     Arc::new(VariableFlash::new(Some(StateDisk {
         content: disk.content(),
         fence: Arc::default(),
@@ -239,10 +242,7 @@ fn a_guest_does_not_continue_past_a_change_that_the_handover_window_blocks() {
     let mirror = Arc::new(Blockable::default());
     let mut disk = Block::open(&config(&paths[0]), &OpenedFiles::default()).unwrap();
     disk.set_mirror(Some(mirror.clone()));
-    let source = Arc::new(VariableFlash::new(Some(StateDisk {
-        content: disk.content(),
-        fence: Arc::default(),
-    })));
+    let source = flash_of(&disk);
     source.begin(None);
     source.resume().unwrap();
     mirror.0.store(true, Ordering::SeqCst);

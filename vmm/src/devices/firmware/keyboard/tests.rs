@@ -1,7 +1,5 @@
 //! The mouse. The keyboard is tested with the other ports.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use godwit_proto::state::screen::MouseState;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
@@ -9,31 +7,26 @@ use proptest::test_runner::{Config, RngSeed};
 use super::*;
 use crate::bus::Bus;
 use crate::devices::firmware::ConfigItems;
-
-#[derive(Default)]
-struct Line(AtomicUsize);
-
-impl IrqLine for Line {
-    fn trigger(&self) -> Result<(), InterruptError> {
-        self.0.fetch_add(1, Ordering::SeqCst);
-        Ok(())
-    }
-}
+use crate::testing::{TestLine, read};
 
 struct Driver {
     ports: FirmwarePorts,
     pio: Bus,
-    line: Arc<Line>,
+    line: Arc<TestLine>,
 }
 
 impl Driver {
     /// Enables the mouse with its wheel, at (500, 500).
     fn new() -> Self {
-        let (mut pio, line) = (Bus::new(), Arc::<Line>::default());
+        let (mut pio, line) = (Bus::new(), Arc::<TestLine>::default());
         let items = ConfigItems::new(1, Vec::new(), Vec::new());
-        let ports =
-            FirmwarePorts::of_q35(items, Arc::new(|_| ()), Arc::<Line>::default(), &mut pio)
-                .unwrap();
+        let ports = FirmwarePorts::of_q35(
+            items,
+            Arc::new(|_| ()),
+            Arc::<TestLine>::default(),
+            &mut pio,
+        )
+        .unwrap();
         ports.add_mouse(line.clone());
         let driver = Self { ports, pio, line };
         driver.send(WRITE_CONFIG, INTERRUPTS | MOUSE_INTERRUPTS);
@@ -48,9 +41,7 @@ impl Driver {
     }
 
     fn read(&self, port: u64) -> u8 {
-        let mut byte = [0];
-        self.pio.read(port, &mut byte);
-        byte[0]
+        read::<1>(&self.pio, port)[0]
     }
 
     fn send(&self, command: u8, byte: u8) -> Vec<u8> {
@@ -62,7 +53,7 @@ impl Driver {
     /// Reads one byte for each interrupt.
     fn receive(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        while self.line.0.swap(0, Ordering::SeqCst) > 0 {
+        while self.line.taken() > 0 {
             assert_eq!(self.read(0x64) & 0x21, 0x21);
             bytes.push(self.read(0x60));
         }

@@ -15,7 +15,7 @@ use godwit_proto::state::hot_plug::BalloonState;
 
 use super::chain::{self, Chain};
 use super::requests::{Answer, Requests, Service, read_config};
-use super::worker::Worker;
+use super::worker::{Worker, WorkerControl};
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice};
 use crate::devices::Pause;
 use crate::devices::virtio::QueuePosition;
@@ -167,12 +167,8 @@ impl VirtioDevice for Balloon {
         Some(self.worker.as_ref()?.park().positions())
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        self.worker.iter().for_each(Worker::request_stop);
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -200,10 +196,8 @@ impl VirtioDevice for Balloon {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        self.handle.lock().state = BalloonState::decode(state).map_err(|error| RestoreError {
-            device: DeviceType::Balloon,
-            source: Box::new(error),
-        })?;
+        self.handle.lock().state = BalloonState::decode(state)
+            .map_err(|error| RestoreError::new(DeviceType::Balloon, error))?;
         Ok(())
     }
 }

@@ -17,7 +17,8 @@ use super::virtio_blk::VirtioBlk;
 use super::worker::{BlockWorker, Shared};
 use crate::devices::Pause;
 use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::requests::read_config;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
@@ -194,11 +195,7 @@ impl VirtioDevice for Block {
         let mut space = self.config_space;
         space[..8].copy_from_slice(&self.sectors().to_le_bytes());
         space[WRITEBACK_OFFSET] = self.shared.write_cache.load(Ordering::Relaxed).into();
-        let start = usize::try_from(offset).unwrap_or(usize::MAX);
-        for (i, byte) in data.iter_mut().enumerate() {
-            let at = start.saturating_add(i);
-            *byte = space.get(at).copied().unwrap_or(0);
-        }
+        read_config(&space, offset, data);
     }
 
     fn write_config(&mut self, offset: u64, data: &[u8]) {
@@ -210,13 +207,10 @@ impl VirtioDevice for Block {
     }
 
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
+        let device = DeviceType::Block;
         // A driver may use any subset of the queues: firmware uses only the first.
         if activation.queues.is_empty() {
-            return Err(ActivateError::Queues {
-                device: DeviceType::Block,
-                enabled: Vec::new(),
-                need: "at least one queue",
-            });
+            return Err(activation.wrong_queues(device, "at least one queue"));
         }
         if std::mem::take(&mut self.has_grown)
             && let Err(error) = activation.interrupt.config_changed()
@@ -225,13 +219,8 @@ impl VirtioDevice for Block {
         }
         let memory = activation.memory.clone();
         let frontend = Box::new(VirtioBlk::new(self.shared.clone(), activation));
-        let worker = self
-            .spawn(frontend, memory)
-            .map_err(|source| ActivateError::Worker {
-                device: DeviceType::Block,
-                source,
-            })?;
-        self.worker = Some(worker);
+        let worker = self.spawn(frontend, memory);
+        self.worker = Some(worker.map_err(|source| ActivateError::Worker { device, source })?);
         Ok(())
     }
 
@@ -241,14 +230,8 @@ impl VirtioDevice for Block {
         frontend.queues.positions_before(&unfinished).ok()
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {

@@ -20,10 +20,7 @@ pub(super) enum BlockRestoreError {
 
 impl From<BlockRestoreError> for RestoreError {
     fn from(source: BlockRestoreError) -> Self {
-        Self {
-            device: DeviceType::Block,
-            source: Box::new(source),
-        }
+        Self::new(DeviceType::Block, source)
     }
 }
 

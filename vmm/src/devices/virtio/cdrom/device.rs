@@ -9,7 +9,7 @@ use crate::devices::Pause;
 use crate::devices::virtio::block::Block;
 use crate::devices::virtio::requests::read_config;
 use crate::devices::virtio::scsi_host::Sizes;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
@@ -66,33 +66,13 @@ impl VirtioDevice for Cdrom {
     }
 
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
-        let enabled = queues.iter().map(|q| q.index).collect();
-        let disk = self.disk.reader(memory.clone());
-        let handler = CdromWorker::new(
-            queues,
-            memory,
-            interrupt,
-            disk,
-            self.drive.clone(),
-            self.sizes,
-        );
-        let handler = handler.ok_or(ActivateError::Queues {
-            device: DeviceType::Scsi,
-            enabled,
-            need: "the request queue",
-        })?;
+        let device = DeviceType::Scsi;
+        let error = activation.wrong_queues(device, "the request queue");
+        let disk = self.disk.reader(activation.memory.clone());
+        let handler =
+            CdromWorker::new(activation, disk, self.drive.clone(), self.sizes).ok_or(error)?;
         let name = format!("cd-{}", self.drive.id);
-        let worker = Worker::spawn(&name, handler).map_err(|source| ActivateError::Worker {
-            device: DeviceType::Scsi,
-            source,
-        })?;
-        self.worker = Some(worker);
+        self.worker = Some(Worker::start(device, &name, handler)?);
         Ok(())
     }
 
@@ -102,14 +82,8 @@ impl VirtioDevice for Cdrom {
         Some(worker.positions())
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -137,10 +111,8 @@ impl VirtioDevice for Cdrom {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        let state = persist::restore(state, self.disk.sectors()).map_err(|error| RestoreError {
-            device: DeviceType::Scsi,
-            source: Box::new(error),
-        })?;
+        let state = persist::restore(state, self.disk.sectors())
+            .map_err(|error| RestoreError::new(DeviceType::Scsi, error))?;
         self.sizes = Sizes {
             command: state.command_bytes,
             sense: state.sense_bytes,

@@ -4,8 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use vm_memory::{Bytes, GuestAddress};
-
 use super::Cdrom;
 use crate::devices::virtio::VirtioDevice;
 use crate::devices::virtio::block::{Block, BlockConfig};
@@ -13,6 +11,7 @@ use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, VERSION_
 use crate::devices::virtio::rate_limiter::RateLimiter;
 use crate::devices::virtio::testing::TestRing;
 use crate::opened::OpenedFiles;
+use crate::testing::TestMemory;
 
 const COMMAND: u64 = BUFFERS;
 const RESPONSE: u64 = BUFFERS + 0x1000;
@@ -79,10 +78,8 @@ fn send(
     let mut request = [0; 51];
     request[..8].copy_from_slice(&unit);
     request[19..19 + command.len()].copy_from_slice(command);
-    memory.write_slice(&request, GuestAddress(COMMAND)).unwrap();
-    memory
-        .write_slice(&vec![0xee; room as usize + 1], GuestAddress(DATA))
-        .unwrap();
+    memory.put(COMMAND, &request);
+    memory.put(DATA, &vec![0xee; room as usize + 1]);
     let mut buffers = vec![(COMMAND, 51, false), (RESPONSE, 108, true)];
     if room > 0 {
         // In two parts, of which the first ends within a sector.
@@ -90,19 +87,14 @@ fn send(
         buffers.push((DATA, first, true));
         buffers.push((DATA + u64::from(first), room - first, true));
     }
-    ring.push(0, &buffers);
-    driver.kick(2);
+    driver.offer(ring, 0, &buffers);
     let (_, used) = driver.wait_used(ring);
-    let mut response = [0; 108];
-    memory
-        .read_slice(&mut response, GuestAddress(RESPONSE))
-        .unwrap();
+    let response = memory.bytes_at(RESPONSE, 108);
     let number = |at: usize| u32::from_le_bytes(response[at..at + 4].try_into().unwrap());
     let written = room - number(4);
     assert_eq!(used, 108 + written);
     assert_eq!(number(0), if response[10] == 2 { 18 } else { 0 });
-    let mut data = vec![0; room as usize + 1];
-    memory.read_slice(&mut data, GuestAddress(DATA)).unwrap();
+    let mut data = memory.bytes_at(DATA, room as usize + 1);
     let behind = data.split_off(written as usize);
     assert!(behind.iter().all(|&byte| byte == 0xee), "{command:x?}");
     Found {
@@ -208,12 +200,10 @@ fn an_ejected_cd_stays_out_until_the_guest_closes_the_tray_also_after_a_move() {
     assert_eq!(ask(&driver, &mut ring, &EJECT), Ok(vec![]));
     assert_eq!(ask(&driver, &mut ring, &lock(1)), Ok(vec![]));
     source.root.quiesce_all();
-    let (root, saved) = source.root.save().unwrap();
 
     let target = Machine::with_memory(source.memory.clone());
     target.add(1, Box::new(cdrom(&dir.path().join("cd.iso"))));
-    target.root.restore(&root, &saved).unwrap().connect();
-    assert_eq!(target.root.save().unwrap(), (root, saved));
+    target.restore_from(&source);
     target.root.resume_all();
     let driver = target.driver(1);
     assert_eq!(ask(&driver, &mut ring, &state).unwrap()[5], 0b01);
@@ -268,24 +258,15 @@ fn control_requests_are_answered_and_a_broken_one_needs_a_reset() {
     let driver = machine.driver(1);
     let mut rings = driver.start(VERSION_1, 3, 16);
     for (kind, room) in [(0u32, 1), (1, 5), (2, 5)] {
-        machine
-            .memory
-            .write_obj(kind, GuestAddress(COMMAND))
-            .unwrap();
-        machine
-            .memory
-            .write_obj(0xffu8, GuestAddress(RESPONSE))
-            .unwrap();
-        rings[0].push(0, &[(COMMAND, 24, false), (RESPONSE, room, true)]);
-        driver.kick(0);
-        assert_eq!(driver.wait_used(&mut rings[0]), (0, room));
-        assert_eq!(
-            machine
-                .memory
-                .read_obj::<u8>(GuestAddress(RESPONSE))
-                .unwrap(),
-            0
+        machine.memory.put(COMMAND, &kind.to_le_bytes());
+        machine.memory.put(RESPONSE, &[0xff]);
+        driver.offer(
+            &mut rings[0],
+            0,
+            &[(COMMAND, 24, false), (RESPONSE, room, true)],
         );
+        assert_eq!(driver.wait_used(&mut rings[0]), (0, room));
+        assert_eq!(machine.memory.value_at::<u8>(RESPONSE), 0);
     }
     let bad: [(u16, &Buffers); 5] = [
         (0, &[(COMMAND, 24, false)]),
@@ -296,8 +277,7 @@ fn control_requests_are_answered_and_a_broken_one_needs_a_reset() {
     ];
     for (queue, buffers) in bad {
         let mut rings = driver.start(VERSION_1, 3, 16);
-        rings[usize::from(queue)].push(0, buffers);
-        driver.kick(queue);
+        driver.offer(&mut rings[usize::from(queue)], 0, buffers);
         driver.wait_needs_reset();
     }
     // The device needs no other queue than that for requests, and this one always.
@@ -332,14 +312,10 @@ fn the_driver_chooses_the_sizes_of_commands_and_sense_data_before_it_starts() {
     let mut request = [0; 19 + 12];
     request[..8].copy_from_slice(&DRIVE);
     request[19] = 0xff;
-    machine
-        .memory
-        .write_slice(&request, GuestAddress(COMMAND))
-        .unwrap();
-    ring.push(0, &[(COMMAND, 31, false), (RESPONSE, 26, true)]);
-    driver.kick(2);
+    machine.memory.put(COMMAND, &request);
+    driver.offer(&mut ring, 0, &[(COMMAND, 31, false), (RESPONSE, 26, true)]);
     assert_eq!(driver.wait_used(&mut ring), (0, 26));
-    let response: [u8; 26] = machine.memory.read_obj(GuestAddress(RESPONSE)).unwrap();
+    let response: [u8; 26] = machine.memory.value_at(RESPONSE);
     assert_eq!((response[0], response[14], response[24]), (14, 5, 0x20));
     driver.set_status(0);
     assert_eq!(sizes(), [96, 32]);

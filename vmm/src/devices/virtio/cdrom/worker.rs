@@ -10,7 +10,7 @@ use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::scsi_host::{Exchange, Failure, Sizes, respond_to_control};
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
+use crate::devices::virtio::{Activation, ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 const CONTROL: u64 = 0;
@@ -32,15 +32,13 @@ pub(super) struct CdromWorker {
 impl CdromWorker {
     /// `None` without a request queue. Drivers that only read, as those of firmware, have no other.
     pub(super) fn new(
-        queues: Vec<ActiveQueue>,
-        memory: GuestMemory,
-        interrupt: Arc<dyn VirtioInterrupt>,
+        activation: Activation,
         disk: DiskReader,
         drive: Drive,
         sizes: Sizes,
     ) -> Option<Self> {
         let (mut control, mut events, mut requests) = (None, None, None);
-        for queue in queues {
+        for queue in activation.queues {
             match queue.index {
                 0 => control = Some(Ring::new(queue)),
                 1 => events = Some(queue),
@@ -51,8 +49,8 @@ impl CdromWorker {
             control,
             events,
             requests: requests?,
-            memory,
-            interrupt,
+            memory: activation.memory,
+            interrupt: activation.interrupt,
             disk,
             drive,
             sizes,
@@ -169,14 +167,10 @@ impl Handler for CdromWorker {
         for ring in self.control.iter_mut().chain([&mut self.requests]) {
             ring.signal(&self.memory, &*self.interrupt);
         }
-        match served {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                let cd = &self.drive.id;
-                tracing::warn!(cd, %error, "the CD-ROM drive needs a reset by the guest driver");
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
+        if let Err(error) = &served {
+            let cd = &self.drive.id;
+            tracing::warn!(cd, %error, "the CD-ROM drive needs a reset by the guest driver");
         }
+        self.interrupt.continue_or_reset(served)
     }
 }

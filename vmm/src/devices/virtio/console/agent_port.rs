@@ -8,17 +8,17 @@ use std::time::Instant;
 
 use godwit_proto::record::Record;
 use godwit_proto::state::console::AgentPortState;
-use virtio_queue::QueueT;
 
 use super::inbox::{CAPACITY, Inbox};
-use super::worker::{ConsoleWorker, Port};
+use super::worker::{ConsoleWorker, signal};
 use crate::devices::Pause;
 use crate::devices::terminal::Sink;
-use crate::devices::virtio::ring::RingError;
-use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
+use crate::devices::virtio::chain::{self, Chain};
+use crate::devices::virtio::ring::{Ring, RingError};
+use crate::devices::virtio::worker::{Handler, Poller, Source, Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
-    VirtioInterrupt, chain,
+    VirtioInterrupt,
 };
 use crate::memory::GuestMemory;
 
@@ -134,64 +134,35 @@ impl VirtioDevice for AgentPort {
         }
     }
 
-    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
-
-    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
+    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
         let device = DeviceType::Console;
-        let enabled = queues.iter().map(|queue| queue.index).collect();
-        let Ok([receive, transmit, control_receive, control_transmit]) =
-            <[ActiveQueue; 4]>::try_from(queues)
-        else {
-            return Err(ActivateError::Queues {
-                device,
-                enabled,
-                need: "the two queues of the port and the two control queues",
-            });
-        };
+        let need = "the two queues of the port and the two control queues";
+        let [receive, transmit, control_receive, control_transmit] =
+            activation.take_queues(device, need)?;
         let sink: Box<dyn Sink> = Box::new(Output(self.channel.clone()));
         let (inbox, sink) = (self.channel.inbox.clone(), Arc::new(Mutex::new(sink)));
         let worker = PortWorker {
-            data: ConsoleWorker::new(
-                [receive, transmit],
-                memory.clone(),
-                interrupt.clone(),
-                inbox,
-                sink,
-            ),
-            receive: Port::new(control_receive),
-            transmit: Port::new(control_transmit),
-            memory,
-            interrupt,
+            data: ConsoleWorker::new([receive, transmit], &activation, inbox, sink),
+            receive: Ring::new(control_receive),
+            transmit: Ring::new(control_transmit),
+            chain: Chain::default(),
+            memory: activation.memory,
+            interrupt: activation.interrupt,
             channel: self.channel.clone(),
         };
-        self.worker = Some(
-            Worker::spawn("guest-agent", worker)
-                .map_err(|source| ActivateError::Worker { device, source })?,
-        );
+        self.worker = Some(Worker::start(device, "guest-agent", worker)?);
         Ok(())
     }
 
     fn park(&mut self, _pause: Pause) -> Option<Vec<QueuePosition>> {
         let worker = self.worker.as_ref()?.park();
         let mut positions = worker.data.positions();
-        positions.extend([&worker.receive, &worker.transmit].map(|port| port.active.position()));
+        positions.extend([&worker.receive, &worker.transmit].map(|ring| ring.active.position()));
         Some(positions)
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -250,8 +221,9 @@ impl VirtioDevice for AgentPort {
 
 struct PortWorker {
     data: ConsoleWorker,
-    receive: Port,
-    transmit: Port,
+    receive: Ring,
+    transmit: Ring,
+    chain: Chain,
     memory: GuestMemory,
     interrupt: Arc<dyn VirtioInterrupt>,
     channel: Arc<AgentChannel>,
@@ -260,13 +232,13 @@ struct PortWorker {
 impl PortWorker {
     /// Takes the driver's control messages, and passes it the responses.
     fn exchange(&mut self, poller: &mut Poller) -> Result<(), RingError> {
-        let memory = &self.memory;
+        let (chain, memory) = (&mut self.chain, &self.memory);
         let mut state = self.channel.state();
         let mut budget = QUEUE_SIZES[3];
-        while budget > 0 && next(&mut self.transmit, memory)? {
+        while budget > 0 && self.transmit.pop(chain, memory)? {
             budget -= 1;
             // `struct virtio_console_control`: the port, the event and a value.
-            let message = chain::take_front::<8>(memory, &mut self.transmit.chain.readable)?;
+            let message = chain::take_front::<8>(memory, &mut chain.readable)?;
             match message
                 .map(|[.., e0, e1, v0, v1]| (u16::from_le_bytes([e0, e1]), [v0, v1] != [0, 0]))
             {
@@ -276,13 +248,13 @@ impl PortWorker {
                 _ => {}
             }
             state.pending.truncate(MAX_PENDING);
-            self.transmit.give_back(memory, 0)?;
+            self.transmit.give_back(chain, memory, 0)?;
         }
         if budget == 0 {
             poller.again(CONTROL);
         }
         while let Some(event) = state.pending.front().copied()
-            && next(&mut self.receive, memory)?
+            && self.receive.pop(chain, memory)?
         {
             state.pending.pop_front();
             let name = if event == PORT_NAME_EVENT {
@@ -291,24 +263,17 @@ impl PortWorker {
                 &[]
             };
             let message = [&[0; 4], &event.to_le_bytes()[..], &[1, 0], name].concat();
-            let written = chain::scatter(memory, &self.receive.chain.writable, &message)?;
-            self.receive.give_back(memory, written as u32)?;
+            let written = chain::scatter(memory, &chain.writable, &message)?;
+            self.receive.give_back(chain, memory, written)?;
         }
         Ok(())
     }
 }
 
-/// Takes the next chain. If there is none, the driver will notify the device of it.
-fn next(port: &mut Port, memory: &GuestMemory) -> Result<bool, RingError> {
-    let queue = &mut port.active.queue;
-    Ok(port.chain.pop(queue, memory)?
-        || queue.enable_notification(memory)? && port.chain.pop(queue, memory)?)
-}
-
 impl Handler for PortWorker {
     fn sources(&self) -> Vec<Source> {
         let control =
-            [&self.receive, &self.transmit].map(|port| Source::kick(&port.active.kick, CONTROL));
+            [&self.receive, &self.transmit].map(|ring| Source::kick(&ring.active.kick, CONTROL));
         self.data.sources().into_iter().chain(control).collect()
     }
 
@@ -317,15 +282,8 @@ impl Handler for PortWorker {
             return self.data.handle(token, poller);
         }
         let exchanged = self.exchange(poller);
-        for port in [&mut self.receive, &mut self.transmit] {
-            port.signal(&self.memory, &*self.interrupt);
-        }
-        match exchanged {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
-        }
+        let rings = [&mut self.receive, &mut self.transmit];
+        signal(rings, &self.memory, &*self.interrupt);
+        self.interrupt.continue_or_reset(exchanged)
     }
 }

@@ -10,8 +10,9 @@ use super::persist;
 use super::worker::ConsoleWorker;
 use crate::devices::Pause;
 use crate::devices::output::OutputGate;
-use crate::devices::terminal::{InputPort, NullSink, Sink};
-use crate::devices::virtio::worker::Worker;
+use crate::devices::terminal::{InputPort, Sink};
+use crate::devices::virtio::requests::read_config;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
     VirtioInterrupt,
@@ -117,7 +118,7 @@ impl Console {
     /// Sends the output through `gate`.
     pub(crate) fn gate_by(&self, gate: &Arc<OutputGate>) {
         let mut sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner);
-        *sink = gate.wrap(std::mem::replace(&mut *sink, Box::new(NullSink)));
+        *sink = gate.wrap(std::mem::take(&mut *sink));
     }
 }
 
@@ -140,39 +141,16 @@ impl VirtioDevice for Console {
         space[..2].copy_from_slice(&size.columns.to_le_bytes());
         space[2..4].copy_from_slice(&size.rows.to_le_bytes());
         space[4] = 1;
-        for (at, byte) in (offset..).zip(data) {
-            let at = usize::try_from(at).unwrap_or(CONFIG_SIZE);
-            *byte = space.get(at).copied().unwrap_or(0);
-        }
+        read_config(&space, offset, data);
     }
 
-    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
-
-    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
-        let enabled = queues.iter().map(|q| q.index).collect();
-        let Ok(queues) = <[ActiveQueue; 2]>::try_from(queues) else {
-            return Err(ActivateError::Queues {
-                device: DeviceType::Console,
-                enabled,
-                need: "both the receive and the transmit queue",
-            });
-        };
-        let sink = self.sink.clone();
-        let inbox = self.shared.inbox.clone();
-        let handler = ConsoleWorker::new(queues, memory, interrupt.clone(), inbox, sink);
-        let worker =
-            Worker::spawn("virtio-console", handler).map_err(|source| ActivateError::Worker {
-                device: DeviceType::Console,
-                source,
-            })?;
-        self.worker = Some(worker);
-        self.shared.window().interrupt = Some(interrupt);
+    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
+        let device = DeviceType::Console;
+        let queues = activation.take_queues(device, "both the receive and the transmit queue")?;
+        let (inbox, sink) = (self.shared.inbox.clone(), self.sink.clone());
+        let handler = ConsoleWorker::new(queues, &activation, inbox, sink);
+        self.worker = Some(Worker::start(device, "virtio-console", handler)?);
+        self.shared.window().interrupt = Some(activation.interrupt);
         self.shared.inbox.open();
         Ok(())
     }
@@ -185,14 +163,8 @@ impl VirtioDevice for Console {
         Some(self.worker.as_ref()?.park().positions())
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -209,10 +181,8 @@ impl VirtioDevice for Console {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        let (size, input) = persist::restore(state).map_err(|error| RestoreError {
-            device: DeviceType::Console,
-            source: Box::new(error),
-        })?;
+        let (size, input) = persist::restore(state)
+            .map_err(|error| RestoreError::new(DeviceType::Console, error))?;
         self.shared.window().size = size;
         self.shared.inbox.set_content(input);
         Ok(())

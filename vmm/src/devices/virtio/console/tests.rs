@@ -1,29 +1,17 @@
 //! Tests of the console behind its transport.
 
-use std::sync::{Arc, Mutex};
-
-use vm_memory::{Bytes, GuestAddress};
-
 use super::worker::MAX_WRITE;
 use super::{Console, ConsoleHandle, WindowSize};
-use crate::devices::terminal::{InputPort, NullSink, Sink};
+use crate::devices::terminal::{InputPort, NullSink};
 use crate::devices::virtio::VirtioDevice;
 use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, MEMORY, Machine, VERSION_1};
-use crate::devices::virtio::testing::{Desc, NEXT, TestRing};
+use crate::devices::virtio::testing::{TestRing, readable};
+use crate::testing::{Tape, TestMemory};
 
 const SIZE: WindowSize = WindowSize {
     columns: 80,
     rows: 25,
 };
-
-#[derive(Clone, Default)]
-struct Tape(Arc<Mutex<Vec<u8>>>);
-
-impl Sink for Tape {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0.lock().unwrap().extend_from_slice(bytes);
-    }
-}
 
 struct Rig {
     machine: Machine,
@@ -46,25 +34,15 @@ fn on(machine: Machine) -> Rig {
     }
 }
 
-fn text(machine: &Machine, address: u64, len: u32) -> Vec<u8> {
-    let mut bytes = vec![0; len as usize];
-    machine
-        .memory
-        .read_slice(&mut bytes, GuestAddress(address))
-        .unwrap();
-    bytes
-}
-
 /// Lets the driver receive until it has `expected`, in buffers of `len` bytes.
 fn receive(driver: &Driver<'_>, ring: &mut TestRing, expected: &[u8], len: u32) {
     let mut got = Vec::new();
     let mut head = 0;
     while got.len() < expected.len() {
-        ring.push(head, &[(BUFFERS, len, true)]);
-        driver.kick(0);
+        driver.offer(ring, head, &[(BUFFERS, len, true)]);
         let (used, written) = driver.wait_used(ring);
         assert_eq!(used, head);
-        got.extend(text(driver.machine, BUFFERS, written));
+        got.extend(driver.machine.memory.bytes_at(BUFFERS, written as usize));
         head = (head + 1) % ring.size;
     }
     assert_eq!(got, expected);
@@ -72,13 +50,8 @@ fn receive(driver: &Driver<'_>, ring: &mut TestRing, expected: &[u8], len: u32) 
 
 fn send(driver: &Driver<'_>, ring: &mut TestRing, bytes: &[u8]) {
     let address = BUFFERS + 0x10_0000;
-    driver
-        .machine
-        .memory
-        .write_slice(bytes, GuestAddress(address))
-        .unwrap();
-    ring.push(0, &[(address, bytes.len() as u32, false)]);
-    driver.kick(1);
+    driver.machine.memory.put(address, bytes);
+    driver.offer(ring, 0, &[(address, bytes.len() as u32, false)]);
     assert_eq!(driver.wait_used(ring), (0, 0));
 }
 
@@ -94,8 +67,7 @@ fn output_reaches_the_sink_before_its_buffer_comes_back() {
     let far = BUFFERS + 0x10_0000;
     let parts = [(far, 3, false), (far + 7, 0, false), (far + 10, 2, false)];
     rig.tape.0.lock().unwrap().clear();
-    rings[1].push(2, &parts);
-    driver.kick(1);
+    driver.offer(&mut rings[1], 2, &parts);
     assert_eq!(driver.wait_used(&mut rings[1]), (2, 0));
     assert_eq!(*rig.tape.0.lock().unwrap(), [0, 1, 2, 10, 11]);
 }
@@ -124,11 +96,10 @@ fn a_buffer_that_waits_gets_input_as_it_comes() {
     let mut rings = driver.start(VERSION_1 | EVENT_IDX, 2, 16);
     for n in 0..50u16 {
         rings[0].set_used_event(n);
-        rings[0].push(n % 16, &[(BUFFERS, 16, true)]);
-        driver.kick(0);
+        driver.offer(&mut rings[0], n % 16, &[(BUFFERS, 16, true)]);
         assert_eq!(rig.handle.offer(&[n as u8]), 1);
         assert_eq!(driver.wait_used(&mut rings[0]), (n % 16, 1));
-        assert_eq!(text(&rig.machine, BUFFERS, 1), [n as u8]);
+        assert_eq!(rig.machine.memory.bytes_at(BUFFERS, 1), [n as u8]);
         // The device reads `used_event` after it has returned the buffer, so the next round must not move it before that.
         assert!(rig.machine.msi.wait(|| driver.interrupts(1) > n.into()));
     }
@@ -145,25 +116,18 @@ fn a_pause_a_save_and_a_restore_lose_no_input() {
     receive(&driver, &mut rings[0], b"ta", 2);
     source.machine.root.quiesce_all();
     assert_eq!(source.handle.offer(b"held"), 0, "paused");
-    let (root, saved) = source.machine.root.save().unwrap();
 
     let target = on(Machine::with_memory(source.machine.memory.clone()));
-    target
-        .machine
-        .root
-        .restore(&root, &saved)
-        .unwrap()
-        .connect();
-    assert_eq!(target.machine.root.save().unwrap(), (root, saved));
+    target.machine.restore_from(&source.machine);
     assert_eq!(target.handle.offer(b"!"), 0);
     target.machine.root.resume_all();
     assert_eq!(target.handle.space().read().unwrap(), 1);
     assert_eq!(target.handle.offer(b"!"), 1);
     let driver = target.machine.driver(1);
-    rings[0].push(5, &[(BUFFERS, 16, true)]);
-    driver.kick(0);
+    driver.offer(&mut rings[0], 5, &[(BUFFERS, 16, true)]);
     let (_, len) = driver.wait_used(&mut rings[0]);
-    assert!(b"ken!".starts_with(&text(&target.machine, BUFFERS, len)) && len >= 3);
+    let text = target.machine.memory.bytes_at(BUFFERS, len as usize);
+    assert!(b"ken!".starts_with(&text) && len >= 3);
     send(&driver, &mut rings[1], b"on");
     assert_eq!(*target.tape.0.lock().unwrap(), b"on");
 
@@ -229,13 +193,7 @@ fn a_driver_that_breaks_the_rules_must_reset_and_is_served_again() {
             r.push(0, &[(MEMORY, 1, false)]);
         }),
         ("an output loop", 1, |r| {
-            let desc = Desc {
-                address: BUFFERS,
-                len: 1,
-                flags: NEXT,
-                next: 0,
-            };
-            r.put_desc(0, desc);
+            r.put_desc(0, readable(BUFFERS, 1).then(0));
             r.publish(0);
         }),
         ("a receive buffer to read", 0, |r| {

@@ -8,7 +8,8 @@ use super::waiting::Pointer;
 use super::worker::InputWorker;
 use super::{config, persist};
 use crate::devices::Pause;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::requests::read_config;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
@@ -76,10 +77,7 @@ impl VirtioDevice for Tablet {
         space[..2].copy_from_slice(&self.selected);
         space[2] = part.len() as u8;
         space.extend(part);
-        for (at, byte) in (offset..).zip(data) {
-            let at = usize::try_from(at).unwrap_or(usize::MAX);
-            *byte = space.get(at).copied().unwrap_or(0);
-        }
+        read_config(&space, offset, data);
     }
 
     fn write_config(&mut self, offset: u64, data: &[u8]) {
@@ -91,28 +89,11 @@ impl VirtioDevice for Tablet {
         }
     }
 
-    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
-        let enabled = queues.iter().map(|q| q.index).collect();
-        let Ok(queues) = <[ActiveQueue; 2]>::try_from(queues) else {
-            return Err(ActivateError::Queues {
-                device: DeviceType::Input,
-                enabled,
-                need: "both the event and the status queue",
-            });
-        };
-        let handler = InputWorker::new(queues, memory, interrupt, self.inbox.clone());
-        let worker =
-            Worker::spawn("virtio-input", handler).map_err(|source| ActivateError::Worker {
-                device: DeviceType::Input,
-                source,
-            })?;
-        self.worker = Some(worker);
+    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
+        let device = DeviceType::Input;
+        let queues = activation.take_queues(device, "both the event and the status queue")?;
+        let handler = InputWorker::new(queues, activation, self.inbox.clone());
+        self.worker = Some(Worker::start(device, "virtio-input", handler)?);
         self.inbox.open();
         Ok(())
     }
@@ -121,14 +102,8 @@ impl VirtioDevice for Tablet {
         Some(self.worker.as_ref()?.park().positions())
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -146,10 +121,8 @@ impl VirtioDevice for Tablet {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        let (selected, waiting) = persist::restore(state).map_err(|error| RestoreError {
-            device: DeviceType::Input,
-            source: Box::new(error),
-        })?;
+        let (selected, waiting) =
+            persist::restore(state).map_err(|error| RestoreError::new(DeviceType::Input, error))?;
         self.selected = selected;
         self.inbox.set_content(waiting);
         Ok(())

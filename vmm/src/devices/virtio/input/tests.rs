@@ -1,12 +1,11 @@
 //! Tests of the tablet behind its transport.
 
-use vm_memory::{Bytes, GuestAddress};
-
 use super::waiting::{Event, MOST_WAITING, Waiting};
 use super::{Pointer, Tablet, TabletHandle};
 use crate::devices::virtio::VirtioDevice;
 use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, VERSION_1};
 use crate::devices::virtio::testing::TestRing;
+use crate::testing::TestMemory;
 
 /// The kind, the code and the value of an event.
 type Told = (u16, u16, i32);
@@ -50,18 +49,15 @@ fn on(machine: Machine) -> (Machine, TabletHandle) {
 
 /// Gives the driver's buffer `head` to the device.
 fn offer(driver: &Driver<'_>, ring: &mut TestRing, head: u16) {
-    ring.push(head, &[(BUFFERS + u64::from(head) * 8, 8, true)]);
-    driver.kick(0);
+    driver.offer(ring, head, &[(BUFFERS + u64::from(head) * 8, 8, true)]);
 }
 
 /// The next event, for which a buffer waits.
 fn next(driver: &Driver<'_>, ring: &mut TestRing) -> Told {
     let (head, length) = driver.wait_used(ring);
     assert_eq!(length, 8);
-    let place = GuestAddress(BUFFERS + u64::from(head) * 8);
-    let mut bytes = [0; 8];
-    driver.machine.memory.read_slice(&mut bytes, place).unwrap();
-    let [a, b, c, d, value @ ..] = bytes;
+    let place = BUFFERS + u64::from(head) * 8;
+    let [a, b, c, d, value @ ..]: [u8; 8] = driver.machine.memory.value_at(place);
     let (kind, code) = (u16::from_le_bytes([a, b]), u16::from_le_bytes([c, d]));
     (kind, code, i32::from_le_bytes(value))
 }
@@ -198,11 +194,9 @@ fn a_pause_a_save_and_a_restore_lose_no_click_and_a_reset_forgets_them() {
     receive(&driver, &mut rings[0], &[x(5), y(7)]);
     source.root.quiesce_all();
     handle.set_pointer(at(6, 0));
-    let (root, saved) = source.root.save().unwrap();
 
     let (target, moved) = on(Machine::with_memory(source.memory.clone()));
-    target.root.restore(&root, &saved).unwrap().connect();
-    assert_eq!(target.root.save().unwrap(), (root, saved));
+    target.restore_from(&source);
     target.root.resume_all();
     moved.set_pointer(at(8, RIGHT));
     let driver = target.driver(1);
@@ -229,12 +223,10 @@ fn the_status_queue_takes_everything_and_a_bad_event_buffer_needs_a_reset() {
     ];
     for buffers in bad {
         let mut rings = driver.start(VERSION_1, 2, 16);
-        rings[1].push(3, &[(BUFFERS, 8, false)]);
-        driver.kick(1);
+        driver.offer(&mut rings[1], 3, &[(BUFFERS, 8, false)]);
         assert_eq!(driver.wait_used(&mut rings[1]), (3, 0));
         handle.set_pointer(at(1, 0));
-        rings[0].push(0, buffers);
-        driver.kick(0);
+        driver.offer(&mut rings[0], 0, buffers);
         driver.wait_needs_reset();
         assert_eq!(rings[0].used_index(), 0);
     }

@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::devices::virtio::chain::{self, Chain, ChainError};
+use crate::devices::virtio::chain::{self, Chain};
 use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
+use crate::devices::virtio::{Activation, ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 use super::inbox::Inbox;
@@ -28,15 +28,14 @@ pub(super) struct InputWorker {
 impl InputWorker {
     pub(super) fn new(
         [events, status]: [ActiveQueue; 2],
-        memory: GuestMemory,
-        interrupt: Arc<dyn VirtioInterrupt>,
+        activation: Activation,
         inbox: Arc<Inbox>,
     ) -> Self {
         Self {
             events: Ring::new(events),
             status: Ring::new(status),
-            memory,
-            interrupt,
+            memory: activation.memory,
+            interrupt: activation.interrupt,
             inbox,
             chain: Chain::default(),
         }
@@ -61,10 +60,8 @@ impl InputWorker {
             }
             let room = chain::total_len(&self.chain.writable);
             if room < Event::BYTES as u64 || !self.chain.readable.is_empty() {
-                return Err(RingError::Chain(ChainError::Shape {
-                    head: self.chain.head,
-                    need: "must have space for an event and no readable buffers",
-                }));
+                let need = "must have space for an event and no readable buffers";
+                return Err(self.chain.wrong_shape(need).into());
             }
             let event = self.inbox.take().expect("only this worker takes events");
             let written = chain::scatter(&self.memory, &self.chain.writable, &event.to_bytes())?;
@@ -109,12 +106,6 @@ impl Handler for InputWorker {
             _ => self.send(poller),
         };
         self.signal();
-        match served {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
-        }
+        self.interrupt.continue_or_reset(served)
     }
 }

@@ -12,7 +12,7 @@ use godwit_proto::state::hot_plug::MemoryDeviceState;
 
 use super::chain::{self, Chain};
 use super::requests::{Answer, Requests, Service, read_config};
-use super::worker::Worker;
+use super::worker::{Worker, WorkerControl};
 use super::{ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice};
 use crate::devices::Pause;
 use crate::devices::virtio::QueuePosition;
@@ -199,8 +199,6 @@ impl VirtioDevice for MemoryDevice {
         read_config(space.as_flattened(), offset, data);
     }
 
-    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
-
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
         let is_behind = {
             let blocks = self.handle.lock();
@@ -223,12 +221,8 @@ impl VirtioDevice for MemoryDevice {
         Some(self.worker.as_ref()?.park().positions())
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        self.worker.iter().for_each(Worker::request_stop);
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {

@@ -160,14 +160,11 @@ impl Handler for ControlWorker {
     }
 
     fn handle(&mut self, _token: u64, poller: &mut Poller) -> ControlFlow<()> {
-        match self.serve(poller) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                let net = &self.shared.id;
-                tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
+        let result = self.serve(poller);
+        if let Err(error) = &result {
+            let net = &self.shared.id;
+            tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
         }
+        self.interrupt.continue_or_reset(result)
     }
 }

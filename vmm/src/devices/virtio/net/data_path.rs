@@ -11,7 +11,7 @@ use super::shared::Shared;
 use super::tap::TapQueue;
 use super::tx::TxWorker;
 use crate::devices::virtio::rate_limiter::Account;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 

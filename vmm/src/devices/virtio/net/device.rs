@@ -18,12 +18,11 @@ use super::tap::{NetError, TapQueue};
 use super::vhost::{SwitchThread, VhostFiles};
 use crate::devices::Pause;
 use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::requests::read_config;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
-    VirtioInterrupt,
 };
-use crate::memory::GuestMemory;
 use crate::memory::untracked::{UntrackedWriter, UntrackedWriters};
 
 /// A virtio network card. Idle until a driver activates it.
@@ -153,16 +152,16 @@ impl Net {
         Ok(())
     }
 
-    fn spawn(&mut self, roles: Roles, common: &Common) -> io::Result<()> {
+    fn spawn(&mut self, roles: Roles, activation: &Activation) -> io::Result<()> {
         let id = &self.shared.id;
         let max_pairs = roles.pairs.len() as u16;
         self.shared.switch.activate(DataPath {
             shared: self.shared.clone(),
             taps: self.taps.clone(),
             accounts: self.accounts.clone(),
-            memory: common.memory.clone(),
-            features: common.features,
-            interrupt: common.interrupt.clone(),
+            memory: activation.memory.clone(),
+            features: activation.features,
+            interrupt: activation.interrupt.clone(),
             pairs: roles.pairs,
             workers: Vec::new(),
         })?;
@@ -171,14 +170,14 @@ impl Net {
                 shared: self.shared.clone(),
                 taps: self.taps.clone(),
                 queue,
-                memory: common.memory.clone(),
-                interrupt: common.interrupt.clone(),
-                max_pairs: if has(common.features, VIRTIO_NET_F_MQ) {
+                memory: activation.memory.clone(),
+                interrupt: activation.interrupt.clone(),
+                max_pairs: if has(activation.features, VIRTIO_NET_F_MQ) {
                     max_pairs
                 } else {
                     0
                 },
-                can_announce: config::can_announce(common.features),
+                can_announce: config::can_announce(activation.features),
             };
             self.control = Some(Worker::spawn(&format!("ctl-{id}"), control)?);
         }
@@ -197,13 +196,6 @@ fn check_mac(config: &NetConfig) -> Result<(), NetError> {
         Some(mac) if mac[0] & 1 != 0 || mac == [0; 6] => Err(NetError::Mac { mac }),
         _ => Ok(()),
     }
-}
-
-/// The state that all workers of one activation share.
-struct Common {
-    memory: GuestMemory,
-    features: u64,
-    interrupt: Arc<dyn VirtioInterrupt>,
 }
 
 /// The enabled queues by their purpose (5.1.2).
@@ -263,19 +255,14 @@ impl VirtioDevice for Net {
     }
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
-        let space = self.config_space();
-        let start = usize::try_from(offset).unwrap_or(usize::MAX);
-        for (i, byte) in data.iter_mut().enumerate() {
-            let at = start.saturating_add(i);
-            *byte = space.get(at).copied().unwrap_or(0);
-        }
+        read_config(&self.config_space(), offset, data);
     }
 
     fn write_config(&mut self, _offset: u64, _data: &[u8]) {
         // With VERSION_1 the whole configuration space is read-only (5.1.4).
     }
 
-    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
+    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
         let failed = |source| ActivateError::Worker {
             device: DeviceType::Net,
             source,
@@ -286,7 +273,7 @@ impl VirtioDevice for Net {
         } else {
             1
         };
-        let roles = Roles::sort(activation.queues, max_pairs)?;
+        let roles = Roles::sort(std::mem::take(&mut activation.queues), max_pairs)?;
         self.prepare_taps(features, roles.pairs.len() as u16)
             .map_err(failed)?;
         let driver = Driver {
@@ -294,13 +281,8 @@ impl VirtioDevice for Net {
             can_announce: roles.control.is_some() && config::can_announce(features),
             sees_status: has(features, VIRTIO_NET_F_STATUS),
         };
-        let common = Common {
-            memory: activation.memory,
-            features,
-            interrupt: activation.interrupt,
-        };
         self.shared.first_frame.reset();
-        if let Err(source) = self.spawn(roles, &common) {
+        if let Err(source) = self.spawn(roles, &activation) {
             self.shared.switch.quiesce();
             return Err(failed(source));
         }
@@ -359,11 +341,8 @@ impl VirtioDevice for Net {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        let state =
-            persist::restore(state, self.mac, self.queue_pairs).map_err(|source| RestoreError {
-                device: DeviceType::Net,
-                source: Box::new(source),
-            })?;
+        let state = persist::restore(state, self.mac, self.queue_pairs)
+            .map_err(|source| RestoreError::new(DeviceType::Net, source))?;
         self.restored_pairs = Some(state.active_pairs);
         if self.adopted {
             self.shared

@@ -29,9 +29,10 @@ use super::config::MAX_FRAME_BYTES;
 use super::tap::TapQueue;
 use super::*;
 use crate::devices::virtio::testing::*;
-use crate::devices::virtio::{Activation, ActiveQueue, VirtioDevice};
+use crate::devices::virtio::{ActiveQueue, VirtioDevice};
 use crate::kvm::tap_ioctl;
 use crate::memory::GuestMemory;
+use crate::testing::TestMemory;
 
 const RX: u64 = 0x10_0000;
 const TX: u64 = 0x11_0000;
@@ -89,14 +90,14 @@ impl Rig {
     }
 
     fn new(device: Net, features: u64) -> Self {
-        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
-        let mut rig = Self::new_idle(device, memory, features);
+        let mut rig = Self::new_idle(device, features);
         let queues = rig.queues();
         rig.activate(queues);
         rig
     }
 
-    fn new_idle(device: Net, memory: GuestMemory, features: u64) -> Self {
+    fn new_idle(device: Net, features: u64) -> Self {
+        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
         Self {
             rx: TestRing::new(&memory, RX, 256),
             tx: TestRing::new(&memory, TX, 256),
@@ -117,13 +118,15 @@ impl Rig {
     }
 
     fn activate(&mut self, queues: Vec<ActiveQueue>) {
-        let activation = Activation {
-            memory: self.memory.clone(),
-            features: self.features,
-            queues,
-            interrupt: self.interrupt.clone(),
-        };
+        let activation = self
+            .interrupt
+            .activation(&self.memory, self.features, queues);
         self.device.activate(activation).unwrap();
+    }
+
+    fn restart(&mut self) {
+        let queues = self.device.quiesce();
+        self.activate(queues);
     }
 
     /// Gives the card receive buffers of `len` bytes; the one with head n is at `buffer(n)`.
@@ -138,23 +141,18 @@ impl Rig {
     /// The next frame that the guest received, and the number of buffers that it fills.
     fn receive(&mut self) -> (Vec<u8>, u16) {
         let (head, len) = self.rx.wait_used();
-        let mut frame = vec![0; len as usize];
-        let at = GuestAddress(buffer(head.into()));
-        self.memory.read_slice(&mut frame, at).unwrap();
+        let mut frame = self.memory.bytes_at(buffer(head.into()), len as usize);
         let count = u16::from_le_bytes([frame[10], frame[11]]);
         for _ in 1..count {
             // The driver sees the whole frame at once, so there is nothing to wait for.
             let (head, len) = self.rx.pop_used().expect("the rest of the frame");
-            let mut part = vec![0; len as usize];
-            let at = GuestAddress(buffer(head.into()));
-            self.memory.read_slice(&mut part, at).unwrap();
-            frame.extend(part);
+            frame.extend(self.memory.bytes_at(buffer(head.into()), len as usize));
         }
         (frame.split_off(12), count)
     }
 
     fn send(&mut self, packet: &[u8]) {
-        self.memory.write_slice(packet, GuestAddress(SEND)).unwrap();
+        self.memory.put(SEND, packet);
         let head = self.tx.post(&[readable(SEND, packet.len() as u32)]);
         self.tx.kick();
         assert_eq!(self.tx.wait_used(), (head, 0));
@@ -163,15 +161,13 @@ impl Rig {
     fn command(&mut self, class: u32, command: u32, data: &[u8]) -> u8 {
         let mut bytes = vec![class as u8, command as u8];
         bytes.extend_from_slice(data);
-        self.memory
-            .write_slice(&bytes, GuestAddress(COMMAND))
-            .unwrap();
+        self.memory.put(COMMAND, &bytes);
         let answer = COMMAND + 0x1000;
         self.control
             .post(&[readable(COMMAND, bytes.len() as u32), writable(answer, 1)]);
         self.control.kick();
         assert_eq!(self.control.wait_used().1, 1);
-        self.memory.read_obj(GuestAddress(answer)).unwrap()
+        self.memory.value_at(answer)
     }
 
     fn status(&self) -> u16 {
@@ -217,6 +213,13 @@ fn received(far: &UnixDatagram) -> Vec<u8> {
             }
         }
     }
+}
+
+fn assert_silent(far: &UnixDatagram) {
+    far.set_nonblocking(true).unwrap();
+    let error = far.recv(&mut [0; 100]).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+    far.set_nonblocking(false).unwrap();
 }
 
 fn frame(len: usize, seed: usize) -> Vec<u8> {
@@ -360,7 +363,7 @@ fn frames_leave_the_guest_as_they_are() {
     }
     // A frame in many pieces, some of them empty.
     let sent = packet(&frame(1000, 9));
-    rig.memory.write_slice(&sent, GuestAddress(SEND)).unwrap();
+    rig.memory.put(SEND, &sent);
     let mut pieces = vec![readable(SEND, 1), readable(SEND + 1, 0)];
     pieces.extend((0..100).map(|i| readable(SEND + 1 + i * 10, 10)));
     pieces.push(readable(SEND + 1001, 11));
@@ -378,7 +381,7 @@ fn a_stream_keeps_flowing_when_the_driver_obeys_notification_suppression() {
     let (mut rig, far) = Rig::stand_in(MERGEABLE);
     for seed in 0..1000 {
         let sent = packet(&[seed as u8; 1000]);
-        rig.memory.write_slice(&sent, GuestAddress(SEND)).unwrap();
+        rig.memory.put(SEND, &sent);
         rig.tx.post(&[readable(SEND, sent.len() as u32)]);
         let used_flags = GuestAddress(TX + 0x2000);
         if rig
@@ -400,9 +403,7 @@ fn what_is_no_frame_is_dropped_and_counted() {
         rig.send(&vec![0; len]);
     }
     assert_eq!(rig.device.handle().counters().tx_dropped(), 5);
-    far.set_nonblocking(true).unwrap();
-    let error = far.recv(&mut [0; 100]).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+    assert_silent(&far);
     // Frames that the tap refuses, because the other end is closed.
     far.shutdown(Shutdown::Both).unwrap();
     rig.send(&packet(&frame(100, 0)));
@@ -491,14 +492,7 @@ fn drivers_that_break_the_rules_make_the_device_need_a_reset() {
     type Act = fn(&mut Rig);
     let cases: [(&str, Act); 12] = [
         ("a loop to send", |rig| {
-            rig.tx.put_desc(
-                0,
-                Desc {
-                    flags: NEXT,
-                    next: 0,
-                    ..readable(SEND, 16)
-                },
-            );
+            rig.tx.put_desc(0, readable(SEND, 16).then(0));
             rig.tx.publish(0);
         }),
         ("a head to send outside the table", |rig| {
@@ -518,18 +512,11 @@ fn drivers_that_break_the_rules_make_the_device_need_a_reset() {
         }),
         ("an overlong indirect frame", |rig| {
             for i in 0..1000 {
-                let desc = Desc {
-                    flags: NEXT,
-                    next: i + 1,
-                    ..readable(SEND, 1)
-                };
+                let desc = readable(SEND, 1).then(i + 1);
                 rig.tx.put_desc_at(RECEIVE, i, desc);
             }
             rig.tx.put_desc_at(RECEIVE, 1000, readable(SEND, 1));
-            rig.tx.post(&[Desc {
-                flags: INDIRECT,
-                ..readable(RECEIVE, 1001 * 16)
-            }]);
+            rig.tx.post(&[indirect(RECEIVE, 1001 * 16)]);
         }),
         ("a readable receive buffer", |rig| {
             rig.rx.post(&[readable(buffer(0), 1536)]);
@@ -573,12 +560,8 @@ fn queues_must_come_in_whole_pairs() {
         vec![0, 1, 3],
         vec![0, 1, 2, 3],
     ] {
-        let activation = Activation {
-            memory: rig.memory.clone(),
-            features: rig.features,
-            queues: indices.iter().map(|i| rig.rx.active(*i, false)).collect(),
-            interrupt: rig.interrupt.clone(),
-        };
+        let queues = indices.iter().map(|i| rig.rx.active(*i, false)).collect();
+        let activation = rig.interrupt.activation(&rig.memory, rig.features, queues);
         assert!(rig.device.activate(activation).is_err(), "{indices:?}");
         assert!(rig.device.quiesce().is_empty());
     }
@@ -663,7 +646,7 @@ fn names_addresses_and_pairs_that_cannot_be_are_refused() {
 }
 
 /// Runs `test` in a network namespace of its own, or reports that it was skipped.
-fn in_private_network(test: fn()) {
+fn in_private_network(test: impl FnOnce()) {
     // A process that another test starts would hold the taps that this one has just closed.
     if !godwit_testkit::in_own_process() {
         return;
@@ -672,18 +655,24 @@ fn in_private_network(test: fn()) {
         godwit_testkit::skipped!("no private network namespace: {error}");
     } else if let Err(error) = tap_ioctl::open_clone_device() {
         godwit_testkit::skipped!("no /dev/net/tun: {error}");
-    } else if !ip(&["link", "set", "lo", "up"]) {
+    } else if !ip("link set lo up") {
         godwit_testkit::skipped!("no working `ip` command");
     } else {
         test();
     }
 }
 
-fn ip(arguments: &[&str]) -> bool {
+fn ip(arguments: &str) -> bool {
     Command::new("ip")
-        .args(arguments)
+        .args(arguments.split(' '))
         .status()
         .is_ok_and(|status| status.success())
+}
+
+/// The output of `ip`.
+fn shown(arguments: &str) -> String {
+    let said = Command::new("ip").args(arguments.split(' ')).output();
+    String::from_utf8(said.unwrap().stdout).unwrap()
 }
 
 fn tap_config(tap: &str, queue_pairs: u16) -> NetConfig {

@@ -17,6 +17,7 @@ use super::tap::TapQueue;
 use crate::devices::output::OutputGate;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::rate_limiter::Account;
+use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
@@ -82,7 +83,7 @@ impl TxWorker {
         self.queue
     }
 
-    fn serve(&mut self, poller: &mut Poller) -> Result<(), TxError> {
+    fn serve(&mut self, poller: &mut Poller) -> Result<(), RingError> {
         let mut budget = usize::from(self.queue.queue.size());
         loop {
             self.queue.queue.disable_notification(self.io.memory())?;
@@ -124,7 +125,7 @@ impl TxWorker {
         self.account.delay().or(is_full.then_some(GATE_POLL))
     }
 
-    fn chain_available(&mut self, poller: &Poller, budget: &mut usize) -> Result<bool, TxError> {
+    fn chain_available(&mut self, poller: &Poller, budget: &mut usize) -> Result<bool, RingError> {
         if *budget == 0 || poller.stop_requested() {
             return Ok(false);
         }
@@ -133,7 +134,7 @@ impl TxWorker {
     }
 
     /// Sends the frame in `self.chain`, or drops it, and returns the chain.
-    fn send(&mut self) -> Result<(), TxError> {
+    fn send(&mut self) -> Result<(), RingError> {
         let head = self.chain.head;
         if !self.chain.writable.is_empty() {
             let need = "is a transmit frame with a writable part";
@@ -198,15 +199,6 @@ impl TxWorker {
     }
 }
 
-/// Why sending stops: the driver violated the rules of the ring.
-#[derive(Debug, thiserror::Error)]
-enum TxError {
-    #[error(transparent)]
-    Chain(#[from] ChainError),
-    #[error("ring: {0}")]
-    Ring(#[from] virtio_queue::Error),
-}
-
 impl Handler for TxWorker {
     fn sources(&self) -> Vec<Source> {
         vec![
@@ -218,14 +210,10 @@ impl Handler for TxWorker {
     fn handle(&mut self, _token: u64, poller: &mut Poller) -> ControlFlow<()> {
         let result = self.serve(poller);
         self.signal();
-        match result {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                let net = &self.shared.id;
-                tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
+        if let Err(error) = &result {
+            let net = &self.shared.id;
+            tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
         }
+        self.interrupt.continue_or_reset(result)
     }
 }

@@ -9,7 +9,7 @@ use super::budget::Budget;
 use super::persist;
 use super::worker::RngWorker;
 use crate::devices::Pause;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
@@ -55,30 +55,12 @@ impl VirtioDevice for Rng {
         data.fill(0);
     }
 
-    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
-
-    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
-        let Activation {
-            memory,
-            queues,
-            interrupt,
-            ..
-        } = activation;
-        let enabled = queues.iter().map(|q| q.index).collect();
-        let Ok([queue]) = <[ActiveQueue; 1]>::try_from(queues) else {
-            return Err(ActivateError::Queues {
-                device: DeviceType::Rng,
-                enabled,
-                need: "its only queue",
-            });
-        };
-        let worker = RngWorker::new(self.source.clone(), queue, memory, interrupt, self.budget)
-            .and_then(|handler| Worker::spawn("virtio-rng", handler))
-            .map_err(|source| ActivateError::Worker {
-                device: DeviceType::Rng,
-                source,
-            })?;
-        self.worker = Some(worker);
+    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
+        let device = DeviceType::Rng;
+        let [queue] = activation.take_queues(device, "its only queue")?;
+        let handler = RngWorker::new(self.source.clone(), queue, activation, self.budget)
+            .map_err(|source| ActivateError::Worker { device, source })?;
+        self.worker = Some(Worker::start(device, "virtio-rng", handler)?);
         Ok(())
     }
 
@@ -86,14 +68,8 @@ impl VirtioDevice for Rng {
         Some(vec![self.worker.as_ref()?.park().position()])
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
@@ -110,10 +86,7 @@ impl VirtioDevice for Rng {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        persist::restore(state).map_err(|error| RestoreError {
-            device: DeviceType::Rng,
-            source: Box::new(error),
-        })
+        persist::restore(state).map_err(|error| RestoreError::new(DeviceType::Rng, error))
     }
 }
 
@@ -123,21 +96,12 @@ mod tests {
     use super::super::worker::MAX_REQUEST;
     use super::*;
     use crate::devices::virtio::mock::{BUFFERS, EVENT_IDX, MEMORY, Machine, VERSION_1};
-    use crate::devices::virtio::testing::{Desc, INDIRECT, NEXT, TestRing, WRITE};
+    use crate::devices::virtio::testing::{TestRing, indirect, writable};
+    use crate::testing::TestMemory;
     use std::collections::HashSet;
-    use vm_memory::{Bytes, GuestAddress};
 
     fn machine() -> Machine {
         Machine::with_device(Box::new(Rng::open().unwrap()))
-    }
-
-    fn bytes(machine: &Machine, address: u64, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        machine
-            .memory
-            .read_slice(&mut bytes, GuestAddress(address))
-            .unwrap();
-        bytes
     }
 
     #[test]
@@ -148,10 +112,9 @@ mod tests {
         let mut seen = HashSet::new();
         for round in 0..200u16 {
             ring.set_used_event(round);
-            ring.push(round % 16, &[(BUFFERS, 20, true)]);
-            driver.kick(0);
+            driver.offer(&mut ring, round % 16, &[(BUFFERS, 20, true)]);
             assert_eq!(driver.wait_used(&mut ring), (round % 16, 20));
-            let drawn = bytes(&machine, BUFFERS, 24);
+            let drawn = machine.memory.bytes_at(BUFFERS, 24);
             assert_eq!(drawn[20..], [0; 4], "nothing is written beyond the buffer");
             assert!(seen.insert(drawn));
         }
@@ -163,10 +126,9 @@ mod tests {
         let driver = machine.driver(1);
         let mut ring = driver.start(VERSION_1, 1, 16).remove(0);
         let buffers = [(BUFFERS, 10, true), (BUFFERS + 0x10_0000, 1 << 20, true)];
-        ring.push(0, &buffers);
-        driver.kick(0);
+        driver.offer(&mut ring, 0, &buffers);
         assert_eq!(driver.wait_used(&mut ring), (0, MAX_REQUEST as u32));
-        let tail = bytes(&machine, BUFFERS + 0x10_0000, MAX_REQUEST);
+        let tail = machine.memory.bytes_at(BUFFERS + 0x10_0000, MAX_REQUEST);
         assert_ne!(tail[..MAX_REQUEST - 10], vec![0; MAX_REQUEST - 10]);
         assert_eq!(tail[MAX_REQUEST - 10..], [0; 10]);
     }
@@ -179,8 +141,11 @@ mod tests {
         let mut ring = driver.start(VERSION_1, 1, 16).remove(0);
         let mut drawn = 0;
         for round in 0..48u16 {
-            ring.push(round % 16, &[(BUFFERS, MAX_REQUEST as u32, true)]);
-            driver.kick(0);
+            driver.offer(
+                &mut ring,
+                round % 16,
+                &[(BUFFERS, MAX_REQUEST as u32, true)],
+            );
             let (_, len) = driver.wait_used(&mut ring);
             assert_eq!(len, MAX_REQUEST as u32);
             drawn += u64::from(len);
@@ -231,41 +196,32 @@ mod tests {
         }),
         ("a loop", |r| {
             for n in 0..2 {
-                r.put_desc(n, desc(BUFFERS, 8, WRITE | NEXT, 1 - n));
+                r.put_desc(n, writable(BUFFERS, 8).then(1 - n));
             }
             r.publish(0);
         }),
         ("a head outside the table", |r| r.publish(16)),
         ("a next outside the table", |r| {
-            r.put_desc(0, desc(BUFFERS, 8, WRITE | NEXT, 99));
+            r.put_desc(0, writable(BUFFERS, 8).then(99));
             r.publish(0);
         }),
         ("an available index from nowhere", |r| {
             r.set_avail_index(0x8000);
         }),
         ("a table within a table", |r| {
-            r.put_desc(0, desc(BUFFERS, 32, INDIRECT, 0));
-            r.put_desc_at(BUFFERS, 0, desc(BUFFERS, 32, INDIRECT, 0));
+            r.put_desc(0, indirect(BUFFERS, 32));
+            r.put_desc_at(BUFFERS, 0, indirect(BUFFERS, 32));
             r.publish(0);
         }),
         ("a huge table", |r| {
-            r.put_desc(0, desc(BUFFERS, 0xffff * 16, INDIRECT, 0));
+            r.put_desc(0, indirect(BUFFERS, 0xffff * 16));
             for n in 0..0xffffu32 {
                 let next = (n + 1) as u16;
-                r.put_desc_at(BUFFERS, n as u16, desc(BUFFERS, 8, WRITE | NEXT, next));
+                r.put_desc_at(BUFFERS, n as u16, writable(BUFFERS, 8).then(next));
             }
             r.publish(0);
         }),
     ];
-
-    fn desc(address: u64, len: u32, flags: u16, next: u16) -> Desc {
-        Desc {
-            address,
-            len,
-            flags,
-            next,
-        }
-    }
 
     #[test]
     fn a_driver_that_breaks_the_rules_must_reset_and_is_served_again() {
@@ -278,8 +234,7 @@ mod tests {
             driver.wait_needs_reset();
             assert_eq!(ring.used_index(), 0, "{crime} was answered");
             let mut ring = driver.start(VERSION_1, 1, 16).remove(0);
-            ring.push(0, &[(BUFFERS, 8, true)]);
-            driver.kick(0);
+            driver.offer(&mut ring, 0, &[(BUFFERS, 8, true)]);
             assert_eq!(driver.wait_used(&mut ring), (0, 8), "after {crime}");
         }
     }

@@ -8,10 +8,10 @@ use std::time::Instant;
 
 use vmm_sys_util::timerfd::TimerFd;
 
-use crate::devices::virtio::chain::{self, Chain, ChainError};
-use crate::devices::virtio::used::UsedChains;
+use crate::devices::virtio::chain::{self, Chain};
+use crate::devices::virtio::ring::{Ring, RingError};
 use crate::devices::virtio::worker::{Handler, Poller, Source};
-use crate::devices::virtio::{ActiveQueue, QueuePosition, VirtioInterrupt};
+use crate::devices::virtio::{Activation, ActiveQueue, QueuePosition, VirtioInterrupt};
 use crate::memory::GuestMemory;
 
 use super::budget::Budget;
@@ -25,24 +25,19 @@ const REFILLED: u64 = 1;
 #[derive(Debug, thiserror::Error)]
 enum ServeError {
     #[error(transparent)]
-    Chain(#[from] ChainError),
-    #[error("ring: {0}")]
-    Ring(#[from] virtio_queue::Error),
-    #[error("memory: {0}")]
-    Memory(#[from] vm_memory::GuestMemoryError),
+    Ring(#[from] RingError),
     #[error("entropy source: {0}")]
     Source(#[from] io::Error),
 }
 
 pub(super) struct RngWorker {
     source: Arc<File>,
-    queue: ActiveQueue,
+    ring: Ring,
     memory: GuestMemory,
     interrupt: Arc<dyn VirtioInterrupt>,
     refill: TimerFd,
     budget: Budget,
     chain: Chain,
-    used: UsedChains,
     /// Buffer for the bytes that are copied into the guest.
     bytes: Vec<u8>,
 }
@@ -51,36 +46,33 @@ impl RngWorker {
     pub(super) fn new(
         source: Arc<File>,
         queue: ActiveQueue,
-        memory: GuestMemory,
-        interrupt: Arc<dyn VirtioInterrupt>,
+        activation: Activation,
         budget: Budget,
     ) -> io::Result<Self> {
         Ok(Self {
             source,
-            queue,
-            memory,
-            interrupt,
+            ring: Ring::new(queue),
+            memory: activation.memory,
+            interrupt: activation.interrupt,
             refill: TimerFd::new().map_err(io::Error::from)?,
             budget,
             chain: Chain::default(),
-            used: UsedChains::default(),
             bytes: Vec::new(),
         })
     }
 
     pub(super) fn position(&self) -> QueuePosition {
-        self.queue.position()
+        self.ring.active.position()
     }
 
     /// The queue, and the rest of the budget, which a reset does not refill.
     pub(super) fn into_parts(self) -> (ActiveQueue, Budget) {
-        (self.queue, self.budget)
+        (self.ring.active, self.budget)
     }
 
     /// Serves the requests on the ring within the budget, and at most one ring's worth per call.
     fn serve(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
-        use virtio_queue::QueueT;
-        for _ in 0..self.queue.queue.size() {
+        for _ in 0..self.ring.size() {
             // Draw from the budget first: a chain that was taken off the ring must be served.
             let wanted = MAX_REQUEST as u64;
             let granted = match self.budget.draw(wanted, Instant::now()) {
@@ -90,16 +82,9 @@ impl RngWorker {
                     return Ok(());
                 }
             };
-            if poller.stop_requested() {
+            if poller.stop_requested() || !self.ring.pop(&mut self.chain, &self.memory)? {
                 self.budget.give_back(granted as u64);
                 return Ok(());
-            }
-            if !self.chain.pop(&mut self.queue.queue, &self.memory)? {
-                self.budget.give_back(granted as u64);
-                if !self.queue.queue.enable_notification(&self.memory)? {
-                    return Ok(());
-                }
-                continue;
             }
             let drawn = self.answer(granted)?;
             self.budget.give_back((granted - drawn) as u64);
@@ -111,28 +96,22 @@ impl RngWorker {
     /// Fills the chain with at most `limit` bytes and returns it to the driver; returns the number
     /// of bytes.
     fn answer(&mut self, limit: usize) -> Result<usize, ServeError> {
-        let head = self.chain.head;
         if self.chain.writable.is_empty() || !self.chain.readable.is_empty() {
-            return Err(ChainError::Shape {
-                head,
-                need: "must contain only writable buffers",
-            }
-            .into());
+            let error = self.chain.wrong_shape("must contain only writable buffers");
+            return Err(ServeError::Ring(error.into()));
         }
         let length = chain::total_len(&self.chain.writable).min(limit as u64) as usize;
         self.bytes.resize(length, 0);
         (&*self.source).read_exact(&mut self.bytes)?;
-        let written = chain::scatter(&self.memory, &self.chain.writable, &self.bytes)?;
-        self.used
-            .add(&mut self.queue.queue, &self.memory, head, written as u32)?;
+        let written = chain::scatter(&self.memory, &self.chain.writable, &self.bytes)
+            .map_err(RingError::Memory)?;
+        self.ring.give_back(&self.chain, &self.memory, written)?;
         Ok(written)
     }
 
     /// Raises one interrupt for the batch, if the driver wants one.
     fn signal(&mut self) {
-        if self.used.wants_interrupt(&self.queue.queue, &self.memory)
-            && let Err(error) = self.interrupt.used(self.queue.index)
-        {
+        if let Err(error) = self.ring.try_signal(&self.memory, &*self.interrupt) {
             tracing::warn!(%error, "cannot notify the guest driver of new entropy");
         }
     }
@@ -141,7 +120,7 @@ impl RngWorker {
 impl Handler for RngWorker {
     fn sources(&self) -> Vec<Source> {
         vec![
-            Source::kick(&self.queue.kick, KICK),
+            Source::kick(&self.ring.active.kick, KICK),
             Source::readable_edge(&self.refill, REFILLED),
         ]
     }
@@ -149,12 +128,6 @@ impl Handler for RngWorker {
     fn handle(&mut self, _token: u64, poller: &mut Poller) -> ControlFlow<()> {
         let served = self.serve(poller);
         self.signal();
-        match served {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                self.interrupt.needs_reset(&error.to_string());
-                ControlFlow::Break(())
-            }
-        }
+        self.interrupt.continue_or_reset(served)
     }
 }

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::devices::virtio::requests::read_config;
 use crate::memory::GuestMemory;
 
 use super::interrupt::Interrupt;
@@ -106,13 +107,7 @@ impl Registers {
 
     /// Serves a read of any size at any offset; bytes beyond the structure are zero.
     pub(super) fn read(&self, offset: u64, data: &mut [u8]) {
-        let image = self.image();
-        for (at, byte) in (offset..).zip(data) {
-            *byte = usize::try_from(at)
-                .ok()
-                .and_then(|at| image.get(at).copied())
-                .unwrap_or(0);
-        }
+        read_config(&self.image(), offset, data);
     }
 
     fn image(&self) -> [u8; LENGTH as usize] {

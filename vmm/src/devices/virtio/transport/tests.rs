@@ -8,8 +8,9 @@ use proptest::prelude::*;
 use virtio_queue::{QueueOwnedT, QueueT};
 
 use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, MEMORY, Machine, VERSION_1};
+use crate::devices::virtio::requests::read_config;
 use crate::devices::virtio::testing::TestRing;
-use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
+use crate::devices::virtio::worker::{Handler, Poller, Source, Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
 };
@@ -88,9 +89,7 @@ impl VirtioDevice for Probe {
         &[SIZE, SIZE]
     }
     fn read_config(&self, offset: u64, data: &mut [u8]) {
-        for (at, byte) in (offset..).zip(data) {
-            *byte = self.config.get(at as usize).copied().unwrap_or(0);
-        }
+        read_config(&self.config, offset, data);
     }
     fn write_config(&mut self, offset: u64, data: &[u8]) {
         for (at, byte) in (offset..).zip(data) {
@@ -101,20 +100,14 @@ impl VirtioDevice for Probe {
     }
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
         if self.refuse.load(Ordering::SeqCst) || activation.queues.is_empty() {
-            return Err(ActivateError::Queues {
-                device: DeviceType::Rng,
-                enabled: Vec::new(),
-                need: "a queue",
-            });
+            return Err(activation.wrong_queues(DeviceType::Rng, "a queue"));
         }
         let _ = self.interrupt.set(activation.interrupt.clone());
         self.worker = Some(Worker::spawn("probe", Echo(activation)).unwrap());
         Ok(())
     }
-    fn request_quiesce(&self) {
-        if let Some(worker) = &self.worker {
-            worker.request_stop();
-        }
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
         self.worker
@@ -125,10 +118,9 @@ impl VirtioDevice for Probe {
         self.config.to_vec()
     }
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        self.config = state.try_into().map_err(|error| RestoreError {
-            device: DeviceType::Rng,
-            source: Box::new(error),
-        })?;
+        self.config = state
+            .try_into()
+            .map_err(|error| RestoreError::new(DeviceType::Rng, error))?;
         Ok(())
     }
 }
@@ -146,6 +138,13 @@ fn machine() -> Machine {
     Machine::with_device(probe())
 }
 
+/// A machine into which the state of `source` can be restored.
+fn successor(source: &Machine) -> Machine {
+    let target = Machine::with_memory(source.memory.clone());
+    target.add(1, probe());
+    target
+}
+
 /// Resets the device and checks that it returns a buffer.
 fn assert_works(driver: &Driver<'_>) {
     let mut rings = driver.start(VERSION_1, 2, SIZE);
@@ -153,9 +152,7 @@ fn assert_works(driver: &Driver<'_>) {
 }
 
 fn exchange(driver: &Driver<'_>, ring: &mut TestRing, head: u16) {
-    let queue = ((ring.base - 0x10_0000) / 0x10_0000) as u16;
-    ring.push(head, &[(BUFFERS, 8, true)]);
-    driver.kick(queue);
+    driver.offer(ring, head, &[(BUFFERS, 8, true)]);
     assert_eq!(driver.wait_used(ring), (head, 0));
 }
 
@@ -450,8 +447,7 @@ fn a_device_works_only_while_it_is_bus_master() {
     let mut rings = driver.start(VERSION_1, 1, SIZE);
     exchange(&driver, &mut rings[0], 0);
     driver.set_command(2);
-    rings[0].push(1, &[(BUFFERS, 8, true)]);
-    driver.kick(0);
+    driver.offer(&mut rings[0], 1, &[(BUFFERS, 8, true)]);
     assert_eq!(rings[0].used_index(), 1, "its worker is gone");
     driver.set_command(6);
     assert_eq!(driver.wait_used(&mut rings[0]), (1, 0));
@@ -465,8 +461,7 @@ fn used_event_holds_interrupts_back_until_it_is_passed() {
     let ring = &mut rings[0];
     ring.set_used_event(5);
     for head in 0..10 {
-        ring.push(head, &[(BUFFERS, 8, true)]);
-        driver.kick(0);
+        driver.offer(ring, head, &[(BUFFERS, 8, true)]);
         driver.wait_used(ring);
     }
     // The worker decides about the interrupt after it has put the buffer into the ring; quiescing
@@ -537,8 +532,7 @@ fn a_kick_during_a_pause_is_served_on_resume() {
     assert!(machine.root.save().is_err(), "it still works");
     for head in 0..5 {
         machine.root.quiesce_all();
-        rings[1].push(head, &[(BUFFERS, 8, true)]);
-        driver.kick(1);
+        driver.offer(&mut rings[1], head, &[(BUFFERS, 8, true)]);
         assert_eq!(rings[1].used_index(), head);
         machine.root.resume_all();
         assert_eq!(driver.wait_used(&mut rings[1]), (head, 0));

@@ -27,7 +27,7 @@ use crate::devices::Pause;
 use crate::devices::pci::{
     BarKind, ConfigSpace, Decoder, Endpoint, Identity, Msix, PciFunction, Socket, StateError,
 };
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{RestoreError, VirtioDevice};
 use crate::interrupt::{InterruptError, MsiController};
 use crate::memory::GuestMemory;

@@ -16,7 +16,7 @@ use super::worker::BlockWorker;
 use crate::devices::Pause;
 use crate::devices::virtio::requests::read_config;
 use crate::devices::virtio::scsi_host::Sizes;
-use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::worker::{Worker, WorkerControl};
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, QueuePosition, RestoreError, VirtioDevice,
 };
@@ -82,14 +82,8 @@ impl VirtioDevice for ScsiDisk {
 
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
         let (device, memory) = (DeviceType::Scsi, activation.memory.clone());
-        let enabled = activation.queues.iter().map(|queue| queue.index).collect();
-        let need = "a request queue";
-        let host =
-            Host::new(self.unit.clone(), self.sizes, activation).ok_or(ActivateError::Queues {
-                device,
-                enabled,
-                need,
-            })?;
+        let error = activation.wrong_queues(device, "a request queue");
+        let host = Host::new(self.unit.clone(), self.sizes, activation).ok_or(error)?;
         let worker = self.backend.spawn(Box::new(host), memory);
         self.worker = Some(worker.map_err(|source| ActivateError::Worker { device, source })?);
         Ok(())
@@ -102,12 +96,8 @@ impl VirtioDevice for ScsiDisk {
         host.positions_before(&unfinished).ok()
     }
 
-    fn unpark(&self) {
-        self.worker.iter().for_each(Worker::unpark);
-    }
-
-    fn request_quiesce(&self) {
-        self.worker.iter().for_each(Worker::request_stop);
+    fn worker(&self) -> Option<&dyn WorkerControl> {
+        Some(self.worker.as_ref()?)
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {

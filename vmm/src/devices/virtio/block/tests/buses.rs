@@ -55,17 +55,11 @@ impl Host {
     }
 
     pub(super) fn put(&self, address: u64, bytes: &[u8]) {
-        self.memory
-            .write_slice(bytes, GuestAddress(address))
-            .unwrap();
+        self.memory.put(address, bytes);
     }
 
     pub(super) fn bytes(&self, address: u64, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        self.memory
-            .read_slice(&mut bytes, GuestAddress(address))
-            .unwrap();
-        bytes
+        self.memory.bytes_at(address, len)
     }
 
     /// Waits until a flush waits for the other replica, and a little longer.
@@ -76,7 +70,7 @@ impl Host {
 
     pub(super) fn confirm_flush(&self, ticket: u64) {
         self.remote.flushed.store(ticket, SeqCst);
-        rustix::io::write(&self.remote.event, &1u64.to_ne_bytes()).unwrap();
+        self.remote.notify();
     }
 }
 

@@ -7,34 +7,13 @@ fn a_chain_that_cannot_be_answered_makes_the_device_need_a_reset() {
     type Post = fn(&mut Rig);
     let cases: [(&str, Post); 14] = [
         ("a loop", |rig| {
-            rig.ring.put_desc(
-                0,
-                Desc {
-                    flags: NEXT,
-                    next: 1,
-                    ..readable(HEADER, 16)
-                },
-            );
-            rig.ring.put_desc(
-                1,
-                Desc {
-                    flags: NEXT,
-                    next: 0,
-                    ..readable(DATA, 16)
-                },
-            );
+            rig.ring.put_desc(0, readable(HEADER, 16).then(1));
+            rig.ring.put_desc(1, readable(DATA, 16).then(0));
             rig.ring.publish(0);
         }),
         ("a head outside the table", |rig| rig.ring.publish(256)),
         ("a next outside the table", |rig| {
-            rig.ring.put_desc(
-                0,
-                Desc {
-                    flags: NEXT,
-                    next: 999,
-                    ..readable(HEADER, 16)
-                },
-            );
+            rig.ring.put_desc(0, readable(HEADER, 16).then(999));
             rig.ring.publish(0);
         }),
         ("an available index that ran away", |rig| {
@@ -74,36 +53,19 @@ fn a_chain_that_cannot_be_answered_makes_the_device_need_a_reset() {
             ]);
         }),
         ("an indirect table outside memory", |rig| {
-            rig.ring.post(&[Desc {
-                flags: INDIRECT,
-                ..readable(2 * SEAM, 48)
-            }]);
+            rig.ring.post(&[indirect(2 * SEAM, 48)]);
         }),
         ("an indirect table of odd length", |rig| {
-            rig.ring.post(&[Desc {
-                flags: INDIRECT,
-                ..readable(DATA, 17)
-            }]);
+            rig.ring.post(&[indirect(DATA, 17)]);
         }),
         ("an indirect table far longer than the ring", |rig| {
             let table = DATA;
             for i in 0..60_000 {
-                let next = i + 1;
-                rig.ring.put_desc_at(
-                    table,
-                    i,
-                    Desc {
-                        flags: NEXT,
-                        next,
-                        ..readable(HEADER, 16)
-                    },
-                );
+                rig.ring
+                    .put_desc_at(table, i, readable(HEADER, 16).then(i + 1));
             }
             rig.ring.put_desc_at(table, 60_000, writable(STATUS, 1));
-            rig.ring.post(&[Desc {
-                flags: INDIRECT,
-                ..readable(table, 60_001 * 16)
-            }]);
+            rig.ring.post(&[indirect(table, 60_001 * 16)]);
         }),
     ];
     for (what, post) in cases {
@@ -114,9 +76,7 @@ fn a_chain_that_cannot_be_answered_makes_the_device_need_a_reset() {
         assert_eq!(rig.ring.used_index(), 0, "{what}: nothing may be answered");
         // After a reset by the driver the device works again.
         rig.ring = TestRing::new(&rig.memory, RING, 256);
-        rig.memory
-            .write_slice(&[0; 0x3000], GuestAddress(RING))
-            .unwrap();
+        rig.memory.put(RING, &[0; 0x3000]);
         let queue = rig.ring.active(0, false);
         rig.activate(vec![queue]);
         assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK, "{what}");
@@ -128,29 +88,10 @@ fn a_nested_indirect_table_makes_the_device_need_a_reset_and_a_plain_one_works()
     let mut rig = Rig::new(MODE);
     let table = DATA + 0x10_0000;
     rig.header(HEADER, VIRTIO_BLK_T_IN, 0);
-    rig.ring.put_desc_at(
-        table,
-        0,
-        Desc {
-            flags: NEXT,
-            next: 1,
-            ..readable(HEADER, 16)
-        },
-    );
-    rig.ring.put_desc_at(
-        table,
-        1,
-        Desc {
-            flags: NEXT | WRITE,
-            next: 2,
-            ..readable(DATA, 512)
-        },
-    );
+    rig.ring.put_desc_at(table, 0, readable(HEADER, 16).then(1));
+    rig.ring.put_desc_at(table, 1, writable(DATA, 512).then(2));
     rig.ring.put_desc_at(table, 2, writable(STATUS, 1));
-    let indirect = Desc {
-        flags: INDIRECT,
-        ..readable(table, 48)
-    };
+    let indirect = indirect(table, 48);
     rig.ring.post(&[indirect]);
     rig.ring.kick();
     assert_eq!(rig.ring.wait_used(), (0, 513));
@@ -163,9 +104,7 @@ fn a_nested_indirect_table_makes_the_device_need_a_reset_and_a_plain_one_works()
 fn header_and_status_may_lie_in_pieces() {
     let mut rig = Rig::new(MODE);
     rig.header(HEADER, VIRTIO_BLK_T_OUT, 3);
-    rig.memory
-        .write_slice(&[9; 512], GuestAddress(HEADER + 16))
-        .unwrap();
+    rig.memory.put(HEADER + 16, &[9; 512]);
     // The header in three pieces, the last one in a buffer with the data, and an empty buffer in
     // between.
     rig.ring.post(&[
@@ -177,20 +116,15 @@ fn header_and_status_may_lie_in_pieces() {
     ]);
     rig.ring.kick();
     assert_eq!(rig.ring.wait_used().1, 1);
-    assert_eq!(rig.memory.read_obj::<u8>(GuestAddress(STATUS)).unwrap(), 0);
+    assert_eq!(rig.memory.value_at::<u8>(STATUS), 0);
     assert_eq!(rig.read(3, 512), (VIRTIO_BLK_S_OK, vec![9; 512]));
     // The status is the last byte of the data buffer.
     rig.header(HEADER, VIRTIO_BLK_T_IN, 3);
-    rig.memory
-        .write_slice(&[0xff; 514], GuestAddress(DATA))
-        .unwrap();
+    rig.memory.put(DATA, &[0xff; 514]);
     rig.ring.post(&[readable(HEADER, 16), writable(DATA, 513)]);
     rig.ring.kick();
     assert_eq!(rig.ring.wait_used().1, 513);
-    let mut seen = [0; 514];
-    rig.memory
-        .read_slice(&mut seen, GuestAddress(DATA))
-        .unwrap();
+    let seen = rig.memory.bytes_at(DATA, 514);
     assert_eq!((seen[511], seen[512], seen[513]), (9, 0, 0xff));
 }
 
@@ -199,12 +133,7 @@ fn the_host_failing_is_an_io_error_and_counted() {
     for mode in modes() {
         let mut rig = Rig::new(mode);
         // Truncate the image of the running device: reads reach its end.
-        File::options()
-            .write(true)
-            .open(&rig.path)
-            .unwrap()
-            .set_len(4096)
-            .unwrap();
+        truncate(&rig.path, 4096);
         let (status, len) = rig.request(VIRTIO_BLK_T_IN, 64, &[writable(DATA, 512)]);
         assert_eq!((status, len), (VIRTIO_BLK_S_IOERR, 1), "{mode:?}");
         assert_eq!(rig.device.counters().io_errors(), 1);

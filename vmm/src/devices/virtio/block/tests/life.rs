@@ -15,9 +15,7 @@ fn what_was_taken_before_a_pause_is_done_and_the_rest_waits() {
                 rig.header(header, VIRTIO_BLK_T_OUT, i * 8);
                 let data = DATA + i * 4096;
                 let value = ((round * 64 + i + 1) as u32).to_le_bytes();
-                rig.memory
-                    .write_slice(&value.repeat(1024), GuestAddress(data))
-                    .unwrap();
+                rig.memory.put(data, &value.repeat(1024));
                 let status = writable(STATUS + i, 1);
                 let chain = [readable(header, 16), readable(data, 4096), status];
                 heads.push(rig.ring.post(&chain));
@@ -141,14 +139,7 @@ fn a_saved_disk_is_restored_and_a_wrong_record_changes_nothing() {
     assert_eq!(cache(&second), 1);
     second.device.restore(&record).unwrap();
     assert_eq!(cache(&second), 0);
-    let mut other = Rig::with(MODE, |config| {
-        File::options()
-            .write(true)
-            .open(&config.path)
-            .unwrap()
-            .set_len((1 << 20) - 4096)
-            .unwrap();
-    });
+    let mut other = Rig::with(MODE, |config| truncate(&config.path, (1 << 20) - 4096));
     other.device.quiesce();
     let error = other.device.restore(&record).unwrap_err();
     let source = std::error::Error::source(&error).unwrap().to_string();
@@ -162,12 +153,7 @@ fn a_saved_disk_is_restored_and_a_wrong_record_changes_nothing() {
 fn activation_without_its_queue_is_refused() {
     let mut rig = Rig::new(MODE);
     rig.device.quiesce();
-    let activation = Activation {
-        memory: rig.memory.clone(),
-        features: 0,
-        queues: vec![],
-        interrupt: rig.interrupt.clone(),
-    };
+    let activation = rig.interrupt.activation(&rig.memory, 0, vec![]);
     assert!(rig.device.activate(activation).is_err());
     assert!(rig.device.quiesce().is_empty());
 }
@@ -193,9 +179,7 @@ fn a_disk_behind_its_fence_begins_nothing_and_can_be_stopped() {
     for mode in modes() {
         let mut rig = Rig::new(mode);
         let fence = Arc::new(Fence::default());
-        let queues = rig.device.quiesce();
-        rig.device.fence_by(fence.clone());
-        rig.activate(queues);
+        rig.restart(|device| device.fence_by(fence.clone()));
         fence.set(Some(Duration::ZERO));
         let opened = Arc::new(AtomicBool::new(false));
         let opener = {

@@ -24,7 +24,7 @@ pub(super) struct Remote {
     tickets: AtomicU64,
     pub(super) synced: AtomicU64,
     pub(super) flushed: AtomicU64,
-    pub(super) event: OwnedFd,
+    event: OwnedFd,
     background_error: Mutex<Option<io::Error>>,
     pub(super) has_lost_writes: AtomicBool,
     /// Whether there is no other replica.
@@ -147,6 +147,10 @@ impl Remote {
 
     fn set_route(&self, route: DiskRoute) {
         *self.route.lock().unwrap() = route;
+        self.notify();
+    }
+
+    pub(super) fn notify(&self) {
         rustix::io::write(&self.event, &1u64.to_ne_bytes()).unwrap();
     }
 
@@ -160,9 +164,7 @@ impl Remote {
 fn mirrored(mode: Mode) -> (Rig, Arc<Remote>) {
     let remote = Remote::new();
     let mut rig = Rig::new(mode);
-    let queues = rig.device.quiesce();
-    rig.device.set_mirror(Some(remote.clone()));
-    rig.activate(queues);
+    rig.restart(|device| device.set_mirror(Some(remote.clone())));
     (rig, remote)
 }
 
@@ -171,11 +173,8 @@ fn writes_reach_the_mirror_in_pieces_and_discards_as_zeros() {
     let (mut rig, remote) = mirrored(MODE);
     let data = [vec![1; 1024], vec![2; 512]];
     assert_eq!(rig.write(1, &data.concat()), VIRTIO_BLK_S_OK);
-    let list = ranges(&rig, &[(8, 8, 0)]);
-    assert_eq!(
-        rig.request(VIRTIO_BLK_T_DISCARD, 0, &[list]).0,
-        VIRTIO_BLK_S_OK
-    );
+    let status = rig.clear(VIRTIO_BLK_T_DISCARD, &[(8, 8, 0)]);
+    assert_eq!(status, VIRTIO_BLK_S_OK);
     let [first, second] = data;
     assert_eq!(
         *remote.changes.lock().unwrap(),
@@ -199,13 +198,12 @@ fn a_write_that_waits_for_its_mark_delays_no_other_request_and_no_pause() {
     ];
     let head = rig.ring.post(&chain);
     assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK);
-    let queues = rig.device.quiesce();
-    rig.activate(queues);
+    rig.restart(|_| ());
     assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
     assert_eq!(remote.changes.lock().unwrap().len(), 1);
 
     remote.prepared.store(u64::MAX, SeqCst);
-    rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+    remote.notify();
     assert_eq!(rig.ring.wait_used().0, head);
     assert_eq!(remote.changes.lock().unwrap()[1].0, 4096..5120);
 }
@@ -215,8 +213,8 @@ fn the_error_of_a_background_sync_fails_the_next_flush() {
     let (mut rig, remote) = mirrored(MODE);
     remote.flushed.store(2, SeqCst);
     *remote.background_error.lock().unwrap() = Some(io::Error::other("lost"));
-    assert_ne!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
-    assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
+    assert_ne!(rig.flush(), VIRTIO_BLK_S_OK);
+    assert_eq!(rig.flush(), VIRTIO_BLK_S_OK);
 }
 
 #[test]
@@ -235,13 +233,12 @@ fn a_flush_waits_for_the_replicas_but_reads_and_a_pause_do_not() {
         until("the file is synced", || remote.synced.load(SeqCst) == 1);
         assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
 
-        let queues = rig.device.quiesce();
-        rig.activate(queues);
+        rig.restart(|_| ());
         rig.ring.kick();
         until("the flush is repeated", || remote.synced.load(SeqCst) == 2);
         assert!(rig.ring.pop_used().is_none(), "{mode:?}");
         remote.flushed.store(2, SeqCst);
-        rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+        remote.notify();
         assert_eq!(rig.ring.wait_used().0, head, "{mode:?}");
     }
 }
@@ -264,7 +261,7 @@ fn flushes_that_wait_for_the_replicas_return_to_their_own_queues() {
     until("they are repeated", || remote.tickets.load(SeqCst) == 6);
     assert!(rings.iter().all(|ring| ring.used_index() == 0));
     remote.flushed.store(6, SeqCst);
-    rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+    remote.notify();
     until("one event completes all", || {
         rings.iter().map(TestRing::used_index).eq(0..3)
     });
@@ -286,8 +283,8 @@ fn without_flushes_a_sync_error_fails_the_next_write_also_after_a_discard() {
             *remote.background_error.lock().unwrap() =
                 Some(io::Error::from_raw_os_error(libc::ENOSPC));
             if let Some(kind) = before {
-                let list = ranges(&rig, &[(8, 8, 0)]);
-                assert_eq!(rig.request(kind, 0, &[list]).0, VIRTIO_BLK_S_IOERR);
+                let status = rig.clear(kind, &[(8, 8, 0)]);
+                assert_eq!(status, VIRTIO_BLK_S_IOERR);
             }
             assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_IOERR, "{before:?}");
             assert_eq!(rig.write(0, &[1; 512]), VIRTIO_BLK_S_OK);
@@ -321,7 +318,7 @@ fn the_guest_gets_the_error_that_a_flush_for_the_host_has_taken() {
         assert!(remote.has_lost_writes.load(SeqCst));
         use_file(&rig, &rig.path);
         for expected in [VIRTIO_BLK_S_IOERR, VIRTIO_BLK_S_OK] {
-            assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, expected);
+            assert_eq!(rig.flush(), expected);
         }
     }
 }
@@ -351,12 +348,9 @@ fn a_failed_read_is_repeated_through_the_mirror_also_after_a_pause() {
     *remote.content.lock().unwrap() = Some(content.clone());
     rig.activate(queues);
     assert_eq!(rig.ring.wait_used(), (head, 2561));
-    let status: u8 = rig.memory.read_obj(GuestAddress(STATUS)).unwrap();
+    let status: u8 = rig.memory.value_at(STATUS);
     assert_eq!(u32::from(status), VIRTIO_BLK_S_OK);
-    let mut seen = vec![0; 2560];
-    rig.memory
-        .read_slice(&mut seen, GuestAddress(DATA))
-        .unwrap();
+    let seen = rig.memory.bytes_at(DATA, 2560);
     assert_eq!(seen, [&content[2048..], &content[512..2048]].concat());
     assert_eq!(remote.failures.load(SeqCst), 0);
 
@@ -398,17 +392,9 @@ fn stuck_requests_continue_on_the_other_replica_and_their_late_end_changes_nothi
     assert_eq!(rig.ring.wait_used(), (flush, 1));
 
     remote.run_stuck();
-    let mut seen = [0; 512];
-    rig.memory
-        .read_slice(&mut seen, GuestAddress(DATA))
-        .unwrap();
+    let seen = rig.memory.bytes_at(DATA, 512);
     assert_eq!(seen, [7; 512]);
-    assert_eq!(
-        rig.memory
-            .read_obj::<[u8; 2]>(GuestAddress(STATUS))
-            .unwrap(),
-        [0, 0]
-    );
+    assert_eq!(rig.memory.value_at::<[u8; 2]>(STATUS), [0, 0]);
 }
 
 #[test]
@@ -418,9 +404,7 @@ fn a_slow_write_and_its_flush_continue_across_checkpoints_and_a_takeover_repeats
         ..MODE
     });
     let data = [[1; 1024], [2; 1024], [3; 1024]].concat();
-    rig.memory
-        .write_slice(&data, GuestAddress(DATA + 8192))
-        .unwrap();
+    rig.memory.put(DATA + 8192, &data);
     rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 0);
     remote.accepted.store(0, SeqCst);
     let head = rig.ring.post(&[

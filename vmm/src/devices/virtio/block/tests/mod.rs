@@ -1,7 +1,7 @@
 //! Tests of the disk through a ring: against a model, and with drivers that violate the rules.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,10 +15,11 @@ use vm_memory::{Bytes, GuestAddress};
 use super::*;
 use crate::devices::Pause;
 use crate::devices::virtio::testing::*;
-use crate::devices::virtio::{Activation, ActiveQueue, VirtioDevice};
+use crate::devices::virtio::{ActiveQueue, VirtioDevice};
 use crate::fence::Fence;
 use crate::memory::GuestMemory;
 use crate::opened::OpenedFiles;
+use crate::testing::TestMemory;
 
 mod buses;
 mod chains;
@@ -129,20 +130,24 @@ impl Rig {
     }
 
     fn activate(&mut self, queues: Vec<ActiveQueue>) {
-        let activation = Activation {
-            memory: self.memory.clone(),
-            features: self.mode.features,
-            queues,
-            interrupt: self.interrupt.clone(),
-        };
+        let activation = self
+            .interrupt
+            .activation(&self.memory, self.mode.features, queues);
         self.device.activate(activation).unwrap();
+    }
+
+    /// Applies `change` during a pause.
+    fn restart(&mut self, change: impl FnOnce(&mut Block)) {
+        let queues = self.device.quiesce();
+        change(&mut self.device);
+        self.activate(queues);
     }
 
     fn header(&self, at: u64, kind: u32, sector: u64) {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&kind.to_le_bytes());
         header[8..].copy_from_slice(&sector.to_le_bytes());
-        self.memory.write_slice(&header, GuestAddress(at)).unwrap();
+        self.memory.put(at, &header);
     }
 
     /// Sends one request with the given data buffers and waits for its status and used length.
@@ -156,12 +161,12 @@ impl Rig {
         self.ring.kick();
         let (used, len) = self.ring.wait_used();
         assert_eq!(used, head);
-        let status: u8 = self.memory.read_obj(GuestAddress(STATUS)).unwrap();
+        let status: u8 = self.memory.value_at(STATUS);
         (status.into(), len)
     }
 
     fn write(&mut self, sector: u64, bytes: &[u8]) -> u32 {
-        self.memory.write_slice(bytes, GuestAddress(DATA)).unwrap();
+        self.memory.put(DATA, bytes);
         let data = [readable(DATA, bytes.len() as u32)];
         self.request(VIRTIO_BLK_T_OUT, sector, &data).0
     }
@@ -169,11 +174,18 @@ impl Rig {
     fn read(&mut self, sector: u64, bytes: usize) -> (u32, Vec<u8>) {
         let data = [writable(DATA, bytes as u32)];
         let (status, _) = self.request(VIRTIO_BLK_T_IN, sector, &data);
-        let mut seen = vec![0; bytes];
-        self.memory
-            .read_slice(&mut seen, GuestAddress(DATA))
-            .unwrap();
+        let seen = self.memory.bytes_at(DATA, bytes);
         (status, seen)
+    }
+
+    fn flush(&mut self) -> u32 {
+        self.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0
+    }
+
+    /// Discards or zeroes ranges, given as first sector, sectors and flags.
+    fn clear(&mut self, kind: u32, list: &[(u64, u32, u32)]) -> u32 {
+        let list = ranges(self, list);
+        self.request(kind, 0, &[list]).0
     }
 
     /// Sends one raw chain and waits until the device reports a violation by the driver.
@@ -195,6 +207,11 @@ fn ranges(rig: &Rig, list: &[(u64, u32, u32)]) -> Desc {
         bytes.extend(sectors.to_le_bytes());
         bytes.extend(flags.to_le_bytes());
     }
-    rig.memory.write_slice(&bytes, GuestAddress(DATA)).unwrap();
+    rig.memory.put(DATA, &bytes);
     readable(DATA, bytes.len() as u32)
+}
+
+fn truncate(path: &Path, bytes: u64) {
+    let file = File::options().write(true).open(path).unwrap();
+    file.set_len(bytes).unwrap();
 }

@@ -38,12 +38,7 @@ fn filled(counts: [u16; 2]) -> (Vec<TestRing>, Queues) {
             ring.post(&[writable(STATUS, 1)]);
         }
     }
-    let activation = Activation {
-        memory,
-        features: 0,
-        queues,
-        interrupt: Arc::new(Recorder::default()),
-    };
+    let activation = Arc::<Recorder>::default().activation(&memory, 0, queues);
     (rings, Queues::new(activation))
 }
 
@@ -73,7 +68,7 @@ fn writes_on_all_queues_complete_exactly_once_across_a_pause() {
             let (header, data) = (SEAM + sector * 16, DATA + sector * 512);
             let bytes = (sector + 1).to_le_bytes().repeat(64);
             rig.header(header, VIRTIO_BLK_T_OUT, sector);
-            rig.memory.write_slice(&bytes, GuestAddress(data)).unwrap();
+            rig.memory.put(data, &bytes);
             let chain = [
                 readable(header, 16),
                 readable(data, 512),

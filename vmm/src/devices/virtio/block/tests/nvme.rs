@@ -8,35 +8,28 @@ use super::buses::{Driver, Host, Io, seeded, wait_for};
 use super::*;
 use crate::devices::pci::{IntxLines, PciFunction, Socket};
 use crate::devices::virtio::mock::TestMsi;
-use crate::interrupt::{InterruptError, LevelLine};
 use crate::memory::layout::Platform;
+use crate::testing::TestLevel;
 
 const ENTRIES: u64 = 4;
 const CC: u64 = 0x14;
 const CSTS: u64 = 0x1c;
 
-#[derive(Default)]
-struct Line(AtomicBool);
-
-impl LevelLine for Line {
-    fn set_level(&self, level: bool) -> Result<(), InterruptError> {
-        self.0.store(level, Ordering::SeqCst);
-        Ok(())
-    }
-}
-
 /// Has the admin queues and one pair of I/O queues. Each is in the page of [`RING`] that has the number of its doorbell.
 pub(super) struct NvmeDriver<'a> {
     host: &'a Host,
     nvme: Arc<Nvme>,
-    line: Arc<Line>,
+    line: Arc<TestLevel>,
     /// How many entries the driver has processed, by doorbell.
     counts: [u64; 4],
     has_shadow: bool,
 }
 
-fn controller(host: &Host) -> (Arc<Nvme>, Arc<Line>) {
-    let (mut socket, line) = (Socket::new(1, Platform::Direct), Arc::<Line>::default());
+fn controller(host: &Host) -> (Arc<Nvme>, Arc<TestLevel>) {
+    let (mut socket, line) = (
+        Socket::new(1, Platform::Direct),
+        Arc::<TestLevel>::default(),
+    );
     socket.pin = IntxLines::new(|_| line.clone()).pin(1);
     let nvme = Nvme::new(
         socket,
@@ -151,7 +144,7 @@ impl<'a> NvmeDriver<'a> {
     }
 
     fn is_asserted(&self) -> bool {
-        self.line.0.load(Ordering::SeqCst)
+        self.line.is_asserted()
     }
 }
 

@@ -87,8 +87,7 @@ proptest! {
                     let from = (sector * 512) as usize;
                     if let Some(expected) = model.get(from..from + len as usize) {
                         prop_assert_eq!((status, used), (VIRTIO_BLK_S_OK, len + 1));
-                        let mut seen = vec![0; len as usize];
-                        rig.memory.read_slice(&mut seen, GuestAddress(base)).unwrap();
+                        let seen = rig.memory.bytes_at(base, len as usize);
                         prop_assert!(seen == expected);
                     } else {
                         prop_assert_eq!(status, VIRTIO_BLK_S_IOERR);
@@ -97,7 +96,7 @@ proptest! {
                 Step::Write { sector, cuts, seed } => {
                     let len = cuts.iter().sum::<u32>() as usize;
                     let bytes: Vec<u8> = (0..len).map(|i| (i as u8).wrapping_mul(31) ^ seed).collect();
-                    rig.memory.write_slice(&bytes, GuestAddress(base)).unwrap();
+                    rig.memory.put(base, &bytes);
                     let data = buffers(&cuts, base, readable);
                     let (status, used) = rig.request(VIRTIO_BLK_T_OUT, sector, &data);
                     let from = (sector * 512) as usize;
@@ -120,11 +119,10 @@ proptest! {
                     }
                 }
                 Step::Flush => {
-                    prop_assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
+                    prop_assert_eq!(rig.flush(), VIRTIO_BLK_S_OK);
                 }
                 Step::Pause => {
-                    let queues = rig.device.quiesce();
-                    rig.activate(queues);
+                    rig.restart(|_| ());
                 }
             }
         }

@@ -11,9 +11,7 @@ const BLOCK: u64 = 4096;
 
 fn limited(limiter: &Arc<RateLimiter>) -> Rig {
     let mut rig = Rig::new(MODE);
-    let queues = rig.device.quiesce();
-    rig.device.limit_by(limiter);
-    rig.activate(queues);
+    rig.restart(|device| device.limit_by(limiter));
     rig
 }
 
@@ -23,7 +21,7 @@ fn post_writes(rig: &mut Rig, count: u64) {
         let (header, data) = (HEADER + i * 32, DATA + i * BLOCK);
         rig.header(header, VIRTIO_BLK_T_OUT, i * BLOCK / 512);
         let bytes = [i as u8 + 1; BLOCK as usize];
-        rig.memory.write_slice(&bytes, GuestAddress(data)).unwrap();
+        rig.memory.put(data, &bytes);
         let (data, status) = (readable(data, BLOCK as u32), writable(STATUS + i, 1));
         rig.ring.post(&[readable(header, 16), data, status]);
     }

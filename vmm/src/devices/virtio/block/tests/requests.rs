@@ -17,9 +17,7 @@ fn data_survives_a_write_a_flush_and_a_read_in_every_mode() {
             data,
             "{mode:?}"
         );
-        rig.memory
-            .write_slice(&[0; 8192], GuestAddress(DATA))
-            .unwrap();
+        rig.memory.put(DATA, &[0; 8192]);
         assert_eq!(rig.read(5, 8192), (VIRTIO_BLK_S_OK, data), "{mode:?}");
         let counters = rig.device.counters();
         assert_eq!((counters.reads(), counters.read_bytes()), (1, 8192));
@@ -68,7 +66,7 @@ fn a_disk_in_memory_works_though_its_filesystem_may_lack_what_others_have() {
         let mut rig = Rig::with(mode, |config| config.path = path.clone());
         let data = vec![0x5a; 1 << 20];
         assert_eq!(rig.write(0, &data), VIRTIO_BLK_S_OK);
-        assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
+        assert_eq!(rig.flush(), VIRTIO_BLK_S_OK);
         for unmap in [0, 1] {
             let list = ranges(&rig, &[(8 + u64::from(unmap) * 8, 8, unmap)]);
             let answer = rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &[list]);
@@ -94,11 +92,8 @@ fn space_is_given_back_only_where_the_configuration_allows_it() {
         File::open(&rig.path).unwrap().sync_all().unwrap();
         let blocks = |rig: &Rig| std::fs::metadata(&rig.path).unwrap().blocks();
         let before = blocks(&rig);
-        let list = ranges(&rig, &[(0, 1024, 1)]);
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &[list]).0,
-            VIRTIO_BLK_S_OK
-        );
+        let status = rig.clear(VIRTIO_BLK_T_WRITE_ZEROES, &[(0, 1024, 1)]);
+        assert_eq!(status, VIRTIO_BLK_S_OK);
         assert_eq!(blocks(&rig) < before, discard);
     }
 }
@@ -106,12 +101,10 @@ fn space_is_given_back_only_where_the_configuration_allows_it() {
 #[test]
 fn the_serial_number_is_the_id() {
     let mut rig = Rig::new(MODE);
-    rig.memory
-        .write_slice(&[0xaa; 32], GuestAddress(DATA))
-        .unwrap();
+    rig.memory.put(DATA, &[0xaa; 32]);
     let answer = rig.request(VIRTIO_BLK_T_GET_ID, 0, &[writable(DATA, 20)]);
     assert_eq!(answer, (VIRTIO_BLK_S_OK, 21));
-    let serial: [u8; 21] = rig.memory.read_obj(GuestAddress(DATA)).unwrap();
+    let serial: [u8; 21] = rig.memory.value_at(DATA);
     let mut expected = [0; 21];
     expected[..3].copy_from_slice(b"vda");
     expected[20] = 0xaa;
@@ -175,7 +168,7 @@ fn a_read_only_disk_refuses_every_change() {
         assert_eq!(rig.request(kind, 0, &[list]).0, VIRTIO_BLK_S_IOERR);
     }
     assert_eq!(rig.read(0, 512), (VIRTIO_BLK_S_OK, vec![0; 512]));
-    assert_eq!(rig.request(VIRTIO_BLK_T_FLUSH, 0, &[]).0, VIRTIO_BLK_S_OK);
+    assert_eq!(rig.flush(), VIRTIO_BLK_S_OK);
 }
 
 #[test]
@@ -205,22 +198,13 @@ fn discard_and_write_zeroes_clear_their_ranges_only() {
         std::fs::write(&rig.path, vec![7; (SECTORS * 512) as usize]).unwrap();
         File::open(&rig.path).unwrap().sync_all().unwrap();
         let blocks = std::fs::metadata(&rig.path).unwrap().blocks();
-        let list = ranges(&rig, &[(8, 64, 0), (1024, 512, 0)]);
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_DISCARD, 0, &[list]).0,
-            VIRTIO_BLK_S_OK
-        );
+        let status = rig.clear(VIRTIO_BLK_T_DISCARD, &[(8, 64, 0), (1024, 512, 0)]);
+        assert_eq!(status, VIRTIO_BLK_S_OK);
         assert!(std::fs::metadata(&rig.path).unwrap().blocks() < blocks);
-        let list = ranges(&rig, &[(100, 3, 1)]);
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &[list]).0,
-            VIRTIO_BLK_S_OK
-        );
-        let list = ranges(&rig, &[(110, 5, 0)]);
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &[list]).0,
-            VIRTIO_BLK_S_OK
-        );
+        let status = rig.clear(VIRTIO_BLK_T_WRITE_ZEROES, &[(100, 3, 1)]);
+        assert_eq!(status, VIRTIO_BLK_S_OK);
+        let status = rig.clear(VIRTIO_BLK_T_WRITE_ZEROES, &[(110, 5, 0)]);
+        assert_eq!(status, VIRTIO_BLK_S_OK);
         let (status, seen) = rig.read(0, SECTORS as usize * 512);
         assert_eq!(status, VIRTIO_BLK_S_OK);
         for (sector, bytes) in seen.chunks(512).enumerate() {
@@ -247,17 +231,9 @@ fn hostile_range_lists_are_refused() {
         (vec![(0, 8, 2)], unsupported, unsupported),
         (vec![(0, 8, 0); 17], ioerr, ioerr),
     ] {
-        let data = [ranges(&rig, &list)];
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_DISCARD, 0, &data).0,
-            discard,
-            "{list:?}"
-        );
-        assert_eq!(
-            rig.request(VIRTIO_BLK_T_WRITE_ZEROES, 0, &data).0,
-            zeroes,
-            "{list:?}"
-        );
+        assert_eq!(rig.clear(VIRTIO_BLK_T_DISCARD, &list), discard, "{list:?}");
+        let status = rig.clear(VIRTIO_BLK_T_WRITE_ZEROES, &list);
+        assert_eq!(status, zeroes, "{list:?}");
     }
     for len in [0, 1, 15, 17] {
         let data = [readable(DATA, len)];
@@ -273,8 +249,7 @@ fn a_short_transfer_is_continued_without_another_notification() {
         let mut rig = Rig::new(mode);
         assert_eq!(rig.write(0, &[7; 8192]), VIRTIO_BLK_S_OK);
         // The kernel reads half of the request. Only the attempt to read the rest finds the end of the file.
-        let file = File::options().write(true).open(&rig.path).unwrap();
-        file.set_len(4096).unwrap();
+        truncate(&rig.path, 4096);
         // Repeated, because a late notification can hide the stall.
         for _ in 0..4 {
             assert_eq!(rig.read(0, 8192).0, VIRTIO_BLK_S_IOERR, "{mode:?}");

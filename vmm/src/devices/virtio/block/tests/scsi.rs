@@ -33,12 +33,8 @@ impl<'a> ScsiDriver<'a> {
     }
 
     fn activate(&mut self, queues: Vec<ActiveQueue>) {
-        let activation = Activation {
-            memory: self.host.memory.clone(),
-            features: self.disk.features(),
-            queues,
-            interrupt: self.interrupt.clone(),
-        };
+        let (memory, features) = (&self.host.memory, self.disk.features());
+        let activation = self.interrupt.activation(memory, features, queues);
         self.disk.activate(activation).unwrap();
         self.rings[2].kick();
     }

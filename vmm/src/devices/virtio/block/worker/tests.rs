@@ -1,13 +1,12 @@
 //! How the worker completes requests.
 
 use virtio_bindings::bindings::virtio_blk::{VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_FLUSH};
-use virtio_queue::QueueT;
+use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 
 use std::sync::atomic::Ordering;
 
 use super::*;
-use crate::devices::virtio::Activation;
 use crate::devices::virtio::block::config::BlockConfig;
 use crate::devices::virtio::block::virtio_blk::VirtioBlk;
 use crate::devices::virtio::testing::{Recorder, TestRing, readable, writable};
@@ -42,13 +41,7 @@ fn worker_with(
         TestRing::new(&memory, 0, 16).active(0, false),
         TestRing::new(&memory, 0x4000, 16).active(1, false),
     ];
-    let interrupt = Arc::new(Recorder::default());
-    let activation = Activation {
-        memory: memory.clone(),
-        features,
-        queues,
-        interrupt,
-    };
+    let activation = Arc::<Recorder>::default().activation(&memory, features, queues);
     let frontend = Box::new(VirtioBlk::new(shared.clone(), activation));
     let worker = BlockWorker::new(shared, frontend, memory.clone(), false);
     (worker, memory)
@@ -70,6 +63,19 @@ fn durable(kind: Kind, bytes: u64, origin: Origin) -> Pending {
     }
 }
 
+fn with_status(status: GuestAddress) -> Origin {
+    Origin {
+        status,
+        ..Origin::default()
+    }
+}
+
+/// The heads of the chains that the next worker would take.
+fn available(queue: &mut Queue, memory: &GuestMemory) -> Vec<u16> {
+    let mut chain = Chain::default();
+    std::iter::from_fn(|| chain.pop(queue, memory).unwrap().then_some(chain.head)).collect()
+}
+
 #[test]
 fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_discard_is_none() {
     let dir = tempfile::tempdir().unwrap();
@@ -83,14 +89,7 @@ fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_d
         (Kind::Discard, libc::EOPNOTSUPP, Status::Unsupported, 4, 2),
         (Kind::Read, libc::EOPNOTSUPP, Status::IoError, 5, 2),
     ] {
-        let pending = durable(
-            kind,
-            512,
-            Origin {
-                status,
-                ..Origin::default()
-            },
-        );
+        let pending = durable(kind, 512, with_status(status));
         let failed = Err(io::Error::from_raw_os_error(errno));
         worker.conclude(&pending, failed).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
@@ -143,12 +142,8 @@ fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() 
     assert!(!fence.is_stalled());
     assert_eq!(counters.space_waits_ended(), 1);
     assert_eq!(queue.next_used(), 2);
-    let mut chain = Chain::default();
-    let left = std::iter::from_fn(|| {
-        let found = chain.pop(&mut queue, &memory).unwrap();
-        found.then_some(chain.head)
-    });
-    assert_eq!(left.collect::<Vec<_>>(), [heads[0], heads[2], heads[4]]);
+    let left = available(&mut queue, &memory);
+    assert_eq!(left, [heads[0], heads[2], heads[4]]);
 }
 
 #[test]
@@ -186,14 +181,7 @@ fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
         .store(true, Ordering::Relaxed);
     let status = GuestAddress(0x8000);
     for expected in [Status::IoError, Status::Ok] {
-        let pending = durable(
-            Kind::Flush,
-            0,
-            Origin {
-                status,
-                ..Origin::default()
-            },
-        );
+        let pending = durable(Kind::Flush, 0, with_status(status));
         worker.conclude(&pending, Ok(())).unwrap();
         assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
     }
@@ -232,10 +220,5 @@ fn an_error_of_a_shared_disk_is_retried_unless_it_is_of_a_flush_or_the_guests_ow
     // The target of a migration finds them in the ring.
     let mut queues = worker.finish::<VirtioBlk>().queues.into_active();
     assert_eq!(counters.stall_time(), Duration::ZERO);
-    let mut chain = Chain::default();
-    let left = std::iter::from_fn(|| {
-        let found = chain.pop(&mut queues[1].queue, &memory).unwrap();
-        found.then_some(chain.head)
-    });
-    assert_eq!(left.collect::<Vec<_>>(), retried);
+    assert_eq!(available(&mut queues[1].queue, &memory), retried);
 }

@@ -23,13 +23,6 @@ fn expected() -> Vec<u8> {
     packet
 }
 
-fn nothing_comes(far: &UnixDatagram) {
-    far.set_nonblocking(true).unwrap();
-    let error = far.recv(&mut [0; 100]).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-    far.set_nonblocking(false).unwrap();
-}
-
 #[test]
 fn the_card_announces_its_address_whatever_the_driver_can() {
     for features in [MERGEABLE, OLD_DRIVER, 0] {
@@ -53,14 +46,14 @@ fn nobody_is_announced_who_would_not_answer() {
     let queues = rig.device.quiesce();
     handle.announce();
     assert!(!handle.is_active());
-    nothing_comes(&far);
+    assert_silent(&far);
     rig.activate(queues);
     handle.announce();
     assert_eq!(received(&far), expected());
     // A card that was dropped sends no announcement, and its handle does not keep the tap open.
     drop(rig);
     handle.announce();
-    nothing_comes(&far);
+    assert_silent(&far);
     until("the tap is closed", || {
         let sent = far.send(&[0; 60]);
         sent.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
@@ -125,9 +118,7 @@ fn answers_that_nobody_asked_for_or_that_come_in_floods_change_nothing() {
     }
     // As many answers at once as the queue holds, repeatedly, while the card requests an
     // announcement.
-    rig.memory
-        .write_slice(&[ACK.0 as u8, ACK.1 as u8], GuestAddress(COMMAND))
-        .unwrap();
+    rig.memory.put(COMMAND, &[ACK.0 as u8, ACK.1 as u8]);
     for _ in 0..50 {
         rig.device.handle().announce();
         for _ in 0..32 {
@@ -155,7 +146,7 @@ fn an_announcer_makes_five_rounds_and_none_after_it_is_dropped() {
     // The driver responds only now: a late response would merge two rounds into one request.
     assert_eq!((rig.status(), rig.interrupt.config_count()), (3, 1));
     assert_eq!(rig.command(ACK.0, ACK.1, &[]), VIRTIO_NET_OK as u8);
-    nothing_comes(&far);
+    assert_silent(&far);
     // A second announcer that is stopped at once has made only its first round.
     let before = Instant::now();
     drop(Announcer::start(vec![handle.clone()], Duration::ZERO).unwrap());
@@ -185,8 +176,7 @@ fn the_first_frame_is_the_guests_own_and_each_activation_has_one() {
     assert!((before..=Instant::now()).contains(&first));
     rig.send(&packet(&frame(60, 1)));
     assert_eq!(handle.first_frame(), Some(first));
-    let queues = rig.device.quiesce();
-    rig.activate(queues);
+    rig.restart();
     assert_eq!(handle.first_frame(), None);
     rig.send(&packet(&frame(60, 2)));
     assert!(handle.first_frame().unwrap() > first);
@@ -204,15 +194,15 @@ fn a_bridge_learns_from_the_announcement_where_the_guest_is() {
             let mut lines = shown.lines();
             lines.any(|l| l.starts_with("02:00:00:00:00:07 dev gw0"))
         };
-        if !ip(&["link", "add", "br0", "type", "bridge"]) {
+        if !ip("link add br0 type bridge") {
             return godwit_testkit::skipped!("no bridges");
         }
         if Command::new("bridge").arg("fdb").output().is_err() {
             return godwit_testkit::skipped!("no working `bridge` command");
         }
         let rig = Rig::new(Net::open(&tap_config("gw0", 1)).unwrap(), MERGEABLE);
-        assert!(ip(&["link", "set", "gw0", "master", "br0", "up"]));
-        assert!(ip(&["link", "set", "br0", "up"]));
+        assert!(ip("link set gw0 master br0 up"));
+        assert!(ip("link set br0 up"));
         assert!(!learnt());
         // The port takes a moment before it learns, which is why there are several rounds.
         let _announcer = Announcer::start(vec![rig.device.handle()], Duration::ZERO).unwrap();

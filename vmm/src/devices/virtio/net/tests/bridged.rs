@@ -3,22 +3,17 @@
 use super::*;
 use crate::devices::virtio::net::{has_bridge, make_tap, may_make_taps, replug_tap};
 
-fn shown(arguments: &[&str]) -> String {
-    let said = Command::new("ip").args(arguments).output().unwrap();
-    String::from_utf8(said.stdout).unwrap()
-}
-
 #[test]
 fn a_tap_that_is_made_is_a_port_of_its_bridge_for_as_long_as_somebody_has_its_queues() {
     in_private_network(|| {
         assert!(may_make_taps().is_ok());
-        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
-        assert!(ip(&["link", "set", "br0", "mtu", "1400", "up"]));
+        assert!(ip("link add br0 type bridge"));
+        assert!(ip("link set br0 mtu 1400 up"));
         assert!(has_bridge("br0"));
         for queue_pairs in [1, 4] {
             let config = tap_config("gw0", queue_pairs);
             let queues = make_tap(&config, "br0").unwrap();
-            let link = shown(&["-d", "link", "show", "gw0"]);
+            let link = shown("-d link show gw0");
             for part in [
                 "master br0",
                 "mtu 1400",
@@ -33,10 +28,10 @@ fn a_tap_that_is_made_is_a_port_of_its_bridge_for_as_long_as_somebody_has_its_qu
             drop(queues);
             let mut rig = Rig::new(Net::plugged(&config, copies).unwrap(), MERGEABLE);
             rig.send(&packet(&frame(60, 1)));
-            let before = shown(&["link", "show", "master", "br0"]);
+            let before = shown("link show master br0");
             assert!(before.contains("gw0"), "{before}");
             drop(rig);
-            let after = shown(&["link", "show", "master", "br0"]);
+            let after = shown("link show master br0");
             assert_eq!(after, "", "the tap is still there");
         }
     });
@@ -46,13 +41,11 @@ fn a_tap_that_is_made_is_a_port_of_its_bridge_for_as_long_as_somebody_has_its_qu
 fn taps_do_not_change_the_mac_address_of_a_bridge() {
     in_private_network(|| {
         let mac = "fc:ff:00:00:00:01";
-        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
-        assert!(ip(&["tuntap", "add", "uplink", "mode", "tap"]));
-        assert!(ip(&[
-            "link", "set", "uplink", "address", mac, "master", "br0"
-        ]));
+        assert!(ip("link add br0 type bridge"));
+        assert!(ip("tuntap add uplink mode tap"));
+        assert!(ip(&format!("link set uplink address {mac} master br0")));
         let _taps = ["gw0", "gw1"].map(|tap| make_tap(&tap_config(tap, 1), "br0").unwrap());
-        let bridge = shown(&["link", "show", "br0"]);
+        let bridge = shown("link show br0");
         assert!(bridge.contains(mac), "{bridge}");
     });
 }
@@ -60,21 +53,21 @@ fn taps_do_not_change_the_mac_address_of_a_bridge() {
 #[test]
 fn a_bridge_that_was_made_anew_gets_its_port_back_and_no_other_bridge_does() {
     in_private_network(|| {
-        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
+        assert!(ip("link add br0 type bridge"));
         let _queues = make_tap(&tap_config("gw0", 1), "br0").unwrap();
         assert!(!replug_tap("gw0", "br0").unwrap(), "it is there");
-        assert!(ip(&["link", "delete", "br0"]));
+        assert!(ip("link delete br0"));
         assert!(!replug_tap("gw0", "br0").unwrap(), "there is no bridge");
         for name in ["br0", "br1"] {
-            assert!(ip(&["link", "add", name, "type", "bridge"]));
-            assert!(ip(&["link", "set", name, "mtu", "9000", "up"]));
+            assert!(ip(&format!("link add {name} type bridge")));
+            assert!(ip(&format!("link set {name} mtu 9000 up")));
         }
         assert!(replug_tap("gw0", "br0").unwrap());
-        let link = shown(&["-d", "link", "show", "gw0"]);
+        let link = shown("-d link show gw0");
         for part in ["master br0", "mtu 9000", "state forwarding"] {
             assert!(link.contains(part), "{part}: {link}");
         }
-        let bridge = shown(&["link", "show", "br0"]);
+        let bridge = shown("link show br0");
         assert!(bridge.contains("mtu 9000"), "{bridge}");
         assert!(!replug_tap("gw0", "br1").unwrap(), "it is elsewhere");
         assert!(!replug_tap("gw1", "br0").unwrap(), "there is no tap");
@@ -85,7 +78,7 @@ fn a_bridge_that_was_made_anew_gets_its_port_back_and_no_other_bridge_does() {
 #[test]
 fn queues_serve_the_next_card_when_the_one_before_came_to_nothing() {
     in_private_network(|| {
-        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
+        assert!(ip("link add br0 type bridge"));
         let config = tap_config("gw0", 2);
         let queues = make_tap(&config, "br0").unwrap();
         for _ in 0..3 {
@@ -111,13 +104,13 @@ fn a_tap_is_not_made_without_a_bridge_or_in_place_of_another_interface() {
         assert!(matches!(error, NetError::NoBridge(_)), "{error}");
         let error = made("gw0", "lo").unwrap_err();
         assert!(matches!(error, NetError::NotBridge(_)), "{error}");
-        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
-        assert!(ip(&["tuntap", "add", "gw0", "mode", "tap"]));
+        assert!(ip("link add br0 type bridge"));
+        assert!(ip("tuntap add gw0 mode tap"));
         let error = made("gw0", "br0").unwrap_err();
         assert!(matches!(error, NetError::Taken(_)), "{error}");
         let error = made("gw%d", "br0").unwrap_err();
         assert!(matches!(error, NetError::Name { .. }), "{error}");
-        let links = shown(&["link", "show", "master", "br0"]);
+        let links = shown("link show master br0");
         assert_eq!(links, "", "something is left");
     });
 }

@@ -12,15 +12,6 @@ fn hold(rig: &Rig) -> Arc<OutputGate> {
     gate
 }
 
-fn assert_silent(far: &UnixDatagram) {
-    far.set_nonblocking(true).unwrap();
-    assert_eq!(
-        far.recv(&mut [0]).unwrap_err().kind(),
-        io::ErrorKind::WouldBlock
-    );
-    far.set_nonblocking(false).unwrap();
-}
-
 #[test]
 fn frames_and_announcements_wait_for_their_release() {
     let (mut rig, far) = Rig::stand_in(MERGEABLE);
@@ -57,8 +48,7 @@ fn a_full_gate_leaves_frames_in_the_ring_and_does_not_delay_a_pause() {
     }
     let head = rig.tx.post(&[readable(SEND, 72)]);
     rig.tx.kick();
-    let queues = rig.device.quiesce();
-    rig.activate(queues);
+    rig.restart();
     stays_true(Duration::from_millis(30), "the frame is held", || {
         rig.tx.pop_used().is_none()
     });
@@ -97,8 +87,7 @@ fn a_tap_is_emptied_and_its_second_queue_is_held_too() {
             socket.send(&frame(1000, 0)).unwrap();
         }
         device.handle().discard_input();
-        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
-        let mut rig = Rig::new_idle(device, memory, MERGEABLE | 1 << VIRTIO_NET_F_MQ);
+        let mut rig = Rig::new_idle(device, MERGEABLE | 1 << VIRTIO_NET_F_MQ);
         let gate = hold(&rig);
         let [tx0, rx1] = [3, 4].map(|slot| TestRing::new(&rig.memory, RX + slot * 0x1_0000, 256));
         let rings = (0..).zip([&rig.rx, &tx0, &rx1, &rig.tx, &rig.control]);

@@ -13,8 +13,7 @@ fn a_queue_that_joins_again_receives_again_and_one_that_left_costs_nothing() {
         };
         let device = Net::open(&config).unwrap();
         let features = MERGEABLE | 1 << VIRTIO_NET_F_MQ;
-        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
-        let mut rig = Rig::new_idle(device, memory, features);
+        let mut rig = Rig::new_idle(device, features);
         let second_at = RX + 3 * 0x1_0000;
         let mut second = TestRing::new(&rig.memory, second_at, 256);
         let second_tx = TestRing::new(&rig.memory, second_at + 0x1_0000, 256);
@@ -30,17 +29,9 @@ fn a_queue_that_joins_again_receives_again_and_one_that_left_costs_nothing() {
             rig.control.active(4, false),
         ];
         rig.activate(queues);
-        assert!(ip(&["addr", "add", "10.99.0.1/24", "dev", "gw0"]));
-        assert!(ip(&["link", "set", "gw0", "up"]));
-        assert!(ip(&[
-            "neigh",
-            "add",
-            "10.99.0.2",
-            "lladdr",
-            "02:00:00:00:00:07",
-            "dev",
-            "gw0"
-        ]));
+        assert!(ip("addr add 10.99.0.1/24 dev gw0"));
+        assert!(ip("link set gw0 up"));
+        assert!(ip("neigh add 10.99.0.2 lladdr 02:00:00:00:00:07 dev gw0"));
         let (class, command) = (VIRTIO_NET_CTRL_MQ, VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET);
         let ok = VIRTIO_NET_OK as u8;
         for _ in 0..3 {
@@ -71,11 +62,10 @@ fn a_card_with_several_queues_uses_as_many_as_the_driver_says() {
         assert_eq!(device.queue_sizes(), [256, 256, 256, 256, 64]);
         let features = MERGEABLE | 1 << VIRTIO_NET_F_MQ;
         assert_eq!(device.features() & features, features);
-        let memory = GuestMemory::from_ranges(&[(GuestAddress(0), MEMORY)]).unwrap();
+        let mut rig = Rig::new_idle(device, features);
         let rings: Vec<TestRing> = (0..5)
-            .map(|i| TestRing::new(&memory, RX + i * 0x1_0000, 64))
+            .map(|i| TestRing::new(&rig.memory, RX + i * 0x1_0000, 64))
             .collect();
-        let mut rig = Rig::new_idle(device, memory, features);
         rig.control = TestRing::new(&rig.memory, RX + 4 * 0x1_0000, 64);
         let mut queues: Vec<_> = (0..4)
             .map(|i| rings[usize::from(i)].active(i, false))

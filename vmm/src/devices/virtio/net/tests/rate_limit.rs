@@ -26,7 +26,7 @@ fn post_both_ways(rig: &mut Rig, far: &UnixDatagram) {
     for i in 0..FRAMES {
         let (packet, at) = (packet(&frame(FRAME_BYTES, i)), SEND + i as u64 * 0x1000);
         far.send(&packet).unwrap();
-        rig.memory.write_slice(&packet, GuestAddress(at)).unwrap();
+        rig.memory.put(at, &packet);
         rig.tx.post(&[readable(at, packet.len() as u32)]);
     }
     rig.tx.kick();

@@ -3,7 +3,7 @@
 use godwit_testkit::until;
 
 use super::taps::ip_frame;
-use super::vhost::VhostRig;
+use super::vhost::with_vhost;
 use super::*;
 
 /// Sends the largest TCP segment in 4 KiB buffers, and expects one identical frame on a second tap.
@@ -11,11 +11,11 @@ fn assert_segment_stays_whole(sender: &mut Rig) {
     let device = Net::open(&tap_config("gw1", 1)).unwrap();
     let mut receiver = Rig::new(device, MERGEABLE | config::OFFLOADS);
     receiver.post_receive(100, 0x1_1000);
-    if !ip(&["link", "add", "br0", "up", "type", "bridge"]) {
+    if !ip("link add br0 up type bridge") {
         return godwit_testkit::skipped!("no bridges");
     }
     for tap in ["gw0", "gw1"] {
-        assert!(ip(&["link", "set", tap, "master", "br0", "up"]));
+        assert!(ip(&format!("link set {tap} master br0 up")));
     }
     // A frame must be shorter than the 64 KiB of an interface's `gso_max_size`.
     let mut tcp = frame(65535 - 34, 1);
@@ -34,10 +34,7 @@ fn assert_segment_stays_whole(sender: &mut Rig) {
         std::thread::sleep(Duration::from_millis(50));
         std::iter::from_fn(|| receiver.rx.pop_used()).any(|(_, len)| len == 12 + 34 + 99)
     });
-    sender
-        .memory
-        .write_slice(&bytes, GuestAddress(SEND))
-        .unwrap();
+    sender.memory.put(SEND, &bytes);
     let parts = (SEND..).step_by(4096).zip(bytes.chunks(4096));
     let chain: Vec<_> = parts
         .map(|(at, part)| readable(at, part.len() as u32))
@@ -47,9 +44,7 @@ fn assert_segment_stays_whole(sender: &mut Rig) {
 
     let mut frames = std::iter::repeat_with(|| receiver.rx.wait_used());
     let (head, len) = frames.find(|(_, len)| *len > 1000).unwrap();
-    let mut seen = vec![0; len as usize];
-    let at = GuestAddress(buffer(head.into()));
-    receiver.memory.read_slice(&mut seen, at).unwrap();
+    let seen = receiver.memory.bytes_at(buffer(head.into()), len as usize);
     assert_eq!(seen.len(), bytes.len());
     assert_eq!((&seen[..2], &seen[4..10]), (&bytes[..2], &bytes[4..10]));
     assert!(seen[12..] == sent);
@@ -65,9 +60,5 @@ fn a_64_kib_tso_frame_passes_the_tap_intact() {
 
 #[test]
 fn a_64_kib_tso_frame_passes_vhost_intact() {
-    in_private_network(|| {
-        if let Some(mut nic) = VhostRig::start() {
-            assert_segment_stays_whole(&mut nic.rig);
-        }
-    });
+    with_vhost(|mut nic| assert_segment_stays_whole(&mut nic.rig));
 }

@@ -18,7 +18,7 @@ fn a_tap_that_is_taken_or_of_another_kind_is_refused_and_let_go_with_the_card() 
         drop(card);
         let error = Net::open(&tap_config("lo", 1)).err().unwrap();
         assert!(matches!(error, NetError::Kind { .. }), "{error}");
-        assert!(ip(&["tuntap", "add", "gw1", "mode", "tap", "multi_queue"]));
+        assert!(ip("tuntap add gw1 mode tap multi_queue"));
         let error = Net::open(&tap_config("gw1", 1)).err().unwrap();
         assert!(matches!(error, NetError::Kind { .. }), "{error}");
         Net::open(&tap_config("gw1", 4)).unwrap();
@@ -39,7 +39,7 @@ pub(super) fn configure_host() {
         "addr add 10.99.0.1/24 dev gw0",
         "neigh add 10.99.0.2 lladdr 02:00:00:00:00:07 dev gw0",
     ] {
-        assert!(ip(&command.split(' ').collect::<Vec<_>>()), "{command}");
+        assert!(ip(command), "{command}");
     }
 }
 
@@ -75,8 +75,8 @@ pub(super) fn ip_frame(to: [u8; 6], protocol: u8, payload: &[u8]) -> Vec<u8> {
 #[test]
 fn a_driver_is_told_the_largest_packet_of_its_network() {
     in_private_network(|| {
-        assert!(ip(&["tuntap", "add", "gw0", "mode", "tap"]));
-        assert!(ip(&["link", "set", "gw0", "mtu", "1450"]));
+        assert!(ip("tuntap add gw0 mode tap"));
+        assert!(ip("link set gw0 mtu 1450"));
         let told = |config: &NetConfig| {
             let card = Net::open(config).unwrap();
             assert!(config::has(card.features(), VIRTIO_NET_F_MTU));
@@ -101,23 +101,11 @@ fn datagrams_pass_a_real_tap_both_ways() {
         let device = Net::open(&tap_config("gw0", 1)).unwrap();
         assert_eq!(device.features() & all, all);
         let mut rig = Rig::new(device, all);
-        assert!(ip(&["addr", "add", "10.99.0.1/24", "dev", "gw0"]));
-        assert!(ip(&["link", "set", "gw0", "mtu", "9000", "up"]));
-        assert!(ip(&[
-            "neigh",
-            "add",
-            "10.99.0.2",
-            "lladdr",
-            "02:00:00:00:00:07",
-            "dev",
-            "gw0"
-        ]));
-        let shown = Command::new("ip")
-            .args(["-o", "link", "show", "gw0"])
-            .output()
-            .unwrap();
-        let shown = String::from_utf8(shown.stdout).unwrap();
-        let address = shown.split("link/ether ").nth(1).unwrap();
+        assert!(ip("addr add 10.99.0.1/24 dev gw0"));
+        assert!(ip("link set gw0 mtu 9000 up"));
+        assert!(ip("neigh add 10.99.0.2 lladdr 02:00:00:00:00:07 dev gw0"));
+        let link = shown("-o link show gw0");
+        let address = link.split("link/ether ").nth(1).unwrap();
         let mut host_mac = [0; 6];
         for (byte, hex) in host_mac.iter_mut().zip(address[..17].split(':')) {
             *byte = u8::from_str_radix(hex, 16).unwrap();

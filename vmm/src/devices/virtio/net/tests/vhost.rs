@@ -18,7 +18,7 @@ pub(super) struct VhostRig {
 
 impl VhostRig {
     /// A NIC that has sent one frame and has switched to vhost-net.
-    pub(super) fn start() -> Option<Self> {
+    fn start() -> Option<Self> {
         let (config, opened) = (tap_config("gw0", 1), OpenedFiles::default());
         VhostFiles::open_in_advance(&config, &opened);
         match VhostFiles::open(&config, &opened) {
@@ -103,12 +103,18 @@ impl VhostRig {
     }
 }
 
+/// Runs `test` with a NIC on vhost-net, or reports that it was skipped.
+pub(super) fn with_vhost(test: fn(VhostRig)) {
+    in_private_network(|| {
+        if let Some(nic) = VhostRig::start() {
+            test(nic);
+        }
+    });
+}
+
 #[test]
 fn switching_under_load_loses_no_frame_and_counts_each_once() {
-    in_private_network(|| {
-        let Some(mut nic) = VhostRig::start() else {
-            return;
-        };
+    with_vhost(|mut nic| {
         let (handle, writers) = (nic.rig.device.handle(), nic.writers.clone());
         let mut rounds = 0;
         std::thread::scope(|scope| {
@@ -135,10 +141,7 @@ fn switching_under_load_loses_no_frame_and_counts_each_once() {
 
 #[test]
 fn writes_are_logged_during_a_suspension() {
-    in_private_network(|| {
-        let Some(mut nic) = VhostRig::start() else {
-            return;
-        };
+    with_vhost(|mut nic| {
         assert!(!nic.receive_is_logged());
         let interrupt = nic.rig.interrupt.clone();
         until("an interrupt", || {
@@ -154,10 +157,7 @@ fn writes_are_logged_during_a_suspension() {
 
 #[test]
 fn the_workers_serve_the_nic_while_a_rate_limit_is_set() {
-    in_private_network(|| {
-        let Some(mut nic) = VhostRig::start() else {
-            return;
-        };
+    with_vhost(|mut nic| {
         nic.limiter.set(1 << 20, 0);
         nic.rig.device.handle().limit_changed();
         until("vhost-net stops", || !nic.uses_vhost());
@@ -172,10 +172,7 @@ fn the_workers_serve_the_nic_while_a_rate_limit_is_set() {
 
 #[test]
 fn a_paused_nic_is_silent_and_resumes_with_the_workers() {
-    in_private_network(|| {
-        let Some(mut nic) = VhostRig::start() else {
-            return;
-        };
+    with_vhost(|mut nic| {
         nic.send(1);
         nic.receive(0..5);
         let queues = nic.rig.device.quiesce();
@@ -198,10 +195,7 @@ fn a_paused_nic_is_silent_and_resumes_with_the_workers() {
 
 #[test]
 fn a_buffer_outside_memory_requires_a_reset() {
-    in_private_network(|| {
-        let Some(mut nic) = VhostRig::start() else {
-            return;
-        };
+    with_vhost(|mut nic| {
         nic.rig.tx.post(&[readable(MEMORY as u64, 100)]);
         nic.rig.tx.kick();
         nic.rig.expect_reset("a buffer outside memory");

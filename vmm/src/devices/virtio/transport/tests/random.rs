@@ -62,12 +62,9 @@ proptest! {
                 Act::Resume => machine.root.resume_all(),
                 Act::SaveRestore => {
                     machine.root.quiesce_all();
-                    let (root, saved) = machine.root.save().unwrap();
-                    let target = Machine::with_memory(machine.memory.clone());
-                    target.add(1, probe());
+                    let target = successor(&machine);
                     // Every state that a guest can cause can be saved and restored.
-                    target.root.restore(&root, &saved).unwrap().connect();
-                    prop_assert_eq!(target.root.save().unwrap(), (root, saved));
+                    target.restore_from(&machine);
                     machine = target;
                 }
             }

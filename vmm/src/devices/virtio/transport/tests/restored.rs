@@ -22,8 +22,7 @@ fn paused() -> (Machine, Vec<PciDeviceState>) {
 fn a_restored_device_goes_on_where_the_saved_one_stopped() {
     let (source, saved) = paused();
     assert_eq!(saved[0].msix.pending, [0b100]);
-    let target = Machine::with_memory(source.memory.clone());
-    target.add(1, probe());
+    let target = successor(&source);
     target
         .root
         .restore(&Default::default(), &saved)
@@ -52,8 +51,7 @@ fn a_restored_device_has_no_doorbell_and_raises_no_interrupt_until_it_is_connect
     let (source, mut saved) = paused();
     // Pending although open, as when the source's kernel refused the route.
     saved[0].msix.entries[2].masked = false;
-    let target = Machine::with_memory(source.memory.clone());
-    target.add(1, probe());
+    let target = successor(&source);
     let restored = target.root.restore(&Default::default(), &saved).unwrap();
     assert_eq!(target.doorbells.addresses(), [0_u64; 0]);
     assert_eq!(target.msi.delivered(), []);
@@ -78,8 +76,7 @@ fn rings_continue_across_restores_without_losing_a_buffer() {
         // The first buffer is made available during the pause, without a doorbell.
         ring.push(head, &[(BUFFERS, 8, true)]);
         let (root, saved) = machine.root.save().unwrap();
-        let target = Machine::with_memory(machine.memory.clone());
-        target.add(1, probe());
+        let target = successor(&machine);
         target.root.restore(&root, &saved).unwrap().connect();
         target.root.resume_all();
         let driver = target.driver(1);
@@ -93,63 +90,31 @@ fn rings_continue_across_restores_without_losing_a_buffer() {
 fn a_record_that_does_not_fit_is_refused_by_the_name_of_its_field() {
     type Spoil = fn(&mut PciDeviceState);
     let spoilers: [(&str, Spoil); 32] = [
-        ("slot", |s| {
-            s.slot = 2;
-        }),
-        ("config", |s| {
-            s.config.truncate(255);
-        }),
-        ("config", |s| {
-            s.config.resize(4096, 0);
-        }),
-        ("config", |s| {
-            s.config[0] ^= 1;
-        }),
-        ("config", |s| {
-            s.config[0x10] ^= 1;
-        }),
-        ("msix.enabled", |s| {
-            s.msix.enabled = false;
-        }),
-        ("msix.function_masked", |s| {
-            s.msix.function_masked = true;
-        }),
-        ("msix.entries", |s| {
-            s.msix.entries.clear();
-        }),
+        ("slot", |s| s.slot = 2),
+        ("config", |s| s.config.truncate(255)),
+        ("config", |s| s.config.resize(4096, 0)),
+        ("config", |s| s.config[0] ^= 1),
+        ("config", |s| s.config[0x10] ^= 1),
+        ("msix.enabled", |s| s.msix.enabled = false),
+        ("msix.function_masked", |s| s.msix.function_masked = true),
+        ("msix.entries", |s| s.msix.entries.clear()),
         ("msix.entries", |s| {
             s.msix.entries.extend(s.msix.entries.clone());
         }),
-        ("msix.entries.address", |s| {
-            s.msix.entries[0].address |= 1;
-        }),
-        ("msix.pending", |s| {
-            s.msix.pending.push(0);
-        }),
-        ("msix.pending", |s| {
-            s.msix.pending.clear();
-        }),
-        ("msix.pending", |s| {
-            s.msix.pending[0] = 8;
-        }),
-        ("transport.device_type", |s| {
-            s.transport.device_type = 2;
-        }),
-        ("transport.status", |s| {
-            s.transport.status = 4;
-        }),
-        ("transport.status", |s| {
-            s.transport.status |= 0x10;
-        }),
+        ("msix.entries.address", |s| s.msix.entries[0].address |= 1),
+        ("msix.pending", |s| s.msix.pending.push(0)),
+        ("msix.pending", |s| s.msix.pending.clear()),
+        ("msix.pending", |s| s.msix.pending[0] = 8),
+        ("transport.device_type", |s| s.transport.device_type = 2),
+        ("transport.status", |s| s.transport.status = 4),
+        ("transport.status", |s| s.transport.status |= 0x10),
         ("transport.negotiated_features", |s| {
             s.transport.negotiated_features |= 1 << 40;
         }),
         ("transport.negotiated_features", |s| {
             s.transport.negotiated_features &= !VERSION_1;
         }),
-        ("transport.isr", |s| {
-            s.transport.isr = 4;
-        }),
+        ("transport.isr", |s| s.transport.isr = 4),
         ("transport.queue_vectors", |s| {
             s.transport.queue_vectors[0] = 3;
         }),
@@ -159,40 +124,25 @@ fn a_record_that_does_not_fit_is_refused_by_the_name_of_its_field() {
         ("transport.config_vector", |s| {
             s.transport.config_vector = 0xfffe;
         }),
-        ("transport.queues", |s| {
-            s.transport.queues.truncate(1);
-        }),
+        ("transport.queues", |s| s.transport.queues.truncate(1)),
         ("transport.queues.max_size", |s| {
             s.transport.queues[1].max_size = 32;
         }),
         ("transport.queues.event_idx_enabled", |s| {
             s.transport.queues[1].event_idx_enabled = false;
         }),
-        ("transport.queues.ready", |s| {
-            s.transport.status = 3;
-        }),
-        ("queue 1", |s| {
-            s.transport.queues[1].size = 0;
-        }),
-        ("queue 1", |s| {
-            s.transport.queues[1].size = 32;
-        }),
-        ("queue 1", |s| {
-            s.transport.queues[1].desc_table += 8;
-        }),
-        ("queue 1", |s| {
-            s.transport.queues[1].used_ring = MEMORY;
-        }),
+        ("transport.queues.ready", |s| s.transport.status = 3),
+        ("queue 1", |s| s.transport.queues[1].size = 0),
+        ("queue 1", |s| s.transport.queues[1].size = 32),
+        ("queue 1", |s| s.transport.queues[1].desc_table += 8),
+        ("queue 1", |s| s.transport.queues[1].used_ring = MEMORY),
         ("queue 1", |s| {
             s.transport.queues[1].avail_ring = u64::MAX - 1;
         }),
-        ("Rng", |s| {
-            s.device.push(0);
-        }),
+        ("Rng", |s| s.device.push(0)),
     ];
     let (source, saved) = paused();
-    let target = Machine::with_memory(source.memory.clone());
-    target.add(1, probe());
+    let target = successor(&source);
     target.root.quiesce_all();
     let before = target.root.save().unwrap();
     for (field, spoil) in spoilers {
