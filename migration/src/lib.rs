@@ -32,6 +32,8 @@ mod throttle;
 pub mod transport;
 
 #[cfg(test)]
+mod fake_memory;
+#[cfg(test)]
 mod sim;
 
 pub use godwit_page_codec as page;

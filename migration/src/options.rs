@@ -5,9 +5,10 @@ use std::time::Duration;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{
     self, MAX_DOWNTIME_LIMIT_MS, MAX_STREAMS, MAX_TIMEOUT_MS, MIN_BANDWIDTH_CAP, MIN_TIMEOUT_MS,
-    Mode, Terms,
+    Mode, Terms, TimeoutAction,
 };
 
+use crate::page::Compression;
 use crate::source::MAX_REQUEST_PAGES;
 
 /// Settings of one migration. Any value can be assigned to a field; [`Options::check`] finds the
@@ -28,7 +29,7 @@ pub struct Options {
     pub throttle: Throttle,
     /// The number of bulk streams; default 4.
     pub streams: u16,
-    /// Compression of pages.
+    /// Compression of pages; a zstd level must be -7 to 19.
     pub compression: Compression,
     /// The number of pages that the target can only install together, as its host has larger pages;
     /// default 1.
@@ -43,17 +44,6 @@ pub struct Options {
     pub recovery_window: Duration,
 }
 
-/// What to do with a guest that has not switched within [`Options::timeout`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TimeoutAction {
-    /// The guest stays at the source.
-    Cancel,
-    /// The guest switches to post-copy.
-    PostCopy,
-    /// The guest is paused until the last pages are sent, however long that takes.
-    Pause,
-}
-
 /// How vCPUs are throttled, in percent of their time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Throttle {
@@ -63,17 +53,6 @@ pub struct Throttle {
     pub step: u8,
     /// The highest throttle; default 99. With 0 the guest is never throttled.
     pub max: u8,
-}
-
-/// Compression of pages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compression {
-    /// Chosen by measuring the link and the CPU.
-    Auto,
-    /// No compression.
-    Off,
-    /// This zstd level, -7 to 19.
-    Level(i8),
 }
 
 /// A setting with an invalid value.
@@ -122,12 +101,7 @@ impl From<&Terms> for Options {
             mode: terms.mode.unwrap_or(default.mode),
             downtime_limit: time(terms.downtime_limit_ms, default.downtime_limit),
             timeout: time(terms.timeout_ms, default.timeout),
-            timeout_action: match terms.timeout_action {
-                None => default.timeout_action,
-                Some(migrate::TimeoutAction::Cancel) => TimeoutAction::Cancel,
-                Some(migrate::TimeoutAction::PostCopy) => TimeoutAction::PostCopy,
-                Some(migrate::TimeoutAction::Pause) => TimeoutAction::Pause,
-            },
+            timeout_action: terms.timeout_action.unwrap_or(default.timeout_action),
             bandwidth_cap: terms.bandwidth_cap,
             throttle: Throttle {
                 start: (terms.throttle_start).unwrap_or(default.throttle.start.min(max)),

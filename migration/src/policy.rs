@@ -16,9 +16,9 @@
 
 use std::time::Duration;
 
-use godwit_proto::migrate::Mode;
+use godwit_proto::migrate::{Mode, TimeoutAction};
 
-use crate::options::{Options, TimeoutAction};
+use crate::options::Options;
 use crate::ports::PAGE_BYTES;
 
 /// Rounds without progress after which the policy changes to post-copy or throttles the guest.

@@ -14,10 +14,11 @@ use crate::policy::Reason;
 pub(crate) use table::{Bytes, Ms};
 
 /// The phase of a migration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
     /// The target builds the guest.
+    #[default]
     Preparing,
     /// Memory is copied while the guest runs.
     Copying,
@@ -71,7 +72,7 @@ impl BytesByKind {
 }
 
 /// The progress of a migration under way.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Progress {
     /// Time since the migration began.
     #[serde(rename = "at_ms", serialize_with = "as_ms")]

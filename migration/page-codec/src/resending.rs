@@ -75,7 +75,11 @@ mod tests {
 
         let change = |bytes: usize| {
             for page in 0..PAGES {
-                memory.write(page, &changed(&memory, page, bytes)).unwrap();
+                memory.change(page, |content| {
+                    for byte in &mut content[..bytes] {
+                        *byte = byte.wrapping_add(1);
+                    }
+                });
             }
         };
         change(8);
@@ -83,15 +87,5 @@ mod tests {
         change(PAGE_BYTES / 2);
         assert!(sent.go_whole_again(&memory, &all), "half of each");
         assert!(!sent.go_whole_again(&memory, &PageSet::empty(PAGES)));
-    }
-
-    /// The page with its first bytes changed.
-    fn changed(memory: &FakeMemory, page: u64, bytes: usize) -> Vec<u8> {
-        let mut content = vec![0_u8; PAGE_BYTES];
-        memory.read(page, &mut content).unwrap();
-        for byte in &mut content[..bytes] {
-            *byte = byte.wrapping_add(1);
-        }
-        content
     }
 }

@@ -1,102 +1,21 @@
 //! The stream over a real link, with a guest that the test writes to.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_proto::migrate::{Mode, VERSIONS};
+use godwit_proto::migrate::Mode;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use super::sender::STAGING_PAGES;
 use super::*;
-use crate::PageSet;
+use crate::fake_memory::Ram;
 use crate::fault::Side;
-use crate::ports::{DirtyLog, GuestMemory, PortError};
+use crate::ports::GuestMemory;
 use crate::sim::orders::offer;
-use crate::transport::{Dialer, Invitation, Receiver, SourceLink, TargetLink};
+use crate::transport::tests::link_with;
 
 const WAIT: Duration = Duration::from_secs(60);
-
-/// Memory whose log, like KVM's, reports a page until it is armed.
-struct Ram {
-    bytes: Mutex<Vec<u8>>,
-    dirty: Mutex<PageSet>,
-}
-
-impl Ram {
-    fn new(pages: u64) -> Arc<Self> {
-        Arc::new(Self {
-            bytes: Mutex::new(vec![0; pages as usize * PAGE_BYTES]),
-            dirty: Mutex::new(PageSet::empty(pages)),
-        })
-    }
-
-    fn byte(&self, page: u64) -> u8 {
-        self.bytes.lock().unwrap()[page as usize * PAGE_BYTES]
-    }
-}
-
-impl GuestMemory for Ram {
-    fn pages(&self) -> u64 {
-        self.dirty.lock().unwrap().capacity()
-    }
-
-    fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
-        bytes.copy_from_slice(
-            &self.bytes.lock().unwrap()[first as usize * PAGE_BYTES..][..bytes.len()],
-        );
-        Ok(())
-    }
-
-    fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
-        self.bytes.lock().unwrap()[first as usize * PAGE_BYTES..][..bytes.len()]
-            .copy_from_slice(bytes);
-        self.dirty
-            .lock()
-            .unwrap()
-            .insert_run(first, bytes.len().div_ceil(PAGE_BYTES) as u64);
-        Ok(())
-    }
-
-    fn write_zeros(&self, first: u64, count: u64) -> Result<(), PortError> {
-        self.write(first, &vec![0; count as usize * PAGE_BYTES])
-    }
-
-    fn is_untouched(&self, _: u64, _: u64) -> bool {
-        false
-    }
-}
-
-impl DirtyLog for Ram {
-    fn start(&self) -> Result<(), PortError> {
-        Ok(())
-    }
-
-    fn collect(&self, pages: &mut PageSet) -> Result<(), PortError> {
-        pages.union(&self.dirty.lock().unwrap());
-        Ok(())
-    }
-
-    fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
-        self.dirty.lock().unwrap().subtract(pages);
-        Ok(())
-    }
-
-    fn stop(&self) -> Result<(), PortError> {
-        Ok(())
-    }
-}
-
-async fn link() -> (SourceLink, TargetLink, Receiver) {
-    let address = SocketAddr::from(([127, 0, 0, 1], 0));
-    let mut listener =
-        Receiver::bind(address, Invitation::default(), tuning(WAIT), VERSIONS).unwrap();
-    let token = listener.token().to_text().parse().unwrap();
-    let dialer = Dialer::new(token, tuning(WAIT), VERSIONS).unwrap();
-    let (source, target) = tokio::join!(dialer.open(listener.address()), listener.accept(WAIT));
-    (source.unwrap(), target.unwrap(), listener)
-}
 
 fn noise(bytes: usize) -> Vec<u8> {
     (0..bytes / 8)
@@ -107,7 +26,8 @@ fn noise(bytes: usize) -> Vec<u8> {
 #[test]
 fn a_standby_has_exactly_the_last_whole_checkpoint() {
     let runtime = Runtime::new().unwrap();
-    let (mut source, mut target, _listener) = runtime.block_on(link());
+    let (mut source, mut target, _listener, _) =
+        runtime.block_on(link_with(tuning(WAIT), tuning(WAIT)));
     let pages = STAGING_PAGES + 100;
     let (ram, copy, offer) = (Ram::new(pages), Ram::new(pages), offer(Mode::Hybrid, false));
     let stall = Arc::new(());
@@ -202,12 +122,9 @@ async fn invalid_segments_are_rejected() {
         ),
     ];
     for (bytes, reason) in cases {
-        let (mut source, mut target, _listener) = link().await;
-        let mut receiver = CheckpointReceiver::new(
-            &offer(Mode::Hybrid, false),
-            Ram::new(1),
-            target.bulk.remove(0),
-        );
+        let (mut source, mut target, _listener, _) = link_with(tuning(WAIT), tuning(WAIT)).await;
+        let offer = offer(Mode::Hybrid, false);
+        let mut receiver = CheckpointReceiver::new(&offer, Ram::new(1), target.bulk.remove(0));
         source.bulk[0].write(&bytes).await.unwrap();
         let error = receiver.receive().await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
@@ -217,31 +134,19 @@ async fn invalid_segments_are_rejected() {
 #[tokio::test]
 async fn a_standby_tells_a_goodbye_from_a_loss() {
     for last in [Signal::Goodbye(None), Signal::Lost(violation("test"))] {
-        let (source, target, _listener) = link().await;
-        let (primary, standby) = (
-            watch::channel(last.clone()),
-            watch::channel(Signal::Alive(0)),
-        );
+        let (source, target, _listener, _) = link_with(tuning(WAIT), tuning(WAIT)).await;
+        let (_primary, primary) = watch::channel(last.clone());
+        let (_standby, standby) = watch::channel(Signal::Alive(0));
         let mut heard = None;
+        let report = |event| {
+            if let Event::Heard(signal) = event {
+                heard = Some(signal);
+            }
+        };
+        let (at_source, at_target) = ((source.control, source.peer), (target.control, target.peer));
         tokio::join!(
-            exchange_signals(
-                Side::Source,
-                (source.control, source.peer),
-                WAIT,
-                primary.1,
-                drop
-            ),
-            exchange_signals(
-                Side::Target,
-                (target.control, target.peer),
-                WAIT,
-                standby.1,
-                |event| {
-                    if let Event::Heard(signal) = event {
-                        heard = Some(signal);
-                    }
-                }
-            ),
+            exchange_signals(Side::Source, at_source, WAIT, primary, drop),
+            exchange_signals(Side::Target, at_target, WAIT, standby, report),
         );
         assert_eq!(
             std::mem::discriminant(&heard.unwrap()),

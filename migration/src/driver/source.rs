@@ -23,8 +23,8 @@ use super::{
 use crate::PageSet;
 use crate::fault::Faults;
 use crate::forecast::Forecast;
-use crate::options::{self, Options};
-use crate::page::{CodecChooser, Compression, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
+use crate::options::Options;
+use crate::page::{CodecChooser, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
 use crate::ports::{DirtyLog, GuestMemory, Pausable, PortError, Threads};
 use crate::report::{Outcome, Progress, Receipt};
 use crate::source::{Command, Event, Request, RoundKind, Source, Step};
@@ -254,11 +254,7 @@ impl Driver {
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
             first_pages: |memory| memory.populated(),
-            codec: CodecChooser::new(match options.compression {
-                options::Compression::Auto => Compression::Auto,
-                options::Compression::Off => Compression::Off,
-                options::Compression::Level(level) => Compression::Level(level),
-            }),
+            codec: CodecChooser::new(options.compression),
             shares: Shares::even(guest.vcpus),
             guest,
             reconnect,

@@ -170,45 +170,21 @@ impl Digester {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fake_memory::ReadOnly;
     use crate::page::DigestSeed;
 
     /// Pages filled with their number; those divisible by 7 were never touched.
-    struct Fake {
-        pages: u64,
-        changed: Option<u64>,
-    }
-
-    impl GuestMemory for Fake {
-        fn pages(&self) -> u64 {
-            self.pages
-        }
-
-        fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
+    fn numbered(pages: u64, changed: Option<u64>) -> impl GuestMemory {
+        let mut memory = ReadOnly::new(pages, move |first, bytes| {
             for (page, bytes) in (first..).zip(bytes.chunks_mut(PAGE_BYTES)) {
-                let byte = if page.is_multiple_of(7) {
-                    0
-                } else {
-                    page as u8
-                };
-                bytes.fill(byte);
-                if self.changed == Some(page) {
+                bytes.fill(if page % 7 == 0 { 0 } else { page as u8 });
+                if changed == Some(page) {
                     bytes[4095] ^= 1;
                 }
             }
-            Ok(())
-        }
-
-        fn write(&self, _: u64, _: &[u8]) -> Result<(), PortError> {
-            Err("read only".into())
-        }
-
-        fn write_zeros(&self, _: u64, _: u64) -> Result<(), PortError> {
-            Err("read only".into())
-        }
-
-        fn is_untouched(&self, first: u64, count: u64) -> bool {
-            count == 1 && first.is_multiple_of(7)
-        }
+        });
+        memory.is_untouched = |first, count| count == 1 && first.is_multiple_of(7);
+        memory
     }
 
     #[test]
@@ -225,30 +201,21 @@ mod tests {
         let mut pages = PageSet::full(3000);
         pages.remove_run(1000, 13);
         pages.remove_run(1014, 6);
-        let source = Fake {
-            pages: 3000,
-            changed: None,
-        };
+        let source = numbered(3000, None);
         let digests = digests(&source, &pages).unwrap();
         assert!(digests.iter().all(|d| d.run.count <= PIECE_PAGES));
         assert_eq!(digests.iter().map(|d| d.run.count).sum::<u64>(), 3000 - 19);
         assert!(digests.is_sorted_by_key(|d| d.run.first));
         assert_eq!(wrong(&source, &digests).unwrap(), 0);
         for (changed, wrongs) in [(999, 1), (2999, 1), (1003, 0)] {
-            let target = Fake {
-                pages: 3000,
-                changed: Some(changed),
-            };
+            let target = numbered(3000, Some(changed));
             assert_eq!(wrong(&target, &digests).unwrap(), wrongs, "{changed}");
         }
     }
 
     #[test]
     fn what_is_kept_is_noted_but_for_its_zeros() {
-        let memory = Fake {
-            pages: 1000,
-            changed: None,
-        };
+        let memory = numbered(1000, None);
         let table = DigestTable::new(1000, DigestSeed(3));
         note(&memory, &table).unwrap();
         assert_eq!(

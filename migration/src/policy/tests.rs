@@ -45,6 +45,18 @@ fn run(options: &Options, link_rate: f64, dirty_rate: f64, working_set: u64) -> 
     panic!("the policy never stops");
 }
 
+/// The throttle of each round that was chosen.
+fn throttles(choices: &[Choice]) -> impl Iterator<Item = u8> {
+    choices.iter().filter_map(|choice| match choice.decision {
+        Decision::Continue(percent) => Some(percent),
+        _ => None,
+    })
+}
+
+fn has_reason(choices: &[Choice], reason: Reason) -> bool {
+    choices.iter().any(|choice| choice.reason == reason)
+}
+
 fn pre_copy() -> Options {
     Options {
         mode: Mode::PreCopy,
@@ -64,11 +76,7 @@ fn a_guest_that_writes_at_half_the_link_rate_switches_well_below_the_limit() {
     let (choices, dirty) = run(&Options::default(), 100_000.0, 45_000.0, GIB_PAGES);
     let last = choices[choices.len() - 1];
     assert_eq!(last.decision, Decision::Switch);
-    assert!(
-        choices
-            .iter()
-            .any(|c| c.reason == Reason::WorthAnotherRound)
-    );
+    assert!(has_reason(&choices, Reason::WorthAnotherRound));
     let limit = Options::default().downtime_limit;
     assert!(
         last.outlook.predicted_downtime < limit / 4,
@@ -112,11 +120,7 @@ fn hybrid_falls_to_post_copy_within_a_few_rounds_and_never_throttles() {
         (Decision::PostCopy, Reason::CannotConverge)
     );
     assert!(choices.len() <= 3);
-    assert!(
-        choices
-            .iter()
-            .all(|c| !matches!(c.decision, Decision::Continue(1..)))
-    );
+    assert!(throttles(&choices).all(|percent| percent == 0));
 }
 
 #[test]
@@ -201,11 +205,7 @@ fn what_never_converges_ends_by_the_action_that_was_asked_for() {
         let (choices, _) = run(&options, 100_000.0, 100_000_000.0, GIB_PAGES);
         let last = choices[choices.len() - 1];
         assert_eq!((last.decision, last.reason), (decision, Reason::TimeUp));
-        assert!(
-            choices
-                .iter()
-                .any(|c| c.reason == Reason::ThrottledToTheLimit)
-        );
+        assert!(has_reason(&choices, Reason::ThrottledToTheLimit));
     }
 }
 
@@ -260,11 +260,7 @@ proptest! {
         if last.decision == Decision::Switch {
             prop_assert!(last.outlook.predicted_downtime <= options.downtime_limit);
         }
-        let throttles = choices.iter().filter_map(|c| match c.decision {
-            Decision::Continue(percent) => Some(percent),
-            _ => None,
-        });
-        prop_assert!(throttles.is_sorted());
+        prop_assert!(throttles(&choices).is_sorted());
     }
 }
 

@@ -14,9 +14,8 @@ mod world;
 
 use std::time::Duration;
 
-use godwit_proto::migrate::Mode;
+use godwit_proto::migrate::{Mode, TimeoutAction};
 
-use crate::options::TimeoutAction;
 pub(crate) use guest::Guest;
 pub(crate) use world::World;
 
@@ -115,6 +114,14 @@ impl Setup {
             corrupt: false,
             survey: None,
             fault: None,
+        }
+    }
+
+    /// A guest that writes four times the pages that the link can carry.
+    pub(crate) fn busy(mode: Mode, seed: u64) -> Self {
+        Self {
+            write_rate: 100_000,
+            ..Self::new(mode, seed)
         }
     }
 

@@ -473,14 +473,9 @@ fn random_orders_reach_both_ends_often_enough_to_mean_something() {
         ("target", drive_target),
     ] {
         let runs: Vec<Reached> = (0..1000).map(drive).collect();
-        let given_up = runs
-            .iter()
-            .filter(|reached| reached.point_of_no_return)
-            .count();
-        let kept = runs
-            .iter()
-            .filter(|r| r.end && !r.point_of_no_return)
-            .count();
+        let count = |counts: fn(&Reached) -> bool| runs.iter().filter(|run| counts(run)).count();
+        let given_up = count(|run| run.point_of_no_return);
+        let kept = count(|run| run.end && !run.point_of_no_return);
         assert!(
             given_up > 50,
             "{side}: {given_up} of 1000 pass the point of no return"

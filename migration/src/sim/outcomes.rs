@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use godwit_proto::codes::ErrorCode;
-use godwit_proto::migrate::Mode;
+use godwit_proto::migrate::{Mode, TimeoutAction};
 
 use super::world::World;
 use super::{FaultKind, Setup};
-use crate::options::TimeoutAction;
 use crate::report::Outcome;
 use crate::target;
 
@@ -17,6 +16,19 @@ fn assert_moved(world: &World) {
     assert!(world.target_runs && !world.source_runs && world.relinquished);
     assert!(world.target_memory.missing.is_empty());
     world.guest.check(&world.target_memory);
+}
+
+/// A pre-copy that no throttle makes converge before its `timeout`.
+fn hopeless(seed: u64, timeout: Duration) -> Setup {
+    Setup {
+        bandwidth: 10 << 20,
+        timeout,
+        ..Setup::busy(Mode::PreCopy, seed)
+    }
+}
+
+fn position(trace: &[&str], name: &str) -> usize {
+    trace.iter().position(|&step| step == name).unwrap()
 }
 
 #[test]
@@ -38,7 +50,7 @@ fn a_guest_is_moved_in_every_mode_with_every_page_right() {
 #[test]
 fn the_receipt_accounts_for_the_blackout_and_the_rounds() {
     let world = Setup::new(Mode::PreCopy, 1).run();
-    let receipt = world.source.as_ref().unwrap().receipt();
+    let receipt = world.receipt();
     let blackout = receipt.blackout.unwrap();
     let parts =
         blackout.pause + blackout.last_pages + blackout.state + blackout.wire + blackout.resume;
@@ -59,11 +71,9 @@ fn the_receipt_accounts_for_the_blackout_and_the_rounds() {
 #[test]
 fn hybrid_falls_to_post_copy_when_the_guest_writes_faster_than_the_link() {
     for seed in 0..20 {
-        let mut setup = Setup::new(Mode::Hybrid, seed);
-        setup.write_rate = 100_000;
-        let world = setup.run();
+        let world = Setup::busy(Mode::Hybrid, seed).run();
         assert_moved(&world);
-        let receipt = world.source.as_ref().unwrap().receipt();
+        let receipt = world.receipt();
         assert!(receipt.requested_pages > 0, "{receipt}");
         let blackout = receipt.blackout.unwrap().total;
         assert!(blackout < Duration::from_millis(20), "{receipt}");
@@ -78,12 +88,11 @@ fn hybrid_falls_to_post_copy_when_the_guest_writes_faster_than_the_link() {
 
 #[test]
 fn hybrid_throttles_when_the_target_cannot_do_post_copy() {
-    let mut setup = Setup::new(Mode::Hybrid, 3);
-    setup.write_rate = 100_000;
+    let mut setup = Setup::busy(Mode::Hybrid, 3);
     setup.post_copy = false;
     let world = setup.run();
     assert_moved(&world);
-    let receipt = world.source.as_ref().unwrap().receipt();
+    let receipt = world.receipt();
     assert!(receipt.throttle_max_percent >= 20, "{receipt}");
     assert_eq!(receipt.requested_pages, 0);
 }
@@ -96,10 +105,7 @@ fn who_insists_on_post_copy_is_refused_by_a_target_that_cannot() {
     for setup in [&mut by_mode, &mut by_action] {
         setup.post_copy = false;
         let world = setup.run();
-        let Some(Outcome::StayedAtSource(error)) = &world.outcome else {
-            panic!("{:?}", world.outcome);
-        };
-        assert_eq!(error.code(), ErrorCode::Refused);
+        assert_eq!(world.stayed_for(), ErrorCode::Refused);
         assert!(world.source_runs && !world.relinquished);
         assert!(!world.trace.contains(&"pause guest"));
     }
@@ -107,21 +113,15 @@ fn who_insists_on_post_copy_is_refused_by_a_target_that_cannot() {
 
 #[test]
 fn pre_copy_throttles_a_guest_that_writes_faster_than_the_link() {
-    let mut setup = Setup::new(Mode::PreCopy, 3);
-    setup.write_rate = 100_000;
-    let world = setup.run();
+    let world = Setup::busy(Mode::PreCopy, 3).run();
     assert_moved(&world);
-    let receipt = world.source.as_ref().unwrap().receipt();
+    let receipt = world.receipt();
     assert!(receipt.throttle_max_percent >= 20, "{receipt}");
 }
 
 #[test]
 fn what_cannot_be_copied_in_time_stays_and_runs_unthrottled() {
-    let mut setup = Setup::new(Mode::PreCopy, 4);
-    setup.write_rate = 100_000;
-    setup.bandwidth = 10 << 20;
-    setup.timeout = Duration::from_secs(4);
-    let world = setup.run();
+    let world = hopeless(4, Duration::from_secs(4)).run();
     assert!(matches!(world.outcome, Some(Outcome::StayedAtSource(_))));
     assert!(world.trace.contains(&"set throttle"));
     assert!(world.source_runs && !world.relinquished);
@@ -132,26 +132,20 @@ fn what_cannot_be_copied_in_time_stays_and_runs_unthrottled() {
 
 #[test]
 fn when_the_time_is_up_memory_follows_the_guest_if_the_user_wants_it() {
-    let mut setup = Setup::new(Mode::PreCopy, 5);
-    setup.write_rate = 100_000;
-    setup.bandwidth = 10 << 20;
-    setup.timeout = Duration::from_secs(2);
+    let mut setup = hopeless(5, Duration::from_secs(2));
     setup.timeout_action = TimeoutAction::PostCopy;
     let world = setup.run();
     assert_moved(&world);
-    assert!(world.source.as_ref().unwrap().receipt().requested_pages > 0);
+    assert!(world.receipt().requested_pages > 0);
 }
 
 #[test]
 fn when_the_time_is_up_the_guest_is_paused_for_as_long_as_it_takes_if_the_user_wants_it() {
-    let mut setup = Setup::new(Mode::PreCopy, 6);
-    setup.write_rate = 100_000;
-    setup.bandwidth = 10 << 20;
-    setup.timeout = Duration::from_secs(2);
+    let mut setup = hopeless(6, Duration::from_secs(2));
     setup.timeout_action = TimeoutAction::Pause;
     let world = setup.run();
     assert_moved(&world);
-    let blackout = world.source.as_ref().unwrap().receipt().blackout.unwrap();
+    let blackout = world.receipt().blackout.unwrap();
     assert!(blackout.total > Duration::from_millis(20), "{blackout:?}");
     assert!(blackout.last_pages > blackout.total / 2, "{blackout:?}");
 }
@@ -173,10 +167,7 @@ fn a_wrong_page_is_found_before_the_relinquish_and_the_guest_stays() {
         setup.compare_memory = true;
         setup.corrupt = true;
         let world = setup.run();
-        let Some(Outcome::StayedAtSource(error)) = &world.outcome else {
-            panic!("{:?}", world.outcome);
-        };
-        assert_eq!(error.code(), godwit_proto::codes::ErrorCode::MemoryDiffers);
+        assert_eq!(world.stayed_for(), ErrorCode::MemoryDiffers);
         assert!(world.source_runs && !world.relinquished);
     }
 }
@@ -184,11 +175,10 @@ fn a_wrong_page_is_found_before_the_relinquish_and_the_guest_stays() {
 #[test]
 fn a_relinquish_that_is_cut_off_arrives_over_the_next_connection() {
     let setup = Setup::new(Mode::PreCopy, 9);
-    let trace = setup.run().trace;
-    let relinquish = trace.iter().position(|&step| step == "relinquish").unwrap();
+    let relinquish = position(&setup.run().trace, "relinquish");
     let world = setup.with_fault(relinquish, FaultKind::Cut).run();
     assert_moved(&world);
-    let receipt = world.source.as_ref().unwrap().receipt();
+    let receipt = world.receipt();
     assert_eq!(receipt.recoveries, 1);
     let world = setup.with_fault(relinquish, FaultKind::CutForGood).run();
     assert!(matches!(world.outcome, Some(Outcome::Unconfirmed(_))));
@@ -202,11 +192,7 @@ fn a_relinquish_that_is_cut_off_arrives_over_the_next_connection() {
 #[test]
 fn a_target_that_cannot_start_the_guest_says_that_it_never_ran() {
     let setup = Setup::new(Mode::PreCopy, 10);
-    let trace = setup.run().trace;
-    let start = trace
-        .iter()
-        .position(|&step| step == "resume guest at target")
-        .unwrap();
+    let start = position(&setup.run().trace, "resume guest at target");
     let world = setup.with_fault(start, FaultKind::Error).run();
     assert!(matches!(world.outcome, Some(Outcome::NeverStarted(_))));
     assert!(matches!(
@@ -222,19 +208,13 @@ fn an_undisturbed_move_takes_these_steps() {
     let mut steps: Vec<_> = world.trace.clone();
     steps.retain(|step| !step.ends_with("batch"));
     steps.dedup();
-    let switch = steps
-        .iter()
-        .position(|&step| step == "open window")
-        .unwrap();
+    let switch = position(&steps, "open window");
     assert_eq!(
         steps[..5],
         ["send", "prepare", "answer", "start dirty log", "send"]
     );
     let after: Vec<_> = steps[switch..].to_vec();
-    let paused = after
-        .iter()
-        .position(|&step| step == "pause guest")
-        .unwrap();
+    let paused = position(&after, "pause guest");
     assert_eq!(
         after[paused..],
         [
@@ -265,8 +245,8 @@ fn what_was_written_while_the_window_opened_is_sent_before_the_guest_stands_stil
     let mut late = 0;
     for seed in 0..20 {
         let trace = Setup::new(Mode::PreCopy, seed).run().trace;
-        let opened = trace.iter().position(|&step| step == "open window");
-        let mut next = trace[opened.unwrap() + 1..].iter();
+        let opened = position(&trace, "open window");
+        let mut next = trace[opened + 1..].iter();
         let next = next.find(|&&step| !step.ends_with("batch"));
         match next {
             Some(&"pause guest") => {}

@@ -12,6 +12,11 @@ use super::orders::offer;
 use crate::target::{Command, Event, Limits, Outcome, Target};
 
 const PAGES: u64 = 200;
+/// Missing pages that the guest touches.
+const TOUCHED: PageRun = PageRun {
+    first: 65,
+    count: 2,
+};
 
 /// A target in post-copy that was told to start the guest and has not reported that it runs; pages
 /// 64 to 69 are missing.
@@ -56,10 +61,7 @@ fn answer_to_recover() -> [Command; 3] {
             words: vec![u64::MAX, !0b11_1111, u64::MAX, 0xff],
             last: true,
         }),
-        Command::RequestPages(PageRun {
-            first: 65,
-            count: 2,
-        }),
+        Command::RequestPages(TOUCHED),
     ]
 }
 
@@ -68,16 +70,7 @@ fn a_source_that_recovers_while_the_guest_starts_is_answered_once_it_runs() {
     let mut target = starting();
     let now = Duration::ZERO;
     assert_eq!(target.handle(Event::LinkLost, now), []);
-    assert_eq!(
-        target.handle(
-            Event::Fault(PageRun {
-                first: 65,
-                count: 2
-            }),
-            now
-        ),
-        []
-    );
+    assert_eq!(target.handle(Event::Fault(TOUCHED), now), []);
     let request = answer_to_recover()[2].clone();
     assert_eq!(target.handle(recover(), now), [request]);
     let commands = target.handle(Event::Resumed, now);
@@ -91,16 +84,7 @@ fn a_fault_during_a_cut_is_requested_when_the_source_is_back() {
     let now = Duration::ZERO;
     target.handle(Event::Resumed, now);
     assert_eq!(target.handle(Event::LinkLost, now), []);
-    assert_eq!(
-        target.handle(
-            Event::Fault(PageRun {
-                first: 65,
-                count: 2
-            }),
-            now
-        ),
-        []
-    );
+    assert_eq!(target.handle(Event::Fault(TOUCHED), now), []);
     assert_eq!(target.handle(Event::LinkRestored, now), []);
     assert_eq!(target.handle(recover(), now), answer_to_recover());
 }

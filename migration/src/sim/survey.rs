@@ -44,10 +44,7 @@ fn a_forecast_leaves_the_guest_alone_and_tells_the_target_why() {
             let world = survey(&Setup::new(mode, seed));
             assert_undisturbed(&world);
             forecast_of(&world);
-            let Some(Outcome::StayedAtSource(error)) = &world.outcome else {
-                panic!("{:?}", world.outcome);
-            };
-            assert_eq!(error.code(), ErrorCode::OnlyForecast);
+            assert_eq!(world.stayed_for(), ErrorCode::OnlyForecast);
             let Some(target::Outcome::NeverRan(error)) = &world.target_outcome else {
                 panic!("{:?}", world.target_outcome);
             };
@@ -77,29 +74,21 @@ fn a_forecast_is_near_the_move_that_follows() {
             let surveyed = survey(&setup);
             let forecast = forecast_of(&surveyed);
             let moved = setup.run();
-            let receipt = moved.source.as_ref().unwrap().receipt();
+            let receipt = moved.receipt();
             let mut phases = receipt.phases.iter();
             let ending = match phases.any(|time| time.phase == Phase::PostCopy) {
                 true => Ending::PostCopy,
                 false => Ending::Switch,
             };
-            assert_eq!(
-                forecast.ending, ending,
-                "{setup:?}\n{forecast:?}\n{receipt}"
-            );
+            let context = format!("{setup:?}\n{forecast:?}\n{receipt}");
+            assert_eq!(forecast.ending, ending, "{context}");
             let near = |said: Duration, was: Duration| {
                 let (said, was) = (said.as_secs_f64(), was.as_secs_f64());
                 said < was * 2.0 + 0.005 && was < said * 2.0 + 0.005
             };
-            assert!(
-                near(forecast.total, receipt.total),
-                "{setup:?}\n{forecast:?}\n{receipt}"
-            );
+            assert!(near(forecast.total, receipt.total), "{context}");
             let blackout = receipt.blackout.unwrap().total;
-            assert!(
-                near(forecast.blackout, blackout),
-                "{setup:?}\n{forecast:?}\n{receipt}"
-            );
+            assert!(near(forecast.blackout, blackout), "{context}");
         }
     }
 }
@@ -122,9 +111,8 @@ fn disk_writes_slow_the_disk_copy_but_add_no_rounds_and_no_downtime() {
 
 #[test]
 fn a_target_without_post_copy_is_forecast_without_it() {
-    let mut setup = Setup::new(Mode::Hybrid, 1);
+    let mut setup = Setup::busy(Mode::Hybrid, 1);
     setup.post_copy = false;
-    setup.write_rate = 100_000;
     let world = survey(&setup);
     let forecast = forecast_of(&world);
     assert_eq!(forecast.mode, "pre-copy");
@@ -150,10 +138,7 @@ fn a_link_that_carries_next_to_nothing_ends_the_forecast_all_the_same() {
     let mut setup = Setup::new(Mode::Hybrid, 3);
     setup.bandwidth = 10_000;
     let world = survey(&setup);
-    let Some(Outcome::StayedAtSource(error)) = &world.outcome else {
-        panic!("{:?}", world.outcome);
-    };
-    assert_eq!(error.code(), ErrorCode::TimedOut);
+    assert_eq!(world.stayed_for(), ErrorCode::TimedOut);
     assert!(world.finished_at.unwrap() < Duration::from_secs(15));
     assert_undisturbed(&world);
 }

@@ -9,14 +9,15 @@ use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, MigrationId};
-use godwit_proto::migrate::{DigestMode, FromSource, FromTarget, Mode, Offer, PageRun};
+use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::migrate::{FromSource, FromTarget, Mode, Offer, PageRun};
 
 use self::source_host::Sending;
 use super::guest::{Memory, PAGES};
+use super::orders::offer;
 use super::{FaultKind, Guest, Random, Setup};
 use crate::options::Options;
-use crate::report::Outcome;
+use crate::report::{Outcome, Receipt};
 use crate::source::{self, Source};
 use crate::target::{self, Limits, Target};
 
@@ -102,25 +103,9 @@ impl World {
             migration: MigrationId::from_bytes([setup.seed as u8; 16]),
             guest: GuestId::from_bytes([7; 16]),
             name: "sim".into(),
-            epoch: Epoch::new(4),
-            spec: Vec::new(),
-            layout: Vec::new(),
             pages: PAGES,
-            cpuid: Vec::new(),
-            devices: Vec::new(),
-            mode: setup.mode,
-            digests: if setup.compare_memory {
-                DigestMode::Switch
-            } else {
-                DigestMode::Off
-            },
             streams: STREAMS,
-            retained: None,
-            recovery_window_ms: 300_000,
-            local: None,
-            tsc_khz: 0,
-            arch_capabilities: None,
-            urgent: false,
+            ..offer(setup.mode, setup.compare_memory)
         };
         let options = Options {
             mode: setup.mode,
@@ -222,6 +207,19 @@ impl World {
             self.setup,
             self.trace.last_chunk::<20>()
         );
+    }
+
+    pub(crate) fn receipt(&self) -> Receipt {
+        self.source.as_ref().expect("the source lives").receipt()
+    }
+
+    /// The reason for which the guest has stayed at the source.
+    #[track_caller]
+    pub(crate) fn stayed_for(&self) -> ErrorCode {
+        match &self.outcome {
+            Some(Outcome::StayedAtSource(error)) => error.code(),
+            other => panic!("{other:?}"),
+        }
     }
 
     fn at(&mut self, time: Duration, happening: Happening) {

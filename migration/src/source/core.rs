@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{FromSource, Mode, Offer, PageRun, ResumeTimes, RoundTotals};
+use godwit_proto::migrate::{
+    FromSource, MAX_RUNS, Mode, Offer, PageRun, ResumeTimes, RoundTotals, TimeoutAction,
+};
 
 use super::api::{Command, Request, RoundKind, RoundSent, RoundSoFar, Step};
 use super::state_machine::Phase;
 use crate::PageSet;
 use crate::forecast::Forecast;
-use crate::options::{Options, TimeoutAction};
+use crate::options::Options;
 use crate::policy::{Choice, Eta, Outlook, Policy, RoundFacts};
 use crate::ports::PAGE_BYTES;
 use crate::report::{
@@ -95,19 +97,7 @@ impl Core {
             throttle: 0,
             round_trip: Duration::MAX,
             times: SwitchTimes::default(),
-            progress: Progress {
-                at: Duration::ZERO,
-                phase: Shown::Preparing,
-                round: 0,
-                remaining_pages: 0,
-                sent_bytes: 0,
-                link_rate: 0.0,
-                dirty_rate: 0.0,
-                throttle_percent: 0,
-                predicted_downtime: None,
-                eta: None,
-                eta_late: false,
-            },
+            progress: Progress::default(),
             requested_pages: 0,
             recoveries: 0,
             survey: None,
@@ -167,6 +157,32 @@ impl Core {
 
     pub(super) fn send(&mut self, message: FromSource) {
         self.out.push(Command::SendControl(message));
+    }
+
+    /// Sends `items` in messages of at most `most`. There is at least one message, and the last one
+    /// is marked.
+    pub(super) fn send_list<T: Clone>(
+        &mut self,
+        items: &[T],
+        most: usize,
+        message: fn(Vec<T>, bool) -> FromSource,
+    ) {
+        let mut rest = items;
+        while rest.len() > most {
+            self.send(message(rest[..most].to_vec(), false));
+            rest = &rest[most..];
+        }
+        self.send(message(rest.to_vec(), true));
+    }
+
+    /// Sends the runs of `pages`, as [`Core::send_list`] does.
+    pub(super) fn send_runs(
+        &mut self,
+        pages: &PageSet,
+        message: fn(Vec<PageRun>, bool) -> FromSource,
+    ) {
+        let runs = pages.runs().map(|(first, count)| PageRun { first, count });
+        self.send_list(&runs.collect::<Vec<_>>(), MAX_RUNS, message);
     }
 
     pub(super) fn set_throttle(&mut self, percent: u8) {

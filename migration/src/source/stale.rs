@@ -7,12 +7,12 @@
 
 use std::time::Duration;
 
-use godwit_proto::migrate::{FromSource, FromTarget, MAX_RUNS, PageRun, SwitchKind};
+use godwit_proto::migrate::{FromSource, FromTarget, SwitchKind};
 
 use super::api::{Command, Event};
 use super::core::Core;
 use super::state_machine::Phase;
-use super::switch::{Switching, chunks};
+use super::switch::Switching;
 use crate::PageSet;
 
 /// So few pages can be given up during the blackout: it takes some tenths of a millisecond.
@@ -94,17 +94,6 @@ impl GivingUp {
 
 /// Announces stale pages to the target; returns how many.
 fn announce(pages: &PageSet, core: &mut Core) -> u64 {
-    let runs: Vec<PageRun> = pages
-        .runs()
-        .map(|(first, count)| PageRun { first, count })
-        .collect();
-    for message in chunks(&runs, MAX_RUNS, |runs: &[PageRun], last| {
-        FromSource::Stale {
-            runs: runs.to_vec(),
-            last,
-        }
-    }) {
-        core.send(message);
-    }
+    core.send_runs(pages, |runs, last| FromSource::Stale { runs, last });
     pages.count()
 }

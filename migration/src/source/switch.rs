@@ -4,9 +4,7 @@
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{
-    FromSource, FromTarget, MAX_DIGESTS, MAX_RUNS, PageRun, RunDigest, SwitchKind,
-};
+use godwit_proto::migrate::{FromSource, FromTarget, MAX_DIGESTS, SwitchKind};
 
 use super::after::After;
 use super::api::{Command, Event, RoundKind};
@@ -105,14 +103,8 @@ impl Switching {
                 });
             }
             Event::Digests(runs) if !self.digested => {
-                for message in chunks(&runs, MAX_DIGESTS, |runs: &[RunDigest], last| {
-                    FromSource::Digests {
-                        runs: runs.to_vec(),
-                        last,
-                    }
-                }) {
-                    core.send(message);
-                }
+                let message = |runs, last| FromSource::Digests { runs, last };
+                core.send_list(&runs, MAX_DIGESTS, message);
                 self.digested = true;
                 self.send_state(core);
             }
@@ -162,19 +154,8 @@ impl Switching {
             }
             SwitchKind::PostCopy => {
                 self.pending.widen(core.options.unit_pages);
-                let runs: Vec<PageRun> = self
-                    .pending
-                    .runs()
-                    .map(|(first, count)| PageRun { first, count })
-                    .collect();
-                for message in chunks(&runs, MAX_RUNS, |runs: &[PageRun], last| {
-                    FromSource::Missing {
-                        runs: runs.to_vec(),
-                        last,
-                    }
-                }) {
-                    core.send(message);
-                }
+                let message = |runs, last| FromSource::Missing { runs, last };
+                core.send_runs(&self.pending, message);
                 self.plan = Some(PushPlan::new(self.pending.clone()));
             }
             SwitchKind::Local => {}
@@ -201,22 +182,4 @@ impl Switching {
             core.send(FromSource::State { bytes });
         }
     }
-}
-
-/// Splits `items` into messages of at most `most`. There is at least one message, and the last one
-/// is marked.
-pub(super) fn chunks<T>(
-    items: &[T],
-    most: usize,
-    message: impl Fn(&[T], bool) -> FromSource,
-) -> Vec<FromSource> {
-    if items.is_empty() {
-        return vec![message(items, true)];
-    }
-    let count = items.len().div_ceil(most);
-    items
-        .chunks(most)
-        .enumerate()
-        .map(|(index, items)| message(items, index + 1 == count))
-        .collect()
 }

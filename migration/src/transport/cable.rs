@@ -108,28 +108,15 @@ impl AsyncUdpSocket for Wired {
 #[cfg(test)]
 mod tests {
     use godwit_proto::frame::FrameKind;
-    use godwit_proto::process::VERSIONS;
-    use tokio::time::timeout;
 
     use super::*;
-    use crate::transport::{
-        Dialer, Invitation, Receiver, SourceLink, TargetLink, TransportError, Tuning,
-    };
-
-    const PATIENCE: Duration = Duration::from_secs(30);
+    use crate::transport::tests::{PATIENCE, ended, link_with, tuned};
+    use crate::transport::{SourceLink, TargetLink, TransportError, Tuning};
 
     async fn link(cable: &Cable) -> (SourceLink, TargetLink) {
-        let wired = Tuning {
-            cable: Some(cable.clone()),
-            ..Tuning::default()
-        };
-        let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
-        let invitation = Invitation::default();
-        let mut receiver = Receiver::bind(any, invitation, Tuning::default(), VERSIONS).unwrap();
-        let address = receiver.address();
-        let dialer = Dialer::new(receiver.token().clone(), wired, VERSIONS).unwrap();
-        let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-        (source.unwrap(), target.unwrap())
+        let wired = tuned(|tuning| tuning.cable = Some(cable.clone()));
+        let (source, target, ..) = link_with(wired, Tuning::default()).await;
+        (source, target)
     }
 
     #[tokio::test]
@@ -138,7 +125,7 @@ mod tests {
         let (source, target) = link(&cable).await;
         cable.cut(None);
         for peer in [&source.peer, &target.peer] {
-            let ended = timeout(PATIENCE, peer.ended()).await.unwrap();
+            let ended = ended(peer).await;
             assert!(matches!(ended, TransportError::DeadPeer), "{ended:?}");
         }
     }

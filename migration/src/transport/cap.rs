@@ -59,13 +59,6 @@ impl Bucket {
         Duration::from_secs_f64((-self.credit / self.rate).max(0.0))
     }
 
-    /// Changes the rate from `now` on; a debt stays and is paid off at the new rate.
-    pub fn set_rate(&mut self, now: Instant, rate: u64) {
-        self.refill(now);
-        self.rate = rate.max(MIN_RATE) as f64;
-        self.credit = self.credit.min(self.burst_bytes());
-    }
-
     fn refill(&mut self, now: Instant) {
         let earned = now.saturating_duration_since(self.at).as_secs_f64() * self.rate;
         self.credit = (self.credit + earned).min(self.burst_bytes());
@@ -74,24 +67,13 @@ impl Bucket {
 }
 
 /// The cap that the bulk streams of a link share.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Cap(Mutex<Option<Bucket>>);
 
 impl Cap {
     pub(super) fn new(rate: Option<u64>) -> Self {
-        let cap = Self::default();
-        cap.set(rate);
-        cap
-    }
-
-    /// Sets the rate in bytes per second; `None` removes the cap.
-    pub(super) fn set(&self, rate: Option<u64>) {
-        let now = Instant::now();
-        self.with(|slot| match (slot.as_mut(), rate) {
-            (Some(bucket), Some(rate)) => bucket.set_rate(now, rate),
-            (None, Some(rate)) => *slot = Some(Bucket::new(now, rate)),
-            (_, None) => *slot = None,
-        });
+        let bucket = rate.map(|rate| Bucket::new(Instant::now(), rate));
+        Self(Mutex::new(bucket))
     }
 
     /// Whether there is a cap.
@@ -152,15 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_rate_pays_the_old_debt() {
+    fn a_rate_below_the_minimum_is_raised_to_it() {
         let now = Instant::now();
-        let mut bucket = Bucket::new(now, 1_000_000);
-        bucket.book(now, 16_384 + 1_000_000);
-        bucket.set_rate(now, 10_000_000);
-        let wait = bucket.book(now, 0);
-        assert_eq!(wait, Duration::from_millis(100));
-        bucket.set_rate(now, 0);
-        let wait = bucket.book(now, 0);
+        let wait = Bucket::new(now, 0).book(now, 16_384 + 1_000_000);
         assert_eq!(wait.as_secs(), 1_000_000 / MIN_RATE);
     }
 

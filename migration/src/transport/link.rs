@@ -125,11 +125,6 @@ impl Peer {
         self.shared.tcp_fallback.get().map(String::as_str)
     }
 
-    /// Sets the highest rate of bulk data, in bytes per second; `None` removes the cap.
-    pub fn cap(&self, bytes_per_second: Option<u64>) {
-        self.shared.cap.set(bytes_per_second);
-    }
-
     /// From now on a VM waits for this link, so [`Tuning::pre_copy_timeout`](super::Tuning::pre_copy_timeout) no longer applies.
     pub fn end_pre_copy(&self) {
         self.shared.timeouts.end_pre_copy();

@@ -117,4 +117,4 @@ pub use stall::{PATIENCE, Stall, StallDetector};
 pub use token::{Token, TokenError};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

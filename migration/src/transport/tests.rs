@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use godwit_proto::frame::FrameKind;
-use godwit_proto::process::VERSIONS;
+use godwit_proto::migrate::VERSIONS;
 use tokio::time::timeout;
 
 use super::config::ALPN;
@@ -14,15 +14,27 @@ use super::*;
 mod endpoints;
 mod large;
 mod loops;
-mod tcp;
+pub(super) mod tcp;
 
 const LOOPBACK: &str = "127.0.0.1:0";
 /// Generous: no test takes this long unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The default settings, with one change.
+pub(super) fn tuned(change: impl FnOnce(&mut Tuning)) -> Tuning {
+    let mut tuning = Tuning::default();
+    change(&mut tuning);
+    tuning
+}
+
+fn bind(addresses: &[&str], tuning: Tuning) -> Result<Receiver, TransportError> {
+    let addresses = addresses.iter().map(|text| text.parse().unwrap());
+    let addresses = Addresses::new(addresses.collect()).unwrap();
+    Receiver::bind(addresses, Invitation::default(), tuning, VERSIONS)
+}
 
 fn receiver(tuning: Tuning) -> Receiver {
-    let address: SocketAddr = LOOPBACK.parse().unwrap();
-    Receiver::bind(address, Invitation::default(), tuning, VERSIONS).unwrap()
+    bind(&[LOOPBACK], tuning).unwrap()
 }
 
 fn dialer(receiver: &Receiver, tuning: Tuning) -> Dialer {
@@ -31,19 +43,38 @@ fn dialer(receiver: &Receiver, tuning: Tuning) -> Dialer {
     Dialer::new(token, tuning, VERSIONS).unwrap()
 }
 
-pub(super) async fn link_with(
+async fn open(
+    dialer: &Dialer,
+    to: impl Into<Addresses>,
+    receiver: &mut Receiver,
+) -> (SourceLink, TargetLink) {
+    let (source, target) = tokio::join!(dialer.open(to), receiver.accept(PATIENCE));
+    (source.unwrap(), target.unwrap())
+}
+
+pub(crate) async fn link_with(
     source: Tuning,
     target: Tuning,
 ) -> (SourceLink, TargetLink, Receiver, Dialer) {
     let mut receiver = receiver(target);
     let dialer = dialer(&receiver, source);
-    let address = receiver.address();
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    (source.unwrap(), target.unwrap(), receiver, dialer)
+    let (source, target) = open(&dialer, receiver.address(), &mut receiver).await;
+    (source, target, receiver, dialer)
 }
 
-async fn link() -> (SourceLink, TargetLink, Receiver, Dialer) {
+pub(crate) async fn link() -> (SourceLink, TargetLink, Receiver, Dialer) {
     link_with(Tuning::default(), Tuning::default()).await
+}
+
+/// Why the link of `peer` ends.
+pub(super) async fn ended(peer: &Peer) -> TransportError {
+    timeout(PATIENCE, peer.ended()).await.unwrap()
+}
+
+#[track_caller]
+fn assert_closed(error: &TransportError, expected: CloseCode) {
+    let is_expected = matches!(error, TransportError::Closed { code, .. } if *code == expected);
+    assert!(is_expected, "{error:?}");
 }
 
 /// Bytes that depend on stream and position.
@@ -90,32 +121,28 @@ async fn transfer(source: SourceLink, target: TargetLink, each: usize) -> (Peer,
 }
 
 async fn round_trip(asker: &mut Framed, answerer: &mut Framed, payload: &[u8]) {
-    let asked = asker.sender.send(FrameKind::Request, 1, payload);
-    asked.await.unwrap();
-    let frame = answerer.receiver.receive(PATIENCE).await.unwrap();
-    assert_eq!(
-        (frame.kind, &frame.payload[..]),
-        (FrameKind::Request, payload)
-    );
-    let answered = answerer.sender.send(FrameKind::Response, 1, &frame.payload);
-    answered.await.unwrap();
-    let frame = asker.receiver.receive(PATIENCE).await.unwrap();
-    assert_eq!(
-        (frame.kind, &frame.payload[..]),
-        (FrameKind::Response, payload)
-    );
+    pass(asker, answerer, FrameKind::Request, payload).await;
+    pass(answerer, asker, FrameKind::Response, payload).await;
+}
+
+/// Sends a frame, and checks that it arrives.
+async fn pass(from: &mut Framed, to: &mut Framed, kind: FrameKind, payload: &[u8]) {
+    from.sender.send(kind, 1, payload).await.unwrap();
+    let frame = to.receiver.receive(PATIENCE).await.unwrap();
+    assert_eq!((frame.kind, &frame.payload[..]), (kind, payload));
+}
+
+fn runtime_with_one_thread() -> tokio::runtime::Runtime {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(1).enable_all().build().unwrap()
 }
 
 #[tokio::test]
 async fn a_source_that_leaves_is_heard_although_nothing_of_it_is_left() {
-    let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
-    let tuning = Tuning::default();
-    let mut receiver = Receiver::bind(any, Invitation::default(), tuning, VERSIONS).unwrap();
+    let mut receiver = receiver(Tuning::default());
     let (token, address) = (receiver.token().clone(), receiver.address());
     let source = std::thread::spawn(move || {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
-        runtime.block_on(async {
+        runtime_with_one_thread().block_on(async {
             let dialer = Dialer::new(token, Tuning::default(), VERSIONS).unwrap();
             let mut link = dialer.open(address).await.unwrap();
             // Wait until the target has accepted the link: a source that leaves earlier has
@@ -132,15 +159,7 @@ async fn a_source_that_leaves_is_heard_although_nothing_of_it_is_left() {
     welcome.await.unwrap();
     let frame = target.control.receiver.receive(PATIENCE).await.unwrap();
     assert_eq!(frame.payload, b"all");
-    let ended = timeout(PATIENCE, target.peer.ended()).await.unwrap();
-    let is_told = matches!(
-        &ended,
-        TransportError::Closed {
-            code: CloseCode::Done,
-            ..
-        }
-    );
-    assert!(is_told, "{ended:?}");
+    assert_closed(&ended(&target.peer).await, CloseCode::Done);
     source.join().unwrap();
 }
 
@@ -169,12 +188,7 @@ async fn messages_and_faults_go_both_ways_and_a_link_ends_with_its_reason() {
 async fn a_link_that_is_dropped_is_not_taken_for_done() {
     let (source, target, ..) = link().await;
     drop(source);
-    let error = timeout(PATIENCE, target.peer.ended()).await.unwrap();
-    let abandoned = CloseCode::Abandoned;
-    assert!(
-        matches!(error, TransportError::Closed { code, .. } if code == abandoned),
-        "{error:?}"
-    );
+    assert_closed(&ended(&target.peer).await, CloseCode::Abandoned);
 }
 
 #[tokio::test]
@@ -208,9 +222,7 @@ async fn a_wrong_secret_is_refused_and_costs_the_right_one_nothing() {
     let thief = Dialer::new(forged, Tuning::default(), VERSIONS).unwrap();
     assert_refused(thief.open(address).await, CloseCode::BadToken);
     let dialer = dialer(&receiver, Tuning::default());
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    source.unwrap();
-    target.unwrap();
+    open(&dialer, address, &mut receiver).await;
 }
 
 #[tokio::test]
@@ -226,12 +238,8 @@ async fn a_token_is_good_once_and_only_its_source_resumes() {
 
     drop((source, target));
     let (source, target) = tokio::join!(dialer.resume(address), receiver.accept_resumed(PATIENCE));
-    round_trip(
-        &mut source.unwrap().control,
-        &mut target.unwrap().control,
-        b"again",
-    )
-    .await;
+    let (mut source, mut target) = (source.unwrap(), target.unwrap());
+    round_trip(&mut source.control, &mut target.control, b"again").await;
 }
 
 #[tokio::test]
@@ -308,10 +316,7 @@ async fn a_source_without_a_certificate_is_refused() {
 
 #[tokio::test]
 async fn those_who_say_nothing_or_garbage_keep_nobody_out() {
-    let quick = Tuning {
-        handshake_limit: Duration::from_secs(2),
-        ..Tuning::default()
-    };
+    let quick = tuned(|tuning| tuning.handshake_limit = Duration::from_secs(2));
     let mut receiver = receiver(quick);
     let address = receiver.address();
     let socket = std::net::UdpSocket::bind(LOOPBACK).unwrap();
@@ -332,13 +337,8 @@ async fn those_who_say_nothing_or_garbage_keep_nobody_out() {
         kept.push((connection, send, receive));
     }
     let dialer = dialer(&receiver, Tuning::default());
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    round_trip(
-        &mut source.unwrap().control,
-        &mut target.unwrap().control,
-        b"in",
-    )
-    .await;
+    let (mut source, mut target) = open(&dialer, address, &mut receiver).await;
+    round_trip(&mut source.control, &mut target.control, b"in").await;
     for (connection, ..) in kept {
         let reason = timeout(PATIENCE, connection.closed()).await;
         reason.expect("nobody stays without saying why it came");
@@ -347,24 +347,16 @@ async fn those_who_say_nothing_or_garbage_keep_nobody_out() {
 
 #[tokio::test]
 async fn a_frame_above_the_bound_is_refused_by_both_sides() {
-    let small = Tuning {
-        max_frame_bytes: 1000,
-        ..Tuning::default()
-    };
+    let small = tuned(|tuning| tuning.max_frame_bytes = 1000);
     let (mut source, mut target, ..) = link_with(Tuning::default(), small).await;
-    let sent = source
-        .control
-        .sender
-        .send(FrameKind::Request, 1, &[0; 1001]);
+    let long = [0; 1001];
+    let sent = source.control.sender.send(FrameKind::Request, 1, &long);
     sent.await.unwrap();
     let error = target.control.receiver.receive(PATIENCE).await.unwrap_err();
     assert!(matches!(error, TransportError::Frame { .. }), "{error:?}");
     assert_eq!(error.close_code(), CloseCode::Protocol);
 
-    let sent = target
-        .control
-        .sender
-        .send(FrameKind::Request, 1, &[0; 1001]);
+    let sent = target.control.sender.send(FrameKind::Request, 1, &long);
     let error = sent.await.unwrap_err();
     assert!(matches!(error, TransportError::Frame { .. }), "{error:?}");
     // Nothing of the frame was sent, so the stream is still usable.
@@ -404,14 +396,7 @@ async fn a_wait_for_a_frame_ends_and_loses_nothing() {
 
 #[test]
 fn a_killed_peer_is_noticed_in_bounded_time() {
-    let runtime = || {
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .unwrap()
-    };
-    let (ours, theirs) = (runtime(), runtime());
+    let (ours, theirs) = (runtime_with_one_thread(), runtime_with_one_thread());
     let mut receiver = ours.block_on(async { receiver(Tuning::default()) });
     let dialer = dialer(&receiver, Tuning::default());
     let address = receiver.address();
@@ -500,19 +485,11 @@ async fn bulk_arrives_whole_over_connections_of_its_own() {
 
 #[tokio::test]
 async fn the_connections_of_a_link_end_together_and_for_the_same_reason() {
-    let tuning = Tuning {
-        bulk_connections: 2,
-        ..Tuning::default()
-    };
+    let tuning = tuned(|tuning| tuning.bulk_connections = 2);
     let (mut source, target, ..) = link_with(tuning.clone(), tuning).await;
     target.peer.shared.connections[2].close(CloseCode::Cancelled.varint(), b"");
     for _ in 0..2 {
-        let ended = timeout(PATIENCE, source.peer.ended()).await.unwrap();
-        let cancelled = CloseCode::Cancelled;
-        assert!(
-            matches!(ended, TransportError::Closed { code, .. } if code == cancelled),
-            "{ended:?}"
-        );
+        assert_closed(&ended(&source.peer).await, CloseCode::Cancelled);
     }
     let error = source.control.receiver.next().await.unwrap_err();
     assert!(matches!(error, TransportError::Closed { .. }), "{error:?}");
@@ -528,11 +505,7 @@ async fn who_ends_a_link_is_not_contradicted_on_its_other_connections() {
     first.close(CloseCode::Done.varint(), b"");
     // The peer closes the other connection with the same reason.
     let reason = timeout(PATIENCE, second.closed()).await.unwrap();
-    let ended = TransportError::lost(reason);
-    assert!(
-        matches!(ended, TransportError::Closed { code, .. } if code == CloseCode::Done),
-        "{ended:?}"
-    );
+    assert_closed(&TransportError::lost(reason), CloseCode::Done);
 }
 
 #[tokio::test]
@@ -554,10 +527,7 @@ async fn the_lesser_wish_of_both_sides_holds() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_mtu_is_found_and_survives_full_batches() {
-    let tuning = Tuning {
-        mtu_limit: 65_000,
-        ..Tuning::default()
-    };
+    let tuning = tuned(|tuning| tuning.mtu_limit = 65_000);
     let (source, target, ..) = link_with(tuning.clone(), tuning).await;
     let (source, _target) = transfer(source, target, 16 << 20).await;
     let stats = source.stats();
@@ -567,10 +537,7 @@ async fn a_large_mtu_is_found_and_survives_full_batches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_capped_link_takes_its_time() {
-    let capped = Tuning {
-        bandwidth_cap: Some(8 << 20),
-        ..Tuning::default()
-    };
+    let capped = tuned(|tuning| tuning.bandwidth_cap = Some(8 << 20));
     let (source, target, ..) = link_with(capped, Tuning::default()).await;
     let began = Instant::now();
     transfer(source, target, 1 << 20).await;
@@ -584,10 +551,7 @@ async fn parts_arrive_in_their_order_and_a_cap_slows_all_of_them() {
     const PARTS: [usize; 7] = [51, 256 << 10, 51, 1, 0, 700_000, 9_000];
     let total: usize = PARTS.iter().sum();
     for cap in [None, Some(2 << 20)] {
-        let tuning = Tuning {
-            bandwidth_cap: cap,
-            ..Tuning::default()
-        };
+        let tuning = tuned(|tuning| tuning.bandwidth_cap = cap);
         let (mut source, mut target, ..) = link_with(tuning, Tuning::default()).await;
         let sent = Bytes::from(pattern(0, total));
         let mut rest = sent.clone();
@@ -618,74 +582,20 @@ async fn parts_arrive_in_their_order_and_a_cap_slows_all_of_them() {
 
 #[tokio::test]
 async fn settings_out_of_range_are_refused_by_name() {
-    let bad = [
-        (
-            "mtu_limit",
-            Tuning {
-                mtu_limit: 1199,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "mtu_limit",
-            Tuning {
-                mtu_limit: 65_508,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "bulk_streams",
-            Tuning {
-                bulk_streams: 0,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "bulk_streams",
-            Tuning {
-                bulk_streams: 65,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "bulk_connections",
-            Tuning {
-                bulk_connections: 65,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "stream_window_bytes",
-            Tuning {
-                stream_window_bytes: 0,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "dead_after (ms)",
-            Tuning {
-                dead_after: Duration::ZERO,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "dead_after (ms)",
-            Tuning {
-                dead_after: Duration::MAX,
-                ..Tuning::default()
-            },
-        ),
-        (
-            "max_frame_bytes",
-            Tuning {
-                max_frame_bytes: u32::MAX,
-                ..Tuning::default()
-            },
-        ),
+    type Change = fn(&mut Tuning);
+    let bad: [(&str, Change); 9] = [
+        ("mtu_limit", |bad| bad.mtu_limit = 1199),
+        ("mtu_limit", |bad| bad.mtu_limit = 65_508),
+        ("bulk_streams", |bad| bad.bulk_streams = 0),
+        ("bulk_streams", |bad| bad.bulk_streams = 65),
+        ("bulk_connections", |bad| bad.bulk_connections = 65),
+        ("stream_window_bytes", |bad| bad.stream_window_bytes = 0),
+        ("dead_after (ms)", |bad| bad.dead_after = Duration::ZERO),
+        ("dead_after (ms)", |bad| bad.dead_after = Duration::MAX),
+        ("max_frame_bytes", |bad| bad.max_frame_bytes = u32::MAX),
     ];
-    for (name, tuning) in bad {
-        let address: SocketAddr = LOOPBACK.parse().unwrap();
-        let error = Receiver::bind(address, Invitation::default(), tuning, VERSIONS).unwrap_err();
+    for (name, change) in bad {
+        let error = bind(&[LOOPBACK], tuned(change)).unwrap_err();
         assert!(
             matches!(error, TransportError::Tuning { setting, .. } if setting == name),
             "{error:?}"

@@ -90,13 +90,11 @@ impl Timeouts {
 #[cfg(test)]
 mod tests {
     use godwit_proto::frame::FrameKind;
-    use tokio::time::timeout;
 
     use super::*;
-    use crate::transport::tests::link_with;
+    use crate::transport::tests::{PATIENCE, ended, link_with};
     use crate::transport::{Cable, SourceLink, TargetLink, TransportError};
 
-    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
     const SHORT: Duration = Duration::from_millis(300);
 
     async fn link(cable: &Cable) -> (SourceLink, TargetLink) {
@@ -104,7 +102,7 @@ mod tests {
             keep_alive: SHORT / 3,
             dead_after: SHORT,
             stall_limit: SHORT,
-            pre_copy_timeout: Some(10 * TEST_TIMEOUT),
+            pre_copy_timeout: Some(10 * PATIENCE),
             ..Tuning::default()
         };
         let source = Tuning {
@@ -126,11 +124,11 @@ mod tests {
         let (sent, mut received) = (vec![7; 4 << 20], vec![0; 4 << 20]);
         tokio::try_join!(
             source.bulk[0].write(&sent),
-            target.bulk[0].read_exact(&mut received, TEST_TIMEOUT),
+            target.bulk[0].read_exact(&mut received, PATIENCE),
         )
         .unwrap();
         assert!(sent == received);
-        let frame = target.control.receiver.receive(TEST_TIMEOUT).await.unwrap();
+        let frame = target.control.receiver.receive(PATIENCE).await.unwrap();
         assert_eq!(frame.payload, b"late");
     }
 
@@ -141,7 +139,7 @@ mod tests {
         cable.cut(None);
         for peer in [&source.peer, &target.peer] {
             peer.end_pre_copy();
-            let ended = timeout(TEST_TIMEOUT, peer.ended()).await.unwrap();
+            let ended = ended(peer).await;
             assert!(matches!(ended, TransportError::DeadPeer), "{ended:?}");
         }
     }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use godwit_memory::ram::MIN_BYTES;
 use godwit_memory::{GuestRam, HugePages};
+use godwit_proto::state::vcpu::CpuidEntry;
 use godwit_vcpu_interface::bus::{Bus, BusDevice};
 use godwit_vcpu_interface::{CrashCause, Exit, Outside};
 
@@ -150,6 +151,19 @@ impl Guest {
     }
 }
 
+/// A CPUID table with only one leaf.
+fn cpuid(function: u32, [eax, ebx, ecx, edx]: [u32; 4]) -> Vec<CpuidEntry> {
+    vec![CpuidEntry {
+        function,
+        index: 0,
+        flags: 0,
+        eax,
+        ebx,
+        ecx,
+        edx,
+    }]
+}
+
 #[test]
 fn an_interrupt_between_sti_and_hlt_ends_the_sleep() {
     assert_eq!(Guest::new(false).interrupted_at(), WOKEN);
@@ -198,8 +212,7 @@ fn an_interrupt_that_no_processor_has_seen_goes_with_the_saved_state() {
 fn an_instruction_that_the_guest_was_not_shown_is_an_invalid_one() {
     let mut guest = Guest::new(false);
     let handler = HANDLER + 0x1000;
-    let gate = handler | 8 << 16 | 0x8e << 40;
-    guest.ram.write(IDT + 6 * 16, &gate.to_le_bytes()).unwrap();
+    guest.put(IDT + 6 * 16, handler | 8 << 16 | 0x8e << 40);
     // `mov rax, [rsp]; int3`.
     guest.ram.write(handler, b"\x48\x8b\x04\x24\xcc").unwrap();
     // `nop; vzeroupper`, in a guest without AVX in its CPUID table.
@@ -210,10 +223,7 @@ fn an_instruction_that_the_guest_was_not_shown_is_an_invalid_one() {
 #[test]
 fn page_tables_that_lead_to_themselves_end_the_guest() {
     let mut guest = Guest::new(false);
-    guest
-        .ram
-        .write(TABLES, &(TABLES | 3).to_le_bytes())
-        .unwrap();
+    guest.put(TABLES, TABLES | 3);
     assert_eq!(guest.run(), Exit::Stopped(CrashCause::TripleFault));
 }
 
@@ -265,8 +275,7 @@ fn code_that_another_processor_changes_runs_as_it_is_then() {
 /// at [`HANDLER`] holds `data`.
 fn run_in_32_bits(code: &[u8], data: &[u8]) -> Guest {
     let mut guest = Guest::new(false);
-    let segment = 0x00cf_9b00_0000_ffff_u64.to_le_bytes();
-    guest.ram.write(GDT + 8, &segment).unwrap();
+    guest.put(GDT + 8, 0x00cf_9b00_0000_ffff);
     guest.ram.write(CODE, code).unwrap();
     guest.ram.write(HANDLER, data).unwrap();
     (guest.cpu.bits, guest.cpu.cr0, guest.cpu.efer) = (32, 1, 0);
@@ -316,11 +325,8 @@ fn a_task_register_of_32_bits_has_a_short_descriptor() {
         .ram
         .write(CODE, b"\x66\xb8\x10\x00\x0f\x00\xd8\xcc")
         .unwrap();
-    guest
-        .ram
-        .write(GDT + 16, &0x0000_8912_3456_0067_u64.to_le_bytes())
-        .unwrap();
-    guest.ram.write(GDT + 24, &[0xff; 8]).unwrap();
+    guest.put(GDT + 16, 0x0000_8912_3456_0067);
+    guest.put(GDT + 24, u64::MAX);
     guest.cpu.gdt.limit = 31;
     (guest.cpu.bits, guest.cpu.cr0, guest.cpu.efer) = (32, 1, 0);
     assert_eq!(guest.run(), Exit::Stopped(CrashCause::TripleFault));

@@ -356,16 +356,9 @@ mod tests {
             ..good.clone()
         };
         for chunk_bytes in [0, 1, 65535, 4 << 20] {
-            assert!(
-                check(
-                    &SnapshotMemory {
-                        chunk_bytes,
-                        ..good.clone()
-                    },
-                    SIZE
-                )
-                .is_err()
-            );
+            let mut odd = good.clone();
+            odd.chunk_bytes = chunk_bytes;
+            assert!(check(&odd, SIZE).is_err(), "{chunk_bytes}");
         }
         assert!(check(&short, SIZE).is_err());
         assert!(check(&smaller, SIZE).is_err());

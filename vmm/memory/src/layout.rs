@@ -319,32 +319,10 @@ mod tests {
 
     #[test]
     fn ram_stays_out_of_the_pci_hole() {
-        assert_eq!(
-            ram_ranges(64 << 20),
-            [RamRange {
-                start: 0,
-                len: 64 << 20
-            }]
-        );
-        assert_eq!(
-            ram_ranges(LOW_RAM_END),
-            [RamRange {
-                start: 0,
-                len: LOW_RAM_END
-            }]
-        );
-        assert_eq!(
-            ram_ranges(4 << 30),
-            [
-                RamRange {
-                    start: 0,
-                    len: LOW_RAM_END
-                },
-                RamRange {
-                    start: HIGH_RAM_START,
-                    len: 1 << 30
-                }
-            ]
-        );
+        let range = |start, len| RamRange { start, len };
+        let (low, high) = (range(0, LOW_RAM_END), range(HIGH_RAM_START, 1 << 30));
+        assert_eq!(ram_ranges(64 << 20), [range(0, 64 << 20)]);
+        assert_eq!(ram_ranges(LOW_RAM_END), [low]);
+        assert_eq!(ram_ranges(4 << 30), [low, high]);
     }
 }

@@ -361,30 +361,35 @@ mod tests {
     use std::io::Write;
     use std::sync::mpsc;
     use std::time::Duration;
-    use vm_memory::{Bytes, GuestAddress};
+    use vm_memory::{ByteValued, Bytes, GuestAddress};
 
     const CHUNK: u64 = 64 << 10;
     const SIZE: u64 = 16 << 20;
 
-    /// A source in which chunk n is filled with n, and every fourth chunk with zeros.
+    /// The content of chunk `n`: that number, but zero in every fourth chunk.
+    fn byte_of(n: u64) -> u8 {
+        if n.is_multiple_of(4) { 0 } else { n as u8 }
+    }
+
+    fn read<T: ByteValued>(ram: &GuestRam, address: u64) -> T {
+        ram.memory().read_obj(GuestAddress(address)).unwrap()
+    }
+
+    /// A source whose chunks are filled with [`byte_of`].
     fn source() -> (Source, tempfile::NamedTempFile) {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let mut digests = Vec::new();
         for n in 0..SIZE / CHUNK {
-            let byte = if n % 4 == 0 { 0 } else { n as u8 };
-            let chunk = vec![byte; CHUNK as usize];
+            let chunk = vec![byte_of(n); CHUNK as usize];
             digests.push(xxh3_64(&chunk));
             file.write_all(&chunk).unwrap();
         }
-        let opened = file.reopen().unwrap();
-        (
-            Source {
-                file: opened,
-                chunk_bytes: CHUNK,
-                digests,
-            },
-            file,
-        )
+        let source = Source {
+            file: file.reopen().unwrap(),
+            chunk_bytes: CHUNK,
+            digests,
+        };
+        (source, file)
     }
 
     fn start(source: Source) -> Option<(Arc<GuestRam>, LazyFill, mpsc::Receiver<Failure>)> {
@@ -409,18 +414,11 @@ mod tests {
             return;
         };
         for n in [255u64, 3, 8, 100, 3] {
-            let expected = if n % 4 == 0 { 0 } else { n as u8 };
-            let byte: u8 = ram
-                .memory()
-                .read_obj(GuestAddress(n * CHUNK + 4097))
-                .unwrap();
-            assert_eq!(byte, expected);
+            assert_eq!(read::<u8>(&ram, n * CHUNK + 4097), byte_of(n));
         }
         assert!(fill.finish());
         for n in 0..SIZE / CHUNK {
-            let expected = if n % 4 == 0 { 0 } else { n as u8 };
-            let byte: u8 = ram.memory().read_obj(GuestAddress(n * CHUNK)).unwrap();
-            assert_eq!(byte, expected, "chunk {n}");
+            assert_eq!(read::<u8>(&ram, n * CHUNK), byte_of(n), "chunk {n}");
         }
     }
 
@@ -437,12 +435,7 @@ mod tests {
         }
         assert!(fill.finish());
         for n in 0..SIZE / CHUNK {
-            assert_eq!(
-                ram.memory()
-                    .read_obj::<u64>(GuestAddress(n * CHUNK + 8))
-                    .unwrap(),
-                !n
-            );
+            assert_eq!(read::<u64>(&ram, n * CHUNK + 8), !n);
         }
     }
 
@@ -455,11 +448,9 @@ mod tests {
         let Some((_ram, fill, failures)) = start(source) else {
             return;
         };
-        assert!(!{
-            let failure = failures.recv_timeout(Duration::from_secs(60)).unwrap();
-            assert!(matches!(failure, Failure::Damaged { offset } if offset == 77 * CHUNK));
-            fill.progress().complete.load(Ordering::Acquire)
-        });
+        let failure = failures.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert!(matches!(failure, Failure::Damaged { offset } if offset == 77 * CHUNK));
+        assert!(!fill.progress().complete.load(Ordering::Acquire));
     }
 
     #[test]

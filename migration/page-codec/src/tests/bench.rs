@@ -47,13 +47,11 @@ fn measure(name: &str, memory: &Flat, compression: Compression) {
     let mut out = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
-        let digests = Arc::new(DigestTable::new(memory.pages(), SEED));
-        let sent = Arc::new(SentPages::new(digests, DEFAULT_COPIES_BYTES));
+        let sent = nothing_sent(memory.pages(), DEFAULT_COPIES_BYTES);
         let clock = Box::new(move || start.elapsed());
         let mut encoder = PageEncoder::new(sent, CodecChooser::new(compression), clock);
         let mut reader = BatchReader::new(1, memory.pages());
-        let received = Arc::new(DigestTable::new(memory.pages(), SEED));
-        let mut decoder = PageDecoder::new(received);
+        let mut decoder = PageDecoder::new(digests(memory.pages()));
         let (mut encode_seconds, mut decode_seconds) = (0.0, 0.0);
         for first in (0..memory.pages()).step_by(4 * MAX_BLOCK_PAGES) {
             out.clear();
@@ -147,8 +145,7 @@ fn print_bytes_of_small_changes() {
     ] {
         for (name, copies_bytes) in [("deltas", DEFAULT_COPIES_BYTES), ("zstd 1 alone", 0)] {
             let mut memory = Flat(generate(population, HOT_PAGES as usize, 1));
-            let digests = Arc::new(DigestTable::new(HOT_PAGES, SEED));
-            let sent = Arc::new(SentPages::new(digests, copies_bytes));
+            let sent = nothing_sent(HOT_PAGES, copies_bytes);
             let start = Instant::now();
             let clock = Box::new(move || start.elapsed());
             let chooser = CodecChooser::new(Compression::Level(1));
@@ -182,8 +179,7 @@ fn print_bytes_of_small_changes() {
 fn print_cost_of_copies_of_no_use() {
     const HOT_PAGES: u64 = 8 << 10;
     for copies_bytes in [DEFAULT_COPIES_BYTES, 0] {
-        let digests = Arc::new(DigestTable::new(HOT_PAGES, SEED));
-        let sent = Arc::new(SentPages::new(digests, copies_bytes));
+        let sent = nothing_sent(HOT_PAGES, copies_bytes);
         let mut encoder = encoder(sent, Compression::Off);
         let mut memory = Flat(generate(Population::Random, HOT_PAGES as usize, 1));
         let mut out = Vec::new();

@@ -27,8 +27,7 @@ fn a_page_that_changes_while_the_link_reads_it_is_sent_again() {
     for chunk_bytes in [1400, 16_384, 61_963] {
         let (mut pair, source) = pair();
         make_fast(&mut pair);
-        let mut wire = Vec::new();
-        pair.encoder.encode(&source, ALL, 0, &mut wire).unwrap();
+        let mut wire = encode(&mut pair.encoder, &source, &ALL, 0);
         // The guest changes a byte of page 0, and then restores it.
         wire[1000] ^= 1;
         for mut chunk in wire.chunks(chunk_bytes).map(Bytes::copy_from_slice) {
@@ -43,9 +42,7 @@ fn a_page_that_changes_while_the_link_reads_it_is_sent_again() {
         pair.send(&source, &[(0, 1)], 1);
         assert!(pair.target.all() == source.all());
         // That round has left a base for deltas.
-        let mut page = source.all()[..PAGE_BYTES].to_vec();
-        page[9] ^= 1;
-        source.write(0, &page).unwrap();
+        source.change(0, |page| page[9] ^= 1);
         assert!(pair.send(&source, &[(0, 1)], 2) < 100);
         assert!(pair.target.all() == source.all());
     }

@@ -35,9 +35,8 @@ fn written() -> Vec<u8> {
     let mut bytes = Vec::new();
     for round in 0..4 {
         let runs = if round == 0 { (0, PAGES) } else { (6, 1) };
-        pair.encoder
-            .encode(&guest(round), [runs], round.into(), &mut bytes)
-            .unwrap();
+        let source = guest(round);
+        bytes.extend(encode(&mut pair.encoder, &source, &[runs], round.into()));
     }
     bytes
 }

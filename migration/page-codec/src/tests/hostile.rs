@@ -7,31 +7,21 @@ use proptest::prelude::*;
 use super::populations::{Population, Random, generate};
 use super::wire::{HEADER_BYTES, MAX_BLOCK_BYTES};
 use super::*;
-use crate::PAGE_BYTES;
 
 const PAGES: u64 = 200;
 
 /// One stream with batches of every kind.
 fn stream() -> Vec<u8> {
     let source = FakeMemory::new(PAGES);
-    source
-        .write(10, &generate(Population::Text, 40, 1))
-        .unwrap();
-    source
-        .write(90, &generate(Population::Random, 30, 2))
-        .unwrap();
+    source.fill(10, Population::Text, 40, 1);
+    source.fill(90, Population::Random, 30, 2);
     let mut pair = Pair::new(PAGES, Compression::Level(1));
     let mut out = Vec::new();
     for round in 0..4u8 {
         let runs = if round == 0 { (0, PAGES) } else { (10, 40) };
-        pair.encoder
-            .encode(&source, [runs], round.into(), &mut out)
-            .unwrap();
+        out.extend(encode(&mut pair.encoder, &source, &[runs], round.into()));
         for page in 10..50 {
-            let mut bytes = vec![0; PAGE_BYTES];
-            source.read(page, &mut bytes).unwrap();
-            bytes[100] = round;
-            source.write(page, &bytes).unwrap();
+            source.change(page, |bytes| bytes[100] = round);
         }
     }
     let stats = pair.encoder.stats();
@@ -43,7 +33,7 @@ fn stream() -> Vec<u8> {
 /// took.
 fn feed(bytes: &[u8], feed: usize) -> (Result<u64, WireError>, Result<(), ApplyError>, usize) {
     let mut reader = BatchReader::new(1, PAGES);
-    let mut decoder = PageDecoder::new(Arc::new(DigestTable::new(PAGES, SEED)));
+    let mut decoder = PageDecoder::new(digests(PAGES));
     let target = FakeMemory::new(PAGES);
     let (mut batches, mut memory_bytes) = (0, 0);
     for mut input in bytes.chunks(feed) {
@@ -111,12 +101,13 @@ fn a_stream_cut_anywhere_but_between_batches_is_noticed() {
     assert!(complete <= whole, "only between batches");
 }
 
+fn two_pages() -> FakeMemory {
+    FakeMemory::filled(&generate(Population::Random, 2, 1))
+}
+
 /// A first batch with two bytes changed.
 fn with(changes: &[(usize, u8)]) -> Result<u64, WireError> {
-    let mut bytes = encoded(
-        &FakeMemory::filled(&generate(Population::Random, 2, 1)),
-        Compression::Off,
-    );
+    let mut bytes = encoded(&two_pages());
     for &(at, byte) in changes {
         bytes[at] = byte;
     }
@@ -128,47 +119,31 @@ fn each_lie_of_a_header_has_its_reason() {
     use WireError as E;
     assert_eq!(with(&[]), Ok(1));
     assert!(matches!(with(&[(0, 0)]), Err(E::Magic { .. })));
-    assert!(matches!(
-        with(&[(2, 2)]),
-        Err(E::Version {
-            found: 2,
-            expected: 1
-        })
-    ));
-    assert!(matches!(with(&[(3, 5)]), Err(E::Kind { found: 5 })));
-    assert!(matches!(
-        with(&[(8, 1)]),
-        Err(E::Sequence {
-            found: 1,
-            expected: 0
-        })
-    ));
+    let version = |found, expected| E::Version { found, expected };
+    let sequence = |found, expected| E::Sequence { found, expected };
+    let pages = |found, limit| E::Pages { found, limit };
+    let list_length = |found, limit| E::ListLength { found, limit };
+    for (change, reason) in [
+        ((2, 2), version(2, 1)),
+        ((3, 5), E::Kind { found: 5 }),
+        ((8, 1), sequence(1, 0)),
+        ((16, 65), pages(65, 64)),
+        ((21, 1), list_length(0x102, 40)),
+        ((22, 1), E::Reserved),
+        ((23, 1), E::Reserved),
+        ((37, 2), E::List),
+        ((37, 0), E::List),
+    ] {
+        assert_eq!(with(&[change]), Err(reason), "{change:?}");
+    }
     assert!(matches!(with(&[(16, 0)]), Err(E::Pages { found: 0, .. })));
-    assert!(matches!(
-        with(&[(16, 65)]),
-        Err(E::Pages {
-            found: 65,
-            limit: 64
-        })
-    ));
     assert!(matches!(
         with(&[(20, 0)]),
         Err(E::ListLength { found: 0, .. })
     ));
-    assert!(matches!(
-        with(&[(21, 1)]),
-        Err(E::ListLength {
-            found: 0x102,
-            limit: 40
-        })
-    ));
-    assert!(matches!(with(&[(22, 1)]), Err(E::Reserved)));
-    assert!(matches!(with(&[(23, 1)]), Err(E::Reserved)));
     assert!(matches!(with(&[(26, 1)]), Err(E::PayloadLength { .. })));
     assert!(matches!(with(&[(3, 0)]), Err(E::PayloadLength { .. })));
     assert!(matches!(with(&[(36, 199)]), Err(E::List | E::Run { .. })));
-    assert!(matches!(with(&[(37, 2)]), Err(E::List)));
-    assert!(matches!(with(&[(37, 0)]), Err(E::List)));
     assert_eq!(
         with(&[(23, 1)]).unwrap_err().code(),
         ErrorCode::PeerProtocol
@@ -177,10 +152,7 @@ fn each_lie_of_a_header_has_its_reason() {
 
 #[test]
 fn a_batch_repeated_is_refused() {
-    let bytes = encoded(
-        &FakeMemory::filled(&generate(Population::Random, 2, 1)),
-        Compression::Off,
-    );
+    let bytes = encoded(&two_pages());
     let (read, _, _) = feed(&bytes.repeat(2), 1000);
     assert_eq!(
         read,
@@ -193,12 +165,10 @@ fn a_batch_repeated_is_refused() {
 
 #[test]
 fn a_round_that_falls_is_refused() {
-    let digests = Arc::new(DigestTable::new(PAGES, SEED));
-    let source = FakeMemory::filled(&generate(Population::Random, 2, 1));
-    let mut encoder = encoder(Arc::new(SentPages::new(digests, 0)), Compression::Off);
-    let mut bytes = Vec::new();
-    encoder.encode(&source, [(0, 1)], 3, &mut bytes).unwrap();
-    encoder.encode(&source, [(1, 1)], 3, &mut bytes).unwrap();
+    let source = two_pages();
+    let mut encoder = encoder(nothing_sent(PAGES, 0), Compression::Off);
+    let mut bytes = encode(&mut encoder, &source, &[(0, 1)], 3);
+    bytes.extend(encode(&mut encoder, &source, &[(1, 1)], 3));
     let second = bytes.len() / 2;
     bytes[second + 4] = 2;
     let (read, _, _) = feed(&bytes, 1000);
@@ -207,18 +177,12 @@ fn a_round_that_falls_is_refused() {
 
 #[test]
 fn pages_outside_the_guest_are_refused() {
-    let bytes = encoded(&FakeMemory::new(PAGES + 1), Compression::Off);
+    let bytes = encoded(&FakeMemory::new(PAGES + 1));
     assert!(matches!(feed(&bytes, 1000).0, Err(WireError::Pages { .. })));
     let source = FakeMemory::new(2 * PAGES);
-    source
-        .write(PAGES, &generate(Population::Random, 1, 1))
-        .unwrap();
-    let digests = Arc::new(DigestTable::new(2 * PAGES, SEED));
-    let mut encoder = encoder(Arc::new(SentPages::new(digests, 0)), Compression::Off);
-    let mut bytes = Vec::new();
-    encoder
-        .encode(&source, [(PAGES, 1)], 0, &mut bytes)
-        .unwrap();
+    source.fill(PAGES, Population::Random, 1, 1);
+    let mut encoder = encoder(nothing_sent(2 * PAGES, 0), Compression::Off);
+    let bytes = encode(&mut encoder, &source, &[(PAGES, 1)], 0);
     let outside = WireError::Run {
         first: PAGES,
         count: 1,
@@ -231,20 +195,13 @@ fn pages_outside_the_guest_are_refused() {
 fn a_delta_to_something_else_is_refused_and_changes_nothing() {
     let source = FakeMemory::filled(&generate(Population::Text, 4, 1));
     let mut pair = Pair::new(4, Compression::Off);
-    let mut out = Vec::new();
     for round in 0..3u8 {
-        let mut bytes = source.all();
-        bytes[7] = round;
-        source.write(0, &bytes[..PAGE_BYTES]).unwrap();
+        source.change(0, |bytes| bytes[7] = round);
         pair.send(&source, &[(0, 4)], round.into());
     }
-    let mut bytes = source.all();
-    bytes[9] = 0;
-    source.write(0, &bytes[..PAGE_BYTES]).unwrap();
-    pair.encoder.encode(&source, [(0, 1)], 3, &mut out).unwrap();
-    pair.target
-        .write(0, &generate(Population::Text, 1, 99))
-        .unwrap();
+    source.change(0, |bytes| bytes[9] = 0);
+    let out = encode(&mut pair.encoder, &source, &[(0, 1)], 3);
+    pair.target.fill(0, Population::Text, 1, 99);
     let before = pair.target.all();
     let batch = pair.reader.next(&mut &out[..]).unwrap().unwrap();
     assert_eq!(batch.header.kind, BatchKind::Delta);
@@ -255,13 +212,10 @@ fn a_delta_to_something_else_is_refused_and_changes_nothing() {
 
 #[test]
 fn memory_that_refuses_is_told_apart_from_a_peer_that_lies() {
-    let bytes = encoded(
-        &FakeMemory::filled(&generate(Population::Random, 2, 1)),
-        Compression::Off,
-    );
+    let bytes = encoded(&two_pages());
     let mut reader = BatchReader::new(1, 2);
     let batch = reader.next(&mut &bytes[..]).unwrap().unwrap();
-    let mut decoder = PageDecoder::new(Arc::new(DigestTable::new(2, SEED)));
+    let mut decoder = PageDecoder::new(digests(2));
     let error = decoder.apply(&batch, &FakeMemory::new(1)).unwrap_err();
     assert_eq!(error.code(), ErrorCode::Memory);
 }

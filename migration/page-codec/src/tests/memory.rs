@@ -3,6 +3,7 @@
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::populations::{Population, generate};
 use crate::{GuestMemory, PAGE_BYTES, PortError};
 
 /// Memory of a few pages.
@@ -23,6 +24,20 @@ impl FakeMemory {
         let memory = Self::new((bytes.len() / PAGE_BYTES) as u64);
         memory.write(0, bytes).unwrap();
         memory
+    }
+
+    /// Writes generated content to `pages` pages from `first` on.
+    pub(crate) fn fill(&self, first: u64, population: Population, pages: usize, seed: u64) {
+        let bytes = generate(population, pages, seed);
+        self.write(first, &bytes).unwrap();
+    }
+
+    /// Reads a page, changes it, and writes it back.
+    pub(crate) fn change(&self, page: u64, change: impl FnOnce(&mut [u8])) {
+        let mut bytes = vec![0; PAGE_BYTES];
+        self.read(page, &mut bytes).unwrap();
+        change(&mut bytes);
+        self.write(page, &bytes).unwrap();
     }
 
     /// The number of page reads.

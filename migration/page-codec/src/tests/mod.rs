@@ -33,9 +33,7 @@ impl Pair {
     }
 
     fn with_copies(pages: u64, compression: Compression, copies_bytes: u64) -> Self {
-        let digests = Arc::new(DigestTable::new(pages, SEED));
-        let sent = Arc::new(SentPages::new(digests, copies_bytes));
-        let received = Arc::new(DigestTable::new(pages, SEED));
+        let (sent, received) = (nothing_sent(pages, copies_bytes), digests(pages));
         Self {
             encoder: encoder(Arc::clone(&sent), compression),
             reader: BatchReader::new(1, pages),
@@ -48,16 +46,32 @@ impl Pair {
 
     /// Sends pages; returns the bytes on the wire.
     fn send(&mut self, source: &FakeMemory, runs: &[Run], round: u32) -> u64 {
-        let mut out = Vec::new();
-        self.encoder
-            .encode(source, runs.iter().copied(), round, &mut out)
-            .unwrap();
-        let mut input = &out[..];
+        let wire = encode(&mut self.encoder, source, runs, round);
+        self.receive(&wire);
+        wire.len() as u64
+    }
+
+    /// Applies the batches that `input` completes.
+    fn receive(&mut self, mut input: &[u8]) {
         while let Some(batch) = self.reader.next(&mut input).unwrap() {
             self.decoder.apply(&batch, &self.target).unwrap();
         }
-        out.len() as u64
     }
+}
+
+fn digests(pages: u64) -> Arc<DigestTable> {
+    Arc::new(DigestTable::new(pages, SEED))
+}
+
+fn nothing_sent(pages: u64, copies_bytes: u64) -> Arc<SentPages> {
+    Arc::new(SentPages::new(digests(pages), copies_bytes))
+}
+
+/// The next bytes of the stream of `encoder`.
+fn encode(encoder: &mut PageEncoder, source: &FakeMemory, runs: &[Run], round: u32) -> Vec<u8> {
+    let (runs, mut wire) = (runs.iter().copied(), Vec::new());
+    encoder.encode(source, runs, round, &mut wire).unwrap();
+    wire
 }
 
 /// An encoder with a clock by which each compression takes a millisecond.
@@ -68,13 +82,8 @@ fn encoder(sent: Arc<SentPages>, compression: Compression) -> PageEncoder {
     PageEncoder::new(sent, CodecChooser::new(compression), Box::new(clock))
 }
 
-/// The bytes to which an encoder turns all of `source`.
-fn encoded(source: &FakeMemory, compression: Compression) -> Vec<u8> {
-    let digests = Arc::new(DigestTable::new(source.pages(), SEED));
-    let mut encoder = encoder(Arc::new(SentPages::new(digests, 0)), compression);
-    let mut out = Vec::new();
-    encoder
-        .encode(source, [(0, source.pages())], 0, &mut out)
-        .unwrap();
-    out
+/// The bytes to which an encoder turns all of `source` without compression.
+fn encoded(source: &FakeMemory) -> Vec<u8> {
+    let mut encoder = encoder(nothing_sent(source.pages(), 0), Compression::Off);
+    encode(&mut encoder, source, &[(0, source.pages())], 0)
 }

@@ -39,19 +39,16 @@ fn make(change: &Change, memory: &FakeMemory, dirty: &mut PageSet) {
     match *change {
         Change::Fill(population, first, count, seed) => {
             let count = count.min(PAGES - first);
-            memory
-                .write(first, &generate(population, count as usize, seed))
-                .unwrap();
+            memory.fill(first, population, count as usize, seed);
             dirty.insert_run(first, count);
         }
         Change::Poke(page, seed) => {
             let mut random = Random::new(seed);
-            let mut bytes = vec![0; PAGE_BYTES];
-            memory.read(page, &mut bytes).unwrap();
-            for _ in 0..random.below(8) {
-                bytes[random.below(PAGE_BYTES as u64) as usize] = random.next() as u8;
-            }
-            memory.write(page, &bytes).unwrap();
+            memory.change(page, |bytes| {
+                for _ in 0..random.below(8) {
+                    bytes[random.below(PAGE_BYTES as u64) as usize] = random.next() as u8;
+                }
+            });
             dirty.insert(page);
         }
         Change::Repeat(from, to) => {
@@ -82,11 +79,7 @@ proptest! {
             let mut out = Vec::new();
             pair.encoder.encode(&source, dirty.runs(), round as u32, &mut out).unwrap();
             wire_bytes += out.len() as u64;
-            for mut input in out.chunks(feed) {
-                while let Some(batch) = pair.reader.next(&mut input).unwrap() {
-                    pair.decoder.apply(&batch, &pair.target).unwrap();
-                }
-            }
+            out.chunks(feed).for_each(|input| pair.receive(input));
             prop_assert!(source.all() == pair.target.all(), "round {}", round);
             let encoded = pair.encoder.stats();
             let written = PageStats { unchanged: encoded.unchanged, ..pair.decoder.stats() };
@@ -133,9 +126,7 @@ fn a_page_written_with_what_it_had_is_not_sent() {
 fn what_was_lost_with_its_stream_is_sent_again_once_forgotten() {
     let source = FakeMemory::filled(&generate(Population::Random, 100, 1));
     let mut pair = Pair::new(100, Compression::Auto);
-    pair.encoder
-        .encode(&source, [(0, 100)], 0, &mut Vec::new())
-        .unwrap();
+    encode(&mut pair.encoder, &source, &[(0, 100)], 0);
     pair.sent.digests().forget(0, 100);
     pair.encoder = encoder(Arc::clone(&pair.sent), Compression::Auto);
     pair.send(&source, &[(0, 100)], 1);
@@ -148,8 +139,7 @@ fn a_guest_that_returns_brings_only_what_changed() {
     let mut trip = Pair::new(200, Compression::Auto);
     let first_bytes = trip.send(&there, &[(0, 200)], 0);
 
-    let changed = generate(Population::Random, 5, 2);
-    trip.target.write(70, &changed).unwrap();
+    trip.target.fill(70, Population::Random, 5, 2);
     let digests = trip.received.clone();
     let mut back = Pair::new(200, Compression::Auto);
     back.encoder = encoder(Arc::new(SentPages::new(digests, 0)), Compression::Auto);
@@ -174,11 +164,9 @@ fn small_changes_take_a_quarter_of_what_zstd_takes() {
             let mut last_bytes = 0;
             for round in 2..5 {
                 for page in 0..256 {
-                    let mut bytes = vec![0; PAGE_BYTES];
-                    source.read(page, &mut bytes).unwrap();
                     let at = random.below(500) as usize * 8;
-                    bytes[at..at + 8].copy_from_slice(&random.next().to_le_bytes());
-                    source.write(page, &bytes).unwrap();
+                    let word = random.next().to_le_bytes();
+                    source.change(page, |bytes| bytes[at..at + 8].copy_from_slice(&word));
                 }
                 last_bytes = pair.send(&source, &[(0, 256)], round);
             }
@@ -293,19 +281,16 @@ fn streams_share_what_the_target_has() {
     let mut pair = Pair::new(128, Compression::Level(1));
     pair.send(&source, &[(0, 128)], 0);
     let mut other = encoder(Arc::clone(&pair.sent), Compression::Level(1));
-    let mut out = Vec::new();
-    other.encode(&source, [(0, 128)], 1, &mut out).unwrap();
+    let out = encode(&mut other, &source, &[(0, 128)], 1);
     assert!(out.is_empty(), "the other stream sent them");
 }
 
 #[test]
 fn what_the_target_waits_for_is_sent_although_it_counts_as_sent() {
     let source = FakeMemory::new(8);
-    source.write(2, &generate(Population::Text, 4, 1)).unwrap();
+    source.fill(2, Population::Text, 4, 1);
     let mut pair = Pair::new(8, Compression::Level(1));
-    pair.encoder
-        .encode(&source, [(0, 8)], 0, &mut Vec::new())
-        .unwrap();
+    encode(&mut pair.encoder, &source, &[(0, 8)], 0);
     pair.encoder = encoder(Arc::clone(&pair.sent), Compression::Off).sending_always();
     pair.send(&source, &[(0, 8)], 1);
     let stats = pair.encoder.stats();
@@ -332,9 +317,7 @@ fn streams_on_threads_of_their_own_move_the_guest_together() {
     const STREAMS: u64 = 4;
     let source = FakeMemory::filled(&generate(Population::Heap, 64 * 16, 1));
     let target = FakeMemory::new(64 * 16);
-    let digests = || Arc::new(DigestTable::new(64 * 16, SEED));
-    let sent = Arc::new(SentPages::new(digests(), 1 << 20));
-    let received = digests();
+    let (sent, received) = (nothing_sent(64 * 16, 1 << 20), digests(64 * 16));
     for round in 0..3 {
         std::thread::scope(|scope| {
             for stream in 0..STREAMS {
@@ -343,10 +326,7 @@ fn streams_on_threads_of_their_own_move_the_guest_together() {
                 let mut decoder = PageDecoder::new(Arc::clone(&received));
                 scope.spawn(move || {
                     let part = 64 * 16 / STREAMS;
-                    let mut out = Vec::new();
-                    encoder
-                        .encode(source, [(stream * part, part)], round, &mut out)
-                        .unwrap();
+                    let out = encode(&mut encoder, source, &[(stream * part, part)], round);
                     let mut reader = BatchReader::new(1, 64 * 16);
                     let mut input = &out[..];
                     while let Some(batch) = reader.next(&mut input).unwrap() {
@@ -374,8 +354,7 @@ fn blocks_are_sent_from_where_they_were_read_and_read_again_into_the_same_buffer
         for (block, population) in (0..BLOCKS).zip(populations::ALL.iter().cycle()) {
             // Some blocks are whole, some are mixed.
             let pages = if block % 3 == 2 { 40 } else { 64 };
-            let content = generate(*population, pages, block);
-            source.write(block * 64, &content).unwrap();
+            source.fill(block * 64, *population, pages, block);
         }
         let mut pair = Pair::new(source.pages(), compression);
         let mut whole_blocks = 0;
@@ -388,18 +367,12 @@ fn blocks_are_sent_from_where_they_were_read_and_read_again_into_the_same_buffer
             let whole = |part: &&bytes::Bytes| part.len() == 64 * PAGE_BYTES;
             whole_blocks += parts.iter().filter(whole).count();
             let wire_bytes: usize = parts.iter().map(bytes::Bytes::len).sum();
-            for part in &parts {
-                let mut input = &part[..];
-                while let Some(batch) = pair.reader.next(&mut input).unwrap() {
-                    pair.decoder.apply(&batch, &pair.target).unwrap();
-                }
-            }
+            parts.iter().for_each(|part| pair.receive(part));
             let all_at_target = source.all() == pair.target.all();
             assert!(all_at_target, "{compression:?}, round {round}");
             let counted = pair.decoder.stats().total().bytes;
             assert!(counted >= wire_bytes as u64, "{counted}, {wire_bytes}");
-            let again = generate(Population::Random, 150, u64::from(round) + 99);
-            source.write(128, &again).unwrap();
+            source.fill(128, Population::Random, 150, u64::from(round) + 99);
         }
         assert!(whole_blocks > 2, "{compression:?}: {whole_blocks}");
     }

@@ -1,45 +1,17 @@
 //! Rounds over a real link with several loops.
 
-use std::net::SocketAddr;
-
-use godwit_proto::migrate::VERSIONS;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 
 use super::*;
+use crate::fake_memory::{Ram, ReadOnly};
 use crate::page::{BatchReader, Compression, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
-use crate::ports::PortError;
-use crate::transport::{BulkReceiver, ByteCount, Dialer, Invitation, Receiver, Tuning};
+use crate::transport::tests::{link, link_with};
+use crate::transport::{BulkReceiver, Tuning};
 
 const PAGES: u64 = 4096;
 const LOOPS: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(60);
-
-struct Memory(Mutex<Vec<u8>>);
-
-impl GuestMemory for Memory {
-    fn pages(&self) -> u64 {
-        PAGES
-    }
-
-    fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
-        let all = self.0.lock().unwrap();
-        bytes.copy_from_slice(&all[first as usize * PAGE_BYTES..][..bytes.len()]);
-        Ok(())
-    }
-
-    fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
-        let mut all = self.0.lock().unwrap();
-        all[first as usize * PAGE_BYTES..][..bytes.len()].copy_from_slice(bytes);
-        Ok(())
-    }
-
-    fn write_zeros(&self, first: u64, count: u64) -> Result<(), PortError> {
-        self.write(first, &vec![0; count as usize * PAGE_BYTES])
-    }
-
-    fn is_untouched(&self, _: u64, _: u64) -> bool {
-        false
-    }
-}
 
 fn digests() -> Arc<DigestTable> {
     Arc::new(DigestTable::new(PAGES, DigestSeed(7)))
@@ -48,7 +20,7 @@ fn digests() -> Arc<DigestTable> {
 /// Applies the batches of a stream, and tells of each.
 async fn apply(
     (stream, mut bulk): (usize, BulkReceiver),
-    memory: Arc<Memory>,
+    memory: Arc<Ram>,
     applied: mpsc::Sender<usize>,
 ) {
     let mut batches = BatchReader::new(PAGE_VERSIONS.newest(), PAGES);
@@ -68,8 +40,8 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     // Every seventh page is zero, so that batches are not the pieces that are read.
     let byte = |at: usize| (at / PAGE_BYTES % 7 * (at / PAGE_BYTES + at) % 251) as u8;
     let content: Vec<u8> = (0..PAGES as usize * PAGE_BYTES).map(byte).collect();
-    let here: Arc<dyn GuestMemory> = Arc::new(Memory(Mutex::new(content.clone())));
-    let there = Arc::new(Memory(Mutex::new(vec![1; content.len()])));
+    let here: Arc<dyn GuestMemory> = Ram::with(content.clone());
+    let there = Ram::with(vec![1; content.len()]);
     let tuning = Tuning {
         bulk_streams: 6,
         bulk_connections: LOOPS as u8,
@@ -78,23 +50,16 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
         stall_limit: PATIENCE,
         ..Tuning::default()
     };
-    let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
-    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
-    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
-    let (source, target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
+    let (source, target, _receiver, _dialer) = link_with(tuning.clone(), tuning).await;
     // Bounded, so that the round cannot run ahead of the test.
     let (applied, mut arrivals) = mpsc::channel(1);
     let mut readers = JoinSet::new();
-    for stream in target.unwrap().bulk.into_iter().enumerate() {
+    for stream in target.bulk.into_iter().enumerate() {
         readers.spawn(apply(stream, there.clone(), applied.clone()));
     }
     let sent = Arc::new(SentPages::new(digests(), 0));
-    let rounds = Rounds::start(
-        source.unwrap().bulk,
-        &here,
-        &sent,
-        &CodecChooser::new(Compression::Off),
-    );
+    let codec = CodecChooser::new(Compression::Off);
+    let rounds = Rounds::start(source.bulk, &here, &sent, &codec);
     let set = |count| *rounds.loops.deciding() = LoopCount::new(count, count);
     set(1);
     let mut round = tokio::spawn(rounds.send(1, PageSet::full(PAGES), None));
@@ -122,126 +87,62 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     assert_eq!((round.pages, round.left), (PAGES, None));
     assert_eq!(round.batches, batches);
     assert!(!batches.contains(&0), "streams take turns: {batches:?}");
-    assert!(*there.0.lock().unwrap() == content);
-}
-
-/// Zeros. The first read starts another task on its thread, and each notes whether that has run.
-#[derive(Default)]
-struct Watchful {
-    other: std::sync::OnceLock<tokio::task::JoinHandle<()>>,
-    other_has_run: std::sync::atomic::AtomicBool,
-}
-
-impl GuestMemory for Watchful {
-    fn pages(&self) -> u64 {
-        PAGES
-    }
-
-    fn read(&self, _: u64, bytes: &mut [u8]) -> Result<(), PortError> {
-        let other = self.other.get_or_init(|| tokio::spawn(async {}));
-        self.other_has_run
-            .store(other.is_finished(), Ordering::Relaxed);
-        bytes.fill(0);
-        Ok(())
-    }
-
-    fn write(&self, _: u64, _: &[u8]) -> Result<(), PortError> {
-        Err("a source writes nothing".into())
-    }
-
-    fn write_zeros(&self, first: u64, _: u64) -> Result<(), PortError> {
-        self.write(first, &[])
-    }
-
-    fn is_untouched(&self, _: u64, _: u64) -> bool {
-        false
-    }
+    assert!(*there.bytes.lock().unwrap() == content);
 }
 
 #[tokio::test]
 async fn a_connection_gets_its_thread_while_no_page_has_to_be_sent() {
-    let (any, tuning): (SocketAddr, _) = ("127.0.0.1:0".parse().unwrap(), Tuning::default());
-    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
-    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
-    let (source, _target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
+    let (source, _target, _receiver, _dialer) = link().await;
     let known = digests();
     (0..PAGES).for_each(|page| known.note(page, known.zero()));
-    let (watchful, sent) = (
-        Arc::new(Watchful::default()),
-        Arc::new(SentPages::new(known, 0)),
-    );
-    let memory: Arc<dyn GuestMemory> = watchful.clone();
-    let rounds = Rounds::start(
-        source.unwrap().bulk,
-        &memory,
-        &sent,
-        &CodecChooser::new(Compression::Auto),
-    );
+    // Zeros. The first read starts another task on its thread, and each notes whether that has run.
+    let (other, other_has_run) = (OnceLock::new(), Arc::new(AtomicBool::new(false)));
+    let noted = other_has_run.clone();
+    let memory: Arc<dyn GuestMemory> = Arc::new(ReadOnly::new(PAGES, move |_, bytes| {
+        let other = other.get_or_init(|| tokio::spawn(async {}));
+        noted.store(other.is_finished(), Ordering::Relaxed);
+        bytes.fill(0);
+    }));
+    let sent = Arc::new(SentPages::new(known, 0));
+    let codec = CodecChooser::new(Compression::Auto);
+    let rounds = Rounds::start(source.bulk, &memory, &sent, &codec);
     let round = rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
     assert_eq!(round.pages, 0);
-    assert!(watchful.other_has_run.load(Ordering::Relaxed));
+    assert!(other_has_run.load(Ordering::Relaxed));
 }
 
-/// A little content in each page up to `content_pages`, then zeros. Notes what the link was given before each share.
-struct Sparse {
-    content_pages: u64,
-    written: ByteCount,
-    before_share: Mutex<Vec<u64>>,
-}
-
-impl GuestMemory for Sparse {
-    fn pages(&self) -> u64 {
-        PAGES
-    }
-
-    fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
-        if first.is_multiple_of(SHARE_PAGES) {
-            self.before_share.lock().unwrap().push(self.written.bytes());
+/// A little content in each page up to `content_pages`, then zeros.
+fn read_sparse(content_pages: u64, first: u64, bytes: &mut [u8]) {
+    bytes.fill(0);
+    for (page, bytes) in (first..content_pages).zip(bytes.chunks_mut(PAGE_BYTES)) {
+        for (index, word) in (0..8).zip(bytes.chunks_mut(8)) {
+            let random = DigestSeed(page * 8 + index).digest(&[0; PAGE_BYTES]);
+            word.copy_from_slice(&random.to_le_bytes());
         }
-        bytes.fill(0);
-        for (page, bytes) in (first..self.content_pages).zip(bytes.chunks_mut(PAGE_BYTES)) {
-            for (index, word) in (0..8).zip(bytes.chunks_mut(8)) {
-                let random = DigestSeed(page * 8 + index).digest(&[0; PAGE_BYTES]);
-                word.copy_from_slice(&random.to_le_bytes());
-            }
-        }
-        Ok(())
-    }
-
-    fn write(&self, _: u64, _: &[u8]) -> Result<(), PortError> {
-        Err("a source writes nothing".into())
-    }
-
-    fn write_zeros(&self, first: u64, _: u64) -> Result<(), PortError> {
-        self.write(first, &[])
-    }
-
-    fn is_untouched(&self, _: u64, _: u64) -> bool {
-        false
     }
 }
 
 #[tokio::test]
 async fn pages_are_held_for_a_burst_only_until_memory_is_empty() {
-    let (any, tuning): (SocketAddr, _) = ("127.0.0.1:0".parse().unwrap(), Tuning::default());
-    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
-    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
-    let (source, _target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
-    let bulk = source.unwrap().bulk;
-    // All of it fits into QUIC's buffer, so no write waits and the fifth share begins a burst.
-    let sparse = Arc::new(Sparse {
-        content_pages: 5 * SHARE_PAGES,
-        written: bulk[0].written().clone(),
-        before_share: Mutex::default(),
-    });
-    let (memory, sent): (Arc<dyn GuestMemory>, _) = (sparse.clone(), SentPages::new(digests(), 0));
+    let (source, _target, _receiver, _dialer) = link().await;
+    // What the link was given before each share.
+    let before_share = Arc::new(Mutex::new(Vec::new()));
+    let (noted, given) = (before_share.clone(), source.bulk[0].written().clone());
+    let memory: Arc<dyn GuestMemory> = Arc::new(ReadOnly::new(PAGES, move |first, bytes| {
+        if first.is_multiple_of(SHARE_PAGES) {
+            noted.lock().unwrap().push(given.bytes());
+        }
+        // All of it fits into QUIC's buffer, so no write waits and the fifth share begins a burst.
+        read_sparse(5 * SHARE_PAGES, first, bytes);
+    }));
+    let sent = SentPages::new(digests(), 0);
     let mut codec = CodecChooser::new(Compression::Auto);
     // Two slow writes end the fast start.
     (0..2).for_each(|_| codec.observe_write(1 << 20, 1 << 20, PATIENCE));
     codec.observe_link(2 << 20, PATIENCE, true);
-    let rounds = Rounds::start(bulk, &memory, &Arc::new(sent), &codec);
+    let rounds = Rounds::start(source.bulk, &memory, &Arc::new(sent), &codec);
     rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
-    let written = sparse.before_share.lock().unwrap().clone();
+    let written = before_share.lock().unwrap().clone();
     let share = written[1];
     let shares = written.iter().map(|bytes| (bytes + share / 2) / share);
     assert_eq!(shares.collect::<Vec<_>>(), [0, 1, 2, 3, 4, 4, 5, 5]);

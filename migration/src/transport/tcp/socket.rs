@@ -131,25 +131,18 @@ impl Socket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::tests::link_with;
+    use crate::transport::tests::{ended, link_with, tcp::tcp};
 
     #[tokio::test]
     async fn a_truncated_connection_ends_the_link() {
-        let tuning = Tuning {
-            request_tcp: true,
-            handshake_limit: Duration::from_secs(30),
-            ..Tuning::default()
-        };
-        let (source, mut target, ..) = link_with(tuning.clone(), tuning).await;
+        let (source, mut target, ..) = link_with(tcp(), tcp()).await;
         let stream = &target.bulk[0].tcp.as_ref().unwrap().socket.stream;
         SockRef::from(stream)
             .shutdown(std::net::Shutdown::Read)
             .unwrap();
         let error = target.bulk[0].read(&mut [0]).await.unwrap_err();
         assert!(matches!(error, TransportError::Tcp(_)), "{error:?}");
-        let ended = timeout(Duration::from_secs(30), source.peer.ended())
-            .await
-            .unwrap();
+        let ended = ended(&source.peer).await;
         assert!(ended.to_string().contains("TCP"), "{ended}");
     }
 }

@@ -14,13 +14,8 @@ use super::*;
 /// Two addresses of this host.
 const TWO: [&str; 2] = ["127.0.0.1:0", "127.0.0.2:0"];
 
-fn addresses(texts: &[&str]) -> Addresses {
-    Addresses::new(texts.iter().map(|text| text.parse().unwrap()).collect()).unwrap()
-}
-
 fn receiver_at(texts: &[&str]) -> Receiver {
-    let invitation = Invitation::default();
-    Receiver::bind(addresses(texts), invitation, Tuning::default(), VERSIONS).unwrap()
+    bind(texts, Tuning::default()).unwrap()
 }
 
 /// An address that never answers, not even with an error.
@@ -28,15 +23,6 @@ fn silent() -> (std::net::UdpSocket, SocketAddr) {
     let socket = std::net::UdpSocket::bind("127.0.0.3:0").unwrap();
     let address = socket.local_addr().unwrap();
     (socket, address)
-}
-
-async fn open(
-    dialer: &Dialer,
-    to: &Addresses,
-    receiver: &mut Receiver,
-) -> (SourceLink, TargetLink) {
-    let (source, target) = tokio::join!(dialer.open(to.clone()), receiver.accept(PATIENCE));
-    (source.unwrap(), target.unwrap())
 }
 
 fn is_spread(peer: &Peer, over: &[SocketAddr], at_least: u64) {
@@ -56,7 +42,7 @@ async fn bulk_is_spread_over_all_addresses_and_messages_go_to_the_first() {
     );
     let dialer = dialer(&receiver, Tuning::default());
     let to = receiver.addresses().clone();
-    let (mut source, mut target) = open(&dialer, &to, &mut receiver).await;
+    let (mut source, mut target) = open(&dialer, to.clone(), &mut receiver).await;
     assert_eq!((source.bulk.len(), target.bulk.len()), (4, 4));
     assert_eq!(source.peer.address(), to.first());
     assert_eq!(source.peer.unreached(), []);
@@ -78,7 +64,7 @@ async fn an_address_that_is_silent_is_told_and_done_without_wherever_it_stands()
         }
         let dialer = dialer(&receiver, Tuning::default());
         let to = Addresses::new(order).unwrap();
-        let (source, target) = open(&dialer, &to, &mut receiver).await;
+        let (source, target) = open(&dialer, to, &mut receiver).await;
         let [unreached] = source.peer.unreached() else {
             panic!("{:?}", source.peer.unreached());
         };
@@ -113,22 +99,13 @@ async fn when_nobody_answers_each_address_is_told_with_its_reason() {
 #[tokio::test]
 async fn more_addresses_than_streams_are_refused_by_name() {
     let receiver = receiver_at(&TWO);
-    let tuning = Tuning {
-        bulk_streams: 1,
-        ..Tuning::default()
-    };
+    let tuning = tuned(|tuning| tuning.bulk_streams = 1);
     let to = receiver.addresses().clone();
     let error = dialer(&receiver, tuning).open(to).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            TransportError::Tuning {
-                setting: "bulk_streams",
-                value: 1
-            }
-        ),
-        "{error:?}"
-    );
+    let TransportError::Tuning { setting, value } = error else {
+        panic!("{error:?}");
+    };
+    assert_eq!((setting, value), ("bulk_streams", 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +119,7 @@ async fn a_target_that_knows_of_one_address_grants_one_connection_for_bulk() {
     };
     let mapped = SocketAddr::from((ip.to_ipv6_mapped(), receiver.address().port()));
     let to = Addresses::new(vec![receiver.address(), mapped]).unwrap();
-    let (source, target) = open(&dialer, &to, &mut receiver).await;
+    let (source, target) = open(&dialer, to, &mut receiver).await;
     assert_eq!(source.peer.shared.connections.len(), 2);
     let (source, _target) = transfer(source, target, 64 << 10).await;
     is_spread(&source, &[receiver.address()], 256 << 10);
@@ -153,12 +130,12 @@ async fn a_link_is_cut_with_any_of_its_connections_and_made_again_over_what_answ
     let mut receiver = receiver_at(&TWO);
     let dialer = dialer(&receiver, Tuning::default());
     let to = receiver.addresses().clone();
-    let (source, target) = open(&dialer, &to, &mut receiver).await;
+    let (source, target) = open(&dialer, to.clone(), &mut receiver).await;
     let last = source.peer.shared.connections.last().unwrap();
     assert_eq!(last.remote_address(), to.as_slice()[1]);
     last.close(CloseCode::Internal.varint(), b"");
     for peer in [&source.peer, &target.peer] {
-        timeout(PATIENCE, peer.ended()).await.unwrap();
+        ended(peer).await;
     }
     drop((source, target));
     let (_kept, missing) = silent();
@@ -174,6 +151,15 @@ struct Asked {
     called: Called,
     /// Kept, because dropping it would reset the stream.
     _stream: (quinn::SendStream, quinn::RecvStream),
+}
+
+fn caller(token: &Token, identity: Arc<Identity>) -> Caller {
+    Caller {
+        target: token.target,
+        identity,
+        tuning: Tuning::default(),
+        key: TagKey::new(token.secret()),
+    }
 }
 
 /// Connects `caller` and sends `ask`, proven by the secret of `token`.
@@ -211,13 +197,8 @@ async fn a_further_connection_of_anybody_else_is_refused_by_code_and_harms_nothi
     let token = receiver.token().clone();
     let dialer = dialer(&receiver, Tuning::default());
     let to = receiver.addresses().clone();
-    let (source, target) = open(&dialer, &to, &mut receiver).await;
-    let stranger = Caller {
-        target: token.target,
-        identity: Arc::new(Identity::generate().unwrap()),
-        tuning: Tuning::default(),
-        key: TagKey::new(token.secret()),
-    };
+    let (source, target) = open(&dialer, to.clone(), &mut receiver).await;
+    let stranger = caller(&token, Arc::new(Identity::generate().unwrap()));
     let join = Ask {
         purpose: Purpose::Open,
         index: 2,
@@ -248,13 +229,8 @@ async fn a_link_that_was_begun_anew_takes_nothing_of_the_one_before() {
     let dialer = Dialer::known_as(identity.clone(), token.clone(), Tuning::default(), VERSIONS);
     let dialer = dialer.unwrap();
     let to = receiver.addresses().clone();
-    drop(open(&dialer, &to, &mut receiver).await);
-    let caller = Caller {
-        target: token.target,
-        identity,
-        tuning: Tuning::default(),
-        key: TagKey::new(token.secret()),
-    };
+    drop(open(&dialer, to.clone(), &mut receiver).await);
+    let caller = caller(&token, identity);
     // The same source connects again, and gives up half way.
     let begun = Ask {
         purpose: Purpose::Resume,

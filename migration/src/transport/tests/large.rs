@@ -10,10 +10,7 @@ use super::*;
 
 /// Enables large packets however busy the machine is.
 fn large() -> Tuning {
-    Tuning {
-        large_packets_within: Some(PATIENCE),
-        ..Tuning::default()
-    }
+    tuned(|tuning| tuning.large_packets_within = Some(PATIENCE))
 }
 
 fn socket() -> Arc<UdpSocket> {
@@ -54,22 +51,15 @@ async fn through(passes: Filter, each: usize) -> LinkStats {
     let (mut receiver, outer) = (receiver(large()), socket());
     let (dialer, address) = (dialer(&receiver, large()), outer.local_addr().unwrap());
     tokio::spawn(relay(outer, receiver.address(), passes));
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    let source = source.unwrap();
+    let (source, target) = open(&dialer, address, &mut receiver).await;
     assert_eq!(source.peer.stats().large_packet_connections, 1);
-    transfer(source, target.unwrap(), each).await.0.stats()
+    transfer(source, target, each).await.0.stats()
 }
 
 #[tokio::test]
 async fn large_packets_are_used_only_if_both_ends_support_them() {
-    let without = || Tuning {
-        large_packets_within: None,
-        ..Tuning::default()
-    };
-    let far = Tuning {
-        large_packets_within: Some(Duration::ZERO),
-        ..Tuning::default()
-    };
+    let within = |limit| tuned(|tuning| tuning.large_packets_within = limit);
+    let (without, far) = (|| within(None), within(Some(Duration::ZERO)));
     for (source, target, expected) in [
         (large(), large(), 1),
         (large(), without(), 0),

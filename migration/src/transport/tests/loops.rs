@@ -88,20 +88,14 @@ async fn bulk_does_not_need_the_listeners_thread_at_any_address_of_a_wildcard() 
         ("[::]:0", "127.0.0.2"),
         ("[::]:0", "::1"),
     ] {
-        let (wildcard, at): (SocketAddr, _) = (wildcard.parse().unwrap(), at.parse().unwrap());
-        if wildcard.is_ipv6() && std::net::UdpSocket::bind("[::1]:0").is_err() {
+        if wildcard.starts_with('[') && std::net::UdpSocket::bind("[::1]:0").is_err() {
             return godwit_testkit::skipped!("there is no IPv6");
         }
-        let tuning = Tuning {
-            dead_after: PATIENCE,
-            ..Tuning::default()
-        };
-        let bound = Receiver::bind(wildcard, Invitation::default(), tuning.clone(), VERSIONS);
-        let mut receiver = bound.unwrap();
+        let tuning = tuned(|tuning| tuning.dead_after = PATIENCE);
+        let mut receiver = bind(&[wildcard], tuning.clone()).unwrap();
         let dialer = dialer(&receiver, tuning);
-        let to = SocketAddr::new(at, receiver.address().port());
-        let (source, target) = tokio::join!(dialer.open(to), receiver.accept(PATIENCE));
-        let (mut source, mut target) = (source.unwrap(), target.unwrap());
+        let to = SocketAddr::new(at.parse().unwrap(), receiver.address().port());
+        let (mut source, mut target) = open(&dialer, to, &mut receiver).await;
         let (mut sender, mut reader) = (source.bulk.remove(0), target.bulk.remove(0));
         let (told, arrived) = std::sync::mpsc::channel();
         sender.runtime().clone().spawn(async move {
@@ -124,9 +118,7 @@ async fn a_source_that_knows_no_tags_is_served_by_the_listener() {
     let (tuning, threads) = with_three_loops();
     let mut receiver = receiver(tuning);
     let dialer = dialer(&receiver, Tuning::default()).with_ids_like_any_other();
-    let address = receiver.address();
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    let (source, target) = (source.unwrap(), target.unwrap());
+    let (source, target) = open(&dialer, receiver.address(), &mut receiver).await;
     assert_eq!(loops_of(&source, &target).await[1], 0);
     threads.becomes(0).await;
     transfer(source, target, 1 << 20).await;
@@ -164,8 +156,7 @@ async fn loops_get_their_packets_behind_a_translation_that_merges_and_changes_ad
     let address = outer.local_addr().unwrap();
     let mut translating = JoinSet::new();
     translating.spawn(translate(outer, receiver.address(), 200));
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    let (source, target) = (source.unwrap(), target.unwrap());
+    let (source, target) = open(&dialer, address, &mut receiver).await;
     assert_eq!(loops_of(&source, &target).await, [3, 3]);
     let before = target.peer.sent_by_address();
     let (_source, target) = transfer(source, target, 1 << 20).await;
@@ -188,8 +179,8 @@ async fn first_packets_start_few_threads_and_a_source_that_gets_none_still_arriv
     }
     threads.becomes(limit).await;
     let dialer = dialer(&receiver, Tuning::default());
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    transfer(source.unwrap(), target.unwrap(), 1 << 20).await;
+    let (source, target) = open(&dialer, address, &mut receiver).await;
+    transfer(source, target, 1 << 20).await;
     assert_eq!(threads.0.load(Ordering::Relaxed), limit);
 }
 

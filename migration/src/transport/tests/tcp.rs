@@ -4,7 +4,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::*;
 
-fn tcp() -> Tuning {
+pub(in crate::transport) fn tcp() -> Tuning {
     Tuning {
         request_tcp: true,
         handshake_limit: PATIENCE,
@@ -14,9 +14,7 @@ fn tcp() -> Tuning {
 
 #[tokio::test]
 async fn a_link_uses_tcp_to_every_address_unless_it_is_resumed() {
-    let addresses = ["127.0.0.1:0", "127.0.0.2:0"].map(|text| text.parse().unwrap());
-    let addresses = Addresses::new(addresses.to_vec()).unwrap();
-    let mut receiver = Receiver::bind(addresses, Invitation::default(), tcp(), VERSIONS).unwrap();
+    let mut receiver = bind(&["127.0.0.1:0", "127.0.0.2:0"], tcp()).unwrap();
     let (dialer, to) = (dialer(&receiver, tcp()), receiver.addresses().clone());
     // One address must use another port.
     let _occupied = TcpListener::bind(receiver.address()).await;
@@ -45,19 +43,12 @@ async fn a_path_without_tcp_falls_back_to_quic() {
         }
     };
     // Not 127.0.0.1, so that no port of the target is reachable at the relay's IP address.
-    let hidden: SocketAddr = "127.0.0.2:0".parse().unwrap();
-    let mut receiver = Receiver::bind(hidden, Invitation::default(), tcp(), VERSIONS).unwrap();
-    let dialer = dialer(
-        &receiver,
-        Tuning {
-            request_tcp: true,
-            ..Tuning::default()
-        },
-    );
+    let mut receiver = bind(&["127.0.0.2:0"], tcp()).unwrap();
+    let dialer = dialer(&receiver, tuned(|tuning| tuning.request_tcp = true));
     let address = outer.local_addr().unwrap();
     tokio::spawn(large::relay(outer.into(), receiver.address(), |_, _| true));
-    let (source, target) = tokio::join!(dialer.open(address), receiver.accept(PATIENCE));
-    let (peer, _) = transfer(source.unwrap(), target.unwrap(), 10_000).await;
+    let (source, target) = open(&dialer, address, &mut receiver).await;
+    let (peer, _) = transfer(source, target, 10_000).await;
     assert!(peer.tcp_fallback().unwrap().contains("cannot connect"));
 }
 
@@ -73,16 +64,7 @@ async fn an_unread_stream_stalls_and_ends_with_the_reason_of_its_link() {
     source.peer.close(CloseCode::Cancelled, "").await;
     drop(source);
     let error = target.bulk[1].read(&mut [0]).await.unwrap_err();
-    assert!(
-        matches!(
-            error,
-            TransportError::Closed {
-                code: CloseCode::Cancelled,
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    assert_closed(&error, CloseCode::Cancelled);
 }
 
 #[tokio::test]

@@ -264,6 +264,7 @@ mod tests {
     use super::*;
 
     /// An agent that gives these responses to freezes and thaws, in order. An empty one is none.
+    #[derive(Default)]
     struct Scripted {
         responses: RefCell<Vec<&'static str>>,
         output: RefCell<Vec<u8>>,
@@ -305,8 +306,7 @@ mod tests {
         let list = r#"{"return": [{"mountpoint": "/data", "disk": [{"pci-controller": {"slot": 7}}]}, {"disk": 1}]}"#;
         let agent = Scripted {
             responses: vec![list, ""].into(),
-            output: RefCell::default(),
-            requests: RefCell::default(),
+            ..Scripted::default()
         };
         assert_eq!(Agent::mounts(&agent), Ok(vec![(7, "/data".into())]));
         assert!(Agent::mounts(&agent).is_err());
@@ -328,8 +328,7 @@ mod tests {
         ] {
             let agent = Scripted {
                 responses: responses.into(),
-                output: RefCell::default(),
-                requests: RefCell::default(),
+                ..Scripted::default()
             };
             assert_eq!(
                 Agent::thaw(Some(&agent), known),

@@ -3,6 +3,7 @@
 mod control;
 mod snapshot;
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
@@ -247,7 +248,7 @@ impl Client {
     pub fn save(&mut self) -> Result<Vec<u8>, ClientError> {
         match self.request(&Request::Save)? {
             Response::Saved(state) => Ok(state),
-            _ => Err(ClientError::WrongAnswer { request: "save" }),
+            _ => Err(wrong_answer("save")),
         }
     }
 
@@ -266,7 +267,7 @@ impl Client {
                 receipt,
                 table,
             }),
-            _ => Err(ClientError::WrongAnswer { request: "migrate" }),
+            _ => Err(wrong_answer("migrate")),
         }
     }
 
@@ -283,9 +284,7 @@ impl Client {
         let migrate = Box::new(migrate);
         match self.request(&Request::Forecast { migrate, watch_ms })? {
             Response::Forecast { forecast, table } => Ok(Forecasted { forecast, table }),
-            _ => Err(ClientError::WrongAnswer {
-                request: "forecast",
-            }),
+            _ => Err(wrong_answer("forecast")),
         }
     }
 
@@ -296,9 +295,7 @@ impl Client {
     pub fn migration_progress(&mut self) -> Result<Option<String>, ClientError> {
         match self.request(&Request::MigrationProgress)? {
             Response::Migrating(progress) => Ok(progress),
-            _ => Err(ClientError::WrongAnswer {
-                request: "migration-progress",
-            }),
+            _ => Err(wrong_answer("migration-progress")),
         }
     }
 
@@ -358,9 +355,7 @@ impl Client {
     pub fn standing(&mut self) -> Result<MandateStatus, ClientError> {
         match self.request(&Request::MandateStatus)? {
             Response::MandateStatus(standing) => Ok(*standing),
-            _ => Err(ClientError::WrongAnswer {
-                request: "standing",
-            }),
+            _ => Err(wrong_answer("standing")),
         }
     }
 
@@ -371,7 +366,7 @@ impl Client {
     pub fn await_guest(&mut self, request: AwaitRequest) -> Result<(String, String), ClientError> {
         match self.request(&Request::Await(request))? {
             Response::Awaiting { address, token } => Ok((address, token)),
-            _ => Err(ClientError::WrongAnswer { request: "await" }),
+            _ => Err(wrong_answer("await")),
         }
     }
 
@@ -410,17 +405,9 @@ impl Client {
     /// As [`Client::request`].
     pub fn share_memory_of(&mut self, source: Self) -> Result<(), ClientError> {
         let (shared, _) = source.receive_files(&Request::ShareMemory)?;
-        self.done("take-memory", &Request::TakeMemory)?;
-        let sent = self
-            .connection
-            .aside(|stream| handover::put(stream, [&shared.memory].into_iter()));
-        sent.map_err(ConnectionError::from)?;
-        match self.response()? {
-            Response::Ok => Ok(()),
-            _ => Err(ClientError::WrongAnswer {
-                request: "take-memory",
-            }),
-        }
+        let memory = [&shared.memory].into_iter();
+        self.send_files("take-memory", &Request::TakeMemory, memory)?;
+        expect_ok("take-memory", &self.response()?)
     }
 
     /// Limits the VM's disks and NICs.
@@ -436,9 +423,7 @@ impl Client {
         request: &Request,
     ) -> Result<(InheritedResources, Option<MigrationId>), ClientError> {
         let Response::HandedOver { taps, left_by } = self.request(request)? else {
-            return Err(ClientError::WrongAnswer {
-                request: "hand-over",
-            });
+            return Err(wrong_answer("hand-over"));
         };
         let queues: usize = taps.iter().map(|tap| usize::from(tap.queues)).sum();
         let (stream, _) = self.connection.into_stream();
@@ -464,19 +449,10 @@ impl Client {
             id: id.clone(),
             queues: u16::try_from(queues.len()).unwrap_or(u16::MAX),
         });
-        let taps_told = told.collect();
-        self.done("take-taps", &Request::TakeTaps { taps: taps_told })?;
+        let told = told.collect();
         let queues = taps.iter().flat_map(|(_, queues)| queues);
-        let handed = self
-            .connection
-            .aside(|stream| handover::put(stream, queues));
-        handed.map_err(ConnectionError::from)?;
-        match self.response()? {
-            Response::Ok => Ok(()),
-            _ => Err(ClientError::WrongAnswer {
-                request: "take-taps",
-            }),
-        }
+        self.send_files("take-taps", &Request::TakeTaps { taps: told }, queues)?;
+        expect_ok("take-taps", &self.response()?)
     }
 
     /// The guest's counters.
@@ -486,7 +462,7 @@ impl Client {
     pub fn stats(&mut self) -> Result<GuestStats, ClientError> {
         match self.request(&Request::Stats)? {
             Response::Stats(stats) => Ok(stats),
-            _ => Err(ClientError::WrongAnswer { request: "stats" }),
+            _ => Err(wrong_answer("stats")),
         }
     }
 
@@ -498,7 +474,7 @@ impl Client {
         match self.request(&Request::Stop) {
             Err(ClientError::Exited(reason)) => Ok(reason),
             Err(error) => Err(error),
-            Ok(_) => Err(ClientError::WrongAnswer { request: "stop" }),
+            Ok(_) => Err(wrong_answer("stop")),
         }
     }
 
@@ -510,7 +486,7 @@ impl Client {
         match self.receive(None, patience) {
             Err(ClientError::Exited(reason)) => Ok(reason),
             Err(error) => Err(error),
-            Ok(_) => Err(ClientError::WrongAnswer { request: "nothing" }),
+            Ok(_) => Err(wrong_answer("nothing")),
         }
     }
 
@@ -544,10 +520,19 @@ impl Client {
     }
 
     fn done(&mut self, name: &'static str, request: &Request) -> Result<(), ClientError> {
-        match self.request(request)? {
-            Response::Ok => Ok(()),
-            _ => Err(ClientError::WrongAnswer { request: name }),
-        }
+        expect_ok(name, &self.request(request)?)
+    }
+
+    /// Sends a request, and then its files once the process is ready for them. A second response follows.
+    fn send_files<'a>(
+        &mut self,
+        name: &'static str,
+        request: &Request,
+        files: impl Iterator<Item = &'a File>,
+    ) -> Result<(), ClientError> {
+        self.done(name, request)?;
+        let sent = self.connection.aside(|stream| handover::put(stream, files));
+        Ok(sent.map_err(ConnectionError::from)?)
     }
 
     fn response(&mut self) -> Result<Response, ClientError> {
@@ -569,6 +554,17 @@ impl Client {
             Response::Exited(reason) => Err(ClientError::Exited(reason)),
             response => Ok(response),
         }
+    }
+}
+
+const fn wrong_answer(request: &'static str) -> ClientError {
+    ClientError::WrongAnswer { request }
+}
+
+fn expect_ok(request: &'static str, response: &Response) -> Result<(), ClientError> {
+    match response {
+        Response::Ok => Ok(()),
+        _ => Err(wrong_answer(request)),
     }
 }
 

@@ -52,6 +52,7 @@ use self::moving::Migration;
 use self::owned::Cluster;
 use self::taps::Taps;
 use super::console::{Consoles, Ends};
+use crate::locked;
 use crate::migrate::{Arrived, Described, ForecastIdentities};
 use godwit_system::wait::Flag;
 
@@ -588,7 +589,7 @@ impl GuestSlot {
         &self,
         action: impl FnOnce(&Guest) -> Result<T, CodedError>,
     ) -> Result<T, CodedError> {
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = locked(&self.change);
         self.migration().refuse()?;
         action(&*self.lease()?)
     }
@@ -623,7 +624,7 @@ impl GuestSlot {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.inner)
     }
 }
 

@@ -24,6 +24,7 @@ use godwit_proto::process::{ExitReason, Mandate, MandateState, Origin, Proof};
 use godwit_vmm::opened::OpenedFiles;
 
 use super::disk_lease::{DiskLease, LeaseRenewer};
+use crate::locked;
 
 /// How long the guard sleeps when no time limit is set.
 const LONG: Duration = Duration::from_secs(3600);
@@ -62,6 +63,7 @@ pub struct Holder {
     files: OpenedFiles,
 }
 
+#[derive(Default)]
 struct Inner {
     held: Option<Held>,
     guarded: bool,
@@ -114,11 +116,7 @@ impl Held {
 impl Holder {
     pub(super) fn new(ward: Weak<dyn GuestControl>, files: OpenedFiles) -> Arc<Self> {
         Arc::new_cyclic(|me| Self {
-            inner: Mutex::new(Inner {
-                held: None,
-                guarded: false,
-                terminating: false,
-            }),
+            inner: Mutex::default(),
             changed: Condvar::new(),
             me: me.clone(),
             ward,
@@ -451,7 +449,7 @@ impl Holder {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.inner)
     }
 }
 

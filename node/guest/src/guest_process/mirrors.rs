@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 use std::{fmt, io, thread};
 
@@ -26,6 +26,7 @@ use godwit_vmm::opened::OpenedFiles;
 
 use super::assignment::{Assignment, LocalDisk};
 use super::guest_slot::GuestSlot;
+use crate::locked;
 
 /// The mirrors of a VM's local disks. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -84,7 +85,7 @@ impl Mirrors {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Arc<MirroredDisk>>> {
-        self.disks.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.disks)
     }
 
     fn disks(&self) -> Vec<Arc<MirroredDisk>> {

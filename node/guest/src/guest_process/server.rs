@@ -3,12 +3,13 @@
 
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::guest_slot::GuestSlot;
 use super::session;
+use crate::locked;
 use godwit_system::socket::Socket;
 use godwit_system::wait::{self, Flag, Watched};
 
@@ -94,7 +95,7 @@ impl Default for State {
 
 impl Clients {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     /// Takes a place for a client; `None` if all are taken.

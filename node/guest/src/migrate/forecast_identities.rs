@@ -1,9 +1,11 @@
 //! The identity by which a target knows this source from a forecast.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use godwit_migration::transport::{Dialer, Identity, Token, TransportError, Tuning};
 use godwit_proto::migrate::VERSIONS;
+
+use crate::locked;
 
 /// The certificate that was shown to the target of the last forecast. That target's token is now valid
 /// only with this certificate.
@@ -20,7 +22,7 @@ impl ForecastIdentities {
         token: Token,
         tuning: Tuning,
     ) -> Result<Dialer, TransportError> {
-        let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(known);
         let identity = match &known.0 {
             Some((of, identity)) if *of == token => identity.clone(),
             _ => Arc::new(Identity::generate()?),

@@ -21,6 +21,7 @@ pub use source::{Leaver, forecast, move_guest};
 pub(crate) use target::all;
 pub use target::{Door, Here, Rest, receive_for_bench, receive_guest};
 
+use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::runtime::Runtime;
 
 /// Runs `work` on a thread of `runtime`, where the connections are that it waits for. On the calling thread, each of their
@@ -33,4 +34,11 @@ fn run_on<T: Send + 'static>(
         Ok(done) => done,
         Err(failed) => std::panic::resume_unwind(failed.into_panic()),
     }
+}
+
+/// All of `reasons` as one error, with the code of the first.
+fn joined(summary: &str, reasons: &[CodedError]) -> CodedError {
+    let code = reasons.first().map_or(ErrorCode::Other, CodedError::code);
+    let texts: Vec<_> = reasons.iter().map(ToString::to_string).collect();
+    CodedError::new(code, format!("{summary}: {}", texts.join("; ")))
 }

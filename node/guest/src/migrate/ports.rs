@@ -1,6 +1,6 @@
 //! Implements the ports of the migration engine with the guests of the VMM.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
 
 use crate::guest_process::mandate::Holder;
 use crate::guest_process::mirrors::Mirrors;
+use crate::locked;
 
 /// Guest page size, bytes.
 const PAGE: u64 = ports::PAGE_BYTES as u64;
@@ -249,7 +250,7 @@ impl ports::FollowingMemory for FollowingPort {
 
     fn give_up(&self, pages: &PageSet) -> Result<(), PortError> {
         self.guest.give_up_memory(pages.runs())?;
-        let mut stale = self.stale.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stale = locked(&self.stale);
         stale.union(pages);
         Ok(())
     }
@@ -260,7 +261,7 @@ impl ports::FollowingMemory for FollowingPort {
         mut tell: Box<dyn FnMut(ports::Arrival) + Send>,
     ) -> Result<Arc<dyn ports::ArrivingMemory>, PortError> {
         let mut rest = pages.clone();
-        rest.subtract(&self.stale.lock().unwrap_or_else(PoisonError::into_inner));
+        rest.subtract(&locked(&self.stale));
         self.guest.give_up_memory(rest.runs())?;
         let arriving = self.guest.await_memory(pages.runs(), move |arrival| {
             tell(match arrival {

@@ -27,7 +27,9 @@ use tokio::runtime::Runtime;
 use super::disks::{Disks, LogWithDisks, MemoryAndDisks, written_bytes};
 use super::ports::unit_pages;
 use super::threads::{Threads, processors};
-use super::{Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, run_on};
+use super::{
+    Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, joined, run_on,
+};
 use crate::guest_process::mandate::Holder;
 use crate::guest_process::mirrors::Mirrors;
 use godwit_system::random;
@@ -157,7 +159,7 @@ pub fn forecast(
         }
         forecast.map_err(|mut reasons| {
             explain_old_target(&mut reasons);
-            one_of(&reasons)
+            joined("the target would reject the VM", &reasons)
         })
     })
 }
@@ -171,16 +173,6 @@ fn explain_old_target(reasons: &mut [CodedError]) {
                 .with_fix("upgrade the target, or choose another one");
         }
     }
-}
-
-/// All of `reasons` as one error, with the code of the first.
-fn one_of(reasons: &[CodedError]) -> CodedError {
-    let code = reasons.first().map_or(ErrorCode::Other, CodedError::code);
-    let texts: Vec<_> = reasons.iter().map(ToString::to_string).collect();
-    CodedError::new(
-        code,
-        format!("the target would reject the VM: {}", texts.join("; ")),
-    )
 }
 
 /// A migration whose request is valid.

@@ -1,7 +1,7 @@
 //! The target of a migration: takes a guest over.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -27,10 +27,11 @@ use tokio::task::spawn_blocking;
 
 use super::disks::{Disks, MemoryAndDisks};
 use super::threads::{Threads, processors};
-use super::{Arrived, Described, FollowingPort, GuestPort, MemoryPort, fault, fit, run_on};
+use super::{Arrived, FollowingPort, GuestPort, MemoryPort, fault, fit, joined, run_on};
 use crate::guest_process::client::Client;
 use crate::guest_process::guest_slot::{GuestSlot, GuestSlotOptions};
 use crate::guest_process::retained_memory;
+use crate::locked;
 use godwit_system::signals::Signals;
 use godwit_system::wait::{self, Flag, Watched};
 
@@ -112,8 +113,7 @@ pub fn receive_guest(
         mut receiver,
         limits,
     } = Listening::at(door, &faults, invite)?;
-    let described = machine.described().cloned();
-    let limits = match &described {
+    let limits = match machine.described() {
         // A forecast also counts the pages of the disks, which follow from the VM that is built here.
         Some(_) => Limits {
             max_pages: Limits::new(u64::MAX).max_pages,
@@ -124,15 +124,7 @@ pub fn receive_guest(
     let patience = door.patience;
     machine.await_as(receiver.token().target);
     let (teller, told) = mpsc::channel();
-    let host = Arc::new(Host {
-        machine: machine.clone(),
-        threads,
-        here,
-        described,
-        guest: Mutex::new(None),
-        by: Mutex::new(None),
-        teller: teller.clone(),
-    });
+    let host = Host::new(machine, threads, here, teller.clone());
     let over = Flag::new().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let over = Arc::new(over);
     let stopped = signalled(signals, over.clone());
@@ -237,15 +229,7 @@ pub fn receive_for_bench(
             };
             let machine = GuestSlot::new(options).map_err(|error| other(&error))?;
             let (teller, _) = mpsc::channel();
-            let host = Arc::new(Host {
-                machine: machine.clone(),
-                threads: threads.clone(),
-                here: here.clone(),
-                described: None,
-                guest: Mutex::new(None),
-                by: Mutex::new(None),
-                teller,
-            });
+            let host = Host::new(&machine, threads.clone(), here.clone(), teller);
             let watched = driver::Watched {
                 ended: machine.ending(),
                 faults: Faults::default(),
@@ -346,9 +330,7 @@ fn signalled(signals: Signals, over: Arc<Flag>) -> impl Future<Output = ()> {
 
 /// All of `reasons` as one error.
 pub(crate) fn all(reasons: &[CodedError]) -> CodedError {
-    let code = reasons.first().map_or(ErrorCode::Other, CodedError::code);
-    let texts: Vec<_> = reasons.iter().map(ToString::to_string).collect();
-    CodedError::new(code, format!("rejected the VM: {}", texts.join("; ")))
+    joined("rejected the VM", reasons)
 }
 
 /// Builds the guest in this process.
@@ -356,8 +338,6 @@ struct Host {
     machine: Arc<GuestSlot>,
     threads: Arc<Threads>,
     here: Here,
-    /// The node's own description of the guest, which the source cannot change.
-    described: Option<Described>,
     guest: Mutex<Option<Arc<Guest>>>,
     /// The migration by which the guest comes, if the memory that it leaves behind can be reused.
     by: Mutex<Option<MigrationId>>,
@@ -365,10 +345,27 @@ struct Host {
 }
 
 impl Host {
+    fn new(
+        machine: &Arc<GuestSlot>,
+        threads: Arc<Threads>,
+        here: Here,
+        teller: mpsc::Sender<Told>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            machine: machine.clone(),
+            threads,
+            here,
+            guest: Mutex::new(None),
+            by: Mutex::new(None),
+            teller,
+        })
+    }
+
     fn spec(&self, offer: &Offer) -> Result<GuestSpec, CodedError> {
         let mut spec = GuestSpec::decode(&offer.spec)
             .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
-        if let Some(described) = &self.described {
+        // The source cannot change the node's own description.
+        if let Some(described) = self.machine.described() {
             return described.of(&spec);
         }
         let no_such =
@@ -423,7 +420,7 @@ impl Host {
     /// Takes over the memory and taps of the guest that are on this host. With a node's description only
     /// the guest's own are taken, because a source could name those of another guest.
     fn inherited(&self, offer: &Offer) -> Result<Option<InheritedResources>, CodedError> {
-        let described = self.described.as_ref();
+        let described = self.machine.described();
         let is_its_own = |by: &MigrationId| described.is_none_or(|guest| guest.left(*by));
         match (offer.mode, &offer.local) {
             (Mode::Local, _) if described.is_some() => {
@@ -445,20 +442,6 @@ impl Host {
                 .and_then(Self::kept_memory)),
         }
     }
-
-    fn take_guest(&self) -> Option<Arc<Guest>> {
-        self.guest
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-    }
-
-    fn guest(&self) -> Option<Arc<Guest>> {
-        self.guest
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
 }
 
 impl TargetHost for Host {
@@ -475,11 +458,11 @@ impl TargetHost for Host {
         let retained = inherited.is_some() && offer.mode != Mode::Local;
         let guest = self.machine.create_waiting(&spec, inherited);
         let guest = guest.map_err(|error| vec![error])?;
-        *self.guest.lock().unwrap_or_else(PoisonError::into_inner) = Some(guest.clone());
-        *self.by.lock().unwrap_or_else(PoisonError::into_inner) = Some(offer.migration);
+        *locked(&self.guest) = Some(guest.clone());
+        *locked(&self.by) = Some(offer.migration);
         let holder = self.machine.holder().clone();
         // A node gives no mandate to the target of a forecast, whose disks are scratch files.
-        let is_forecast = self.described.is_some() && holder.mandate().is_none();
+        let is_forecast = self.machine.described().is_some() && holder.mandate().is_none();
         let memory = MemoryPort::new(&guest);
         let port = Arc::new(GuestPort::arriving(guest.clone(), holder).with_mirrors(mirrors));
         if is_forecast && let Some(disks) = Disks::of(&guest, &[]) {
@@ -512,7 +495,7 @@ impl TargetHost for Host {
     fn announce(&self) -> FirstFrame {
         // The receiver may be gone.
         let _ = self.teller.send(Told::Runs);
-        let Some(guest) = self.guest() else {
+        let Some(guest) = locked(&self.guest).clone() else {
             return Box::new(|_| None);
         };
         if let Err(error) = guest.announce() {
@@ -523,7 +506,7 @@ impl TargetHost for Host {
     }
 
     fn memory_whole(&self, arrived: &Arc<DigestTable>) {
-        let guest = self.take_guest();
+        let guest = locked(&self.guest).take();
         // Memory of a guest that has ended may be missing, and its devices must not go on with
         // zeros.
         if let Some(guest) = guest
@@ -531,7 +514,7 @@ impl TargetHost for Host {
         {
             guest.memory_arrived();
         }
-        let by = *self.by.lock().unwrap_or_else(PoisonError::into_inner);
+        let by = *locked(&self.by);
         self.machine.has_arrived(by.map(|by| Arrived {
             by,
             digests: arrived.clone(),
@@ -543,7 +526,9 @@ impl TargetHost for Host {
     }
 
     fn discard(&self) {
-        drop(self.take_guest());
+        // Two statements, so that the guest is not dropped under the lock.
+        let guest = locked(&self.guest).take();
+        drop(guest);
         // The guest never ran, so no thread waits for its memory.
         self.machine.has_arrived(None);
         self.machine.discard_waiting();

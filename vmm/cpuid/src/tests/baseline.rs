@@ -39,13 +39,19 @@ fn a_component_that_lies_elsewhere_is_not_common_though_both_hosts_have_the_feat
     assert_eq!(table.value(7, 0, Register::Ecx), 0);
 }
 
-#[test]
-fn supervisor_components_live_in_the_compacted_area_only() {
-    let mut sample = skylake().with(&["xsaves", "ibt"]);
+/// A host with this feature of CET, and its supervisor components.
+fn with_cet(feature: &str) -> Sample {
+    let mut sample = skylake().with(&["xsaves", feature]);
     for (number, size) in [(11, 16), (12, 24)] {
         sample.table.set_subleaf(0xd, number, [size, 0, 0b11, 0]);
     }
     *sample.register(0xd, 1, Register::Ecx) = 0b11 << 11;
+    sample
+}
+
+#[test]
+fn supervisor_components_live_in_the_compacted_area_only() {
+    let sample = with_cet("ibt");
     let baseline = of(&[&sample]);
     assert!(baseline.features.has("ibt"));
     let table = show(&CpuProfile::Baseline(baseline), &sample.host(), 1);
@@ -64,11 +70,7 @@ fn supervisor_components_live_in_the_compacted_area_only() {
 
 #[test]
 fn shadow_stacks_are_promised_by_baselines_and_shown_to_no_guest() {
-    let mut sample = skylake().with(&["xsaves", "shstk"]);
-    for (number, size) in [(11, 16), (12, 24)] {
-        sample.table.set_subleaf(0xd, number, [size, 0, 0b11, 0]);
-    }
-    *sample.register(0xd, 1, Register::Ecx) = 0b11 << 11;
+    let sample = with_cet("shstk");
     let baseline = of(&[&sample]);
     let stored: Baseline = baseline.to_string().parse().unwrap();
     assert!(stored.features.has("shstk"));
@@ -101,12 +103,8 @@ fn unknown_bits_are_never_part_of_a_baseline() {
     for word in WORDS {
         *sample.register(word.leaf, word.subleaf, word.register) |= !word.known();
     }
-    let clean = show(
-        &CpuProfile::Baseline(of(&[&skylake()])),
-        &skylake().host(),
-        1,
-    );
-    let table = show(&CpuProfile::Baseline(of(&[&sample])), &sample.host(), 1);
+    let shown = |sample: &Sample| show(&CpuProfile::Baseline(of(&[sample])), &sample.host(), 1);
+    let (clean, table) = (shown(&skylake()), shown(&sample));
     for word in WORDS {
         let value = |table: &Table| table.value(word.leaf, word.subleaf, word.register);
         assert_eq!(value(&table), value(&clean), "{word:?}");

@@ -4,6 +4,7 @@ use godwit_proto::state::vcpu::CpuidEntry;
 
 use super::baseline::Features;
 use super::features::{self, WORDS};
+use super::guest::GuestCpu;
 use super::level::older;
 use super::table::{Register, Table, leaf};
 use super::*;
@@ -48,16 +49,8 @@ impl Sample {
         sample.table.set(leaf::EXTENDED, [0x8000_0008, 0, 0, 0]);
         // As on an eight-core machine with hyper-threading: two threads share L1 and L2, sixteen
         // share L3.
-        for (subleaf, eax) in [0x1c00_4121, 0x1c00_4122, 0x1c00_4143, 0x1c03_c163, 0]
-            .into_iter()
-            .enumerate()
-        {
-            let registers = [eax, 0x01c0_003f, 0x3f, 0];
-            sample
-                .table
-                .set_subleaf(leaf::CACHES, subleaf as u32, registers);
-        }
-        sample
+        let sharing = [0x1c00_4121, 0x1c00_4122, 0x1c00_4143, 0x1c03_c163, 0];
+        sample.caches(leaf::CACHES, sharing)
     }
 
     fn amd(level: Level, signature: u32) -> Self {
@@ -67,16 +60,17 @@ impl Sample {
             .table
             .set(leaf::EXTENDED, [0x8000_0021, ebx, ecx, edx]);
         sample.table.set(leaf::AMD_TOPOLOGY, [7, 0x103, 0x1, 0]);
-        for (subleaf, eax) in [0x4121, 0x4122, 0x4143, 0x3_c163, 0]
-            .into_iter()
-            .enumerate()
-        {
+        let sharing = [0x4121, 0x4122, 0x4143, 0x3_c163, 0];
+        sample.caches(leaf::AMD_CACHES, sharing).with(&["topoext"])
+    }
+
+    /// Describes a cache in each subleaf of `leaf`, with these values of EAX.
+    fn caches(mut self, leaf: u32, sharing: [u32; 5]) -> Self {
+        for (subleaf, eax) in (0..).zip(sharing) {
             let registers = [eax, 0x01c0_003f, 0x3f, 0];
-            sample
-                .table
-                .set_subleaf(leaf::AMD_CACHES, subleaf as u32, registers);
+            self.table.set_subleaf(leaf, subleaf, registers);
         }
-        sample.with(&["topoext"])
+        self
     }
 
     fn new(basic: [u32; 4], level: Level, vendor: Vendor, signature: u32) -> Self {
@@ -158,8 +152,12 @@ fn zen4() -> Sample {
         .xstate(AMD_AVX512)
 }
 
+fn apply(profile: &CpuProfile, host: &HostCpu, vcpus: u32) -> Result<GuestCpu, CpuError> {
+    profile.apply(host, vcpus, Options::default())
+}
+
 fn show(profile: &CpuProfile, host: &HostCpu, vcpus: u32) -> Table {
-    let guest = profile.apply(host, vcpus, Options::default()).unwrap();
+    let guest = apply(profile, host, vcpus).unwrap();
     guest.for_vcpu(0).into_iter().collect()
 }
 

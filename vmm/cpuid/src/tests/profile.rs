@@ -136,9 +136,7 @@ fn a_host_that_lacks_something_is_refused_by_name() {
         level.missing_features(&sample.host()).unwrap(),
         ["bmi2", "pdpe1gb"]
     );
-    let error = level
-        .apply(&sample.host(), 1, Options::default())
-        .unwrap_err();
+    let error = apply(&level, &sample.host(), 1).unwrap_err();
     assert_eq!(
         error.to_string(),
         "this host's CPU lacks bmi2, pdpe1gb, required by profile x86-64-v3; \
@@ -184,12 +182,8 @@ fn a_table_without_its_first_leaves_is_refused() {
     }
     let mut stranger = haswell();
     stranger.table.set(0, [0xd, 0x6972_7543, 0, 0]);
-    CpuProfile::Host
-        .apply(&stranger.host(), 1, Options::default())
-        .unwrap();
-    let error = CpuProfile::Level(Level::V2)
-        .apply(&stranger.host(), 1, Options::default())
-        .unwrap_err();
+    apply(&CpuProfile::Host, &stranger.host(), 1).unwrap();
+    let error = apply(&CpuProfile::Level(Level::V2), &stranger.host(), 1).unwrap_err();
     assert!(matches!(error, CpuError::UnknownVendor { .. }), "{error}");
 }
 

@@ -107,9 +107,7 @@ fn desktops_with_39_address_bits_have_a_level_like_servers() {
         missing(&v3, "skylake", "comet-lake"),
         ["40 physical address bits"]
     );
-    let guest = cluster(INTEL)
-        .apply(&real("skylake"), 1, Options::default())
-        .unwrap();
+    let guest = apply(&cluster(INTEL), &real("skylake"), 1).unwrap();
     assert_eq!(guest.check_addressable(512 << 30), Ok(()));
     assert_eq!(
         guest.check_addressable(513 << 30),

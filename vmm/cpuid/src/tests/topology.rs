@@ -11,9 +11,7 @@ fn ids(vcpus: u32) -> u32 {
 }
 
 fn tables(sample: &Sample, vcpus: u32) -> Vec<Table> {
-    let guest = CpuProfile::Host
-        .apply(&sample.host(), vcpus, Options::default())
-        .unwrap();
+    let guest = apply(&CpuProfile::Host, &sample.host(), vcpus).unwrap();
     assert_eq!(guest.vcpus(), vcpus);
     (0..vcpus)
         .map(|vcpu| guest.for_vcpu(vcpu).into_iter().collect())
@@ -112,15 +110,11 @@ fn amd_leaves_stay_away_from_an_intel_table() {
 #[test]
 fn no_vcpu_and_too_many_are_refused() {
     for vcpus in [0, MAX_VCPUS + 1, u32::MAX] {
-        let error = CpuProfile::Host
-            .apply(&skylake().host(), vcpus, Options::default())
-            .unwrap_err();
+        let error = apply(&CpuProfile::Host, &skylake().host(), vcpus).unwrap_err();
         assert_eq!(error, CpuError::Vcpus { vcpus });
     }
     for sample in [skylake(), zen4()] {
-        let guest = CpuProfile::Host
-            .apply(&sample.host(), MAX_VCPUS, Options::default())
-            .unwrap();
+        let guest = apply(&CpuProfile::Host, &sample.host(), MAX_VCPUS).unwrap();
         let last: Table = guest.for_vcpu(MAX_VCPUS - 1).into_iter().collect();
         assert_eq!(last.value(1, 0, Register::Ebx) >> 24, 0xff);
         assert_eq!(last.value(0xb, 0, Register::Edx), MAX_VCPUS - 1);

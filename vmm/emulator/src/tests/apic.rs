@@ -1,7 +1,6 @@
 //! The modes and priorities of the APICs, and NMIs.
 
 use godwit_memory::layout::{IOAPIC_START, LOCAL_APIC_START as APIC};
-use godwit_proto::state::vcpu::CpuidEntry;
 
 use super::*;
 use crate::msr::{APIC_BASE, TSC_DEADLINE};
@@ -28,15 +27,7 @@ fn take(cpu: &mut Cpu) -> Option<u8> {
 #[test]
 fn the_base_register_selects_the_interface() {
     let cpu = &mut Guest::new(false).cpu;
-    cpu.set_cpuid(vec![CpuidEntry {
-        function: 1,
-        index: 0,
-        flags: 0,
-        eax: 0,
-        ebx: 0,
-        ecx: 0,
-        edx: 1 << 9,
-    }]);
+    cpu.set_cpuid(cpuid(1, [0, 0, 0, 1 << 9]));
     let (off, xapic, x2apic, page) = (0, 0x800, 0xc00, 0xfed0_0000);
     for (requested, mode) in [
         (off, off),

@@ -1,7 +1,5 @@
 //! The checks of system instructions, and the exceptions that they raise.
 
-use godwit_proto::state::vcpu::CpuidEntry;
-
 use super::*;
 use crate::cpu::{EFER_NXE, RBX, RDI, RSI};
 use crate::exception::{IOPL, RF};
@@ -97,15 +95,7 @@ fn a_fault_during_delivery_is_a_double_fault_only_after_a_serious_one() {
 #[test]
 fn reserved_bits_in_page_tables_fault() {
     let mut guest = Guest::new(false);
-    guest.cpu.set_cpuid(vec![CpuidEntry {
-        function: 0x8000_0008,
-        index: 0,
-        flags: 0,
-        eax: 40,
-        ebx: 0,
-        ecx: 0,
-        edx: 0,
-    }]);
+    guest.cpu.set_cpuid(cpuid(0x8000_0008, [40, 0, 0, 0]));
     for (bit, efer, error) in [
         (12, 0, None),
         (13, 0, Some(9)),

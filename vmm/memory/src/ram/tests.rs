@@ -36,25 +36,15 @@ fn memory_is_adopted_only_from_a_file_that_cannot_shrink() {
 #[test]
 fn memory_is_zero_and_keeps_what_is_written_on_both_sides_of_the_hole() {
     let ram = GuestRam::allocate(4 << 30, HugePages::None).unwrap();
+    let word = |address| ram.memory().read_obj::<u64>(GuestAddress(address));
     for address in [0, 0xbfff_fff8, 0x1_0000_0000, 0x1_3fff_fff8] {
-        let address = GuestAddress(address);
-        assert_eq!(ram.memory().read_obj::<u64>(address).unwrap(), 0);
-        ram.memory().write_obj(address.0 + 1, address).unwrap();
-        assert_eq!(
-            ram.memory().read_obj::<u64>(address).unwrap(),
-            address.0 + 1
-        );
+        assert_eq!(word(address).unwrap(), 0);
+        let written = ram.memory().write_obj(address + 1, GuestAddress(address));
+        written.unwrap();
+        assert_eq!(word(address).unwrap(), address + 1);
     }
-    assert!(
-        ram.memory()
-            .read_obj::<u64>(GuestAddress(0xc000_0000))
-            .is_err()
-    );
-    assert!(
-        ram.memory()
-            .read_obj::<u64>(GuestAddress(0x1_4000_0000))
-            .is_err()
-    );
+    assert!(word(0xc000_0000).is_err());
+    assert!(word(0x1_4000_0000).is_err());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use godwit_proto::process::{Control, HardwareStatus, Request, Response, StandbyRequest};
 
-use super::{Client, ClientError};
+use super::{Client, ClientError, wrong_answer};
 
 impl Client {
     /// Sends a request whose response is `Ok`.
@@ -22,7 +22,7 @@ impl Client {
     pub fn standby(&mut self, request: StandbyRequest) -> Result<(), ClientError> {
         match self.request(&Request::Standby(Box::new(request)))? {
             Response::Ok | Response::Awaiting { .. } => Ok(()),
-            _ => Err(ClientError::WrongAnswer { request: "standby" }),
+            _ => Err(wrong_answer("standby")),
         }
     }
 
@@ -44,6 +44,6 @@ impl Client {
             Response::Json(text) => serde_json::from_str(&text).ok(),
             _ => None,
         };
-        status.ok_or(ClientError::WrongAnswer { request: "control" })
+        status.ok_or(wrong_answer("control"))
     }
 }

@@ -12,9 +12,7 @@ use godwit_proto::guest::GuestSpec;
 use godwit_proto::process::{Request, Response, SnapshotReport};
 use godwit_vmm::guest::PartialSnapshot;
 
-use super::{ANSWER_TIME, Client, ClientError};
-use crate::guest_process::connection::ConnectionError;
-use crate::guest_process::handover;
+use super::{ANSWER_TIME, Client, ClientError, wrong_answer};
 
 impl Client {
     /// Writes a snapshot to `dir`, the absolute path of a new directory.
@@ -66,10 +64,7 @@ impl Client {
         request: &Request,
         files: impl Iterator<Item = &'a File>,
     ) -> Result<Response, ClientError> {
-        self.done("a request with files", request)?;
-        self.connection
-            .aside(|stream| handover::put(stream, files))
-            .map_err(ConnectionError::from)?;
+        self.send_files("a request with files", request, files)?;
         self.response()
     }
 
@@ -88,11 +83,7 @@ impl Client {
             partial.memory().map_err(Box::new)?,
             partial.state().map_err(Box::new)?,
         ];
-        self.done("snapshot-into", &Request::SnapshotInto)?;
-        let handed = self
-            .connection
-            .aside(|stream| handover::put(stream, files.iter()));
-        handed.map_err(ConnectionError::from)?;
+        self.send_files("snapshot-into", &Request::SnapshotInto, files.iter())?;
         let report = report(&self.receive(stop, ANSWER_TIME)?)?;
         partial.publish().map_err(Box::new)?;
         Ok(SnapshotReport {
@@ -106,9 +97,7 @@ impl Client {
 fn report(answer: &Response) -> Result<SnapshotReport, ClientError> {
     match answer {
         Response::Snapshot(report) => Ok(*report),
-        _ => Err(ClientError::WrongAnswer {
-            request: "snapshot",
-        }),
+        _ => Err(wrong_answer("snapshot")),
     }
 }
 
@@ -124,6 +113,7 @@ mod tests {
 
     use super::*;
     use crate::guest_process::connection::{Connection, Received};
+    use crate::guest_process::handover;
     use godwit_system::wait::Flag;
 
     type End<'stop> = dyn Fn(&mut Connection) + Sync + 'stop;

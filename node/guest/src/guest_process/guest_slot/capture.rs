@@ -1,20 +1,21 @@
 //! Captures the VM for snapshots and backups, records its writes for the next backup, and talks to its guest agent.
 
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use godwit_proto::api::{Consistency, GuestAgent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
 use godwit_system::write_behind::WriteBehind;
-use godwit_vmm::guest::{AgentChannel, Guest, PointInTime};
+use godwit_vmm::guest::{AgentChannel, DiskContent, Guest, PointInTime};
 
 use super::GuestSlot;
 use crate::guest_process::agent::{Agent, Frozen};
 use crate::guest_process::capture::{Captured, CapturedDisk};
 use crate::guest_process::changes::ChangeRecord;
 use crate::guest_process::thaw::{self, Thaw};
+use crate::locked;
 
 /// How long the replicas may take to confirm the writes before a capture.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,10 +29,6 @@ pub(super) struct Captures {
     agent: Mutex<Option<Frozen>>,
     /// The file for the [`ChangeRecord`], until that is written.
     record: Mutex<Option<File>>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Waits until no takeover can undo what was read from the VM.
@@ -100,14 +97,8 @@ impl GuestSlot {
         let spec = guest.spec();
         for (disk, point) in spec.disks.iter().zip(&capture.disks) {
             // The next backup reuses what this one reads, so a power cut must not undo a write from before the capture.
-            let give_up = || Instant::now() >= deadline || self.is_ending();
             if let Some(content) = guest.disk_content(&disk.id).filter(|_| !disk.read_only) {
-                content.flush(&give_up).map_err(|error| {
-                    CodedError::new(
-                        ErrorCode::DiskIo,
-                        format!("cannot flush disk {}: {error}", disk.id),
-                    )
-                })?;
+                self.flush_disk(&disk.id, &content, deadline)?;
             }
             let (size_bytes, stamp) = (point.history().size_bytes(), point.history().file_stamp());
             disks.push(CapturedDisk {
@@ -141,8 +132,18 @@ impl GuestSlot {
         }
     }
 
-    pub(super) fn is_ending(&self) -> bool {
-        *self.ending.borrow()
+    /// Waits until every replica has the disk's writes. Gives up at `deadline`, or when the VM ends.
+    pub(super) fn flush_disk(
+        &self,
+        id: &str,
+        content: &DiskContent,
+        deadline: Instant,
+    ) -> Result<(), CodedError> {
+        let flushed = content.flush(&|| Instant::now() >= deadline || *self.ending.borrow());
+        flushed.map_err(|error| {
+            let text = format!("cannot flush disk {id}: {error}");
+            CodedError::new(ErrorCode::DiskIo, text)
+        })
     }
 
     /// As [`GuestSlot::create`], with the memory and device state that a capture has written to `memory`.

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::HardwareTarget;
@@ -18,6 +18,7 @@ use godwit_vmm::guest::Guest;
 
 use super::{GuestSlot, json};
 use crate::guest_process::assignment::LocalDisk;
+use crate::locked;
 
 /// How long the replicas of a disk may take to confirm its last writes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,10 +62,6 @@ impl Attempt {
             ..Self::default()
         };
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn outdated() -> CodedError {
@@ -359,14 +356,7 @@ impl GuestSlot {
             .disk_content(id)
             .filter(|_| disk.as_ref().is_some_and(|disk| !disk.read_only))
         {
-            let deadline = Instant::now() + FLUSH_TIMEOUT;
-            let flushed = content.flush(&|| Instant::now() >= deadline || self.is_ending());
-            flushed.map_err(|error| {
-                CodedError::new(
-                    ErrorCode::DiskIo,
-                    format!("cannot flush disk {id}: {error}"),
-                )
-            })?;
+            self.flush_disk(id, &content, Instant::now() + FLUSH_TIMEOUT)?;
         }
         guest.unplug(id).map_err(|error| error.coded())?;
         match disk {

@@ -2,12 +2,12 @@
 //! them apart, and so that no source can name the memory of another VM.
 
 use std::fs::File;
-use std::sync::PoisonError;
 
 use godwit_proto::codes::CodedError;
 use godwit_vmm::guest::{Guest, InheritedResources};
 
 use super::GuestSlot;
+use crate::locked;
 
 impl GuestSlot {
     /// The memory of the running VM.
@@ -24,19 +24,12 @@ impl GuestSlot {
 
     /// Keeps `memory` for a VM that arrives in local mode.
     pub fn keep_shared_memory(&self, memory: File) {
-        *self
-            .shared_memory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(memory);
+        *locked(&self.shared_memory) = Some(memory);
     }
 
     /// The memory that was kept. The VM gets new taps, as after any migration in a cluster.
     pub(crate) fn take_shared_memory(&self) -> Option<InheritedResources> {
-        let memory = self
-            .shared_memory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()?;
+        let memory = locked(&self.shared_memory).take()?;
         Some(InheritedResources { memory, taps: None })
     }
 }

@@ -1,7 +1,7 @@
 //! Migrations of the guest of this process, from here or to here.
 
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use super::GuestSlot;
 use crate::guest_process::mirrors::Mirrors;
 use crate::guest_process::retained_memory;
+use crate::locked;
 use crate::migrate::{self, Arrived, Leaver, disks};
 
 /// Whether the guest is being moved.
@@ -71,7 +72,7 @@ impl GuestSlot {
     pub fn has_arrived(self: &Arc<Self>, arrived: Option<Arrived>) {
         // The source may have been repeating a thaw.
         self.ensure_thawed(crate::guest_process::agent::Frozen::Possibly);
-        *self.arrived() = arrived;
+        *locked(&self.arrived) = arrived;
         let mut migration = self.migration();
         if let Migration::Arriving = *migration {
             *migration = Migration::None;
@@ -115,14 +116,14 @@ impl GuestSlot {
         let controls = self.begin_move(request, window)?;
         let guest = lease.present().guest.clone();
         // The memory that the target has kept of the guest is valid until pages have been sent.
-        let arrived = self.arrived().clone();
+        let arrived = locked(&self.arrived).clone();
         let dialers = &self.forecast_identities;
         let leaver = self.leaver(id, mirrors);
         let mut moved =
             migrate::move_guest(guest.clone(), request, leaver, arrived, controls, dialers);
         self.options.mirrors.cancel_handover();
         if moved.is_ok() {
-            *self.arrived() = None;
+            *locked(&self.arrived) = None;
         }
         let outcome = moved
             .as_ref()
@@ -261,7 +262,7 @@ impl GuestSlot {
         let (cancel, cancelled) = watch::channel(false);
         let (progress, shown) = watch::channel(None);
         // Waits for changes under way; later ones see the migration.
-        let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = locked(&self.change);
         self.drop_standby()?;
         let mut migration = self.migration();
         // At the target, its power-off would count as the guest's own decision to stay off.
@@ -271,7 +272,7 @@ impl GuestSlot {
                 .with_fix("migrate it after it has restarted"));
         }
         self.refuse_move(&migration, request)?;
-        let faults = std::mem::take(&mut *self.faults());
+        let faults = std::mem::take(&mut *locked(&self.faults));
         *migration = Migration::UnderWay {
             local: request.terms.mode == Some(Mode::Local),
             cancel,
@@ -332,7 +333,7 @@ impl GuestSlot {
                 CodedError::new(ErrorCode::WrongState, text).with_fix("start the VM with --chaos")
             );
         }
-        *self.faults() = migrate::fault::plan(faults, Side::Source)?;
+        *locked(&self.faults) = migrate::fault::plan(faults, Side::Source)?;
         if let Migration::UnderWay { faults, .. } = &*self.migration() {
             faults.resume();
         }
@@ -388,17 +389,7 @@ impl GuestSlot {
     }
 
     pub(super) fn migration(&self) -> MutexGuard<'_, Migration> {
-        self.migration
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn arrived(&self) -> MutexGuard<'_, Option<Arrived>> {
-        self.arrived.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.migration)
     }
 
     /// Cancels a migration and waits for its end, because a guest that resets starts again here. If

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, Weak, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 use super::{GuestSlot, json};
 use crate::guest_process::mandate::{GuestControl, Holder};
+use crate::locked;
 use crate::migrate::{self, Door, Here};
 use godwit_system::signals::Signals;
 
@@ -83,7 +84,7 @@ impl Cluster {
     }
 
     fn leaving(&self) -> MutexGuard<'_, Going> {
-        self.leaving.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.leaving)
     }
 }
 

@@ -15,7 +15,8 @@ use godwit_proto::process::{
 use super::GuestSlot;
 use crate::guest_process::mirrors::Mirrors;
 use crate::guest_process::spawn::UNHELD_OUTPUT;
-use crate::migrate::standby::{FollowerEnd, PrimaryEnd, StatusCell, locked};
+use crate::locked;
+use crate::migrate::standby::{FollowerEnd, PrimaryEnd, StatusCell};
 
 /// The longest wait for a change of the status, or for the primary's thread.
 const TIMEOUT: Duration = Duration::from_secs(5);

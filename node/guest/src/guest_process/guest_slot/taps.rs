@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use godwit_proto::cluster::limits::MAX_GUEST_NETWORKS;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -12,6 +12,7 @@ use godwit_vmm::devices::virtio::net::MAX_QUEUE_PAIRS;
 use godwit_vmm::guest::TapQueues;
 
 use super::GuestSlot;
+use crate::locked;
 
 /// The queues of the taps, by the id of their network card; `None` if the guest opens taps itself.
 #[derive(Debug, Default)]
@@ -45,7 +46,7 @@ impl Taps {
     }
 
     fn kept(&self) -> MutexGuard<'_, Option<TapQueues>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.0)
     }
 }
 

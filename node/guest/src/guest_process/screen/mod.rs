@@ -14,12 +14,14 @@ mod wire;
 
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::thread;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::wait::Flag;
 use godwit_vmm::guest::Screen;
+
+use crate::locked;
 
 /// The most viewers of a guest at once. Each needs memory for two pictures.
 const MOST_VIEWERS: usize = 4;
@@ -87,7 +89,7 @@ impl Viewers {
     }
 
     fn sessions(&self) -> MutexGuard<'_, Vec<Weak<Flag>>> {
-        let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sessions = locked(&self.sessions);
         sessions.retain(|flag| flag.strong_count() > 0);
         sessions
     }

@@ -84,6 +84,14 @@ impl Display for Guest {
     }
 }
 
+/// The viewer's end of a connection, whose reads time out, and the server's.
+fn sockets() -> (UnixStream, UnixStream) {
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    let timeout = Some(Duration::from_secs(20));
+    ours.set_read_timeout(timeout).unwrap();
+    (ours, theirs)
+}
+
 struct Viewer {
     stream: UnixStream,
     server: JoinHandle<std::io::Result<()>>,
@@ -91,10 +99,10 @@ struct Viewer {
 
 impl Viewer {
     fn connect(guest: &Guest) -> Self {
-        let (stream, theirs) = UnixStream::pair().unwrap();
-        stream
-            .set_read_timeout(Some(Duration::from_secs(20)))
-            .unwrap();
+        let (stream, theirs) = sockets();
+        let Shown::Picture(width, height) = guest.0.lock().unwrap().shown else {
+            panic!("the guest shows no picture");
+        };
         let guest = guest.clone();
         let server = thread::spawn(move || rfb::serve(&theirs, &guest, None, &Flag::new()?));
         let mut viewer = Self { stream, server };
@@ -104,6 +112,7 @@ impl Viewer {
         viewer.send(&[1]);
         assert_eq!(viewer.take(4), [0; 4]);
         viewer.send(&[1]);
+        assert_eq!(viewer.size(), [width, height]);
         viewer
     }
 
@@ -141,6 +150,17 @@ impl Viewer {
         let place = [0, 2, 4, 6].map(|at| u16::from_be_bytes([bytes[at], bytes[at + 1]]));
         (place, i32::from_be_bytes(bytes[8..].try_into().unwrap()))
     }
+
+    /// The place and encoding of an update that has one rectangle.
+    fn only_rectangle(&mut self) -> ([u16; 4], i32) {
+        assert_eq!(self.take(4), [0, 0, 0, 1]);
+        self.rectangle()
+    }
+
+    fn leave(self) {
+        drop(self.stream);
+        self.server.join().unwrap().unwrap();
+    }
 }
 
 #[test]
@@ -148,7 +168,6 @@ fn a_viewer_gets_the_picture_and_then_only_what_changes() {
     let guest = Guest::with(100, 70);
     guest.paint(0, [1, 2, 3, 9]);
     let mut viewer = Viewer::connect(&guest);
-    assert_eq!(viewer.size(), [100, 70]);
     viewer.ask(false);
     assert_eq!(viewer.take(4), [0, 0, 0, 2], "two rows of tiles");
     assert_eq!(viewer.rectangle(), ([0, 0, 100, 64], RAW));
@@ -159,14 +178,12 @@ fn a_viewer_gets_the_picture_and_then_only_what_changes() {
     viewer.ask(true);
     thread::sleep(Duration::from_millis(100));
     guest.paint(69 * 100 + 99, [255; 4]);
-    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-    assert_eq!(viewer.rectangle(), ([64, 64, 36, 6], RAW));
+    assert_eq!(viewer.only_rectangle(), ([64, 64, 36, 6], RAW));
     assert_eq!(
         viewer.take(36 * 6 * PIXEL)[36 * 6 * PIXEL - 4..],
         [255, 255, 255, 0]
     );
-    drop(viewer.stream);
-    viewer.server.join().unwrap().unwrap();
+    viewer.leave();
 }
 
 #[test]
@@ -175,10 +192,8 @@ fn a_picture_that_is_not_released_is_never_sent() {
     guest.paint(0, [1, 1, 1, 0]);
     guest.0.lock().unwrap().undo = Some([2, 2, 2, 0]);
     let mut viewer = Viewer::connect(&guest);
-    viewer.size();
     viewer.ask(false);
-    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-    assert_eq!(viewer.rectangle(), ([0, 0, 1, 1], RAW));
+    assert_eq!(viewer.only_rectangle(), ([0, 0, 1, 1], RAW));
     assert_eq!(viewer.take(PIXEL), [2, 2, 2, 0]);
 }
 
@@ -188,13 +203,11 @@ fn compressed_tiles_have_one_colour_or_a_palette_or_all_pixels() {
     (64..66).for_each(|pixel| guest.paint(pixel, [7, 8, 9, 0]));
     (128..192).for_each(|pixel| guest.paint(pixel, [pixel as u8, 0, 0, 0]));
     let mut viewer = Viewer::connect(&guest);
-    viewer.size();
     viewer.can(&[RAW, ZRLE]);
     let mut unpack = Decompress::new(true);
     for _ in 0..2 {
         viewer.ask(false);
-        assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-        assert_eq!(viewer.rectangle(), ([0, 0, 192, 1], ZRLE));
+        assert_eq!(viewer.only_rectangle(), ([0, 0, 192, 1], ZRLE));
         let length = u32::from_be_bytes(viewer.take(4).try_into().unwrap());
         let packed = viewer.take(length as usize);
         let mut tiles = Vec::with_capacity(4096);
@@ -204,26 +217,8 @@ fn compressed_tiles_have_one_colour_or_a_palette_or_all_pixels() {
         let (one, rest) = tiles.split_at(4);
         assert_eq!(one, [1, 0, 0, 0]);
         let (two, rest) = rest.split_at(15);
-        assert_eq!(
-            two,
-            [
-                2,
-                7,
-                8,
-                9,
-                0,
-                0,
-                0,
-                0b0011_1111,
-                255,
-                255,
-                255,
-                255,
-                255,
-                255,
-                255
-            ]
-        );
+        assert_eq!(two[..8], [2, 7, 8, 9, 0, 0, 0, 0b0011_1111]);
+        assert_eq!(two[8..], [255; 7]);
         assert_eq!(rest.len(), 1 + 64 * 3);
         assert_eq!(rest[..7], [0, 128, 0, 0, 129, 0, 0]);
     }
@@ -233,15 +228,12 @@ fn compressed_tiles_have_one_colour_or_a_palette_or_all_pixels() {
 fn a_picture_of_another_size_is_announced_and_the_end_of_the_guest_ends_the_stream() {
     let guest = Guest::with(8, 8);
     let mut viewer = Viewer::connect(&guest);
-    viewer.size();
     viewer.can(&[RAW, SIZE]);
     guest.turn_to(16, 4);
     viewer.ask(true);
-    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-    assert_eq!(viewer.rectangle(), ([0, 0, 16, 4], SIZE));
+    assert_eq!(viewer.only_rectangle(), ([0, 0, 16, 4], SIZE));
     viewer.ask(true);
-    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-    assert_eq!(viewer.rectangle(), ([0, 0, 16, 4], RAW));
+    assert_eq!(viewer.only_rectangle(), ([0, 0, 16, 4], RAW));
     viewer.take(16 * 4 * PIXEL);
     guest.end();
     assert_eq!(viewer.stream.read_to_end(&mut Vec::new()).unwrap(), 0);
@@ -252,18 +244,15 @@ fn a_picture_of_another_size_is_announced_and_the_end_of_the_guest_ends_the_stre
 fn keys_reach_the_guest_by_their_symbol_or_their_code() {
     let guest = Guest::with(8, 8);
     let mut viewer = Viewer::connect(&guest);
-    viewer.size();
     viewer.can(&[-258]);
-    assert_eq!(viewer.take(4), [0, 0, 0, 1]);
-    assert_eq!(viewer.rectangle(), ([0; 4], -258));
+    assert_eq!(viewer.only_rectangle(), ([0; 4], -258));
     viewer.send(&[4, 1, 0, 0, 0, 0, 0, b'a']);
     viewer.send(&[4, 0, 0, 0, 0, 0, 0, b'a']);
     // A German keyboard's y is where the US keyboard has z.
     viewer.send(&[255, 0, 0, 1, 0, 0, 0, b'y', 0, 0, 0, 0x2c]);
     viewer.send(&[255, 0, 0, 0, 0, 0, 0xff, 0x52, 0, 0, 0, 0xc8]);
     viewer.send(&[4, 1, 0, 0, 0x01, 0, 0x20, 0xac]);
-    drop(viewer.stream);
-    viewer.server.join().unwrap().unwrap();
+    viewer.leave();
     // The viewer left with a key pressed, which is released for it.
     assert_eq!(
         guest.0.lock().unwrap().typed,
@@ -275,11 +264,9 @@ fn keys_reach_the_guest_by_their_symbol_or_their_code() {
 fn the_mouse_reaches_the_guest_and_its_buttons_are_released_when_the_viewer_leaves() {
     let guest = Guest::with(101, 51);
     let mut viewer = Viewer::connect(&guest);
-    viewer.size();
     viewer.send(&[5, 0b100, 0, 100, 0, 25]);
     viewer.send(&[5, 0b1_0100, 0, 0, 0, 50]);
-    drop(viewer.stream);
-    viewer.server.join().unwrap().unwrap();
+    viewer.leave();
     let pointer = |x, y, buttons, wheel| Pointer {
         x,
         y,
@@ -303,7 +290,6 @@ fn a_viewer_that_breaks_the_protocol_is_disconnected_with_the_reason() {
         (&[0; 20], "color map"),
     ] {
         let mut viewer = Viewer::connect(&Guest::with(8, 8));
-        viewer.size();
         viewer.send(message);
         let error = viewer.server.join().unwrap().unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
@@ -312,10 +298,7 @@ fn a_viewer_that_breaks_the_protocol_is_disconnected_with_the_reason() {
 
 /// Runs a session, whose `input` requests a picture, and hands it over. Returns the picture's zlib data and the state.
 fn session(guest: &Guest, state: &[u8], input: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let (mut stream, theirs) = UnixStream::pair().unwrap();
-    stream
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .unwrap();
+    let (mut stream, theirs) = sockets();
     stream.write_all(input).unwrap();
     let handover = Arc::new(Flag::new().unwrap());
     let (guest, state, flag) = (guest.clone(), state.to_vec(), handover.clone());

@@ -21,9 +21,10 @@ use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::{StatusCell, cannot_connect, heartbeat_runtime, locked, signal, timeout, while_alive};
+use super::{StatusCell, cannot_connect, heartbeat_runtime, signal, timeout, while_alive};
 use crate::guest_process::guest_slot::GuestSlot;
 use crate::guest_process::mirrors::Mirrors;
+use crate::locked;
 use crate::migrate::{MemoryPort, all, fit};
 
 /// A standby.

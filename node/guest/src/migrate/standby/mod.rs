@@ -5,7 +5,7 @@
 mod follower;
 mod primary;
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use godwit_migration::checkpoint::Signal;
@@ -14,6 +14,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::{StandbyPhase, StandbyStatus};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
+
+use crate::locked;
 
 pub(crate) use follower::FollowerEnd;
 pub(crate) use primary::PrimaryEnd;
@@ -126,8 +128,4 @@ fn cannot_connect(error: &dyn std::error::Error) -> CodedError {
     CodedError::from_error(ErrorCode::LinkLost, error)
         .causing("cannot connect the VM to its standby")
         .with_fix("check that the nodes can reach each other's UDP ports for migrations")
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -19,8 +19,9 @@ use godwit_vmm::guest::{Guest, GuestError};
 use godwit_vmm::memory::heap;
 use tokio::sync::watch;
 
-use super::{StatusCell, cannot_connect, heartbeat_runtime, locked, signal, timeout, while_alive};
+use super::{StatusCell, cannot_connect, heartbeat_runtime, signal, timeout, while_alive};
 use crate::guest_process::mirrors::Mirrors;
+use crate::locked;
 use crate::migrate::{Leaver, LogPort, MemoryPort, source};
 
 /// After this many bytes of disk writes, a checkpoint is due, so that the standby's node can free its undo data.
