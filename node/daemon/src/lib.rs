@@ -14,6 +14,8 @@ mod audit;
 pub mod config;
 mod consensus;
 pub mod dashboard;
+#[cfg(test)]
+mod fixtures;
 mod health;
 pub mod host;
 pub mod jobs;
@@ -27,6 +29,7 @@ pub mod recovery;
 mod rpc;
 mod storage;
 mod store_swap;
+mod threads;
 pub mod vms;
 
 use std::fs::File;
@@ -212,7 +215,7 @@ async fn serve(
         held,
     } = Listeners::open(&options, &listen, &credentials, inherited).await?;
     let (stopping, stopped) = tokio::sync::watch::channel(false);
-    let backend = Arc::new(ApiBackend::new(node.clone()));
+    let backend = Arc::new(ApiBackend(node.clone()));
     let router = godwit_api::router(backend.clone(), godwit_api::Options::default());
     let mut tasks = Tasks::default();
     if !is_witness {
@@ -383,10 +386,7 @@ async fn serve(
     stopping.send_replace(true);
     node.leadership.hand_over().await;
     // Requests in progress get a moment to finish.
-    let _ = tokio::time::timeout(Duration::from_secs(2), async {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    })
-    .await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
     tasks.0.shutdown().await;
     let is_member = node.membership.recorded() != MembershipRecord::Left
         && membership::lockout::check(data).is_ok();

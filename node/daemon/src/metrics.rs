@@ -1,12 +1,11 @@
 //! The Prometheus metrics of a node's guests, and of the node itself.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use godwit_proto::api::{GuestMemory, GuestUsage, StallReason, StandbyUsage};
+use godwit_proto::api::{GuestUsage, PoolRoom, StallReason};
 use godwit_proto::id::PoolId;
 use godwit_raft::Replica;
 use prometheus_client::collector::Collector;
@@ -27,72 +26,40 @@ use crate::vms::processes::usage::Usage;
 /// Bytes of a page of a guest's memory.
 const PAGE: f64 = 4096.0;
 
-/// A metric with a sample for each value of a label.
-struct Metric {
-    name: &'static str,
-    help: &'static str,
-    unit: Unit,
+/// Encodes metrics with a sample for each of some VMs or pools.
+struct Labeled<'a, 'b, T> {
+    encoder: &'a mut DescriptorEncoder<'b>,
     label: &'static str,
+    /// Each with the value of its label.
+    objects: Vec<(String, T)>,
 }
 
-impl Metric {
-    fn gauges<'a>(
-        &self,
-        encoder: &mut DescriptorEncoder<'_>,
-        samples: impl Iterator<Item = (&'a str, u64)>,
-    ) -> fmt::Result {
-        let (unit, kind) = (Some(&self.unit), MetricType::Gauge);
-        let mut metric = encoder.encode_descriptor(self.name, self.help, unit, kind)?;
-        for (of, value) in samples {
-            let labels = [(self.label, of)];
-            ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
+impl<T> Labeled<'_, '_, T> {
+    /// An object without a `value` has no sample.
+    fn gauge<N>(
+        &mut self,
+        name: &str,
+        help: &str,
+        unit: Option<Unit>,
+        value: impl Fn(&T) -> Option<N>,
+    ) -> fmt::Result
+    where
+        ConstGauge<N>: EncodeMetric,
+    {
+        let (unit, kind) = (unit.as_ref(), MetricType::Gauge);
+        let mut metric = self.encoder.encode_descriptor(name, help, unit, kind)?;
+        for (of, object) in &self.objects {
+            if let Some(value) = value(object) {
+                let labels = [(self.label, of.as_str())];
+                ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
+            }
         }
         Ok(())
     }
 }
 
-fn bytes_per_second() -> Unit {
-    Unit::Other("bytes_per_second".into())
-}
-
-fn encode_standbys(
-    encoder: &mut DescriptorEncoder<'_>,
-    standbys: &[(&str, StandbyUsage)],
-) -> fmt::Result {
-    let sent = Metric {
-        name: "guest_standby_sent",
-        help: "Traffic from each VM on this node to its standby",
-        unit: bytes_per_second(),
-        label: "guest",
-    };
-    sent.gauges(
-        encoder,
-        standbys
-            .iter()
-            .map(|(guest, usage)| (*guest, usage.sent_bytes_per_second)),
-    )?;
-    let mut seconds =
-        |name: &str, help: &str, micros: fn(&StandbyUsage) -> Option<u64>| -> fmt::Result {
-            let mut metric =
-                encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?;
-            for (guest, usage) in standbys {
-                if let Some(micros) = micros(usage) {
-                    ConstGauge::new(micros as f64 / 1e6)
-                        .encode(metric.encode_family(&[("guest", *guest)])?)?;
-                }
-            }
-            Ok(())
-        };
-    seconds(
-        "guest_standby_latency",
-        "Average time for which each VM on this node holds its output for its standby",
-        |usage| usage.added_latency_us,
-    )?;
-    seconds(
-        "guest_standby_pause",
-        "Average pause per checkpoint of each VM on this node",
-        |usage| usage.pause_us,
-    )
+fn bytes_per_second() -> Option<Unit> {
+    Some(Unit::Other("bytes_per_second".into()))
 }
 
 /// Collects what the guests of a node use and how far their migrations are, at each scrape.
@@ -104,95 +71,79 @@ impl fmt::Debug for VmCollector {
     }
 }
 
-fn encode_blocked_output(
-    encoder: &mut DescriptorEncoder<'_>,
-    usage: &BTreeMap<String, Usage>,
-) -> fmt::Result {
-    let help = "1 while a VM on this node has lost its standby and holds its output until there is a quorum";
-    let mut metric = encoder.encode_descriptor(
-        "guest_standby_output_blocked",
-        help,
-        None,
-        MetricType::Gauge,
-    )?;
-    for (guest, usage) in usage {
-        ConstGauge::new(u64::from(usage.is_output_blocked))
-            .encode(metric.encode_family(&[("guest", guest.as_str())])?)?;
-    }
-    Ok(())
-}
-
 impl Collector for VmCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let usage = self.0.usage_by_name();
-        let of_guest = |name, help, unit| Metric {
-            name,
-            help,
-            unit,
+        let mut vms = Labeled {
+            encoder: &mut encoder,
             label: "guest",
+            objects: self.0.usage_by_name().into_iter().collect(),
         };
-        of_guest(
+        vms.gauge(
             "guest_resident",
             "Resident memory of each VM on this node",
-            Unit::Bytes,
-        )
-        .gauges(
-            &mut encoder,
-            usage
-                .iter()
-                .map(|(guest, usage)| (guest.as_str(), usage.resident_bytes)),
+            Some(Unit::Bytes),
+            |usage| Some(usage.resident_bytes),
         )?;
         let (name, help) = (
             "guest_processor",
             "CPU time of each VM process on this node, including migrations",
         );
-        let kind = MetricType::Counter;
-        let mut time = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), kind)?;
-        for (guest, usage) in &usage {
+        let (unit, kind) = (Some(&Unit::Seconds), MetricType::Counter);
+        let mut time = vms.encoder.encode_descriptor(name, help, unit, kind)?;
+        for (guest, usage) in &vms.objects {
             let labels = [("guest", guest.as_str())];
             let value = usage.processor_time.as_secs_f64();
             ConstCounter::new(value).encode(time.encode_family(&labels)?)?;
         }
-        of_guest(
+        vms.gauge(
             "guest_dirty",
             "Dirty rate of each VM on this node, in whole pages, estimated by sampling",
             bytes_per_second(),
-        )
-        .gauges(
-            &mut encoder,
-            usage
-                .iter()
-                .filter_map(|(guest, usage)| Some((guest.as_str(), usage.dirty_bytes_per_second?))),
+            |usage| usage.dirty_bytes_per_second,
         )?;
-        let reported = |value: fn(GuestMemory) -> u64| {
-            usage.iter().filter_map(move |(guest, usage)| {
-                let memory = GuestUsage::from(*usage).guest_memory?;
-                Some((guest.as_str(), value(memory)))
-            })
-        };
-        of_guest(
+        vms.gauge(
             "guest_memory_size",
             "Memory that the guest of each VM on this node has, as its balloon driver reports",
-            Unit::Bytes,
-        )
-        .gauges(&mut encoder, reported(|memory| memory.total_bytes))?;
-        of_guest(
+            Some(Unit::Bytes),
+            |usage| Some(usage.guest_memory?.total_bytes),
+        )?;
+        vms.gauge(
             "guest_memory_available",
             "Memory that the guest of each VM on this node could use without swapping",
-            Unit::Bytes,
-        )
-        .gauges(&mut encoder, reported(|memory| memory.available_bytes))?;
-        of_guest(
+            Some(Unit::Bytes),
+            |usage| Some(usage.guest_memory?.available_bytes),
+        )?;
+        vms.gauge(
             "guest_balloon",
             "Memory that each VM on this node has given up because the node is short of memory",
-            Unit::Bytes,
-        )
-        .gauges(&mut encoder, reported(|memory| memory.balloon_bytes))?;
-        let standbys = usage
-            .iter()
-            .filter_map(|(guest, usage)| Some((guest.as_str(), GuestUsage::from(*usage).standby?)));
-        encode_blocked_output(&mut encoder, &usage)?;
-        encode_standbys(&mut encoder, &standbys.collect::<Vec<_>>())?;
+            Some(Unit::Bytes),
+            |usage| Some(usage.guest_memory?.balloon_bytes),
+        )?;
+        vms.gauge(
+            "guest_standby_output_blocked",
+            "1 while a VM on this node has lost its standby and holds its output until there is a quorum",
+            None,
+            |usage| Some(u64::from(usage.is_output_blocked)),
+        )?;
+        let standby = |usage: &Usage| GuestUsage::from(*usage).standby;
+        vms.gauge(
+            "guest_standby_sent",
+            "Traffic from each VM on this node to its standby",
+            bytes_per_second(),
+            |usage| Some(standby(usage)?.sent_bytes_per_second),
+        )?;
+        vms.gauge(
+            "guest_standby_latency",
+            "Average time for which each VM on this node holds its output for its standby",
+            Some(Unit::Seconds),
+            |usage| Some(standby(usage)?.added_latency_us? as f64 / 1e6),
+        )?;
+        vms.gauge(
+            "guest_standby_pause",
+            "Average pause per checkpoint of each VM on this node",
+            Some(Unit::Seconds),
+            |usage| Some(standby(usage)?.pause_us? as f64 / 1e6),
+        )?;
         let (name, help) = (
             "guest_stalled",
             "1 while a VM on this node waits for disk space (no-space) or for memory from its migration's source (post-copy)",
@@ -206,38 +157,28 @@ impl Collector for VmCollector {
             }
         }
 
-        let departures = self.0.departures_by_name();
-        let departures = || {
-            departures
-                .iter()
-                .map(|(guest, progress)| (guest.as_str(), progress))
+        let mut departures = Labeled {
+            encoder: &mut encoder,
+            label: "guest",
+            objects: self.0.departures_by_name().into_iter().collect(),
         };
-        of_guest(
+        departures.gauge(
             "migration_data_remaining",
             "Memory left to send in the current round of each outgoing migration",
-            Unit::Bytes,
-        )
-        .gauges(
-            &mut encoder,
-            departures().map(|(guest, progress)| (guest, progress.remaining_pages * PAGE as u64)),
+            Some(Unit::Bytes),
+            |progress| Some(progress.remaining_pages * PAGE as u64),
         )?;
-        of_guest(
+        departures.gauge(
             "migration_transfer",
             "Transfer rate of each outgoing migration",
             bytes_per_second(),
-        )
-        .gauges(
-            &mut encoder,
-            departures().map(|(guest, progress)| (guest, progress.link_rate as u64)),
+            |progress| Some(progress.link_rate as u64),
         )?;
-        of_guest(
+        departures.gauge(
             "migration_dirty",
             "Dirty rate of the VM in each outgoing migration, in whole pages",
             bytes_per_second(),
-        )
-        .gauges(
-            &mut encoder,
-            departures().map(|(guest, progress)| (guest, (progress.dirty_rate * PAGE) as u64)),
+            |progress| Some((progress.dirty_rate * PAGE) as u64),
         )
     }
 }
@@ -320,28 +261,27 @@ impl HostCollector {
         let files = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         ConstGauge::new(self.pools.unexplained().len() as u64).encode(files)?;
         let rooms = self.pools.capacities();
-        let names = self.replica.with_state(|state| {
+        let objects = self.replica.with_state(|state| {
             let name = |pool: PoolId| Some(state.pool(pool)?.meta.name.clone());
-            let names = rooms.iter().map(|room| name(room.pool.parse().ok()?));
-            names.map(Option::unwrap_or_default).collect::<Vec<_>>()
+            let named = |room: PoolRoom| Some((name(room.pool.parse().ok()?)?, room));
+            rooms.into_iter().filter_map(named).collect()
         });
-        let known = || {
-            let known = names.iter().zip(&rooms);
-            known.filter(|(name, _)| !name.is_empty())
-        };
-        let of_pool = |name, help| Metric {
-            name,
-            help,
-            unit: Unit::Bytes,
+        let mut pools = Labeled {
+            encoder,
             label: "pool",
+            objects,
         };
-        of_pool("pool_capacity", "Size of a pool's file system on this node").gauges(
-            encoder,
-            known().map(|(name, room)| (name.as_str(), room.total_bytes)),
+        pools.gauge(
+            "pool_capacity",
+            "Size of a pool's file system on this node",
+            Some(Unit::Bytes),
+            |room| Some(room.total_bytes),
         )?;
-        of_pool("pool_free", "Free space of a pool on this node").gauges(
-            encoder,
-            known().map(|(name, room)| (name.as_str(), room.free_bytes)),
+        pools.gauge(
+            "pool_free",
+            "Free space of a pool on this node",
+            Some(Unit::Bytes),
+            |room| Some(room.free_bytes),
         )
     }
 }

@@ -154,7 +154,11 @@ impl Node {
             pools.clone(),
             opened.nat_activation.clone(),
         );
-        let joining = Joining::new(membership.clone(), replica.clone(), reporter.clone());
+        let joining = Arc::new(Joining {
+            membership: membership.clone(),
+            replica: replica.clone(),
+            reporter: reporter.clone(),
+        });
         let key = CaKey::new(
             opened.identity.clone(),
             credentials,
@@ -189,14 +193,14 @@ impl Node {
             log.clone(),
             reporter.clone(),
         );
-        let leaving = Leaving::new(
-            id,
-            name.clone(),
-            replica.clone(),
-            log.clone(),
-            membership.clone(),
-            key.clone(),
-        );
+        let leaving = Arc::new(Leaving {
+            me: id,
+            name: name.clone(),
+            replica: replica.clone(),
+            log: log.clone(),
+            membership: membership.clone(),
+            key: key.clone(),
+        });
         let images = Images::new(
             id,
             replica.clone(),
@@ -204,12 +208,12 @@ impl Node {
             peers.clone(),
             storage.clone(),
         );
-        let volumes = Volumes::new(
-            id,
-            log.clone(),
-            storage.clone(),
-            opened.guests.change_records(),
-        );
+        let volumes = Arc::new(Volumes {
+            me: id,
+            log: log.clone(),
+            storage: storage.clone(),
+            changes: opened.guests.change_records(),
+        });
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let history = Arc::new(LoadHistory::default());
         let vm_handlers = Arc::new(VmHandlers {
@@ -229,12 +233,12 @@ impl Node {
                 filter_revision,
             ),
         });
-        let vm_requests = Arc::new(VmRequests::new(
-            id,
-            replica.clone(),
-            peers.clone(),
-            vm_handlers.clone(),
-        ));
+        let vm_requests = Arc::new(VmRequests {
+            me: id,
+            replica: replica.clone(),
+            peers: peers.clone(),
+            own: vm_handlers.clone(),
+        });
         let arbiter =
             StandbyArbiter::new(id, replica.clone(), peers.clone(), opened.guests.clone());
         let arbiter = opened

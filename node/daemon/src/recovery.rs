@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use data_encoding::BASE64;
 use godwit_control_plane::state::{State, not_found};
@@ -15,7 +14,7 @@ use godwit_peers::peers::Peers;
 use godwit_proto::api::ClusterDump;
 use godwit_proto::cluster::{FeatureLevel, Node};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, Timestamp};
+use godwit_proto::id::NodeId;
 use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
 use godwit_proto::raft::{Member, StoreIdentity};
 use godwit_raft::recovery;
@@ -24,6 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{DataDir, NodeConfig};
 use crate::host::clock::now_millis;
+use crate::network::addresses::unspecified_like;
 use crate::rpc::peer::peer_of;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,13 +117,8 @@ impl ClusterBackup {
             .filter(|dir| data.path().join(dir).exists())
         {
             for entry in fs::read_dir(data.path().join(dir)).map_err(failed(data.path()))? {
-                names.push(format!(
-                    "{dir}/{}",
-                    entry
-                        .map_err(failed(data.path()))?
-                        .file_name()
-                        .to_string_lossy()
-                ));
+                let name = entry.map_err(failed(data.path()))?.file_name();
+                names.push(format!("{dir}/{}", name.to_string_lossy()));
             }
         }
         for name in names {
@@ -137,14 +132,8 @@ impl ClusterBackup {
     }
 
     fn state(&self) -> Result<State, CodedError> {
-        recovery::decode(
-            &self
-                .state
-                .chunks
-                .iter()
-                .map(|chunk| decode(chunk))
-                .collect::<Result<Vec<_>, _>>()?,
-        )
+        let chunks = self.state.chunks.iter().map(|chunk| decode(chunk));
+        recovery::decode(&chunks.collect::<Result<Vec<_>, _>>()?)
     }
 
     /// The name of the cluster.
@@ -183,10 +172,7 @@ impl ClusterBackup {
         if data.replica().exists() {
             // From here on, any failure leaves a directory that the next attempt accepts.
             let kept = data.previous_stores();
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&kept)
+            create_private_dir(&kept)
                 .and_then(|()| {
                     tempfile::Builder::new()
                         .prefix("interrupted-")
@@ -204,9 +190,9 @@ impl ClusterBackup {
                     .split_once('/')
                     .is_some_and(|(dir, file)| SECRET_DIRS.contains(&dir) && !file.contains('/'));
             let path = staging.join(name);
-            is_known
-                .then(|| write_secret(&path, &decode(content)?).map_err(failed(&path)))
-                .transpose()?;
+            if is_known {
+                write_secret(&path, &decode(content)?).map_err(failed(&path))?;
+            }
         }
         let staged = DataDir::untouched(&staging);
         let (credentials, _) = load_identity(&staged)?;
@@ -281,7 +267,7 @@ pub(crate) fn forget_restore(data: &DataDir) {
 
 fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    create_private_dir(dir)?;
     let mut file = File::options()
         .write(true)
         .create_new(true)
@@ -292,10 +278,14 @@ fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
 /// A copy could be left half written under its final name.
 fn move_secret(from: &Path, to: &Path) -> io::Result<()> {
     let dir = to.parent().unwrap_or(to);
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    create_private_dir(dir)?;
     fs::rename(from, to)?;
     File::open(dir)?.sync_all()
 }
@@ -307,14 +297,7 @@ async fn probe(
     credentials: &Credentials,
     state: &State,
 ) -> Result<BTreeMap<NodeId, Option<u64>>, CodedError> {
-    let any = SocketAddr::new(
-        if config.listen.is_ipv4() {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            Ipv6Addr::UNSPECIFIED.into()
-        },
-        0,
-    );
+    let any = unspecified_like(config.listen);
     let peers = Peers::bind(any, credentials)?
         .with_addresses(config.renumbered.clone(), data.known_addresses());
     let others = state
@@ -324,18 +307,9 @@ async fn probe(
         .collect::<Result<Vec<_>, _>>()?;
     let probes = others.iter().map(async |peer| {
         // Every release knows the first request.
-        peers
-            .call(peer, &PeerRequest::NodeUsage, PROBE_TIMEOUT)
-            .await
-            .ok()?;
-        match peers
-            .call(
-                peer,
-                &PeerRequest::Data(Box::new(DataRequest::Revision)),
-                PROBE_TIMEOUT,
-            )
-            .await
-        {
+        let call = async |request| peers.call(peer, &request, PROBE_TIMEOUT).await;
+        call(PeerRequest::NodeUsage).await.ok()?;
+        match call(PeerRequest::Data(Box::new(DataRequest::Revision))).await {
             Ok(PeerResponse::Text(Some(text))) => Some((peer.id, text.parse().ok())),
             _ => Some((peer.id, None)),
         }
@@ -377,10 +351,7 @@ fn set_images_aside(data: &DataDir, state: &State) -> io::Result<Option<PathBuf>
             .parse()
             .is_ok_and(|id| state.image(id).is_none())
         {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&kept)?;
+            create_private_dir(&kept)?;
             fs::rename(entry.path(), kept.join(entry.file_name()))?;
             has_moved = true;
         }
@@ -421,15 +392,8 @@ fn remove(
             volumes.map(|volume| &*volume.meta.name).collect(),
         ),
     ];
-    let now = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
     state
-        .recover(
-            lost,
-            stops_vms,
-            Timestamp::from_millis(now.as_millis() as u64),
-        )
+        .recover(lost, stops_vms, now_millis())
         .map_err(|refusal| refusal.to_coded_error())?;
     Ok(summary.into_iter().flatten().collect())
 }
@@ -468,32 +432,22 @@ impl Recovery {
                     .ok_or_else(|| not_found::<Node>(name))
             })
             .collect::<Result<_, _>>()?;
-        let names = |ids: &mut dyn Iterator<Item = &NodeId>| {
-            Vec::from_iter(ids.filter_map(|id| Some(&*state.node(*id)?.meta.name))).join(", ")
-        };
+        let names = voters
+            .iter()
+            .filter_map(|id| Some(&*state.node(*id)?.meta.name));
+        let names = Vec::from_iter(names).join(", ");
         if lost.contains(&identity.node)
             || !voters.contains(&identity.node) && state.nodes().len() > lost.len() + 1
         {
             return refuse(
-                format!(
-                    "this node is named as lost, or is not one of the voters ({})",
-                    names(&mut voters.iter())
-                ),
+                format!("this node is named as lost, or is not one of the voters ({names})"),
                 "run this on a voter that has survived; if none has, name all other nodes as lost",
             );
         }
-        if voters
-            .iter()
-            .filter(|voter| state.node(**voter).is_some() && !lost.contains(voter))
-            .count()
-            * 2
-            > voters.len()
-        {
+        let survives = |voter: &&NodeId| state.node(**voter).is_some() && !lost.contains(*voter);
+        if voters.iter().filter(survives).count() * 2 > voters.len() {
             return refuse(
-                format!(
-                    "a majority of the voters ({}) is not named as lost",
-                    names(&mut voters.iter())
-                ),
+                format!("a majority of the voters ({names}) is not named as lost"),
                 "start those voters, and then remove the lost nodes with `godwit node remove --force`",
             );
         }
@@ -572,11 +526,7 @@ impl Recovery {
             self.state.now().as_millis(),
             std::process::id()
         ));
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&kept)
-            .map_err(failed(&kept))?;
+        create_private_dir(&kept).map_err(failed(&kept))?;
         recovery::write(
             &new,
             self.identity,

@@ -151,9 +151,19 @@ impl Served {
         String::from_utf8(answer).unwrap()
     }
 
+    /// As [`Served::ask`], for an answer that must have this status.
+    async fn expect(&self, status: u16, request: &str, lines: &str, body: &str) -> String {
+        let answer = self.ask(request, lines, body).await;
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status}")),
+            "{request}: {answer}"
+        );
+        answer
+    }
+
     async fn exchange(&self) -> String {
-        let answer = self.ask("POST /ui/session", &bearer(&self.token), "").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let lines = bearer(&self.token);
+        let answer = self.expect(200, "POST /ui/session", &lines, "").await;
         answer.rsplit("\r\n").next().unwrap().to_owned()
     }
 
@@ -190,11 +200,11 @@ async fn line(socket: &mut WebSocketStream<TcpStream>) -> Value {
 async fn a_token_is_exchanged_once_and_only_its_secret_opens_the_api() {
     let served = Served::start().await;
     for wrong in [String::new(), bearer("x"), bearer(&served.token)] {
-        let answer = served.ask("GET /v1/cluster", &wrong, "").await;
-        assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+        served.expect(401, "GET /v1/cluster", &wrong, "").await;
     }
-    let refused = served.ask("POST /ui/session", &bearer("x"), "").await;
-    assert!(refused.starts_with("HTTP/1.1 401"), "{refused}");
+    served
+        .expect(401, "POST /ui/session", &bearer("x"), "")
+        .await;
     let secret = served.exchange().await;
     let again = served
         .ask("POST /ui/session", &bearer(&served.token), "")
@@ -203,8 +213,9 @@ async fn a_token_is_exchanged_once_and_only_its_secret_opens_the_api() {
         again.starts_with("HTTP/1.1 401") && again.contains("godwit ui"),
         "{again}"
     );
-    let answer = served.ask("GET /v1/cluster", &bearer(&secret), "").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let answer = served
+        .expect(200, "GET /v1/cluster", &bearer(&secret), "")
+        .await;
     assert!(answer.contains("godwit-revision: 7"), "{answer}");
 }
 
@@ -222,8 +233,9 @@ async fn requests_to_other_names_are_refused() {
         assert!(answer.starts_with("HTTP/1.1 421"), "{host}: {answer}");
     }
     // A port that leads here from another machine, as with `ssh -L`.
-    let answer = served.ask("GET /", "host: localhost:9000\r\n", "").await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let answer = served
+        .expect(200, "GET /", "host: localhost:9000\r\n", "")
+        .await;
     assert!(answer.contains("ws://localhost:9000;"), "{answer}");
 }
 
@@ -252,8 +264,7 @@ async fn every_file_that_the_page_names_is_served_with_a_strict_policy() {
             assert!(is_there, "{path} imports {name}, which is not served");
         }
     }
-    let answer = served.ask("GET /../Cargo.toml", "", "").await;
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    served.expect(404, "GET /../Cargo.toml", "", "").await;
 }
 
 #[tokio::test]
@@ -275,10 +286,9 @@ async fn a_change_reaches_the_node_as_it_is_and_without_the_secret() {
             json!({"key": "k-1", "body": r#"{"name": "web"}"#, "has_secret": false})
         );
     }
-    let answer = served
-        .ask("POST /v1/guests", &lines, &"x".repeat(65 << 10))
+    served
+        .expect(413, "POST /v1/guests", &lines, &"x".repeat(65 << 10))
         .await;
-    assert!(answer.starts_with("HTTP/1.1 413"), "{answer}");
     let answer = served
         .ask("GET /v1/guests/none", &bearer(&secret), "")
         .await;
@@ -330,11 +340,11 @@ async fn a_console_shows_what_the_guest_writes_and_passes_on_what_is_typed() {
 async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    let answer = served.ask("GET /ui/screen/web", "", "").await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    served.expect(401, "GET /ui/screen/web", "", "").await;
     let authorized = bearer(&secret);
-    let answer = served.ask("GET /ui/screen/..%2Fb", &authorized, "").await;
-    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+    served
+        .expect(400, "GET /ui/screen/..%2Fb", &authorized, "")
+        .await;
 
     let mut socket = served.websocket("/ui/screen/web", &secret).await;
     let greeting = timeout(PATIENCE, socket.next()).await.unwrap();
@@ -352,16 +362,13 @@ async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
 async fn an_export_needs_the_secret_and_a_download_needs_a_ticket() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    let answer = served.ask("GET /ui/export/v/raw", "", "").await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
-    let answer = served
-        .ask("GET /ui/export/v/%0d%0avmdk", &bearer(&secret), "")
+    served.expect(401, "GET /ui/export/v/raw", "", "").await;
+    served
+        .expect(400, "GET /ui/export/v/%0d%0avmdk", &bearer(&secret), "")
         .await;
-    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
-    let answer = served
-        .ask(&format!("GET /ui/download/{secret}"), "", "")
+    served
+        .expect(404, &format!("GET /ui/download/{secret}"), "", "")
         .await;
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
     let failure = line(&mut served.websocket("/ui/export/v/raw", &secret).await).await;
     assert_eq!(failure["failure"]["name"], "NotFound");
 }
@@ -374,24 +381,20 @@ async fn a_download_ticket_works_once() {
     assert_eq!(ready["type"], "ready", "{ready}");
     let request = format!("GET {}", ready["path"].as_str().unwrap());
     // A wrong ticket neither gets the file nor uses up the right one.
-    let wrong = served.ask(&format!("{request}0"), "", "").await;
-    assert!(wrong.starts_with("HTTP/1.1 404"), "{wrong}");
+    served.expect(404, &format!("{request}0"), "", "").await;
 
-    let first = served.ask(&request, "", "").await;
-    assert!(first.starts_with("HTTP/1.1 200"), "{first}");
+    let first = served.expect(200, &request, "", "").await;
     let (head, body) = first.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("data.raw"), "{head}");
     assert_eq!(body.as_bytes(), [0_u8; 512]);
-    let second = served.ask(&request, "", "").await;
-    assert!(second.starts_with("HTTP/1.1 404"), "{second}");
+    served.expect(404, &request, "", "").await;
 }
 
 #[tokio::test]
 async fn an_upload_needs_the_secret_and_the_size_that_it_has_announced() {
     let served = Served::start().await;
     let secret = served.exchange().await;
-    let answer = served.ask("GET /ui/upload/a/1", "", "").await;
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    served.expect(401, "GET /ui/upload/a/1", "", "").await;
     let empty = line(&mut served.websocket("/ui/upload/a/0", &secret).await).await;
     assert!(empty["failure"].to_string().contains("is empty"), "{empty}");
     let mut socket = served.websocket("/ui/upload/a/1", &secret).await;

@@ -172,52 +172,19 @@ fn running(status: &ClusterStatus, own_version: &str) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::api::Counts;
-    use godwit_proto::api::Named;
+    use serde_json::json;
 
     use super::*;
     use crate::finding::State;
 
     pub(crate) fn status() -> ClusterStatus {
-        ClusterStatus {
-            volumes: Default::default(),
-            resync_percent: None,
-            unprotected: Vec::new(),
-            conflicting_volumes: Vec::new(),
-            damaged_volumes: Vec::new(),
-            problems: None,
-            name: "lab".into(),
-            node: Named {
-                id: "1".into(),
-                name: "a".into(),
-            },
-            version: "1.0.0".into(),
-            feature_level: Some(3),
-            supported_feature_level: Some(3),
-            offers: Vec::new(),
-            data_dir: None,
-            leader: None,
-            term: 1,
-            voters: Vec::new(),
-            voters_changing: false,
-            slow_links: Vec::new(),
-            learners: Vec::new(),
-            revision: 1,
-            quorum: true,
-            nodes: Counts::new(),
-            admitted: Vec::new(),
-            without_kvm: Vec::new(),
-            witnesses: Vec::new(),
-            guests: Counts::new(),
-            migrations: 0,
-            survival: None,
-            keep_room_for_node_loss: false,
-            standing: Standing::Member,
-            held_up: None,
-            fault: None,
-            ha_pause: None,
-            unconfirmed: None,
-        }
+        let status = json!({
+            "name": "lab", "node": {"id": "1", "name": "a"}, "version": "1.0.0",
+            "feature_level": 3, "supported_feature_level": 3, "standing": Standing::Member,
+            "term": 1, "revision": 1, "quorum": true, "voters": [], "learners": [],
+            "nodes": {}, "guests": {}, "migrations": 0,
+        });
+        serde_json::from_value(status).unwrap()
     }
 
     #[test]

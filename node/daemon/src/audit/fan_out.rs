@@ -8,12 +8,12 @@ use godwit_peers::peers::Peers;
 use godwit_proto::api::{AuditPage, AuditQuery, AuditRecord};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{DataRequest, Peer, PeerRequest, PeerResponse};
+use godwit_proto::peer::{DataRequest, Peer, PeerRequest};
 use godwit_raft::Replica;
 use tokio::time::timeout;
 
 use super::{AuditLog, TIMEOUT, failed};
-use crate::rpc::peer::{ask, wrong_answer};
+use crate::rpc::peer::ask_for_document;
 
 /// The records that `query` selects, from the `log` of the node `me` and from all other members.
 pub(crate) async fn read_all(
@@ -81,8 +81,5 @@ async fn read_remote(
 ) -> Result<Vec<AuditRecord>, CodedError> {
     let query = serde_json::to_string(query).map_err(|error| failed("query", &error))?;
     let request = PeerRequest::Data(Box::new(DataRequest::Audit(query)));
-    match ask(peers, peer, &request, TIMEOUT).await? {
-        PeerResponse::Text(Some(text)) => serde_json::from_str(&text).map_err(|_| wrong_answer()),
-        _ => Err(wrong_answer()),
-    }
+    ask_for_document(peers, peer, &request, TIMEOUT).await
 }

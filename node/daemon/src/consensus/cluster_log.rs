@@ -128,15 +128,9 @@ impl ClusterLog {
             Some(request) => request,
             None => RequestId::from_bytes(random::id()?),
         };
-        let entry = Entry {
-            header: EntryHeader {
-                now: now_millis(),
-                actor,
-                request: Some(request),
-                identity,
-            },
-            command,
-        };
+        let mut entry = new_entry(actor, command);
+        entry.header.request = Some(request);
+        entry.header.identity = identity;
         let committed = self.commit(entry).await;
         committed.map_err(|error| self.membership.explained(error))
     }
@@ -157,16 +151,7 @@ impl ClusterLog {
         command: Command,
         actor: String,
     ) -> Result<Applied, CodedError> {
-        let entry = Entry {
-            header: EntryHeader {
-                now: now_millis(),
-                actor,
-                request: None,
-                identity: None,
-            },
-            command,
-        };
-        self.commit(entry).await
+        self.commit(new_entry(actor, command)).await
     }
 
     /// As [`Self::propose_once`], but turns to each new leader without waiting for the old one. The command must be repeatable.
@@ -180,12 +165,9 @@ impl ClusterLog {
     }
 
     async fn commit(&self, entry: Entry) -> Result<Applied, CodedError> {
-        let invalid = |error: &dyn std::error::Error| {
-            CodedError::from_error(ErrorCode::RequestInvalid, error)
-        };
         let bytes = entry
             .encode_proposal(self.with_state(State::feature_level))
-            .map_err(|error| invalid(&error))?;
+            .map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))?;
         let deadline = Instant::now() + ANSWER_TIME;
         let request = LeaderRequest::Propose(bytes);
         let here = || self.commit_here(entry.clone());
@@ -196,12 +178,7 @@ impl ClusterLog {
             .ask(&request, once, deadline, overtime, here);
         let answer = answer.await?;
         match answer {
-            PeerResponse::Proposed(bytes) => {
-                let response = RecordReader::new(&bytes).and_then(|mut reader| reader.one());
-                let response: Response = response
-                    .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
-                response.into_result()
-            }
+            PeerResponse::Proposed(bytes) => read_record::<Response>(&bytes)?.into_result(),
             PeerResponse::Error(error) => Err(self.explain_unreadable(&entry.command, error)),
             _ => Err(wrong_answer()),
         }
@@ -252,10 +229,8 @@ impl ClusterLog {
             None => self.replica.propose(entry).await,
         };
         match committed {
-            Ok(committed) => match sequence(&committed.response) {
-                Ok(bytes) => PeerResponse::Proposed(bytes),
-                Err(error) => PeerResponse::Error(error),
-            },
+            Ok(committed) => sequence(&committed.response)
+                .map_or_else(PeerResponse::Error, PeerResponse::Proposed),
             Err(ProposeError::NotLeader { leader }) => {
                 PeerResponse::NotLeader(leader.as_ref().map(peer))
             }
@@ -278,10 +253,7 @@ impl ClusterLog {
     /// # Errors
     /// Its store has failed.
     pub(crate) fn sound(&self) -> Result<(), CodedError> {
-        match self.replica.fault() {
-            Some(fault) => Err(fault),
-            None => Ok(()),
-        }
+        self.replica.fault().map_or(Ok(()), Err)
     }
 
     /// Waits until this node has applied all entries that were committed when this was called.
@@ -343,10 +315,8 @@ impl ClusterLog {
                 answer = self.leader_client.heartbeat(&request, here) => break answer?,
             }
         };
-        let answer = match answer {
-            PeerResponse::Heartbeat(bytes) => RecordReader::new(&bytes)
-                .and_then(|mut reader| reader.one::<HeartbeatAnswer>())
-                .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?,
+        let answer: HeartbeatAnswer = match answer {
+            PeerResponse::Heartbeat(bytes) => read_record(&bytes)?,
             PeerResponse::Error(error) => return Err(error),
             _ => return Err(wrong_answer()),
         };
@@ -365,10 +335,8 @@ impl ClusterLog {
         match self.leadership.heard(heartbeat) {
             Some(mut answer) => {
                 answer.silent = self.silent_nodes(heartbeat.node);
-                match sequence(&*answer.at_level(self.with_state(State::feature_level))) {
-                    Ok(bytes) => PeerResponse::Heartbeat(bytes),
-                    Err(error) => PeerResponse::Error(error),
-                }
+                sequence(&*answer.at_level(self.with_state(State::feature_level)))
+                    .map_or_else(PeerResponse::Error, PeerResponse::Heartbeat)
             }
             None => {
                 let role = self.replica.role();
@@ -422,6 +390,23 @@ fn sequence(record: &impl Record) -> Result<Vec<u8>, CodedError> {
     let mut writer = RecordWriter::new();
     let written = writer.push(record).and_then(|()| writer.finish());
     written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
+}
+
+/// Decodes the single record that a peer has sent.
+pub(crate) fn read_record<T: Record>(bytes: &[u8]) -> Result<T, CodedError> {
+    let record = RecordReader::new(bytes).and_then(|mut reader| reader.one());
+    record.map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))
+}
+
+/// An entry with the current time, and without an idempotency key or an identity.
+pub(crate) fn new_entry(actor: String, command: Command) -> Entry {
+    let header = EntryHeader {
+        now: now_millis(),
+        actor,
+        request: None,
+        identity: None,
+    };
+    Entry { header, command }
 }
 
 fn no_quorum(error: &dyn std::error::Error) -> CodedError {

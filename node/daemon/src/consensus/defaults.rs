@@ -38,21 +38,8 @@ pub(crate) fn missing(state: &State, range: Range) -> Result<Vec<Command>, Coded
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Entry, EntryHeader};
-    use godwit_proto::id::Timestamp;
-
     use super::*;
-
-    fn apply(state: &mut State, command: Command) {
-        let header = EntryHeader {
-            now: Timestamp::from_millis(1),
-            actor: "test".into(),
-            request: None,
-            identity: None,
-        };
-        let applied = state.apply(&Entry { header, command }).into_result();
-        applied.unwrap();
-    }
+    use crate::fixtures::apply;
 
     #[test]
     fn a_leader_that_ended_halfway_leaves_the_rest_to_the_next() {

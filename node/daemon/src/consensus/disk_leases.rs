@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::leader::Leadership;
 use crate::host::poll::next_poll;
-use crate::rpc::peer::{ask, peer_of};
+use crate::rpc::peer::{ask_for_document, peer_of};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,12 +81,8 @@ impl DiskLeases {
             return self.read_here(guest).await;
         }
         let request = PeerRequest::ReadDiskLease { guest };
-        let Ok(PeerResponse::Text(Some(text))) =
-            ask(&self.peers, &reader, &request, READ_TIMEOUT).await
-        else {
-            return None;
-        };
-        let (epoch, counter) = serde_json::from_str(&text).ok()?;
+        let reading = ask_for_document(&self.peers, &reader, &request, READ_TIMEOUT);
+        let (epoch, counter) = reading.await.ok()?;
         Some((Epoch::new(epoch), counter))
     }
 

@@ -10,17 +10,16 @@ use godwit_control_plane::feature_level::{
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::NodeUsage;
-use godwit_proto::cluster::{Command, Entry, EntryHeader, FeatureLevel, NodeCommand, NodeState};
+use godwit_proto::cluster::{Command, FeatureLevel, NodeCommand, NodeState};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_proto::peer::{Peer, PeerRequest};
 use godwit_raft::Replica;
 use tokio::sync::{RwLock, RwLockReadGuard};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::host::clock::now_millis;
-use crate::rpc::peer::{ask, peer_of};
+use crate::rpc::peer::{ask_for_document, peer_of};
 
 /// How often the leader asks the members while the level could rise.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,11 +71,8 @@ impl LevelGate {
         command: &Command,
         proposer: FeatureLevel,
     ) -> Result<JoinGuard<'_>, CodedError> {
-        if self
-            .replica
-            .with_state(|state| requirement(state, command))
-            .is_some()
-        {
+        let needed = self.replica.with_state(|state| requirement(state, command));
+        if needed.is_some() {
             // A node may have been upgraded or downgraded a moment ago.
             let _ = timeout(2 * RESPONSE_TIMEOUT, self.survey()).await;
             self.check_reported(command)?;
@@ -150,11 +146,7 @@ impl LevelGate {
                 let reports = self.survey().await;
                 let waiting_for = self.replica.with_state(|state| {
                     let below = reports.below(state, FeatureLevel::SUPPORTED);
-                    list(
-                        &below
-                            .map(|node| node.meta.name.as_str())
-                            .collect::<Vec<_>>(),
-                    )
+                    list(&Vec::from_iter(below.map(|node| node.meta.name.as_str())))
                 });
                 if !waiting_for.is_empty() && waiting_for != logged {
                     tracing::info!(
@@ -192,15 +184,7 @@ impl LevelGate {
             return Ok(());
         };
         let level = raise.level;
-        let entry = Entry {
-            header: EntryHeader {
-                now: now_millis(),
-                actor: "controller".into(),
-                request: None,
-                identity: None,
-            },
-            command: Command::RaiseLevel(raise),
-        };
+        let entry = super::leader::entry(Command::RaiseLevel(raise));
         let committed = self.replica.propose(entry).await;
         let committed =
             committed.map_err(|error| CodedError::from_error(ErrorCode::NoQuorum, &error))?;
@@ -250,10 +234,7 @@ impl LevelGate {
 
 /// Uses a request that every version understands.
 async fn level_of(peers: Peers, node: Peer) -> Option<(NodeId, FeatureLevel)> {
-    let response = ask(&peers, &node, &PeerRequest::NodeUsage, RESPONSE_TIMEOUT).await;
-    let Ok(PeerResponse::Text(Some(text))) = response else {
-        return None;
-    };
-    let usage: NodeUsage = serde_json::from_str(&text).ok()?;
+    let usage = ask_for_document(&peers, &node, &PeerRequest::NodeUsage, RESPONSE_TIMEOUT);
+    let usage: NodeUsage = usage.await.ok()?;
     Some((node.id, usage.supported_level()))
 }

@@ -1,7 +1,7 @@
 //! The tasks of the leader: it renews leases, and proposes what the controller decides.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::controller::{Controller, LeaseReading};
@@ -11,8 +11,8 @@ use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_network::NatNetwork;
 use godwit_proto::cluster::{
-    ClusterCommand, Command, Desired, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer,
-    LeaseProfile, Response,
+    ClusterCommand, Command, Desired, Entry, Heartbeat, HeartbeatAnswer, LeaseAnswer, LeaseProfile,
+    Response,
 };
 use godwit_proto::id::{GuestId, NodeId, Revision};
 use godwit_raft::{Committed, ProposeError, Replica, Role};
@@ -21,10 +21,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::config::NewCluster;
+use crate::consensus::cluster_log::new_entry;
 use crate::consensus::defaults;
 use crate::consensus::feature_level::LevelGate;
-use crate::host::clock::{boot_time, now_millis};
+use crate::host::clock::boot_time;
 use crate::host::suspend::Sleep;
+use crate::threads::locked;
 
 /// The actor of the controller's entries in the log.
 const ACTOR: &str = "controller";
@@ -102,10 +104,7 @@ impl Leadership {
 
     /// Records that a leader has renewed the lease of this node.
     pub(crate) fn lease_renewed(&self) {
-        *self
-            .renewed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(boot_time());
+        *locked(&self.renewed_at) = Some(boot_time());
     }
 
     /// Whether the controller needs a measurement to place a replica.
@@ -269,11 +268,7 @@ impl Leadership {
         let elected = |state: &_| Controller::elected(boot_time(), ClockBound::DEFAULT, state);
         let mut controller = self.replica.with_state(elected);
         controller.set_space(None);
-        if let Some(at) = *self
-            .renewed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-        {
+        if let Some(at) = *locked(&self.renewed_at) {
             controller.elected_after(boot_time().saturating_sub(at));
         }
         tracing::info!(term, "this node is now the cluster leader");
@@ -364,20 +359,12 @@ impl Leadership {
     }
 
     fn reign(&self) -> MutexGuard<'_, Option<Reign>> {
-        self.reign.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.reign)
     }
 }
 
-fn entry(command: Command) -> Entry {
-    Entry {
-        header: EntryHeader {
-            now: now_millis(),
-            actor: ACTOR.into(),
-            request: None,
-            identity: None,
-        },
-        command,
-    }
+pub(crate) fn entry(command: Command) -> Entry {
+    new_entry(ACTOR.into(), command)
 }
 
 /// Logs a command that the state refused.

@@ -1,7 +1,7 @@
 //! Finds the leader and sends requests to it.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{FusedFuture, FutureExt};
@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::consensus::backoff::Backoff;
 use crate::rpc::peer::{member, peer};
+use crate::threads::locked;
 use godwit_peers::peers::{PeerError, Peers};
 
 /// How long to wait for the answer to a heartbeat.
@@ -223,7 +224,7 @@ impl LeaderClient {
                 tracing::warn!(voter = %voter.address, "the leader does not respond to this node; using a voter as a relay");
             }
         }
-        *self.relay.lock().unwrap_or_else(PoisonError::into_inner) = relay;
+        *locked(&self.relay) = relay;
         response
     }
 
@@ -245,16 +246,14 @@ impl LeaderClient {
 
     /// The voter through which this node reaches the leader, if it cannot reach it directly.
     pub(crate) fn relay(&self) -> Option<Peer> {
-        let relay = self.relay.lock();
-        relay.unwrap_or_else(PoisonError::into_inner).clone()
+        locked(&self.relay).clone()
     }
 
     /// The voters in turn, except for this node and the supposed leader.
     fn next_relay(&self) -> Option<Peer> {
         let role = self.role.borrow().clone();
-        let leader = role.leader.as_ref().map(|leader| leader.id);
         let mut voters = voters_for(self.me, &role);
-        voters.retain(|voter| Some(voter.id) != leader);
+        voters.retain(|voter| Some(voter.id) != leader_id(&role));
         let turn = self.relay_turn.load(Ordering::Relaxed);
         Some(peer(voters[turn.checked_rem(voters.len())?]))
     }
@@ -280,12 +279,7 @@ impl LeaderClient {
             return Some(Leader::Me);
         }
         if let Some(leader) = leader_id(&role)
-            && self
-                .elected
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .replace(leader)
-                != Some(leader)
+            && locked(&self.elected).replace(leader) != Some(leader)
         {
             *self.hint() = None;
         }
@@ -305,11 +299,7 @@ impl LeaderClient {
             .iter()
             .filter(|member| !role.voters.contains(&member.id));
         let mut voters = voters_for(self.me, &role);
-        if role
-            .leader
-            .as_ref()
-            .is_some_and(|leader| voters.last().is_some_and(|last| last.id == leader.id))
-        {
+        if leader_id(&role).is_some_and(|id| voters.last().is_some_and(|last| last.id == id)) {
             // The leader has had the first turn.
             voters.rotate_right(1);
         }
@@ -355,14 +345,11 @@ impl LeaderClient {
     }
 
     fn forget(&self, peer: &Peer) {
-        let mut hint = self.hint();
-        if hint.as_ref() == Some(peer) {
-            *hint = None;
-        }
+        self.hint().take_if(|hint| *hint == *peer);
     }
 
     fn hint(&self) -> std::sync::MutexGuard<'_, Option<Peer>> {
-        self.hint.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.hint)
     }
 }
 

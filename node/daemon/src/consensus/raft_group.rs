@@ -178,10 +178,7 @@ fn next(leader: NodeId, admitted: &[Admitted], role: &Role) -> Option<Step> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn node(number: u8) -> NodeId {
-        NodeId::from_bytes([number; 16])
-    }
+    use crate::fixtures::node;
 
     fn admitted(numbers: &[u8]) -> Vec<Admitted> {
         let admitted = numbers.iter().map(|number| Admitted {

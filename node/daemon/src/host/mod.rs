@@ -9,5 +9,6 @@ pub(crate) mod poll;
 pub mod report;
 pub mod resources;
 pub mod restart;
+pub(crate) mod server;
 pub(crate) mod suspend;
 pub(crate) mod systemd;

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_proto::api::HostReport;
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_system::log::RecentWarnings;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
 use crate::config::DataDir;
+use crate::threads::run_blocking;
 
 /// `godwit doctor` ends its checks after 8 s.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -109,9 +110,8 @@ impl HostReporter {
             Ok(Err(error)) => format!("cannot run the checks: {error}"),
             Err(_) => "the checks timed out".into(),
         };
-        let facts = tokio::task::spawn_blocking(facts).await;
         Ok(HostReport {
-            facts: facts.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?,
+            facts: run_blocking(facts).await?,
             checks: checks.lines().map(Into::into).collect(),
             warnings: RecentWarnings::lines(),
         })
@@ -122,6 +122,7 @@ impl HostReporter {
 #[must_use]
 pub fn facts() -> BTreeMap<String, String> {
     let read = |path: &str| Some(fs::read_to_string(path).ok()?.trim().to_owned());
+    let entries = |dir: &str| fs::read_dir(dir).into_iter().flatten().flatten();
     let mut facts = BTreeMap::from([("godwit".into(), godwit_system::version::current().into())]);
     facts.extend(
         FILES
@@ -141,16 +142,13 @@ pub fn facts() -> BTreeMap<String, String> {
         }
     }
     for module in MODULES {
-        let files = fs::read_dir(format!("/sys/module/{module}/parameters"))
-            .into_iter()
-            .flatten()
-            .flatten();
+        let files = entries(&format!("/sys/module/{module}/parameters"));
         facts.extend(files.filter_map(|file| {
             let name = format!("{module}.{}", file.file_name().to_str()?);
             Some((name, read(file.path().to_str()?)?))
         }));
     }
-    for disk in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
+    for disk in entries("/sys/block") {
         let value = |file: &str| read(disk.path().join(file).to_str()?);
         if let Some(block) =
             value("queue/logical_block_size").filter(|_| disk.path().join("device").exists())
@@ -166,21 +164,11 @@ pub fn facts() -> BTreeMap<String, String> {
             );
         }
     }
-    for nic in fs::read_dir("/sys/class/net")
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
+    for nic in entries("/sys/class/net") {
         if let Ok(driver) = fs::read_link(nic.path().join("device/driver")) {
             let name = format!("NIC {}", nic.file_name().to_string_lossy());
-            facts.insert(
-                name,
-                driver
-                    .file_name()
-                    .unwrap_or_default()
-                    .to_string_lossy()
-                    .into(),
-            );
+            let driver = driver.file_name().unwrap_or_default();
+            facts.insert(name, driver.to_string_lossy().into());
         }
     }
     facts

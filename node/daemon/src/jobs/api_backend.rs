@@ -40,7 +40,7 @@ impl Backups for ApiBackend {
     fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>> {
         Box::pin(async move {
             let jobs = &self.0.jobs;
-            let mut list: BackupList = jobs.query(&Order::List(jobs.access(target).await?)).await?;
+            let mut list: BackupList = jobs.query_target(target, Order::List).await?;
             jobs.mark_foreign(&mut list.items);
             Ok(list)
         })
@@ -51,12 +51,8 @@ impl Backups for ApiBackend {
         target: TargetId,
         backup: Id,
     ) -> BoxFuture<'_, Result<VmDefinition, CodedError>> {
-        Box::pin(async move {
-            self.0
-                .jobs
-                .query(&Order::Describe(self.0.jobs.access(target).await?, backup))
-                .await
-        })
+        let order = move |access| Order::Describe(access, backup);
+        Box::pin(self.0.jobs.query_target(target, order))
     }
 
     fn read_backup_files(
@@ -78,35 +74,26 @@ impl Backups for ApiBackend {
         target: TargetId,
         password: String,
     ) -> BoxFuture<'_, Result<(), CodedError>> {
-        let jobs = &self.0.jobs;
-        Box::pin(async move {
-            jobs.query(&Order::RepairKeys(jobs.access(target).await?, password))
-                .await
-        })
+        let order = move |access| Order::RepairKeys(access, password);
+        Box::pin(self.0.jobs.query_target(target, order))
     }
 
     fn delete_backup(&self, target: TargetId, backup: Id) -> BoxFuture<'_, Result<(), CodedError>> {
-        Box::pin(async move {
-            self.0
-                .jobs
-                .query(&Order::Forget(self.0.jobs.access(target).await?, backup))
-                .await
-        })
+        let order = move |access| Order::Forget(access, backup);
+        Box::pin(self.0.jobs.query_target(target, order))
     }
 
     fn job_progress(&self, node: NodeId, job: JobId) -> BoxFuture<'_, Option<JobProgress>> {
         let jobs = &self.0.jobs;
         Box::pin(async move {
-            match node == jobs.me {
-                true => jobs.active().get(&job).cloned(),
-                false => tokio::time::timeout(
-                    PROGRESS_TIMEOUT,
-                    jobs.ask(node, DataRequest::Progress(job)),
-                )
+            if node == jobs.me {
+                return jobs.active().get(&job).cloned();
+            }
+            let asked = jobs.ask(node, DataRequest::Progress(job));
+            tokio::time::timeout(PROGRESS_TIMEOUT, asked)
                 .await
                 .ok()?
-                .ok()?,
-            }
+                .ok()?
         })
     }
 
@@ -135,13 +122,8 @@ impl Backups for ApiBackend {
                 true => jobs.export(volume).await?,
                 false => {
                     let peer = jobs.log.with_state(|state| peer_of(state, node))?;
-                    jobs.peers
-                        .stream(
-                            &peer,
-                            &PeerRequest::Data(Box::new(DataRequest::Export(volume))),
-                            EXPORT_TIMEOUT,
-                        )
-                        .await?
+                    let request = PeerRequest::Data(Box::new(DataRequest::Export(volume)));
+                    jobs.peers.stream(&peer, &request, EXPORT_TIMEOUT).await?
                 }
             };
             Ok(Box::new(stream) as Box<dyn Stream>)

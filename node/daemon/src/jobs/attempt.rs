@@ -60,14 +60,9 @@ impl Jobs {
             error = self.until_obsolete(&job, &is_read) => Err(error),
         };
         let finished = match outcome {
-            Ok(Outcome {
-                result,
-                sizes,
-                image,
-                ..
-            }) => {
-                let (attempt, result) = (job.attempt, Box::new(result));
-                let finish = match image.map(Box::new) {
+            Ok(outcome) => {
+                let (attempt, result) = (job.attempt, Box::new(outcome.result));
+                let finish = match outcome.image.map(Box::new) {
                     Some(image) => BackupCommand::FinishTemplate {
                         job: id,
                         attempt,
@@ -77,7 +72,7 @@ impl Jobs {
                     None => BackupCommand::FinishJob {
                         job: id,
                         attempt,
-                        sizes,
+                        sizes: outcome.sizes,
                         result,
                     },
                 };
@@ -123,18 +118,13 @@ impl Jobs {
             _ => STALL_TIMEOUT,
         };
         let stalled = |_| {
-            CodedError::new(
-                ErrorCode::TimedOut,
-                format!(
-                    "the job has made no progress for {} minutes",
-                    limit.as_secs() / 60
-                ),
-            )
-            .with_fix("check the backup target, the pool and their mounts")
+            let minutes = limit.as_secs() / 60;
+            let text = format!("the job has made no progress for {minutes} minutes");
+            CodedError::new(ErrorCode::TimedOut, text)
+                .with_fix("check the backup target, the pool and their mounts")
         };
-        timeout(limit, self.check_sources(job))
-            .await
-            .map_err(stalled)??;
+        let check_sources = || timeout(limit, self.check_sources(job));
+        check_sources().await.map_err(stalled)??;
         let order = timeout(limit, self.order(job, &mut workspace))
             .await
             .map_err(stalled)??;
@@ -147,9 +137,7 @@ impl Jobs {
                     worker.send(&self.changes_since(job, &point).await).await?;
                 }
                 Report::Question(Question::MayCommit(capture)) => {
-                    timeout(limit, self.check_sources(job))
-                        .await
-                        .map_err(stalled)??;
+                    check_sources().await.map_err(stalled)??;
                     let point = self.confirm(job, capture).await?;
                     is_read.store(true, Ordering::Relaxed);
                     worker.send(&point.map(|point| point.to_string())).await?;
@@ -234,9 +222,7 @@ impl Jobs {
             }
         };
         if !is_read.load(Ordering::Relaxed) {
-            timeout(limit, self.check_sources(job))
-                .await
-                .map_err(stalled)??;
+            check_sources().await.map_err(stalled)??;
         }
         if let Some(image) = workspace.image.take() {
             block_in_place(|| image.complete())?;
@@ -301,16 +287,20 @@ impl Jobs {
             attempts += 1;
             sleep(RETRY_INTERVAL).await;
         }
-        self.log
-            .with_state(|state| match state.is_source_intact(job) {
-                true => Ok(tracking_of(state, job.task.guest())
-                    .zip(job.source.as_deref())
-                    .zip(capture)
-                    .map(|((tracking, source), capture)| {
-                        BackupPoint::new(tracking, source, capture)
-                    })),
-                false => Err(interrupted()),
-            })
+        self.log.with_state(|state| {
+            if !state.is_source_intact(job) {
+                return Err(interrupted());
+            }
+            let tracking = tracking_of(state, job.task.guest());
+            let point = || {
+                Some(BackupPoint::new(
+                    tracking?,
+                    job.source.as_deref()?,
+                    capture?,
+                ))
+            };
+            Ok(point())
+        })
     }
 
     /// Forces a VM off, and waits for that.

@@ -13,7 +13,7 @@ use godwit_proto::process::ConsoleKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use super::Jobs;
+use super::{Jobs, printable};
 
 /// This often the guest agent is queried. After as much silence Enter is pressed: the prompt may have appeared
 /// before the console was attached.
@@ -28,11 +28,7 @@ const EMERGENCY_MODE: &str = "You are in emergency mode";
 fn last_line(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output);
     let line = output.lines().map(str::trim).rfind(|line| !line.is_empty());
-    line.unwrap_or_default()
-        .chars()
-        .filter(|c| !c.is_control())
-        .take(MAX_QUOTED_CHARS)
-        .collect()
+    printable(line.unwrap_or_default(), MAX_QUOTED_CHARS)
 }
 
 /// Fails once the VM can no longer come up.

@@ -87,15 +87,12 @@ fn current_stamps(cluster: &impl StateReader, storage: &Storage, guest: GuestId)
                 .ok()?;
             // Opening it makes an NFS client ask the server.
             let found = file.open(false).and_then(|file| file.metadata()).ok();
-            Some((
-                id,
-                stamp(found.map(|found| {
-                    (
-                        found.ino(),
-                        i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec()),
-                    )
-                })),
-            ))
+            let found = found.map(|found| {
+                let time =
+                    i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec());
+                (found.ino(), time)
+            });
+            Some((id, stamp(found)))
         });
     files.collect()
 }
@@ -104,13 +101,8 @@ fn current_stamps(cluster: &impl StateReader, storage: &Storage, guest: GuestId)
 /// written to them, such as `guestfish`. `None` if that is not known.
 fn modified_outside(runs: &[Run], last: &Start) -> Option<BTreeSet<String>> {
     let mut modified = BTreeSet::new();
-    for (index, start) in runs
-        .iter()
-        .map(|run| &run.start)
-        .chain([last])
-        .enumerate()
-        .skip(1)
-    {
+    let starts = runs.iter().map(|run| &run.start).chain([last]);
+    for (index, start) in starts.enumerate().skip(1) {
         match start {
             Start::Unknown => return None,
             Start::Migrated => {}
@@ -249,20 +241,15 @@ impl Jobs {
         epoch: Epoch,
         since: u32,
     ) -> Option<Run> {
-        match node == self.me {
-            true => self.own_changes(guest, epoch, since).await,
-            false => self
-                .ask(
-                    node,
-                    DataRequest::Changes {
-                        guest,
-                        epoch,
-                        since,
-                    },
-                )
-                .await
-                .ok()?,
+        if node == self.me {
+            return self.own_changes(guest, epoch, since).await;
         }
+        let request = DataRequest::Changes {
+            guest,
+            epoch,
+            since,
+        };
+        self.ask(node, request).await.ok()?
     }
 
     pub(super) async fn own_changes(
@@ -274,14 +261,10 @@ impl Jobs {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             // In this order, because the record is kept before the process is forgotten.
-            let process = self
-                .guests
-                .directories(guest)
-                .into_iter()
-                .find(|(found, _)| *found == epoch);
+            let process = self.guests.directory(guest, epoch);
             let paths = process
                 .iter()
-                .map(|(_, dir)| dir.join(changes::FILE))
+                .map(|dir| dir.join(changes::FILE))
                 .chain([self.changes.path(guest, epoch)]);
             let record = block_in_place(|| paths.into_iter().find_map(|path| read(&path)));
             if record.is_some() || process.is_none() || Instant::now() >= deadline {

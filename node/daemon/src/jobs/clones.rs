@@ -19,11 +19,12 @@ use godwit_proto::cluster::{Job, ObjectRef, Pool, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::peer::{CloneRequest, CloneStep, DataRequest};
-use tokio::task::{JoinSet, block_in_place, spawn_blocking};
+use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
 use super::protocol::{Order, Outcome, SLOW_COPY_BYTES};
-use super::{Jobs, other_error};
+use super::{Jobs, other_error, printable};
+use crate::threads::run_blocking;
 
 /// How long the snapshot of a VM that has just stopped waits for the new writer to compare the replicas.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -149,11 +150,7 @@ impl Jobs {
                 .log
                 .with_state(|state| Some(state.node(node)?.meta.name.clone()))
         {
-            let reason: String = reason
-                .chars()
-                .filter(|c| !c.is_control())
-                .take(200)
-                .collect();
+            let reason = printable(&reason, 200);
             let note = format!("node {name} could not clone its replica: {reason}");
             outcome.result.notes.push(note);
         }
@@ -220,10 +217,7 @@ impl Jobs {
             }
             CloneStep::Finish => jobs.storage.finish_clone(volume).map(|()| None),
         };
-        spawn_blocking(take_step)
-            .await
-            .map_err(other_error)?
-            .map_err(other_error)
+        run_blocking(take_step).await?.map_err(other_error)
     }
 
     async fn drop_clone_after_job(self: Arc<Self>, volume: VolumeId) {

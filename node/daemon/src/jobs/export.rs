@@ -40,26 +40,17 @@ impl Jobs {
         let mut workspace = self.workspace()?;
         let order = match &source.guest {
             Some((guest, state)) if state.is_running => {
-                let index = state
-                    .template
-                    .volumes
-                    .iter()
-                    .position(|disk| disk.volume == volume)
-                    .ok_or_else(interrupted)?;
-                Order::Export(
-                    self.disks_of_guest(*guest, state, &mut workspace).await?,
-                    index,
-                )
+                let mut volumes = state.template.volumes.iter();
+                let index = volumes.position(|disk| disk.volume == volume);
+                let index = index.ok_or_else(interrupted)?;
+                let disks = self.disks_of_guest(*guest, state, &mut workspace).await?;
+                Order::Export(disks, index)
             }
-            _ => Order::Export(
-                self.disks(
-                    vec![(String::new(), volume)],
-                    JobAccess::Read,
-                    &mut workspace,
-                )
-                .await?,
-                0,
-            ),
+            _ => {
+                let volumes = vec![(String::new(), volume)];
+                let disks = self.disks(volumes, JobAccess::Read, &mut workspace).await?;
+                Order::Export(disks, 0)
+            }
         };
         let worker = Worker::start(self, &order).await?;
         let (jobs, (own, other)) = (self.clone(), duplex(BUFFER_BYTES));
@@ -124,12 +115,8 @@ impl Jobs {
             self.check_replica(volume).await?;
         }
         self.log.linearize().await?;
-        match self
-            .log
-            .with_state(|state| source_of(state, volume))
-            .as_ref()
-            == Some(source)
-        {
+        let current = self.log.with_state(|state| source_of(state, volume));
+        match current.as_ref() == Some(source) {
             true => Ok(size),
             false => Err(interrupted().into()),
         }

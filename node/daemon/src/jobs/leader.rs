@@ -9,7 +9,8 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{BackupCommand, BackupSchedule, Command};
 use godwit_proto::codes::ErrorCode;
 
-use super::{Jobs, now};
+use super::Jobs;
+use crate::host::clock::now_millis;
 use crate::host::poll::next_poll;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,10 +26,10 @@ impl Jobs {
         loop {
             next_poll(POLL_INTERVAL).await;
             if Instant::now() >= correct_from
-                && now().as_millis() >= EARLIEST_CLOCK_MS
+                && now_millis().as_millis() >= EARLIEST_CLOCK_MS
                 && let Some(command) = self
                     .log
-                    .with_state(|state| state.time_correction(self.me, now()))
+                    .with_state(|state| state.time_correction(self.me, now_millis()))
                 && let Err(error) = self.log.propose_as_node(Command::Cluster(command)).await
                 && error.code() != ErrorCode::NoQuorum
             {
@@ -47,7 +48,10 @@ impl Jobs {
                     tracing::debug!(%error, "cannot trigger a schedule or end a job yet");
                 }
             }
-            for command in self.log.with_state(|state| state.overdue_resizes(now())) {
+            for command in self
+                .log
+                .with_state(|state| state.overdue_resizes(now_millis()))
+            {
                 if let Err(error) = self.log.propose_as_node(Command::Resource(command)).await {
                     tracing::debug!(%error, "cannot end an overdue resize yet");
                 }
@@ -60,7 +64,7 @@ impl Jobs {
 fn triggers(state: &State) -> Vec<BackupCommand> {
     let mut commands = Vec::new();
     for schedule in state.objects::<BackupSchedule>() {
-        if let Some((due, missed)) = godwit_api::due_run(schedule, now()) {
+        if let Some((due, missed)) = godwit_api::due_run(schedule, now_millis()) {
             commands.push(BackupCommand::Trigger {
                 schedule: schedule.id,
                 due,

@@ -32,14 +32,14 @@ mod worker_process;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use godwit_control_plane::state::{JobPlace, State};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::JobProgress;
 use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{ClusterId, JobId, NodeId, Timestamp, VolumeId};
+use godwit_proto::id::{ClusterId, JobId, NodeId, VolumeId};
 use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::sync::{Semaphore, watch};
@@ -148,49 +148,33 @@ impl Jobs {
             .collect()
     }
 
-    async fn fail(
-        &self,
-        job: JobId,
-        attempt: u32,
-        JobError {
-            error,
-            is_transient,
-        }: JobError,
-    ) {
+    async fn fail(&self, job: JobId, attempt: u32, failure: JobError) {
+        let is_transient = failure.is_transient;
         if is_transient {
             // Otherwise all attempts would fail before a standby has taken over.
             sleep(RETRY_INTERVAL * 2 * attempt.saturating_sub(1)).await;
         }
-        let error = Box::new(godwit_control_plane::state::truncate_error(error.into()));
+        let error = Box::new(godwit_control_plane::state::truncate_error(failure.into()));
         // If the job has ended, this is rejected.
-        if self
-            .commit(BackupCommand::FailJob {
-                job,
-                attempt,
-                error,
-                is_transient,
-            })
-            .await
-            .is_err()
-        {
+        let fail = BackupCommand::FailJob {
+            job,
+            attempt,
+            error,
+            is_transient,
+        };
+        if self.commit(fail).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Proposes a command until the cluster has decided on it, and waits until this node has applied it.
     async fn commit(&self, command: BackupCommand) -> Result<(), CodedError> {
+        let command = Command::Backup(command);
         loop {
-            match self
-                .log
-                .propose_as_node(Command::Backup(command.clone()))
-                .await
-            {
+            match self.log.propose_as_node(command.clone()).await {
                 Ok(applied) => {
-                    self.log
-                        .learn(Duration::from_secs(30), |state| {
-                            state.revision() >= applied.revision
-                        })
-                        .await;
+                    let is_applied = |state: &State| state.revision() >= applied.revision;
+                    self.log.learn(Duration::from_secs(30), is_applied).await;
                     return Ok(());
                 }
                 Err(error) if error.code() == ErrorCode::NoQuorum => sleep(RETRY_INTERVAL).await,
@@ -204,9 +188,10 @@ impl Jobs {
     }
 }
 
-pub(crate) fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    Timestamp::from_millis(since.map_or(0, |since| since.as_millis() as u64))
+/// The first `max_chars` characters of `text` that are not control characters.
+fn printable(text: &str, max_chars: usize) -> String {
+    let printable = text.chars().filter(|c| !c.is_control());
+    printable.take(max_chars).collect()
 }
 
 fn other_error(error: impl std::error::Error) -> CodedError {

@@ -14,11 +14,12 @@ use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
 use godwit_rbd::Attachment;
 use godwit_storage::{JobAccess, PartialImage, VolumeFile};
 use godwit_system::size::bytes;
-use tokio::task::{block_in_place, spawn_blocking};
+use tokio::task::block_in_place;
 
+use super::Jobs;
 use super::attempt::{interrupted, tracking_of};
 use super::protocol::{BackupOrder, Disks, Identity, JobError, Order, Output, Retain};
-use super::{Jobs, other_error};
+use crate::threads::run_blocking;
 
 /// The directory of a job or an export, and the RBD images that are attached in it.
 pub(super) struct Workspace {
@@ -229,9 +230,7 @@ impl Jobs {
                 continue;
             }
             let (storage, name) = (self.storage.clone(), pool.meta.name.clone());
-            let room = spawn_blocking(move || storage.probe_rbd_pool(&pool))
-                .await
-                .map_err(other_error)??;
+            let room = run_blocking(move || storage.probe_rbd_pool(&pool)).await??;
             check_room(&name, &room, needed)?;
         }
         Ok(())
@@ -275,9 +274,7 @@ impl Jobs {
                 .log
                 .with_state(|state| state.volume(disk.volume).cloned());
             let (volume, file) = (volume.ok_or_else(vanished)?, file.clone());
-            spawn_blocking(move || file.check_length(&volume))
-                .await
-                .map_err(other_error)??;
+            run_blocking(move || file.check_length(&volume)).await??;
         }
         Ok(())
     }
@@ -297,12 +294,8 @@ impl Jobs {
         if !source.is_running {
             return Ok(self.disks(volumes, JobAccess::Read, workspace).await?);
         }
-        let process = self
-            .guests
-            .directories(guest)
-            .into_iter()
-            .find(|(epoch, _)| *epoch == source.epoch);
-        let socket = Some(process.ok_or_else(interrupted)?.1.join("guest.sock"));
+        let dir = self.guests.directory(guest, source.epoch);
+        let socket = Some(dir.ok_or_else(interrupted)?.join("guest.sock"));
         Ok(Disks {
             socket,
             ..self.disks(volumes, JobAccess::Captured, workspace).await?
@@ -352,9 +345,7 @@ impl Jobs {
             })
             .await?
         } else {
-            spawn_blocking(move || storage.volume_file(&pool, &volume, access, &dir))
-                .await
-                .map_err(other_error)??
+            run_blocking(move || storage.volume_file(&pool, &volume, access, &dir)).await??
         };
         workspace.attachments.extend(attachment);
         Ok(file)

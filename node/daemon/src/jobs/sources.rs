@@ -8,10 +8,10 @@ use godwit_proto::cluster::Job;
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::VolumeId;
 use godwit_storage::JobAccess;
-use tokio::task::spawn_blocking;
 
+use super::Jobs;
 use super::protocol::JobError;
-use super::{Jobs, other_error};
+use crate::threads::run_blocking;
 
 /// How long the supervisor of an idle replica may take to report a problem, and the leader to choose another primary.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -59,6 +59,6 @@ impl Jobs {
                 .volume_file(&pool, &volume, JobAccess::Read, Path::new(""))
                 .map(drop)
         };
-        spawn_blocking(check).await.map_err(other_error)?
+        run_blocking(check).await?
     }
 }

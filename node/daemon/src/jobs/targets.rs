@@ -11,12 +11,14 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, TargetId};
 use godwit_proto::peer::DataRequest;
 use godwit_storage::Storage;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::task::{block_in_place, spawn_blocking};
+use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{Access, Order};
 use super::{Jobs, other_error};
+use crate::threads::run_blocking;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
@@ -104,6 +106,15 @@ impl Jobs {
         })
     }
 
+    /// Lets a worker carry out an order on a backup target.
+    pub(super) async fn query_target<T: DeserializeOwned>(
+        &self,
+        target: TargetId,
+        order: impl FnOnce(Access) -> Order,
+    ) -> Result<T, CodedError> {
+        self.query(&order(self.access(target).await?)).await
+    }
+
     /// Each node checks that a directory is one of its allowed paths.
     async fn location(
         &self,
@@ -112,14 +123,8 @@ impl Jobs {
     ) -> Result<Location, CodedError> {
         let (storage, mut url) = (self.storage.clone(), access.location.clone());
         if url.starts_with('/') {
-            let resolved = spawn_blocking(move || {
-                storage.resolve_allowed_path(&url, ErrorCode::RequestInvalid)
-            });
-            url = resolved
-                .await
-                .map_err(other_error)??
-                .to_string_lossy()
-                .into_owned();
+            let resolve = move || storage.resolve_allowed_path(&url, ErrorCode::RequestInvalid);
+            url = run_blocking(resolve).await??.to_string_lossy().into_owned();
         }
         Ok(Location {
             url,
@@ -143,14 +148,11 @@ impl Jobs {
                     .map(|()| secret);
             }
         }
-        Err(CodedError::new(
-            ErrorCode::Disk,
-            format!(
-                "no node that is up has the key of backup target {}",
-                target.meta.name
-            ),
-        )
-        .with_fix("repeat `godwit backup target create` with the same name, location and password"))
+        let name = &target.meta.name;
+        let text = format!("no node that is up has the key of backup target {name}");
+        Err(CodedError::new(ErrorCode::Disk, text).with_fix(
+            "repeat `godwit backup target create` with the same name, location and password",
+        ))
     }
 
     /// Responds to a member's request for a secret. Witnesses and workers without the label do not get it.
@@ -208,13 +210,11 @@ impl Jobs {
                 for target in &current {
                     is_complete &= self.secret(target).await.is_ok();
                 }
-                match is_complete {
-                    true => fetched = current,
-                    false => {
-                        sleep(RETRY_INTERVAL).await;
-                        continue;
-                    }
+                if !is_complete {
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
                 }
+                fetched = current;
             }
             if Instant::now() >= cleanup_at && self.log.linearize().await.is_ok() {
                 let used: Vec<_> = self

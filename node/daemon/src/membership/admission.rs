@@ -8,7 +8,7 @@ use godwit_api::check_token_creator;
 use godwit_control_plane::feature_level::{UNSUPPORTED_RELEASES, check_new_node, check_new_role};
 use godwit_control_plane::state::State;
 use godwit_proto::api::JoinToken;
-use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
+use godwit_proto::cluster::{AdmittedMachine, FeatureLevel, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerResponse};
@@ -16,6 +16,7 @@ use godwit_raft::Replica;
 
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::leader;
 use crate::host::clock::now_millis;
 use crate::membership::ca_key::CaKey;
 use crate::membership::report::Reporter;
@@ -25,8 +26,6 @@ use godwit_peers::identity::{Credentials, IdentityError, IssuedTokens};
 const MAX_PEERS: usize = 15;
 /// How often the leader checks for machines whose time to join is over.
 const LOOK: Duration = Duration::from_secs(10);
-/// The actor of their removal in the log.
-const ACTOR: &str = "controller";
 /// The lifetime of a token from the API.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
 
@@ -213,16 +212,8 @@ impl Admission {
     /// Removes the machines whose time to join is over at `now`.
     pub(crate) async fn remove_overdue(&self, now: Timestamp) {
         for node in self.log.with_state(|state| state.overdue(now)) {
-            let removal = Entry {
-                header: EntryHeader {
-                    now,
-                    actor: ACTOR.into(),
-                    request: None,
-                    identity: None,
-                },
-                command: self.log.with_state(|state| state.removal(node, false)),
-            };
-            match self.log.commit_here(removal).await {
+            let removal = self.log.with_state(|state| state.removal(node, false));
+            match self.log.commit_here(leader::entry(removal)).await {
                 PeerResponse::Proposed(_) => {
                     tracing::info!(%node, "removed an admitted host that did not join in time");
                 }

@@ -22,24 +22,12 @@ const RARELY: Duration = Duration::from_secs(5);
 
 /// Makes this node a member, or has it retire when it was removed.
 pub(crate) struct Joining {
-    membership: Arc<Membership>,
-    replica: Replica,
-    reporter: Arc<Reporter>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) replica: Replica,
+    pub(crate) reporter: Arc<Reporter>,
 }
 
 impl Joining {
-    pub(crate) fn new(
-        membership: Arc<Membership>,
-        replica: Replica,
-        reporter: Arc<Reporter>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership,
-            replica,
-            reporter,
-        })
-    }
-
     /// Handles an answer from a leader that considers this node a member.
     pub(crate) fn accepted(&self) {
         if self.membership.confirm() != MembershipRecord::Invited {

@@ -48,34 +48,16 @@ enum Stage {
 
 /// Takes this node out of its cluster, if that is asked for.
 pub(crate) struct Leaving {
-    me: NodeId,
-    name: String,
-    replica: Replica,
-    log: Arc<ClusterLog>,
-    membership: Arc<Membership>,
-    key: Arc<CaKey>,
+    pub(crate) me: NodeId,
+    /// The name of this node.
+    pub(crate) name: String,
+    pub(crate) replica: Replica,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) key: Arc<CaKey>,
 }
 
 impl Leaving {
-    /// `name` is the name of this node.
-    pub(crate) fn new(
-        me: NodeId,
-        name: String,
-        replica: Replica,
-        log: Arc<ClusterLog>,
-        membership: Arc<Membership>,
-        key: Arc<CaKey>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            me,
-            name,
-            replica,
-            log,
-            membership,
-            key,
-        })
-    }
-
     /// Begins to leave the cluster. [`Leaving::run`] does the rest.
     ///
     /// # Errors

@@ -19,6 +19,7 @@ use crate::host::resources;
 use crate::membership::status::Membership;
 use crate::network::nat_activation::NatActivation;
 use crate::storage::pools::Pools;
+use crate::threads::run_blocking;
 use crate::vms::processes::net;
 
 /// How often the node's address and resources are checked for changes.
@@ -161,9 +162,7 @@ impl Reporter {
     /// Returns the node's address and resources. Waits for its disks, and for network file systems.
     async fn report(self: &Arc<Self>) -> Result<NodeReport, CodedError> {
         let reporter = self.clone();
-        let report = tokio::task::spawn_blocking(move || reporter.look());
-        let report = report.await;
-        report.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+        run_blocking(move || reporter.look()).await?
     }
 
     /// A witness offers no resources, so it opens neither KVM nor any pool.
@@ -288,16 +287,11 @@ impl ErrorLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use godwit_control_plane::workload::{Size, Workload};
+    use crate::fixtures::empty_cluster;
 
     #[test]
     fn a_node_whose_processor_cannot_be_used_reports_the_known_one_and_logs_the_reason_once() {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let cpu = Workload::new(size, 1).node(1).cpu;
+        let cpu = empty_cluster().node(1).cpu;
         let errors = ErrorLog::default();
         let error = || CodedError::new(ErrorCode::KvmUnavailable, "permission denied");
         let unknown = errors.or_known(Err(error()), None);

@@ -22,6 +22,7 @@ use crate::host::clock::now_millis;
 use crate::host::poll::next_poll;
 use crate::rpc::peer::{ask, wrong_answer};
 use crate::rpc::peer_trust::no_member;
+use crate::threads::run_blocking;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -227,8 +228,7 @@ impl Rotation {
         work: impl FnOnce(&Self) -> Result<T, IdentityError> + Send + 'static,
     ) -> Result<T, CodedError> {
         let this = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&this)).await;
-        let done = done.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        let done = run_blocking(move || work(&this)).await?;
         done.map_err(|error| error.coded())
     }
 }

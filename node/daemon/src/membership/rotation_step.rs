@@ -87,44 +87,21 @@ pub(super) fn next(state: &State, facts: &Facts<'_>) -> Option<Step> {
 
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
     use godwit_peers::identity::{Authority, Credentials, KeyPair};
-    use godwit_proto::cluster::{
-        CertificateCommand, Command, Entry, EntryHeader, NodeCommand, RaiseLevel,
-    };
+    use godwit_proto::cluster::{CertificateCommand, Command, RaiseLevel};
 
     use super::*;
-
-    fn apply(state: &mut State, command: Command) {
-        let header = EntryHeader {
-            now: Timestamp::from_millis(0),
-            actor: "test".into(),
-            request: None,
-            identity: None,
-        };
-        state.try_apply(&Entry { header, command }).unwrap();
-    }
+    use crate::fixtures::{apply, empty_cluster, join};
 
     #[test]
     fn a_node_renews_after_30_days_at_level_3_and_reports_only_what_it_has_stored() {
-        let size = Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        };
-        let mut report = Box::new(Workload::new(size, 1).node(1));
+        let mut report = empty_cluster().node(1);
         let [ca, new_ca] = [(); 2].map(|()| Authority::generate().unwrap());
         let me = report.id;
         let first = Credentials::first(me, &ca).unwrap();
         (report.certificate, report.pools, report.networks) = (first.fingerprint(), vec![], vec![]);
         let mut state = State::new("test");
-        apply(
-            &mut state,
-            Command::Node(NodeCommand::Join {
-                report,
-                lower_baseline: false,
-            }),
-        );
+        apply(&mut state, join(report, false));
         let step = |state: &State, own: &Certificates, now_ms: u64, awaits_key: bool| {
             let facts = Facts {
                 me,
@@ -138,14 +115,11 @@ mod tests {
         };
         let own = &first.certificates;
         assert_eq!(step(&state, own, MAX_AGE_MS, false), None);
-        let level = FeatureLevel::COMMITTED;
-        apply(
-            &mut state,
-            Command::RaiseLevel(RaiseLevel {
-                level,
-                supporters: vec![me],
-            }),
-        );
+        let raise = RaiseLevel {
+            level: FeatureLevel::COMMITTED,
+            supporters: vec![me],
+        };
+        apply(&mut state, Command::RaiseLevel(raise));
         assert_eq!(step(&state, own, MAX_AGE_MS - 1, false), None);
         let renew = Step::Renew(ca.certificate().to_vec());
         assert_eq!(step(&state, own, MAX_AGE_MS, false), Some(renew));
@@ -158,10 +132,8 @@ mod tests {
         let Some(Step::Report(report)) = step(&state, own, MAX_AGE_MS, false) else {
             panic!("a stored certificate is reported first");
         };
-        apply(
-            &mut state,
-            Command::Certificate(CertificateCommand::Report(me, report)),
-        );
+        let reported = CertificateCommand::Report(me, report);
+        apply(&mut state, Command::Certificate(reported));
         // The leader's clock is decades behind this node's.
         let now_ms = crate::host::clock::now_millis().as_millis();
         assert_eq!(step(&state, own, now_ms, false), None);

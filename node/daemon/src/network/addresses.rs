@@ -103,15 +103,18 @@ fn choose(
 }
 
 /// Connecting a UDP socket sends nothing.
-fn source_toward(peer: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = if peer.is_ipv4() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+pub(super) fn source_toward(peer: SocketAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(unspecified_like(peer)).ok()?;
     socket.connect(peer).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+/// Any address and port in the family of `address`.
+pub(crate) fn unspecified_like(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
 }
 
 #[cfg(test)]

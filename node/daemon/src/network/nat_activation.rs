@@ -233,14 +233,7 @@ mod tests {
     const SOON: Duration = Duration::from_millis(20);
 
     fn net(bridge: &str) -> [MachineNet; 1] {
-        [MachineNet {
-            id: "net0".into(),
-            bridge: bridge.into(),
-            mac: [0x52, 0, 0, 0, 0, 2],
-            filter: Default::default(),
-            subnet: None,
-            vlan: None,
-        }]
+        [crate::fixtures::nic("net0", bridge, [0x52, 0, 0, 0, 0, 2])]
     }
 
     #[test]

@@ -170,20 +170,12 @@ fn resolve<'a>(
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::NicFilter;
 
     use super::*;
 
     #[test]
     fn a_vm_that_the_replica_does_not_know_fails_closed() {
-        let net = MachineNet {
-            id: "net0".into(),
-            bridge: BRIDGE.into(),
-            mac: godwit_network::mac(5),
-            filter: NicFilter::default(),
-            subnet: None,
-            vlan: None,
-        };
+        let net = crate::fixtures::nic("net0", BRIDGE, godwit_network::mac(5));
         let (mut policies, id) = (Policies::default(), GuestId::from_bytes([1; 16]));
         assert_eq!(policies.of(id, "web", &net), Policy::default());
         let isolation = policies.of(id, "red/web", &net).isolation;

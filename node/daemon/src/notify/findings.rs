@@ -8,11 +8,12 @@ use godwit_control_plane::problems::{HostFacts, findings};
 use godwit_proto::cluster::{Command, NotifyCommand, Receiver};
 use godwit_proto::id::{ReceiverId, Timestamp};
 
-use super::{Notifier, locked};
+use super::Notifier;
 use crate::dashboard::Server;
 use crate::host::clock::now_millis;
 use crate::host::poll::next_poll;
 use crate::storage::pools::Pools;
+use crate::threads::locked;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 

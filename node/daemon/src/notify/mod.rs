@@ -15,7 +15,7 @@ mod tests;
 mod webhook;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_api::{BoxFuture, Certificate, Notifications};
@@ -25,7 +25,7 @@ use godwit_proto::api::{CreateReceiver, Notification};
 use godwit_proto::cluster::{Command, HostFinding, Receiver, SealedEndpoint};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, ReceiverId, Timestamp};
-use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
+use godwit_proto::peer::{DataRequest, PeerRequest};
 use godwit_storage::Storage;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
@@ -36,7 +36,8 @@ use crate::config::DataDir;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
 use crate::rpc::api_backend::ApiBackend;
-use crate::rpc::peer::{ask, peer_of};
+use crate::rpc::peer::{ask_for_document, peer_of};
+use crate::threads::locked;
 use endpoint::{Accepted, Endpoint};
 use own_alerts::OwnAlerts;
 
@@ -123,7 +124,7 @@ impl Notifier {
     }
 
     /// Asks all other nodes that send notifications, and returns the first useful response. This needs no quorum.
-    async fn ask_others<T: DeserializeOwned>(
+    async fn ask_others<T: DeserializeOwned + Send + 'static>(
         &self,
         request: DataRequest,
         is_useful: impl Fn(&T) -> bool,
@@ -136,17 +137,15 @@ impl Notifier {
                 .filter_map(|node| peer_of(state, node.id).ok())
                 .collect()
         });
-        let mut asked = JoinSet::new();
+        let (mut asked, request) = (JoinSet::new(), PeerRequest::Data(Box::new(request)));
         for peer in others {
-            let (peers, request) = (
-                self.peers.clone(),
-                PeerRequest::Data(Box::new(request.clone())),
+            let (peers, request) = (self.peers.clone(), request.clone());
+            asked.spawn(
+                async move { ask_for_document(&peers, &peer, &request, PEER_TIMEOUT).await },
             );
-            asked.spawn(async move { ask(&peers, &peer, &request, PEER_TIMEOUT).await });
         }
         while let Some(response) = asked.join_next().await {
-            if let Ok(Ok(PeerResponse::Text(Some(text)))) = response
-                && let Ok(value) = serde_json::from_str(&text)
+            if let Ok(Ok(value)) = response
                 && is_useful(&value)
             {
                 return Some(value);
@@ -196,8 +195,4 @@ impl Notifications for ApiBackend {
             clients.insert(certificate.client.clone(), expiry);
         }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,7 +12,7 @@ use godwit_proto::cluster::{Alert, ObjectRef};
 use godwit_proto::id::{NodeId, ReceiverId};
 use godwit_system::atomic_file;
 
-use super::locked;
+use crate::threads::locked;
 
 const FILE: &str = "sent.json";
 

@@ -8,8 +8,9 @@ use godwit_proto::cluster::Receiver;
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse, RelayedNotification};
 
-use super::{Accepted, Notifier, SEND_TIMEOUT, locked};
+use super::{Accepted, Notifier, SEND_TIMEOUT};
 use crate::rpc::peer::{ask, peer_of};
+use crate::threads::locked;
 
 /// The most nodes that try in one attempt. The next attempt continues with the following ones.
 const MAX_SENDERS: usize = 5;

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 use crate::metrics::{HostCollector, VmCollector};
 use crate::node::Node;
+use crate::threads::run_blocking;
 use crate::vms::processes::net;
 use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
 
@@ -32,10 +33,6 @@ const QUORUM_SILENCE: Duration = Duration::from_secs(4);
 pub(crate) struct ApiBackend(pub(crate) Arc<Node>);
 
 impl ApiBackend {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self(node)
-    }
-
     /// Whether a voter answers, as far as this node knows without asking: the leader hears from all voters, the others
     /// only from the leader.
     fn reaches(&self, voter: NodeId, role: &Role, has_majority: bool) -> Option<bool> {
@@ -129,13 +126,8 @@ impl Cluster for ApiBackend {
         creator: Option<String>,
     ) -> BoxFuture<'_, Result<JoinToken, CodedError>> {
         let admission = self.0.admission.clone();
-        Box::pin(async move {
-            let issued = tokio::task::spawn_blocking(move || {
-                admission.issue_token(worker, creator.as_deref())
-            })
-            .await;
-            issued.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-        })
+        let issue = move || admission.issue_token(worker, creator.as_deref());
+        Box::pin(async move { run_blocking(issue).await? })
     }
 
     fn leave(&self) -> BoxFuture<'_, Result<(), CodedError>> {
@@ -240,11 +232,8 @@ impl Cluster for ApiBackend {
     fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
         let storage = self.0.storage.clone();
         let resolve = move || storage.resolve_allowed_path(&path, ErrorCode::RequestInvalid);
-        Box::pin(async move {
-            // The path may lead to a network file system, which can block.
-            let found = tokio::task::spawn_blocking(move || resolve().map(drop)).await;
-            found.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-        })
+        // The path may lead to a network file system, which can block.
+        Box::pin(async move { run_blocking(resolve).await?.map(drop) })
     }
 
     fn register_ceph(
@@ -266,13 +255,9 @@ impl Cluster for ApiBackend {
     ) -> BoxFuture<'_, Result<(), CodedError>> {
         let (storage, replica) = (self.0.storage.clone(), self.0.replica.clone());
         let exists = move |id| replica.with_state(|state| state.pool(id).is_some());
-        Box::pin(async move {
-            // A network file system can block.
-            let marked =
-                tokio::task::spawn_blocking(move || storage.mark_pool(&directory, pool, exists));
-            let marked = marked.await;
-            marked.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-        })
+        let mark = move || storage.mark_pool(&directory, pool, exists);
+        // A network file system can block.
+        Box::pin(async move { run_blocking(mark).await? })
     }
 
     fn console(

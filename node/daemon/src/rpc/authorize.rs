@@ -181,14 +181,11 @@ fn refuse(text: String) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::{cordon, node};
     use godwit_proto::cluster::{
         FeatureLevel, GuestReport, ObservedState, RaiseLevel, RollCommand, RollDecision,
     };
     use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, OperationId, Revision};
-
-    fn node(number: u8) -> NodeId {
-        NodeId::from_bytes([number; 16])
-    }
 
     #[test]
     fn a_node_speaks_for_itself_and_never_for_the_leader() {
@@ -237,11 +234,6 @@ mod tests {
         }
         let unknown = Command::Migration(MigrationCommand::OpenWindow { migration });
         assert_eq!(refused(unknown), ErrorCode::NotFound);
-        let cordon = NodeCommand::Cordon {
-            node: node(2),
-            reason: String::new(),
-            use_reserve: false,
-        };
-        check(node(1), &Command::Node(cordon), &state).unwrap();
+        check(node(1), &cordon(node(2), ""), &state).unwrap();
     }
 }

@@ -7,6 +7,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_raft::Member;
+use serde::de::DeserializeOwned;
 
 use godwit_peers::peers::Peers;
 
@@ -24,6 +25,24 @@ pub(crate) async fn ask(
         Ok(PeerResponse::Error(error)) => Err(error),
         Ok(response) => Ok(response),
         Err(error) => Err(error.coded()),
+    }
+}
+
+/// As [`ask`], for a request that is answered with a JSON document.
+pub(crate) async fn ask_for_document<T: DeserializeOwned>(
+    peers: &Peers,
+    node: &Peer,
+    request: &PeerRequest,
+    within: Duration,
+) -> Result<T, CodedError> {
+    parse_document(ask(peers, node, request, within).await?)
+}
+
+/// The JSON document in a response.
+pub(crate) fn parse_document<T: DeserializeOwned>(response: PeerResponse) -> Result<T, CodedError> {
+    match response {
+        PeerResponse::Text(Some(text)) => serde_json::from_str(&text).map_err(|_| wrong_answer()),
+        _ => Err(wrong_answer()),
     }
 }
 

@@ -13,10 +13,9 @@ use godwit_proto::cluster::{Command, Entry, Heartbeat, NodeCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{PeerRequest, PeerResponse, Relayed};
-use godwit_proto::record::RecordReader;
 use godwit_raft::{HandleError, Replica, Role};
 
-use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::cluster_log::{ClusterLog, read_record};
 use crate::consensus::disk_leases::DiskLeases;
 use crate::consensus::relay;
 use crate::membership::admission::Admission;
@@ -56,58 +55,52 @@ pub(crate) struct PeerRpc {
 }
 
 impl PeerRpc {
-    async fn answer(&self, from: NodeId, request: PeerRequest) -> Reply {
-        if from.is_worker()
-            && let Err(error) = self.check_worker(from, &request).await
-        {
-            return PeerResponse::Error(error).into();
+    async fn answer(&self, from: NodeId, request: PeerRequest) -> Result<Reply, CodedError> {
+        if from.is_worker() {
+            self.check_worker(from, &request).await?;
         }
-        match request {
+        let has_own_check = matches!(
+            request,
+            PeerRequest::Relay(_)
+                | PeerRequest::Raft(_)
+                | PeerRequest::Propose(_)
+                | PeerRequest::ReadRevision
+                | PeerRequest::Heartbeat(_)
+                | PeerRequest::Wake
+                | PeerRequest::WasRecovered
+                | PeerRequest::KeepAuthorityKey(_)
+                | PeerRequest::Join(_)
+        );
+        if !has_own_check {
+            self.trust.check_member(from).await?;
+        }
+        let response = match request {
             PeerRequest::Relay(relayed) => return self.answer_relay(from, relayed).await,
-            PeerRequest::Raft(bytes) => match self.replica.handle(from, &bytes).await {
-                Ok(bytes) => PeerResponse::Raft(bytes),
-                Err(HandleError::NotMember(_)) => PeerResponse::Error(no_member(from)),
-                Err(error @ HandleError::NotVoter(_)) => {
-                    let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
-                    PeerResponse::Error(error.with_fix(
-                        "if the node is a voter, this resolves as soon as the node that rejected the request reaches \
-                         a known voter",
-                    ))
-                }
-                Err(error) => {
-                    PeerResponse::Error(CodedError::from_error(ErrorCode::PeerProtocol, &error))
-                }
-            },
-            PeerRequest::Propose(bytes) => self.answer_propose(from, &bytes).await,
+            PeerRequest::Raft(bytes) => {
+                let handled = self.replica.handle(from, &bytes).await;
+                PeerResponse::Raft(handled.map_err(|error| raft_error(from, &error))?)
+            }
+            PeerRequest::Propose(bytes) => self.answer_propose(from, &bytes).await?,
             PeerRequest::ReadRevision => match self.log.read_revision().await {
                 // The state is the latest one now, so its list of members is up to date.
                 PeerResponse::Revision(_) if !self.trust.counts(from) => {
-                    PeerResponse::Error(no_member(from))
+                    return Err(no_member(from));
                 }
                 answer => answer,
             },
             PeerRequest::Heartbeat(bytes) => {
-                let heartbeat = RecordReader::new(&bytes).and_then(|mut reader| reader.one());
-                match heartbeat {
-                    Ok::<Heartbeat, _>(heartbeat) if heartbeat.node == from => {
-                        self.log.answer_heartbeat(&heartbeat)
-                    }
-                    Ok(_) => PeerResponse::Error(CodedError::new(
-                        ErrorCode::RequestInvalid,
-                        "a node may send heartbeats only for itself",
-                    )),
-                    Err(error) => {
-                        PeerResponse::Error(CodedError::from_error(ErrorCode::PeerProtocol, &error))
-                    }
+                let heartbeat: Heartbeat = read_record(&bytes)?;
+                if heartbeat.node != from {
+                    let text = "a node may send heartbeats only for itself";
+                    return Err(CodedError::new(ErrorCode::RequestInvalid, text));
                 }
+                self.log.answer_heartbeat(&heartbeat)
             }
-            PeerRequest::Wake => match self.trust.may_lead(from) {
-                true => {
-                    self.agent.wake();
-                    PeerResponse::Done
-                }
-                false => PeerResponse::Error(no_member(from)),
-            },
+            PeerRequest::Wake if !self.trust.may_lead(from) => return Err(no_member(from)),
+            PeerRequest::Wake => {
+                self.agent.wake();
+                PeerResponse::Done
+            }
             request @ (PeerRequest::Progress { .. }
             | PeerRequest::WatchProgress { .. }
             | PeerRequest::Cancel { .. }
@@ -123,83 +116,41 @@ impl PeerRpc {
             | PeerRequest::HostReport
             | PeerRequest::Console { .. }
             | PeerRequest::ConsoleSession(_)
-            | PeerRequest::Connect { .. }) => match self.trust.check_member(from).await {
-                Ok(()) => return self.guests.answer(request).await,
-                Err(error) => PeerResponse::Error(error),
-            },
+            | PeerRequest::Connect { .. }) => return self.guests.answer(request).await,
             request @ (PeerRequest::ReadImage { .. }
             | PeerRequest::MakeVolume(_)
-            | PeerRequest::SettleVolume { .. }) => match self.trust.check_member(from).await {
-                Ok(()) => return self.images.answer(request).await,
-                Err(error) => PeerResponse::Error(error),
-            },
+            | PeerRequest::SettleVolume { .. }) => return self.images.answer(request).await,
             PeerRequest::ReadVolume { .. } => {
-                let reserved =
-                    CodedError::new(ErrorCode::NotFound, "volumes are copied as replicas");
-                PeerResponse::Error(
-                    self.trust
-                        .check_member(from)
-                        .await
-                        .err()
-                        .unwrap_or(reserved),
-                )
+                let text = "volumes are copied as replicas";
+                return Err(CodedError::new(ErrorCode::NotFound, text));
             }
-            PeerRequest::ReadDiskLease { guest } => match self.trust.check_member(from).await {
-                Ok(()) => self.disk_leases.respond(guest).await,
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::Data(request) => match self.trust.check_member(from).await {
-                Ok(()) => return self.jobs.answer(from, *request).await,
-                Err(error) => PeerResponse::Error(error),
-            },
+            PeerRequest::ReadDiskLease { guest } => self.disk_leases.respond(guest).await,
+            PeerRequest::Data(request) => return self.jobs.answer(from, *request).await,
             PeerRequest::WasRecovered => self
                 .replica
                 .with_state(|state| crate::membership::lockout::respond(state, self.me, from)),
-            PeerRequest::TakeFrames => match self.trust.check_member(from).await {
-                Ok(()) => return Reply::Stream(self.mesh.links.receive(from)),
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::OpenTunnel(offer) => match self.trust.check_member(from).await {
-                Ok(()) => self.mesh.accept(from, *offer).await,
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::MigrationToken(sent) => match self.trust.check_member(from).await {
-                Ok(()) => {
-                    let (migration, token) = *sent;
-                    let kept = self.agent.tokens.receive(&self.log, from, migration, token);
-                    kept.await.map_or_else(PeerResponse::Error, |()| PeerResponse::Done)
-                }
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::Standby(query) => match self.trust.check_member(from).await {
-                Ok(()) => self.arbiter.respond(*query).await,
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::KernelTunnel => match self.trust.check_member(from).await {
-                Ok(()) => self.guests.tunnel.respond(from),
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
-                Ok(()) => self.rbd.send_key(from, pool),
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::RenewCertificate(key) => match self.trust.check_member(from).await {
-                Ok(()) => self.rotation.respond(from, &key).await,
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::KeepAuthorityKey(key) => match self.trust.may_give_the_key(from).await {
-                Ok(()) => match self.key.take(&key) {
-                    Ok(()) => PeerResponse::Done,
-                    Err(error) => PeerResponse::Error(error.coded()),
-                },
-                Err(error) => PeerResponse::Error(error),
-            },
-            PeerRequest::Join(_) => PeerResponse::Error(CodedError::new(
-                ErrorCode::RequestInvalid,
-                "this host is already a cluster node",
-            )),
-        }
-        .into()
+            PeerRequest::TakeFrames => return Ok(Reply::Stream(self.mesh.links.receive(from))),
+            PeerRequest::OpenTunnel(offer) => self.mesh.accept(from, *offer).await,
+            PeerRequest::MigrationToken(sent) => {
+                let (migration, token) = *sent;
+                let kept = self.agent.tokens.receive(&self.log, from, migration, token);
+                kept.await.map(|()| PeerResponse::Done)?
+            }
+            PeerRequest::Standby(query) => self.arbiter.respond(*query).await,
+            PeerRequest::KernelTunnel => self.guests.tunnel.respond(from),
+            PeerRequest::ReadCephKey { pool } => self.rbd.send_key(from, pool),
+            PeerRequest::RenewCertificate(key) => self.rotation.respond(from, &key).await,
+            PeerRequest::KeepAuthorityKey(key) => {
+                self.trust.may_give_the_key(from).await?;
+                self.key.take(&key).map_err(|error| error.coded())?;
+                PeerResponse::Done
+            }
+            PeerRequest::Join(_) => {
+                let text = "this host is already a cluster node";
+                return Err(CodedError::new(ErrorCode::RequestInvalid, text));
+            }
+        };
+        Ok(response.into())
     }
 
     async fn check_worker(&self, worker: NodeId, request: &PeerRequest) -> Result<(), CodedError> {
@@ -212,7 +163,7 @@ impl PeerRpc {
         self.replica.with_state(check)
     }
 
-    async fn answer_relay(&self, from: NodeId, relayed: Box<Relayed>) -> Reply {
+    async fn answer_relay(&self, from: NodeId, relayed: Box<Relayed>) -> Result<Reply, CodedError> {
         let role = self.replica.role().borrow().clone();
         let relay = if relayed.origin == from {
             self.me
@@ -221,36 +172,30 @@ impl PeerRpc {
         };
         if !role.voters.contains(&relay) {
             let text = format!("node {relay} is not a voter, so it cannot relay requests");
-            return PeerResponse::Error(CodedError::new(ErrorCode::NoQuorum, text)).into();
+            return Err(CodedError::new(ErrorCode::NoQuorum, text));
         }
         if !self.trust.counts(from) {
-            return PeerResponse::Error(no_member(from)).into();
+            return Err(no_member(from));
         }
         if relay == self.me && !role.am_leader {
-            return relay::forward(&self.replica, &self.peers, relayed)
-                .await
-                .into();
+            let response = relay::forward(&self.replica, &self.peers, relayed).await;
+            return Ok(response.into());
         }
         Box::pin(self.answer(relayed.origin, relayed.request.into())).await
     }
 
-    async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> PeerResponse {
-        let (mut entry, proposer) = match Entry::decode_proposal(bytes) {
-            Ok(proposal) => proposal,
-            Err(error) => {
-                let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
-                return PeerResponse::Error(error);
-            }
-        };
+    async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> Result<PeerResponse, CodedError> {
+        let (mut entry, proposer) = Entry::decode_proposal(bytes)
+            .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
         // Only the leader knows the latest state, which decides what is allowed.
         let elsewhere = |role: &Role| (!role.am_leader).then(|| role.leader.as_ref().map(peer));
         let elsewhere = elsewhere(&self.replica.role().borrow());
         if let Some(leader) = elsewhere {
-            return PeerResponse::NotLeader(leader.filter(|leader| leader.id != self.me));
+            let leader = leader.filter(|leader| leader.id != self.me);
+            return Ok(PeerResponse::NotLeader(leader));
         }
-        let joins = matches!(&entry.command, Command::Node(NodeCommand::Join { .. }));
-        if !joins && let Err(error) = self.trust.check_member(from).await {
-            return PeerResponse::Error(error);
+        if !matches!(&entry.command, Command::Node(NodeCommand::Join { .. })) {
+            self.trust.check_member(from).await?;
         }
         self.clocks.check(from, entry.header.now);
         let allowed = |state: &State| {
@@ -260,11 +205,21 @@ impl PeerRpc {
                 false => Ok(()),
             }
         };
-        match self.replica.with_state(allowed) {
-            Ok(()) => self.log.commit_for(proposer, entry).await,
-            Err(error) => PeerResponse::Error(error),
-        }
+        self.replica.with_state(allowed)?;
+        Ok(self.log.commit_for(proposer, entry).await)
     }
+}
+
+fn raft_error(from: NodeId, error: &HandleError) -> CodedError {
+    let coded = CodedError::from_error(ErrorCode::PeerProtocol, error);
+    match error {
+HandleError::NotMember(_) => no_member(from),
+HandleError::NotVoter(_) => coded.with_fix(
+            "if the node is a voter, this resolves as soon as the node that rejected the request reaches \
+             a known voter",
+),
+_ => coded,
+}
 }
 
 impl Handler for PeerRpc {
@@ -274,18 +229,18 @@ impl Handler for PeerRpc {
         request: PeerRequest,
     ) -> BoxFuture<'static, Reply> {
         Box::pin(async move {
-            match (from, request) {
-                (None, PeerRequest::Join(request)) => match self.admission.admit(&request).await {
-                    Ok(joined) => PeerResponse::Joined(joined).into(),
-                    Err(error) => PeerResponse::Error(error).into(),
-                },
+            let reply = match (from, request) {
+                (None, PeerRequest::Join(request)) => {
+                    let joined = self.admission.admit(&request).await;
+                    joined.map(|joined| PeerResponse::Joined(joined).into())
+                }
                 (Some(from), request) => self.answer(from, request).await,
-                (None, _) => PeerResponse::Error(CodedError::new(
+                (None, _) => Err(CodedError::new(
                     ErrorCode::PeerProtocol,
                     "only nodes of this cluster may send this request",
-                ))
-                .into(),
-            }
+                )),
+            };
+            reply.unwrap_or_else(|error| PeerResponse::Error(error).into())
         })
     }
 

@@ -31,6 +31,7 @@ use crate::network::nat_activation::NatActivation;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
 use crate::rpc::streams::{Draining, guarded};
 use crate::storage::pools::Pools;
+use crate::threads::run_blocking;
 use crate::vms::history::LoadHistory;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
@@ -60,117 +61,89 @@ pub(crate) struct VmHandlers {
 
 impl VmHandlers {
     /// Answers a request about guests or load. Whether the sender may ask is checked before.
-    pub(crate) async fn answer(&self, request: PeerRequest) -> Reply {
+    pub(crate) async fn answer(&self, request: PeerRequest) -> Result<Reply, CodedError> {
         let response = match request {
             PeerRequest::Progress { migration } => {
-                Ok(PeerResponse::Text(self.guests.progress(migration)))
+                PeerResponse::Text(self.guests.progress(migration))
             }
             PeerRequest::WatchProgress { migration } => {
+                let is_live =
+                    |state: &State| state.migration(migration).is_some_and(|one| !one.offline);
                 // An offline migration keeps no history. The API then polls its progress.
-                return match self.replica.with_state(|state| {
-                    state
-                        .migration(migration)
-                        .is_some_and(|found| !found.offline)
-                }) {
-                    true => Reply::Stream(Box::new(self.guests.readings(migration))),
-                    false => PeerResponse::Error(no_migration()).into(),
+                return match self.replica.with_state(is_live) {
+                    true => Ok(Reply::Stream(Box::new(self.guests.readings(migration)))),
+                    false => Err(no_migration()),
                 };
             }
             PeerRequest::Cancel { migration } => {
-                self.cancel(migration).map(|()| PeerResponse::Done)
+                self.cancel(migration).map(|()| PeerResponse::Done)?
             }
             PeerRequest::EndGuest { guest } => {
                 self.guests.end(guest);
-                Ok(PeerResponse::Done)
+                PeerResponse::Done
             }
             PeerRequest::ResetGuest { guest } => {
-                let done = self.with_guests(move |guests| reset(guests, guest)).await;
-                done.map(|()| PeerResponse::Done)
+                self.with_guests(move |guests| reset(guests, guest)).await?;
+                PeerResponse::Done
             }
             PeerRequest::SerialLog { guest, after } => {
                 let after = after.map(|after| *after);
                 let log = self.with_guests(move |guests| guests.serial_log(guest, after));
-                log.await.map(|log| text(Some(log)))
+                text(Some(log.await?))
             }
             PeerRequest::Forecast { guest, target } => {
-                let forecast = self.forecast(guest, target).await;
-                forecast.map(|forecast| PeerResponse::Text(Some(forecast)))
+                PeerResponse::Text(Some(self.forecast(guest, target).await?))
             }
             PeerRequest::AwaitForecast { guest } => {
-                let waits = self.await_forecast(guest).await;
-                waits.map(|(address, token)| PeerResponse::Awaiting { address, token })
+                let (address, token) = self.await_forecast(guest).await?;
+                PeerResponse::Awaiting { address, token }
             }
-            PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest).await)),
-            PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
-            PeerRequest::History { guest } => Ok(text(Some(self.history.of(guest)))),
-            PeerRequest::HostReport => self
-                .host_reporter
-                .report()
-                .await
-                .map(|report| text(Some(report))),
-            PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done),
-            PeerRequest::Console { guest, which } => match self
-                .console(move |guests| guests.console(guest, which))
-                .await
-            {
-                Ok(stream) => return Reply::Stream(stream),
-                Err(error) => Err(error),
-            },
+            PeerRequest::GuestUsage { guest } => text(self.guest_usage(guest).await),
+            PeerRequest::NodeUsage => text(self.host_usage().await),
+            PeerRequest::History { guest } => text(Some(self.history.of(guest))),
+            PeerRequest::HostReport => text(Some(self.host_reporter.report().await?)),
+            PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done)?,
+            PeerRequest::Console { guest, which } => {
+                let stream = self.console(move |guests| guests.console(guest, which));
+                return stream.await.map(Reply::Stream);
+            }
             PeerRequest::ConsoleSession(request) => {
                 let (guest, session) = *request;
-                match self
-                    .console(move |guests| attach_session(guests, guest, &session))
-                    .await
-                {
-                    Ok(stream) => return Reply::Stream(Box::new(Draining(stream))),
-                    Err(error) => Err(error),
-                }
+                let stream = self.console(move |guests| attach_session(guests, guest, &session));
+                return Ok(Reply::Stream(Box::new(Draining(stream.await?))));
             }
-            PeerRequest::Connect { guest, port } => match self.connect(guest, port).await {
-                Ok(stream) => return Reply::Stream(stream),
-                Err(error) => Err(error),
-            },
-            _ => Err(CodedError::new(
-                ErrorCode::RequestInvalid,
-                "this is not a request about a node's VMs",
-            )),
+            PeerRequest::Connect { guest, port } => {
+                return self.connect(guest, port).await.map(Reply::Stream);
+            }
+            _ => {
+                let text = "this is not a request about a node's VMs";
+                return Err(CodedError::new(ErrorCode::RequestInvalid, text));
+            }
         };
-        response.unwrap_or_else(PeerResponse::Error).into()
+        Ok(response.into())
     }
 
     /// Returns what the guests of this node use, by guest name.
     pub(crate) fn usage_by_name(&self) -> BTreeMap<String, Usage> {
-        let usage = self.guests.usage().into_iter();
-        self.replica.with_state(|state| {
-            let named = usage.filter_map(|(id, usage)| {
-                let guest = state.guest(id)?;
-                Some((guest.meta.name.clone(), usage))
-            });
-            named.collect()
-        })
+        self.by_name(self.guests.usage())
     }
 
     /// Returns the VMs of this node by name, each with the reason of its stall if it has one.
     pub(crate) fn stalls_by_name(&self) -> BTreeMap<String, Option<StallReason>> {
         let statuses = self.guests.statuses().into_iter();
-        self.replica.with_state(|state| {
-            let named = statuses.filter_map(|status| {
-                let name = state.guest(status.guest)?.meta.name.clone();
-                Some((name, status.stalled.and_then(|stalled| stalled.reason())))
-            });
-            named.collect()
-        })
+        self.by_name(statuses.map(|one| (one.guest, one.stalled.and_then(|why| why.reason()))))
     }
 
     /// Returns how far the migrations away from this node are, by guest name.
     pub(crate) fn departures_by_name(&self) -> BTreeMap<String, Departure> {
-        let leaving = self.guests.departures().into_iter();
+        self.by_name(self.guests.departures())
+    }
+
+    /// Replaces the IDs of VMs by their names, and leaves out the VMs that the state lacks.
+    fn by_name<T>(&self, values: impl IntoIterator<Item = (GuestId, T)>) -> BTreeMap<String, T> {
         self.replica.with_state(|state| {
-            let named = leaving.filter_map(|(id, progress)| {
-                let guest = state.guest(id)?;
-                Some((guest.meta.name.clone(), progress))
-            });
-            named.collect()
+            let named = |(id, value)| Some((state.guest(id)?.meta.name.clone(), value));
+            values.into_iter().filter_map(named).collect()
         })
     }
 
@@ -192,11 +165,9 @@ impl VmHandlers {
     }
 
     async fn restart(&self) -> Result<(), CodedError> {
-        let (restarter, level) = (
-            self.restarter.clone(),
-            self.replica.with_state(State::feature_level),
-        );
-        self.with_guests(move |_| restarter.check(level)).await?;
+        let level = self.replica.with_state(State::feature_level);
+        let restarter = self.restarter.clone();
+        run_blocking(move || restarter.check(level)).await??;
         let restarter = self.restarter.clone();
         tokio::spawn(async move {
             tokio::time::sleep(RESPONSE_TIME).await;
@@ -213,9 +184,7 @@ impl VmHandlers {
             .guests
             .running_pid(guest)
             .filter(|_| pages != HugePages::None)?;
-        tokio::task::spawn_blocking(move || huge_page_bytes(pid))
-            .await
-            .ok()?
+        run_blocking(move || huge_page_bytes(pid)).await.ok()?
     }
 
     async fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
@@ -317,12 +286,10 @@ impl VmHandlers {
         &self,
         attach: impl FnOnce(&Guests) -> Result<ConsoleStream, CodedError> + Send + 'static,
     ) -> Result<Box<dyn Duplex>, CodedError> {
-        let failed =
-            |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Console, error);
+        let failed = |error: io::Error| CodedError::from_error(ErrorCode::Console, &error);
         let console = self.with_guests(attach).await?;
-        let nonblocking = console.stream.set_nonblocking(true);
-        nonblocking.map_err(|error| failed(&error))?;
-        let stream = UnixStream::from_std(console.stream).map_err(|error| failed(&error))?;
+        console.stream.set_nonblocking(true).map_err(failed)?;
+        let stream = UnixStream::from_std(console.stream).map_err(failed)?;
         let (receive, send) = stream.into_split();
         let receive = tokio::io::AsyncReadExt::chain(io::Cursor::new(console.received), receive);
         Ok(Box::new(tokio::io::join(receive, send)))
@@ -364,8 +331,7 @@ impl VmHandlers {
         act: impl FnOnce(&Guests) -> Result<T, CodedError> + Send + 'static,
     ) -> Result<T, CodedError> {
         let guests = self.guests.clone();
-        let done = tokio::task::spawn_blocking(move || act(&guests)).await;
-        done.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+        run_blocking(move || act(&guests)).await?
     }
 }
 

@@ -25,7 +25,7 @@ use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_raft::Replica;
 use serde::de::DeserializeOwned;
 
-use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::rpc::peer::{ask, parse_document, peer_of, wrong_answer};
 use crate::rpc::vm_handlers::{VmHandlers, no_guest, no_migration};
 use godwit_peers::peers::{Duplex, Peers, Reply};
 
@@ -42,23 +42,14 @@ const USAGE_TIME: Duration = Duration::from_millis(500);
 
 /// Asks nodes about their guests.
 pub(crate) struct VmRequests {
-    me: NodeId,
-    replica: Replica,
-    peers: Peers,
+    pub(crate) me: NodeId,
+    pub(crate) replica: Replica,
+    pub(crate) peers: Peers,
     /// Answers for this node.
-    own: Arc<VmHandlers>,
+    pub(crate) own: Arc<VmHandlers>,
 }
 
 impl VmRequests {
-    pub(crate) fn new(me: NodeId, replica: Replica, peers: Peers, own: Arc<VmHandlers>) -> Self {
-        Self {
-            me,
-            replica,
-            peers,
-            own,
-        }
-    }
-
     /// Returns the progress of a migration, as its source reports it.
     pub(crate) async fn progress(
         &self,
@@ -114,12 +105,7 @@ impl VmRequests {
         let host = self.host_of(guest).ok_or_else(not_running)?;
         let after = after.map(Box::new);
         let request = PeerRequest::SerialLog { guest, after };
-        match self.call(&host, request, PEER_TIME).await? {
-            PeerResponse::Text(Some(text)) => {
-                serde_json::from_str(&text).map_err(|_| wrong_answer())
-            }
-            _ => Err(wrong_answer()),
-        }
+        parse_document(self.call(&host, request, PEER_TIME).await?)
     }
 
     /// Forecasts the migration of a guest to `target`, and returns JSON. The guest is not moved.
@@ -162,9 +148,8 @@ impl VmRequests {
         if node.id != self.me {
             return self.peers.stream(node, &request, PEER_TIME).await;
         }
-        match self.own.answer(request).await {
+        match self.own.answer(request).await? {
             Reply::Stream(stream) => Ok(stream),
-            Reply::Response(PeerResponse::Error(error)) => Err(error),
             Reply::Response(_) => Err(wrong_answer()),
         }
     }
@@ -190,11 +175,7 @@ impl VmRequests {
     pub(crate) async fn host_report(&self, node: NodeId) -> Result<HostReport, CodedError> {
         let node = self.replica.with_state(|state| peer_of(state, node))?;
         let time = crate::host::report::CHECK_TIMEOUT + PEER_TIME;
-        let report = match self.call(&node, PeerRequest::HostReport, time).await? {
-            PeerResponse::Text(Some(text)) => serde_json::from_str(&text).ok(),
-            _ => None,
-        };
-        report.ok_or_else(|| {
+        parse_document(self.call(&node, PeerRequest::HostReport, time).await?).map_err(|_| {
             CodedError::new(ErrorCode::PeerProtocol, "the node sent an invalid report")
         })
     }
@@ -216,10 +197,7 @@ impl VmRequests {
         if node.id != self.me && !self.replica.with_state(holds_lease) {
             return None;
         }
-        match self.call(node, request, USAGE_TIME).await {
-            Ok(PeerResponse::Text(Some(text))) => serde_json::from_str(&text).ok(),
-            _ => None,
-        }
+        parse_document(self.call(node, request, USAGE_TIME).await.ok()?).ok()
     }
 
     async fn tell(&self, node: &Peer, request: PeerRequest) -> Result<(), CodedError> {
@@ -239,8 +217,7 @@ impl VmRequests {
         if node.id != self.me {
             return ask(&self.peers, node, &request, within).await;
         }
-        match self.own.answer(request).await {
-            Reply::Response(PeerResponse::Error(error)) => Err(error),
+        match self.own.answer(request).await? {
             Reply::Response(response) => Ok(response),
             Reply::Stream(_) => Err(wrong_answer()),
         }
@@ -270,14 +247,13 @@ impl VmRequests {
 
 /// Returns the node that runs a guest, if the guest is not migrating.
 fn owner(state: &State, guest: GuestId) -> Result<NodeId, CodedError> {
-    let wrong = |text: &str, fix: &str| CodedError::new(ErrorCode::WrongState, text).with_fix(fix);
     match state.guest(guest).ok_or_else(no_guest)?.ownership.owner {
         Owner::Node { node, .. } => Ok(node),
         Owner::Nobody => Err(not_running()),
-        Owner::Moving(_) => Err(wrong(
-            "the VM is being migrated",
-            "wait for the migration to finish",
-        )),
+        Owner::Moving(_) => Err(
+            CodedError::new(ErrorCode::WrongState, "the VM is being migrated")
+                .with_fix("wait for the migration to finish"),
+        ),
     }
 }
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, ResourceCommand};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_proto::id::{NodeId, PoolId, VolumeId};
 use godwit_storage::Storage;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::storage::pool_tasks::PoolTasks;
+use crate::threads::run_blocking;
 
 /// How often to look for abandoned resizes. A new resize ends this wait.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -55,9 +55,7 @@ pub(crate) async fn prepare_growth(
     // The request may be newer than this node's state.
     log.linearize().await?;
     let (log, storage) = (log.clone(), storage.clone());
-    spawn_blocking(move || storage.prepare_growth(&*log, volume, size_bytes))
-        .await
-        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+    run_blocking(move || storage.prepare_growth(&*log, volume, size_bytes)).await?
 }
 
 async fn grow_all(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<VolumeId>) {
@@ -82,9 +80,7 @@ async fn grow(
     // An outdated state may show a resize whose reservation has been released.
     log.linearize().await?;
     let (reader, storage) = (log.clone(), storage.clone());
-    let outcome = spawn_blocking(move || storage.continue_growth(&*reader, volume))
-        .await
-        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+    let outcome = run_blocking(move || storage.continue_growth(&*reader, volume)).await?;
     let report = match &outcome {
         Ok(report) => report.clone(),
         Err(error) => log.with_state(|state| state.stalled_growth(me, volume, error)),

@@ -1,7 +1,7 @@
 //! What this node reports about the cluster's pools: availability, capacity, free space and unexplained files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -13,6 +13,8 @@ use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+
+use crate::threads::locked;
 
 /// The maximum number of unexplained files that a node reports.
 const MAX_UNEXPLAINED: usize = 100;
@@ -164,8 +166,4 @@ impl Pools {
         }
         *known = files;
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 
 use super::pool_tasks::PoolTasks;
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::clock::now_millis;
 use crate::host::poll::next_poll;
-use crate::jobs::now;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the files are looked for while the log asks for nothing. Also the pause after a failure.
@@ -207,7 +207,9 @@ impl Retention {
                 Ok(Some(change)) => change,
                 Ok(None)
                     if lifetimes.has_run_out(copy.id, Instant::now())
-                        && self.log.with_state(|state| has_expired(state, copy, now())) =>
+                        && self
+                            .log
+                            .with_state(|state| has_expired(state, copy, now_millis())) =>
                 {
                     RetentionChange::Expire
                 }

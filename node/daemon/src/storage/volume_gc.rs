@@ -15,6 +15,7 @@ use godwit_storage::Storage;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
 use crate::storage::pool_tasks::PoolTasks;
+use crate::threads::run_blocking;
 
 /// How often to check for volumes to erase.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,9 +67,7 @@ async fn erase(
 ) -> Result<(), CodedError> {
     if has_file {
         let (storage, log) = (storage.clone(), log.clone());
-        let removed =
-            tokio::task::spawn_blocking(move || storage.erase_volume(&*log, volume)).await;
-        removed.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
+        run_blocking(move || storage.erase_volume(&*log, volume)).await??;
     }
     let forget = ResourceCommand::DeleteVolume { id: volume };
     match log.propose_as_node(Command::Resource(forget)).await {

@@ -52,10 +52,10 @@ pub(crate) struct PreparedDisks {
 
 /// Keeps this node's volumes in step with the log.
 pub(crate) struct Volumes {
-    me: NodeId,
-    log: Arc<ClusterLog>,
-    storage: Arc<Storage>,
-    changes: ChangeRecords,
+    pub(crate) me: NodeId,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) changes: ChangeRecords,
 }
 
 impl StateReader for ClusterLog {
@@ -65,20 +65,6 @@ impl StateReader for ClusterLog {
 }
 
 impl Volumes {
-    pub(crate) fn new(
-        me: NodeId,
-        log: Arc<ClusterLog>,
-        storage: Arc<Storage>,
-        changes: ChangeRecords,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            me,
-            log,
-            storage,
-            changes,
-        })
-    }
-
     /// The preparation for a VM that boots here, or arrives by `migration`, according to the desired state of `revision`.
     pub(crate) fn preparation(
         self: &Arc<Self>,
@@ -108,11 +94,7 @@ impl Volumes {
                     continue;
                 }
                 let volume = disk.volume;
-                let has_replicas = log.with_state(|state| {
-                    state
-                        .volume(volume)
-                        .is_some_and(|found| found.mirrored().is_some())
-                });
+                let has_replicas = volumes.has_replicas(volume);
                 match migration {
                     None => storage.prepare_boot(log, volume, launch.epoch)?,
                     // Both ends of an in-place migration use the same file.
@@ -299,14 +281,17 @@ impl Volumes {
         epoch: Epoch,
     ) -> Result<bool, CodedError> {
         Handle::current().block_on(self.catch_up(revision))?;
-        let has_replicas = self.log.with_state(|state| {
+        let has_replicas = self.has_replicas(volume);
+        self.storage.prepare_boot(&*self.log, volume, epoch)?;
+        Ok(has_replicas)
+    }
+
+    fn has_replicas(&self, volume: VolumeId) -> bool {
+        self.log.with_state(|state| {
             state
                 .volume(volume)
-                .is_some_and(|found| found.mirrored().is_some())
-        });
-        self.storage
-            .prepare_boot(&*self.log, volume, epoch)
-            .map(|()| has_replicas)
+                .is_some_and(|one| one.mirrored().is_some())
+        })
     }
 
     /// Commits that a volume is no longer blank (CLU-51), in a blocking task. Its file must exist, and the guest must

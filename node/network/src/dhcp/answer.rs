@@ -111,63 +111,44 @@ mod tests {
     const OWN: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 5);
     const OTHER: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 6);
     const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+    const NETWORK: Network = Network {
+        range: Range::DEFAULT,
+        mtu: 1450,
+    };
+
+    fn lease(hostname: &str) -> Lease {
+        Lease {
+            address: OWN,
+            hostname: hostname.into(),
+        }
+    }
 
     fn answer(kind: u8, client: Ipv4Addr, options: &[(u8, Ipv4Addr)]) -> Option<Answer> {
         let octets: Vec<_> = options.iter().map(|(n, a)| (*n, a.octets())).collect();
         let options: Vec<_> = octets.iter().map(|(n, o)| (*n, o.as_slice())).collect();
         let request = Request::parse(&request(kind, client, &options)).unwrap();
-        let network = Network {
-            range: Range::DEFAULT,
-            mtu: 1450,
-        };
-        let lease = Lease {
-            address: OWN,
-            hostname: "web".into(),
-        };
-        assert_eq!(network.answer(&request, None), None, "a stranger");
-        network.answer(&request, Some(lease))
+        assert_eq!(NETWORK.answer(&request, None), None, "a stranger");
+        NETWORK.answer(&request, Some(lease("web")))
     }
 
     #[test]
     fn a_guest_gets_its_own_address_and_no_other() {
         let gateway = Range::DEFAULT.gateway();
-        let requested = option::REQUESTED_ADDRESS;
+        let [own, other] = [OWN, OTHER].map(|address| (option::REQUESTED_ADDRESS, address));
+        let [here, elsewhere] = [gateway, OTHER].map(|address| (option::SERVER, address));
+        let (offer, ack) = (Some((kind::OFFER, OWN)), Some((kind::ACK, OWN)));
+        let nak = Some((kind::NAK, NONE));
         for (kind, client, options, expected) in [
-            (kind::DISCOVER, NONE, vec![], Some((kind::OFFER, OWN))),
-            (
-                kind::DISCOVER,
-                NONE,
-                vec![(requested, OTHER)],
-                Some((kind::OFFER, OWN)),
-            ),
-            (
-                kind::REQUEST,
-                NONE,
-                vec![(requested, OWN)],
-                Some((kind::ACK, OWN)),
-            ),
-            (kind::REQUEST, OWN, vec![], Some((kind::ACK, OWN))),
-            (kind::REQUEST, OTHER, vec![], Some((kind::NAK, NONE))),
-            (
-                kind::REQUEST,
-                NONE,
-                vec![(requested, OTHER)],
-                Some((kind::NAK, NONE)),
-            ),
-            (
-                kind::REQUEST,
-                NONE,
-                vec![(requested, OWN), (option::SERVER, gateway)],
-                Some((kind::ACK, OWN)),
-            ),
-            (
-                kind::REQUEST,
-                NONE,
-                vec![(requested, OTHER), (option::SERVER, OTHER)],
-                None,
-            ),
+            (kind::DISCOVER, NONE, vec![], offer),
+            (kind::DISCOVER, NONE, vec![other], offer),
+            (kind::REQUEST, NONE, vec![own], ack),
+            (kind::REQUEST, OWN, vec![], ack),
+            (kind::REQUEST, OTHER, vec![], nak),
+            (kind::REQUEST, NONE, vec![other], nak),
+            (kind::REQUEST, NONE, vec![own, here], ack),
+            (kind::REQUEST, NONE, vec![other, elsewhere], None),
             (kind::INFORM, OWN, vec![], Some((kind::ACK, NONE))),
-            (kind::DECLINE, NONE, vec![(requested, OWN)], None),
+            (kind::DECLINE, NONE, vec![own], None),
             (7, OWN, vec![], None),
         ] {
             let found = answer(kind, client, &options).map(|a| (a.kind, a.address));
@@ -177,10 +158,6 @@ mod tests {
 
     #[test]
     fn mutated_requests_get_only_the_vm_s_own_address() {
-        let network = Network {
-            range: Range::DEFAULT,
-            mtu: 1450,
-        };
         let options: [(u8, &[u8]); 3] = [
             (option::REQUESTED_ADDRESS, &OWN.octets()),
             (option::SERVER, &Range::DEFAULT.gateway().octets()),
@@ -196,11 +173,8 @@ mod tests {
             let Some(parsed) = Request::parse(bytes) else {
                 return false;
             };
-            let lease = (parsed.mac == crate::mac(5)).then(|| Lease {
-                address: OWN,
-                hostname: "web".into(),
-            });
-            let Some(answer) = network.answer(&parsed, lease) else {
+            let lease = (parsed.mac == crate::mac(5)).then(|| lease("web"));
+            let Some(answer) = NETWORK.answer(&parsed, lease) else {
                 return false;
             };
             let mut reply = answer.to_bytes(&parsed);
@@ -218,15 +192,7 @@ mod tests {
 
     #[test]
     fn a_guest_of_a_project_gets_its_short_name_and_the_domain_of_the_project() {
-        let network = Network {
-            range: Range::DEFAULT,
-            mtu: 1450,
-        };
-        let lease = Lease {
-            address: OWN,
-            hostname: "red/web".into(),
-        };
-        let options = network.grant(kind::ACK, &lease).options;
+        let options = NETWORK.grant(kind::ACK, &lease("red/web")).options;
         let search = b"\x03red\x06godwit\x08internal\x00\x06godwit\x08internal\x00";
         assert!(options.contains(&(option::HOSTNAME, b"web".to_vec())));
         assert!(options.contains(&(option::DOMAIN, b"red.godwit.internal".to_vec())));

@@ -37,7 +37,7 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
     let link = world.host.sh("ip link show godwit0");
     assert!(link.contains("mtu 1450"), "as the uplink's: {link}");
 
-    world.host.run(|| NatNetwork::open(world.config()).unwrap());
+    world.open_network().unwrap();
     assert_eq!(world.host.sh(STATE), opened);
     world
         .host
@@ -73,7 +73,7 @@ fn the_host_keeps_a_default_route_from_a_router_advertisement() {
         has_route()
     });
 
-    world.host.run(|| NatNetwork::open(world.config()).unwrap());
+    world.open_network().unwrap();
     assert!(has_route());
     let settings = format!("cat {accept_ra} /proc/sys/net/ipv6/conf/godwit0/forwarding");
     assert_eq!(world.host.sh(&settings), "1\n1\n");
@@ -88,7 +88,7 @@ fn a_firewall_reload_is_detected_and_the_forwarding_guard_is_restored() {
     host.sh(
         "echo 0 >/proc/sys/net/ipv4/ip_forward; echo 1 >/proc/sys/net/ipv4/conf/lan/forwarding",
     );
-    let open = || host.run(|| NatNetwork::open(config.clone()).unwrap());
+    let open = || world.open_network().unwrap();
     let lacks_table = || host.run(|| NatNetwork::lacks_table(&config).unwrap());
     let guarded = || host.sh("nft list set inet godwit godwit_guarded4");
     assert!(open().has_new_table());
@@ -144,9 +144,7 @@ fn what_fails_halfway_leaves_nothing() {
         .host
         .sh("ip link property add dev eth0 altname godwit0");
     let before = world.host.sh(STATE);
-    let error = world
-        .host
-        .run(|| NatNetwork::open(world.config()).unwrap_err());
+    let error = world.open_network().unwrap_err();
     assert!(matches!(&error, NetworkError::Refused { .. }), "{error}");
     assert_eq!(world.host.sh(STATE), before);
 }
@@ -178,7 +176,7 @@ fn servers_are_right_until_the_host_changes() {
     let Some(world) = World::new() else { return };
     let (network, servers, runtime) = world.open();
     assert!(!network.is_served_by(&servers), "a new bridge has none");
-    let again = || world.host.run(|| NatNetwork::open(world.config()).unwrap());
+    let again = || world.open_network().unwrap();
     assert!(again().is_served_by(&servers));
     world.host.sh("ip link set eth0 mtu 1400");
     assert!(!again().is_served_by(&servers));
@@ -231,9 +229,7 @@ fn a_range_that_the_host_uses_is_refused_with_a_free_one() {
     ] {
         world.host.sh(script);
         let before = world.host.sh(STATE);
-        let error = world
-            .host
-            .run(|| NatNetwork::open(world.config()).unwrap_err());
+        let error = world.open_network().unwrap_err();
         assert!(matches!(&error, NetworkError::Overlap { .. }), "{error}");
         let text = error.coded().to_string();
         assert!(text.contains(interface), "{text}");
@@ -281,9 +277,7 @@ fn what_belongs_to_other_programs_is_left_alone() {
     ] {
         world.host.sh(make);
         let before = world.host.sh(STATE);
-        let error = world
-            .host
-            .run(|| NatNetwork::open(world.config()).unwrap_err());
+        let error = world.open_network().unwrap_err();
         assert!(error.to_string().ends_with("another program"), "{error}");
         assert_eq!(world.host.sh(STATE), before);
         world.host.sh(remove);
@@ -295,10 +289,7 @@ fn a_firewall_that_drops_is_told_until_it_lets_the_bridge_pass() {
     let Some(world) = World::new() else { return };
     world.host.sh("nft 'add table ip filter
         add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }'");
-    let warnings = || {
-        let open = || NatNetwork::open(world.config()).unwrap();
-        world.host.run(open).warnings().to_vec()
-    };
+    let warnings = || world.open_network().unwrap().warnings().to_vec();
     let found = warnings();
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 
-use godwit_network::{Config, Lease, Leases, NatNetwork, Range, Servers, address, mac};
+use godwit_network::{
+    Config, Lease, Leases, NatNetwork, NetworkError, Range, Servers, address, mac,
+};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::runtime::{Builder, Runtime};
 
@@ -172,6 +174,11 @@ impl World {
             resolvers: self.resolvers.path().into(),
             ..Config::new("this-cluster")
         }
+    }
+
+    /// Brings the network up on the host, without its servers.
+    pub(crate) fn open_network(&self) -> Result<NatNetwork, NetworkError> {
+        self.host.run(|| NatNetwork::open(self.config()))
     }
 
     /// Puts the guest's card on a bridge.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use godwit_backup::calendar::{retained, time_zone};
 use godwit_backup::{DiskPlan, Parent, Repository, Snapshot, StoredFile, Writer};
+use godwit_proto::api::DiskDefinition;
 use godwit_proto::cluster::TargetDamage;
 use godwit_system::size::bytes;
 use jiff::{SignedDuration, Timestamp};
@@ -56,16 +57,12 @@ fn write(
             .is_some_and(|(chain, point)| point.starts_with(chain))
     };
     let parent = writer.parent(is_in_chain)?;
-    let known: Option<KnownChanges> = match parent
-        .as_ref()
-        .and_then(|parent| parent.snapshot.tag(tags::POINT))
-    {
+    let parent_tag = |key| parent.as_ref()?.snapshot.tag(key);
+    let known: Option<KnownChanges> = match parent_tag(tags::POINT) {
         Some(point) => daemon.ask(Question::ChangesSince(point.into()))?,
         None => None,
     };
-    let last_full: Option<Timestamp> = parent
-        .as_ref()
-        .and_then(|parent| parent.snapshot.tag(tags::FULL)?.parse().ok());
+    let last_full: Option<Timestamp> = parent_tag(tags::FULL).and_then(|time| time.parse().ok());
     let last_full = last_full.filter(|time| {
         !order.full
             && known.is_some()
@@ -119,6 +116,8 @@ fn write(
         DEFINITION,
         &serde_json::to_vec_pretty(definition).map_err(other_error)?,
     )?);
+    let total = |bytes: fn(&DiskDefinition) -> u64| definition.disks.iter().map(bytes).sum::<u64>();
+    let schedule = order.schedule.as_ref();
     let values = [
         (tags::VM, Some(order.vm_id.clone())),
         (tags::POINT, point),
@@ -129,39 +128,10 @@ fn write(
                 .consistency
                 .map(|consistency| consistency.name().into()),
         ),
-        (
-            tags::SIZE,
-            Some(
-                definition
-                    .disks
-                    .iter()
-                    .map(|disk| disk.size_bytes)
-                    .sum::<u64>()
-                    .to_string(),
-            ),
-        ),
-        (
-            tags::DATA,
-            Some(
-                definition
-                    .disks
-                    .iter()
-                    .map(|disk| disk.data_bytes)
-                    .sum::<u64>()
-                    .to_string(),
-            ),
-        ),
-        (
-            tags::SCHEDULE,
-            order
-                .schedule
-                .as_ref()
-                .map(|schedule| schedule.name.clone()),
-        ),
-        (
-            tags::SCHEDULE_ID,
-            order.schedule.as_ref().map(|schedule| schedule.id.clone()),
-        ),
+        (tags::SIZE, Some(total(|disk| disk.size_bytes).to_string())),
+        (tags::DATA, Some(total(|disk| disk.data_bytes).to_string())),
+        (tags::SCHEDULE, schedule.map(|one| one.name.clone())),
+        (tags::SCHEDULE_ID, schedule.map(|one| one.id.clone())),
     ];
     let tags = values
         .into_iter()

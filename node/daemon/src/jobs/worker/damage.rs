@@ -26,9 +26,8 @@ pub(super) fn verify(
     };
     daemon.begin_step("verifying", 0);
     let mut lost = Lost::find(daemon, repository)?;
-    let mut verified = repository.verify(is_selected, &|done, total| {
-        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
-    })?;
+    let mut verified =
+        repository.verify(is_selected, &|done, total| daemon.set_progress(done, total))?;
     lost.add(&verified.erased)?;
     let unselected = lost.absent.iter().filter(|one| !is_selected(one));
     verified.absent.extend(unselected.cloned());
@@ -57,9 +56,7 @@ pub(super) fn repair(
 ) -> Result<Outcome, JobError> {
     daemon.begin_step("repairing", 0);
     Lost::find(daemon, &repository)?;
-    let verified = repository.repair(id, &|done, total| {
-        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
-    })?;
+    let verified = repository.repair(id, &|done, total| daemon.set_progress(done, total))?;
     let mut lost = Lost::find(daemon, &repository)?;
     lost.add(&verified.erased)?;
     let needs_password = verified

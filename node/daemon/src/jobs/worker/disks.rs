@@ -21,7 +21,8 @@ use rustix::fs::SeekFrom;
 
 use super::copy::CHUNK_BYTES;
 use super::{Daemon, space};
-use crate::jobs::now;
+use crate::host::clock::now_millis;
+use crate::jobs::printable;
 use crate::jobs::protocol::{Disks, JobError};
 
 const SECTOR_BYTES: u64 = 512;
@@ -79,11 +80,8 @@ impl Moment {
         let mut scratch = Vec::new();
         let (reader, sizes) = match &disks.socket {
             None if memory.is_some() => {
-                return Err(CodedError::new(
-                    ErrorCode::WrongState,
-                    "the VM has stopped, so it has no memory",
-                )
-                .into());
+                let text = "the VM has stopped, so it has no memory";
+                return Err(CodedError::new(ErrorCode::WrongState, text).into());
             }
             None => {
                 let (files, sizes) = disks
@@ -105,27 +103,17 @@ impl Moment {
                     scratch.push(file);
                 }
                 let (reader, captured) = begin_capture(daemon, socket, &scratch, memory)?;
-                if !captured
-                    .disks
-                    .iter()
-                    .map(|disk| &disk.id)
-                    .eq(disks.files.iter().map(|(id, _)| id))
-                {
-                    return Err(CodedError::new(
-                        ErrorCode::WrongState,
-                        "the VM's process has other disks than its configuration",
-                    )
-                    .into());
+                let ids = captured.disks.iter().map(|disk| &disk.id);
+                if !ids.eq(disks.files.iter().map(|(id, _)| id)) {
+                    let text = "the VM's process has other disks than its configuration";
+                    return Err(CodedError::new(ErrorCode::WrongState, text).into());
                 }
                 (result.consistency, result.pause_us) =
                     (Some(captured.consistency), Some(captured.pause_us));
-                let reason = captured.unfrozen.iter().map(|reason| {
-                    reason
-                        .chars()
-                        .filter(|c| !c.is_control())
-                        .take(200)
-                        .collect::<String>()
-                });
+                let reason = captured
+                    .unfrozen
+                    .as_deref()
+                    .map(|text| printable(text, 200));
                 result
                     .notes
                     .extend(reason.map(|reason| format!("crash-consistent, because {reason}")));
@@ -149,7 +137,7 @@ impl Moment {
                 (Reader::Process(reader, captured), sizes)
             }
         };
-        result.taken_ms = Some(now().as_millis());
+        result.taken_ms = Some(now_millis().as_millis());
         Ok(Self {
             daemon: daemon.clone(),
             reader,

@@ -19,7 +19,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 
 pub use super::protocol::coded;
 use super::protocol::{JobError, Order, Question, Report};
+use crate::threads::locked;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the work may take to stop and release its lock, once the daemon has hung up.
@@ -46,10 +47,6 @@ struct Daemon {
     asking: Mutex<()>,
     is_gone: AtomicBool,
     progress: Mutex<(JobProgress, Instant)>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Carries out the order that arrives on standard input.
@@ -199,5 +196,9 @@ impl Daemon {
 
     fn advance(&self, bytes: u64) {
         self.update(|progress| progress.done_bytes += bytes);
+    }
+
+    fn set_progress(&self, done_bytes: u64, total_bytes: u64) {
+        self.update(|now| (now.done_bytes, now.total_bytes) = (done_bytes, total_bytes));
     }
 }

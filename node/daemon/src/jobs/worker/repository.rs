@@ -12,6 +12,7 @@ use godwit_system::size::bytes;
 use super::lost::Lost;
 use super::output::NewVolume;
 use super::{Daemon, damage, provenance, restore_space};
+use crate::jobs::printable;
 use crate::jobs::protocol::{JobError, Outcome, Output, Question};
 
 /// The file of a backup that has the VM's configuration.
@@ -83,18 +84,11 @@ pub(super) fn forget(repository: &Repository, backup: Id) -> Result<(), JobError
 
 pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefinition, JobError> {
     check_exists(repository, backup)?;
-    let mut definition: VmDefinition = serde_json::from_slice(
-        &Reader::open(repository, backup)?.read_file(DEFINITION)?,
-    )
-    .map_err(|error| {
-        CodedError::new(
-            ErrorCode::SnapshotNewer,
-            format!(
-                "cannot read {DEFINITION} of backup {}: {error}",
-                backup.short()
-            ),
-        )
-        .with_fix(
+    let json = Reader::open(repository, backup)?.read_file(DEFINITION)?;
+    let mut definition: VmDefinition = serde_json::from_slice(&json).map_err(|error| {
+        let backup = backup.short();
+        let text = format!("cannot read {DEFINITION} of backup {backup}: {error}");
+        CodedError::new(ErrorCode::SnapshotNewer, text).with_fix(
             "use the version of Godwit that made it, or restore its disks with `restic restore`",
         )
     })?;
@@ -155,9 +149,7 @@ pub(super) fn prune(
         is_forced,
     };
     let pruned = repository
-        .prune(options, &|done, total| {
-            daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
-        })
+        .prune(options, &|done, total| daemon.set_progress(done, total))
         .map_err(|error| damage::failure(daemon, error))?;
     if pruned.scope == PruneScope::Nothing {
         lost.add(&pruned.erased)?;
@@ -179,12 +171,7 @@ pub(super) fn prune(
         .chain(scope_warning(pruned.scope).map(Into::into));
     notes.extend(warnings.map(|text| format!("warning: {text}")));
     notes.extend(pruned.unfinished.map(|error| {
-        let reason: String = super::coded(&error)
-            .to_string()
-            .chars()
-            .filter(|c| !c.is_control())
-            .take(300)
-            .collect();
+        let reason = printable(&super::coded(&error).to_string(), 300);
         format!("warning: some unused data remains, so free up space on the target and prune again: {reason}")
     }));
     Ok(Outcome {

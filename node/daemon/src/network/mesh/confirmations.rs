@@ -11,7 +11,7 @@ use godwit_control_plane::state::State;
 use godwit_network::mesh::{Holds, Places};
 use godwit_peers::peers::Peers;
 use godwit_proto::id::{NodeId, Revision};
-use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::peer::PeerRequest;
 use godwit_raft::Replica;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, block_in_place};
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use crate::network::kernel_tunnel::Status;
 use crate::network::nat::addresses;
 use crate::network::policies::{has_projects, project_of};
-use crate::rpc::peer::{ask, peer_of};
+use crate::rpc::peer::{ask_for_document, peer_of};
 
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -167,13 +167,8 @@ impl Confirmations {
             if self.record.holds.asked.insert(node) {
                 let confirmed = confirm(self.replica.clone(), self.peers.clone(), node, revision);
                 self.requests.spawn(async move {
-                    (
-                        node,
-                        timeout(CONFIRM_WITHIN, confirmed)
-                            .await
-                            .is_ok()
-                            .then_some(count),
-                    )
+                    let is_confirmed = timeout(CONFIRM_WITHIN, confirmed).await.is_ok();
+                    (node, is_confirmed.then_some(count))
                 });
             }
         }
@@ -219,18 +214,13 @@ impl Confirmations {
 
 /// Returns once the filters of `node` are as recent as `revision`.
 async fn confirm(replica: Replica, peers: Peers, node: NodeId, revision: Revision) {
-    let mut pause = FIRST_PAUSE;
+    let (mut pause, request) = (FIRST_PAUSE, PeerRequest::KernelTunnel);
     loop {
         let peer = replica.with_state(|state| peer_of(state, node));
         if let Ok(peer) = peer
-            && let Ok(PeerResponse::Text(Some(json))) = ask(
-                &peers,
-                &peer,
-                &PeerRequest::KernelTunnel,
-                CONFIRM_WITHIN / 2,
-            )
-            .await
-            && serde_json::from_str::<Status>(&json).is_ok_and(|status| status.filters >= revision)
+            && let Ok(Status { filters, .. }) =
+                ask_for_document(&peers, &peer, &request, CONFIRM_WITHIN / 2).await
+            && filters >= revision
         {
             return;
         }

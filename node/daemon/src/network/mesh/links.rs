@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_network::forwarder::Relay;
@@ -21,6 +21,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::rpc::peer::peer_of;
+use crate::threads::locked;
 
 /// Frames that wait for a node, and their bytes. More are dropped, as by any network that is full. A VM with a standby
 /// releases its frames in bursts, which must fit.
@@ -132,13 +133,13 @@ impl Links {
                     links.changed.notify_one();
                 }
             })?;
-        *lock(&self.relay) = Some(relay);
+        *locked(&self.relay) = Some(relay);
         Ok(())
     }
 
     /// The nodes that frames were carried to lately.
     pub(super) fn destinations(&self) -> BTreeSet<NodeId> {
-        let mut sending = lock(&self.sending);
+        let mut sending = locked(&self.sending);
         sending.retain(|_, queue| !queue.frames.is_closed());
         sending.keys().copied().collect()
     }
@@ -149,14 +150,14 @@ impl Links {
         let relay = self.relay.clone();
         let taking = self.runtime.spawn(async move {
             let pass_on = |frame: &mut [u8]| {
-                if let Some(relay) = &*lock(&relay) {
+                if let Some(relay) = &*locked(&relay) {
                     relay.send(from, frame);
                 }
             };
             let error = take(here, pass_on).await;
             tracing::debug!(%from, %error, "a stream of frames has ended");
         });
-        let mut receiving = lock(&self.receiving);
+        let mut receiving = locked(&self.receiving);
         receiving.retain(|_, taking| !taking.is_finished());
         if let Some(earlier) = receiving.insert(from, taking.abort_handle()) {
             earlier.abort();
@@ -165,7 +166,7 @@ impl Links {
     }
 
     fn carry(&self, to: NodeId, frame: Arc<[u8]>) {
-        let mut sending = lock(&self.sending);
+        let mut sending = locked(&self.sending);
         let known = sending.get(&to).filter(|queue| !queue.frames.is_closed());
         let queue = known.cloned().unwrap_or_else(|| {
             let (queue, frames) = queue();
@@ -247,10 +248,6 @@ async fn take(from: impl AsyncRead + Unpin, mut receive: impl FnMut(&mut [u8])) 
         }
         receive(frame);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Where the guests of the NAT network are, by this node's copy of the cluster's state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -10,6 +10,7 @@ use godwit_network::{Range, nodes};
 use godwit_proto::cluster::{Guest, LeaseState, MigrationPhase, Owner, Window};
 use godwit_proto::id::{GuestId, NodeId, Timestamp};
 
+use crate::network::addresses::source_toward;
 use crate::network::nat::addresses;
 
 /// How long connections of a guest that has moved go by way of the node where they began.
@@ -47,18 +48,8 @@ impl Neighbours {
 /// socket can be bound to it would say nothing where `ip_nonlocal_bind` is set.
 fn is_own(address: &str) -> bool {
     // Names are for other hosts.
-    let Ok(address) = address.parse::<SocketAddr>() else {
-        return false;
-    };
-    let any = match address {
-        SocketAddr::V4(_) => "0.0.0.0:0",
-        SocketAddr::V6(_) => "[::]:0",
-    };
-    let socket = UdpSocket::bind(any).and_then(|socket| {
-        socket.connect(address)?;
-        socket.local_addr()
-    });
-    socket.is_ok_and(|own| own.ip() == address.ip())
+    let address = address.parse::<SocketAddr>();
+    address.is_ok_and(|address| source_toward(address) == Some(address.ip()))
 }
 
 /// Where everybody is. `here` are this node and those that share its bridge.
@@ -147,22 +138,15 @@ fn is_within(at: Timestamp, now: Timestamp, time: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_control_plane::workload::Workload;
     use godwit_proto::cluster::{Standby, StandbyLoss};
 
     use super::*;
+    use crate::fixtures::size;
 
     #[test]
     fn a_standby_is_next_and_a_surviving_primary_keeps_the_nat_connections() {
-        let state = Workload::full(
-            Size {
-                nodes: 8,
-                guests: 8,
-                services: 1,
-            },
-            1,
-        )
-        .state;
+        let state = Workload::full(size(8, 8, 1), 1).state;
         let running = state
             .guests()
             .find(|vm| vm.ownership.owner != Owner::Nobody);

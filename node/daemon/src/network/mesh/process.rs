@@ -1,15 +1,15 @@
 //! Starts, finds and stops forwarder processes. Each has a numbered directory, because two run during a handover.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::assignment::FIRST_USER;
-use godwit_guest::guest_process::spawn::{GuestProgram, spawn_jailed};
+use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_network::forwarder::control::{Connection, SOCKET};
 use godwit_system::wait::{self, Watched};
 use godwit_system::{process_ids, unix_path};
@@ -17,9 +17,8 @@ use rustix::process::{
     PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid,
 };
 
-use crate::host::binary;
+use crate::host::{binary, server};
 
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The daemon's binary. The installed one may be broken, or of another version.
 const BINARY: &str = "/proc/self/exe";
@@ -53,31 +52,13 @@ impl Process {
 
     fn spawn_in(dir: &Path, log_path: &Path, program: &GuestProgram) -> io::Result<Self> {
         binary::record(dir, Path::new(BINARY))?;
-        let log = File::options()
-            .read(true)
-            .create(true)
-            .append(true)
-            .open(log_path)?;
         let mut command = Command::new(BINARY);
         command
             .arg0(&program.path)
             .args(["forwarder", "--dir"])
             .arg(dir);
-        command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        let mut child = match program.jail {
-            true => spawn_jailed(command.args(["--user", &(FIRST_USER + 1).to_string()]))?,
-            false => command.spawn()?,
-        };
-        let deadline = Instant::now() + START_TIMEOUT;
-        while !dir.join(SOCKET).exists()
-            && matches!(child.try_wait(), Ok(None))
-            && Instant::now() < deadline
-        {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let user = program.jail.then_some(FIRST_USER + 1);
+        let mut child = server::start(&mut command, log_path, user, &dir.join(SOCKET))?;
         Self::connect(dir).map_err(|_| {
             drop(child.kill().and_then(|()| child.wait()));
             io::Error::other(format!(

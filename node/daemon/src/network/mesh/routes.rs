@@ -1,13 +1,13 @@
 //! Follows the cluster's state: where guests are, and which of them came with connections from elsewhere.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::{State, Watch};
 use godwit_network::forwarder::control::Settings;
 use godwit_network::{Config, NatNetwork};
 use godwit_proto::cluster::ObjectRef;
-use godwit_proto::id::{ClusterId, NodeId, Revision, Timestamp};
+use godwit_proto::id::{ClusterId, NodeId, Revision};
 use godwit_raft::Replica;
 use tokio::time::{sleep, timeout};
 
@@ -68,7 +68,7 @@ async fn follow_state(
                         && state.nodes().nth(1).is_some(),
                 };
                 (
-                    places(state, here, now()),
+                    places(state, here, now_millis()),
                     FilterInputs::of(state),
                     settings,
                     state.settings().nat_tunnel,
@@ -137,26 +137,18 @@ fn is_about_places(object: ObjectRef) -> bool {
     )
 }
 
-fn now() -> Timestamp {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    Timestamp::from_millis(now.unwrap_or_default().as_millis() as u64)
-}
-
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_control_plane::workload::Workload;
     use godwit_proto::cluster::{ClusterCommand, Command, Desired};
 
     use super::*;
+    use crate::fixtures::size;
+    use crate::host::clock::now_millis;
 
     #[test]
     fn guests_are_looked_for_when_one_changes_and_from_time_to_time() {
-        let size = Size {
-            nodes: 1,
-            guests: 0,
-            services: 1,
-        };
-        let mut cluster = Workload::full(size, 1);
+        let mut cluster = Workload::full(size(1, 0, 1), 1);
         let (mut seen, start) = (Seen::default(), Instant::now());
         assert!(seen.look(&cluster.state, start));
         assert!(!seen.look(&cluster.state, start));

@@ -73,10 +73,7 @@ pub(super) fn plan(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn node(number: u8) -> NodeId {
-        NodeId::from_bytes([number; 16])
-    }
+    use crate::fixtures::node;
 
     /// A tunnel to node 1, whose ID is its age in seconds.
     fn tunnel((age, generation, is_up): (u64, u32, bool)) -> TunnelStatus {

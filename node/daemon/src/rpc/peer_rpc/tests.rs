@@ -10,8 +10,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use godwit_control_plane::state::TIME_TO_JOIN;
-use godwit_control_plane::workload::{Size, Workload};
-use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, limits};
+use godwit_proto::cluster::{AdmittedMachine, FeatureLevel, NodeReport, limits};
 use godwit_proto::id::{
     Epoch, GuestId, ImageId, Incarnation, JobId, MigrationId, PoolId, ReceiverId, Revision,
     TargetId, Timestamp, VolumeId,
@@ -26,12 +25,15 @@ use godwit_proto::raft::{
 };
 use godwit_proto::record::{Record, RecordWriter};
 use godwit_raft::{Limits, Member, Replica, ReplicaConfig, Timing};
+use serde_json::json;
 
 use self::rows::names;
 use self::senders::{ALL, Who, outcome};
 use super::*;
 use crate::config::{DataDir, NodeConfig};
+use crate::consensus::cluster_log::new_entry;
 use crate::consensus::raft_link::RaftLink;
+use crate::fixtures::{self, cordon, empty_cluster};
 use crate::host::{clock::now_millis, restart::Restarter};
 use crate::membership::status::Membership;
 use crate::node::{Node, Opened};
@@ -83,22 +85,8 @@ impl TestNode {
         let replica = Replica::open(config, Arc::new(RaftLink(peers.clone())));
         let replica = replica.await.unwrap();
         let listen = peers.address().unwrap();
-        let config = NodeConfig {
-            name: format!("node-{number}"),
-            listen,
-            advertise: None,
-            listen_api: None,
-            listen_metrics: None,
-            dashboard: Default::default(),
-            renumbered: std::collections::BTreeMap::new(),
-            failure_domain: String::new(),
-            labels: BTreeMap::new(),
-            makes_cluster: None,
-            witness: false,
-            guest_files: None,
-            host_shutdown: Default::default(),
-            processor: Default::default(),
-        };
+        let config = json!({"name": format!("node-{number}"), "listen": listen});
+        let config: NodeConfig = serde_json::from_value(config).unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         let storage = Storage::open(
             id(number),
@@ -173,9 +161,19 @@ impl TestNode {
     }
 
     async fn commit(&self, command: Command) {
-        let Entry { header, .. } = join(1, "");
-        let committed = self.node.replica.propose(Entry { header, command }).await;
+        let committed = self.node.replica.propose(entry(command)).await;
         committed.unwrap().response.into_result().unwrap();
+    }
+
+    /// The command with which this node admits a machine.
+    fn admission(&self, id: NodeId) -> Command {
+        let machine = AdmittedMachine {
+            id,
+            name: "new".into(),
+            since: now_millis(),
+        };
+        let admission = |state: &State| state.admission(self.here.id, machine);
+        self.node.replica.with_state(admission).unwrap()
     }
 
     fn has_the_key(&self) -> bool {
@@ -198,35 +196,34 @@ async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
         .expect("it never came to be")
 }
 
-fn entry(command: NodeCommand) -> Entry {
-    Entry {
-        header: EntryHeader {
-            now: now_millis(),
-            actor: "test".into(),
-            request: None,
-            identity: None,
-        },
-        command: Command::Node(command),
-    }
+fn entry(command: Command) -> Entry {
+    new_entry("test".into(), command)
 }
 
-fn join(number: u8, address: &str) -> Entry {
-    let size = Size {
-        nodes: 0,
-        guests: 0,
-        services: 0,
-    };
+fn join(number: u8, address: &str) -> Command {
     let report = NodeReport {
         id: id(number),
         address: address.into(),
         pools: Vec::new(),
         networks: Vec::new(),
-        ..Workload::new(size, 1).node(number.into())
+        ..empty_cluster().node(number.into())
     };
-    entry(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline: !id(number).is_worker(),
-    })
+    fixtures::join(report, !id(number).is_worker())
+}
+
+fn remove(node: NodeId, force: bool) -> Command {
+    Command::Node(NodeCommand::Remove { node, force })
+}
+
+fn join_request(secret: [u8; 16]) -> JoinRequest {
+    JoinRequest {
+        secret,
+        public_key: KeyPair::generate().unwrap().public().to_vec(),
+        program: "0.1.0".into(),
+        name: "new".into(),
+        level: Some(FeatureLevel::SUPPORTED),
+        witness: false,
+    }
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
@@ -328,20 +325,18 @@ fn request(
         };
         PeerRequest::Raft(request.encode().unwrap())
     };
+    let propose = |command| {
+        let bytes = entry(command).encode_proposal(FeatureLevel::INITIAL);
+        PeerRequest::Propose(bytes.unwrap())
+    };
     let data = |request| PeerRequest::Data(Box::new(request));
+    let receiver = ReceiverId::from_bytes([1; 16]);
     let guest = GuestId::from_bytes([1; 16]);
     let migration = MigrationId::from_bytes([1; 16]);
     let image = ImageId::from_bytes([1; 16]);
     let volume = VolumeId::from_bytes([1; 16]);
     match name {
-        "join" => PeerRequest::Join(JoinRequest {
-            secret: [0; 16],
-            public_key: KeyPair::generate().unwrap().public().to_vec(),
-            program: "0.1.0".into(),
-            name: "new".into(),
-            level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
-            witness: false,
-        }),
+        "join" => PeerRequest::Join(join_request([0; 16])),
         "raft append" => raft(RaftCall::Append(AppendRequest {
             vote: vote(true),
             previous: None,
@@ -368,20 +363,8 @@ fn request(
             after: None,
             piece: 0,
         })),
-        "propose" => PeerRequest::Propose(
-            entry(NodeCommand::Cordon {
-                node: id(Who::Member as u8),
-                reason: String::new(),
-                use_reserve: false,
-            })
-            .encode_proposal(godwit_proto::cluster::FeatureLevel::INITIAL)
-            .unwrap(),
-        ),
-        "propose join" => PeerRequest::Propose(
-            join(who as u8, address)
-                .encode_proposal(godwit_proto::cluster::FeatureLevel::INITIAL)
-                .unwrap(),
-        ),
+        "propose" => propose(cordon(id(Who::Member as u8), "")),
+        "propose join" => propose(join(who as u8, address)),
         "read-revision" => PeerRequest::ReadRevision,
         "heartbeat" => {
             let mut writer = RecordWriter::new();
@@ -465,11 +448,11 @@ fn request(
             step: CloneStep::Finish,
         }))),
         "data audit" => data(DataRequest::Audit("{}".into())),
-        "data receiver-key" => data(DataRequest::ReceiverKey(ReceiverId::from_bytes([1; 16]))),
-        "data quorum-alert" => data(DataRequest::QuorumAlert(ReceiverId::from_bytes([1; 16]))),
+        "data receiver-key" => data(DataRequest::ReceiverKey(receiver)),
+        "data quorum-alert" => data(DataRequest::QuorumAlert(receiver)),
         "data notify" => data(DataRequest::Notify(Box::new(
             godwit_proto::peer::RelayedNotification {
-                receiver: ReceiverId::from_bytes([1; 16]),
+                receiver,
                 message: String::new(),
             },
         ))),
@@ -497,15 +480,9 @@ async fn cluster(authority: &Authority) -> (TestNode, TestNode) {
         (4, nowhere),
         (5, nowhere),
     ] {
-        let joined = replica.propose(join(number, address)).await.unwrap();
-        joined.response.into_result().unwrap();
+        one.commit(join(number, address)).await;
     }
-    let remove = entry(NodeCommand::Remove {
-        node: id(Who::Removed as u8),
-        force: true,
-    });
-    let removed = replica.propose(remove).await.unwrap();
-    removed.response.into_result().unwrap();
+    one.commit(remove(id(Who::Removed as u8), true)).await;
     let learner = Member {
         id: id(Who::Learner as u8),
         address: nowhere.into(),
@@ -523,11 +500,8 @@ async fn cluster(authority: &Authority) -> (TestNode, TestNode) {
 async fn each_peer_is_answered_what_it_may_ask_and_nothing_else() {
     let authority = Authority::generate().unwrap();
     let (one, two) = cluster(&authority).await;
-    let worker = join(Who::Worker as u8, "127.0.0.1:1");
-    let joined = one.node.replica.propose(worker).await.unwrap();
-    joined.response.into_result().unwrap();
-    let hash = ring::digest::digest(&ring::digest::SHA256, authority.certificate());
-    let hash: [u8; 32] = hash.as_ref().try_into().unwrap();
+    one.commit(join(Who::Worker as u8, "127.0.0.1:1")).await;
+    let hash = godwit_peers::identity::sha256(authority.certificate());
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let client = ClientIdentity::issue(&authority, "eve", LONG).unwrap();
     let mut callers = BTreeMap::new();
@@ -577,24 +551,12 @@ async fn each_peer_is_answered_what_it_may_ask_and_nothing_else() {
 async fn the_authoritys_key_goes_to_voters_that_are_members_and_to_nobody_else() {
     let authority = Authority::generate().unwrap();
     let (one, two) = cluster(&authority).await;
-    let given = || -> Vec<NodeId> {
-        one.node
-            .key
-            .other_voters()
-            .iter()
-            .map(|peer| peer.id)
-            .collect()
-    };
+    let given = || Vec::from_iter(one.node.key.other_voters().iter().map(|peer| peer.id));
     assert_eq!(given(), [id(2)]);
     tokio::spawn(one.node.key.clone().run());
     eventually(async || two.has_the_key().then_some(())).await;
     // A removed node votes until its vote is taken.
-    let remove = entry(NodeCommand::Remove {
-        node: id(2),
-        force: true,
-    });
-    let removed = one.node.replica.propose(remove).await.unwrap();
-    removed.response.into_result().unwrap();
+    one.commit(remove(id(2), true)).await;
     assert!(one.node.replica.role().borrow().voters.contains(&id(2)));
     assert_eq!(given(), []);
 }
@@ -603,14 +565,7 @@ async fn the_authoritys_key_goes_to_voters_that_are_members_and_to_nobody_else()
 fn with_token(one: &TestNode) -> JoinRequest {
     let tokens = IssuedTokens::open(&one.dir.path().join("tokens")).unwrap();
     let token = tokens.issue(NodeId::from_bytes([1; 16]), b"authority", LONG, Vec::new());
-    JoinRequest {
-        secret: token.unwrap().secret,
-        public_key: KeyPair::generate().unwrap().public().to_vec(),
-        program: "0.1.0".into(),
-        name: "new".into(),
-        level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
-        witness: false,
-    }
+    join_request(token.unwrap().secret)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -628,13 +583,8 @@ async fn who_does_not_join_in_time_is_removed() {
     let late = Timestamp::from_millis(now + day);
     one.node.admission.remove_overdue(late).await;
     assert!(!one.node.replica.with_state(waits));
-    let refused = one
-        .node
-        .peer_rpc
-        .trust
-        .check_member(joined.node)
-        .await
-        .unwrap_err();
+    let trust = &one.node.peer_rpc.trust;
+    let refused = trust.check_member(joined.node).await.unwrap_err();
     assert_eq!(refused.code(), ErrorCode::NotMember);
     drop(two);
 }
@@ -644,17 +594,9 @@ async fn no_machine_is_admitted_beyond_those_that_may_be_waited_for() {
     let authority = Authority::generate().unwrap();
     let (one, two) = cluster(&authority).await;
     let replica = &one.node.replica;
-    let admissions = (0..limits::MAX_ADMITTED as u128).map(|number| {
-        let machine = AdmittedMachine {
-            id: NodeId::from_bytes((number + 1000).to_be_bytes()),
-            name: "new".into(),
-            since: now_millis(),
-        };
-        let command = replica.with_state(|state| state.admission(id(1), machine));
-        let Entry { header, .. } = join(1, "");
-        let command = command.unwrap();
-        Entry { header, command }
-    });
+    let admissions = (0..limits::MAX_ADMITTED as u128)
+        .map(|number| NodeId::from_bytes((number + 1000).to_be_bytes()))
+        .map(|machine| entry(one.admission(machine)));
     // Both nodes share this thread, so one large batch would delay their heartbeats until the leader lost its quorum.
     for batch in admissions.collect::<Vec<_>>().chunks(16) {
         for done in replica.propose_all(batch.to_vec()).await {
@@ -667,8 +609,7 @@ async fn no_machine_is_admitted_beyond_those_that_may_be_waited_for() {
     // With one machine less, the same token is accepted.
     let waits = |state: &State| state.admitted().next().map(|machine| machine.id);
     let node = replica.with_state(waits).unwrap();
-    let removal = entry(NodeCommand::Remove { node, force: false });
-    let removed = one.node.log.commit_here(removal).await;
+    let removed = one.node.log.commit_here(entry(remove(node, false))).await;
     assert!(matches!(removed, PeerResponse::Proposed(_)), "{removed:?}");
     one.node.admission.admit(&request).await.unwrap();
     drop(two);

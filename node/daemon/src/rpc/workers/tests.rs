@@ -1,32 +1,20 @@
 //! The rights of a worker that depend on the state. The table of all requests is in the tests of `peer_rpc`.
 
-use godwit_control_plane::workload::{Size, Workload};
-use godwit_proto::cluster::{AbortCause, EntryHeader, FeatureLevel, NodeReport, RaiseLevel};
-use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId, Timestamp};
+use godwit_control_plane::workload::Workload;
+use godwit_proto::cluster::{AbortCause, FeatureLevel, NodeReport, RaiseLevel};
+use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId};
 
 use super::*;
+use crate::fixtures::{self, cordon, empty_cluster, join, size};
 
 const CORDON_REASON: &str = released_text::cordon_reason(CordonCause::HostShutdown);
-
-fn join(report: NodeReport, lower_baseline: bool) -> Command {
-    Command::Node(NodeCommand::Join {
-        report: Box::new(report),
-        lower_baseline,
-    })
-}
 
 fn labels(key: &str, value: &str) -> Labels {
     [(key, value)].into_iter().collect()
 }
 
 fn entry(command: Command) -> Entry {
-    let header = EntryHeader {
-        now: Timestamp::from_millis(0),
-        actor: "root".into(),
-        request: None,
-        identity: None,
-    };
-    Entry { header, command }
+    fixtures::entry("root", command)
 }
 
 fn allows(workload: &Workload, worker: NodeId, command: Command) -> bool {
@@ -35,14 +23,7 @@ fn allows(workload: &Workload, worker: NodeId, command: Command) -> bool {
 
 /// A node with one VM, and the report of a worker that has not joined.
 fn cluster() -> (Workload, NodeReport) {
-    let mut workload = Workload::new(
-        Size {
-            nodes: 1,
-            guests: 1,
-            services: 1,
-        },
-        1,
-    );
+    let mut workload = Workload::new(size(1, 1, 1), 1);
     let new = workload.guest();
     workload.make(new);
     let mut report = workload.node(1);
@@ -134,13 +115,7 @@ fn a_worker_proposes_nothing_about_other_nodes_or_their_vms() {
 #[test]
 fn a_worker_cannot_lift_an_operators_cordon() {
     let (mut workload, node) = cluster_with_worker();
-    let cordon = |reason: &str| {
-        Command::Node(NodeCommand::Cordon {
-            node,
-            reason: reason.into(),
-            use_reserve: false,
-        })
-    };
+    let cordon = |reason| cordon(node, reason);
     let uncordon = || Command::Node(NodeCommand::Uncordon { node, plan: None });
     assert!(allows(&workload, node, cordon(CORDON_REASON)));
     workload.apply(cordon(CORDON_REASON)).unwrap();
@@ -183,11 +158,7 @@ fn a_workers_rights_depend_on_no_reason_or_actor_from_level_4() {
         change: Box::new(OwnCordon::HostShutdown),
     });
     let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: None });
-    let cordon = Command::Node(NodeCommand::Cordon {
-        node,
-        reason: CORDON_REASON.into(),
-        use_reserve: false,
-    });
+    let cordon = cordon(node, CORDON_REASON);
     let in_flight = [shutdown, uncordon.clone(), cordon.clone()].map(|command| {
         let mut entry = entry(command);
         screen_entry(&workload.state, node, &mut entry).unwrap();
@@ -252,12 +223,7 @@ fn only_an_administrator_labels_a_worker_and_gives_it_keys() {
 
 /// A ready worker that has all pools, and a stopped VM whose pool no other node has.
 fn cluster_with_pools_on_worker() -> (Workload, NodeId) {
-    let size = Size {
-        nodes: 0,
-        guests: 0,
-        services: 0,
-    };
-    let mut workload = Workload::new(size, 1);
+    let mut workload = empty_cluster();
     let worker = NodeId::from_bytes([0; 16]).for_worker();
     add_with_pools(&mut workload, 0, worker);
     let new = workload.guest();
@@ -327,13 +293,7 @@ fn a_worker_cannot_report_on_the_next_attempt_of_its_job() {
 #[test]
 fn a_workers_entry_in_flight_does_not_undo_an_operators_cordon() {
     let (mut workload, node) = cluster_with_worker();
-    let cordon = |reason: &str| {
-        Command::Node(NodeCommand::Cordon {
-            node,
-            reason: reason.into(),
-            use_reserve: false,
-        })
-    };
+    let cordon = |reason| cordon(node, reason);
     let screened = |workload: &Workload, command| {
         let mut entry = entry(command);
         entry.header.actor = "root, forced off on request".into();

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use godwit_api::{BoxFuture, Bytes, Images, Pull, StoredImage};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::codes::CodedError;
 use godwit_proto::id::{ImageId, NodeId, VolumeId};
 use godwit_proto::peer::NewVolume;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
-use super::{UNDECIDED, locked};
+use super::UNDECIDED;
 use crate::rpc::api_backend::ApiBackend;
+use crate::threads::{locked, run_blocking};
 
 impl Images for ApiBackend {
     fn image_room(&self, size_bytes: u64) -> Result<Option<String>, CodedError> {
@@ -26,7 +26,7 @@ impl Images for ApiBackend {
     ) -> BoxFuture<'_, Result<[u8; 32], CodedError>> {
         let images = self.0.images.clone();
         Box::pin(async move {
-            let written = spawn_blocking(move || {
+            let written = run_blocking(move || {
                 let mut new = images.create_image(image, size_bytes)?;
                 while let Some(part) = content.blocking_recv() {
                     new.write(&part)?;
@@ -36,18 +36,13 @@ impl Images for ApiBackend {
                 locked(&images.imported).insert(image, Instant::now() + UNDECIDED);
                 new.finish(None)
             });
-            written
-                .await
-                .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+            written.await?
         })
     }
 
     fn pull_image(&self, pull: Arc<Pull>) -> BoxFuture<'_, Result<StoredImage, CodedError>> {
         let images = self.0.images.clone();
-        Box::pin(async move {
-            let pulled = spawn_blocking(move || images.pull(&pull)).await;
-            pulled.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-        })
+        Box::pin(async move { run_blocking(move || images.pull(&pull)).await? })
     }
 
     fn settle_image(&self, image: ImageId, created: bool) -> BoxFuture<'_, ()> {

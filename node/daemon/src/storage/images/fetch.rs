@@ -10,6 +10,7 @@ use godwit_proto::peer::{Peer, PeerRequest};
 use godwit_storage::ImageReader;
 
 use super::Images;
+use crate::rpc::peer::peer_of;
 use crate::storage::transfer;
 use godwit_peers::peers::Duplex;
 
@@ -23,8 +24,7 @@ impl Images {
     /// # Errors
     /// No node sends the image.
     pub(super) async fn open_image(&self, image: &Image) -> Result<ImageReader, CodedError> {
-        let images = self;
-        let fetch = images.fetch_of(image.id);
+        let fetch = self.fetch_of(image.id);
         let _alone = fetch.lock().await;
         if let Some(file) = self.storage.open_image(image.id)? {
             return Ok(file);
@@ -91,10 +91,7 @@ fn sources(state: &State, image: &Image, me: NodeId) -> Vec<Peer> {
     let others = others.filter(|id| *id != image.home && state.holds_lease(*id));
     let all = std::iter::once(image.home).chain(others);
     all.filter(|id| *id != me)
-        .filter_map(|id| {
-            let address = state.node(id)?.address.clone();
-            Some(Peer { id, address })
-        })
+        .filter_map(|id| peer_of(state, id).ok())
         .collect()
 }
 

@@ -14,9 +14,9 @@ use godwit_proto::id::{ImageId, NodeId, PoolId, Revision, VolumeId};
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::Images;
-use super::locked;
 use crate::host::poll::next_poll;
 use crate::storage::pool_tasks::PoolTasks;
+use crate::threads::locked;
 
 /// How often to check for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -208,29 +208,21 @@ fn failed(error: &io::Error) -> CodedError {
 
 #[cfg(test)]
 mod tests {
-    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_control_plane::workload::Workload;
     use godwit_proto::cluster::{Command, ImageCommand, NodeCommand};
 
     use super::*;
+    use crate::fixtures::{join, size};
 
     #[test]
     fn both_hosts_keep_every_image_and_the_witness_keeps_none() {
-        let size = Size {
-            nodes: 2,
-            guests: 0,
-            services: 0,
-        };
-        let mut workload = Workload::new(size, 1);
+        let mut workload = Workload::new(size(2, 0, 0), 1);
         let hosts: Vec<_> = workload.state.hosts().map(|host| host.id).collect();
-        let report = Box::new(workload.witness(2));
+        let report = workload.witness(2);
         let witness = report.id;
-        let join = NodeCommand::Join {
-            report,
-            lower_baseline: false,
-        };
-        for command in [join, NodeCommand::GrantLease { node: witness }] {
-            workload.apply(Command::Node(command)).unwrap();
-        }
+        workload.apply(join(report, false)).unwrap();
+        let grant = NodeCommand::GrantLease { node: witness };
+        workload.apply(Command::Node(grant)).unwrap();
         // The witness follows one of the two homes in the order of IDs.
         for (number, home) in (1..).zip(&hosts) {
             let create = ImageCommand::Create {

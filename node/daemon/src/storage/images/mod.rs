@@ -20,7 +20,7 @@ mod pull;
 mod volumes;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use godwit_peers::peers::{Peers, Reply};
@@ -35,6 +35,7 @@ use tokio::runtime::Handle;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::peer::wrong_answer;
 use crate::storage::retention::{reclaim, reclaim_on};
+use crate::threads::locked;
 
 /// How long after its file is complete an image or a volume may still be created. A command is given up in seconds.
 const UNDECIDED: Duration = Duration::from_secs(600);
@@ -106,10 +107,6 @@ impl Images {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Images {
     /// The ID stands in for the name of a removed node.
     fn node_name(&self, node: NodeId) -> String {
@@ -128,22 +125,21 @@ impl Images {
 
 impl Images {
     /// Answers a member of the cluster.
-    pub(crate) async fn answer(self: &Arc<Self>, request: PeerRequest) -> Reply {
-        let answer = match request {
-            PeerRequest::ReadImage { image } => match self.send_image(image) {
-                Ok(stream) => return Reply::Stream(stream),
-                Err(error) => Err(error),
-            },
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        request: PeerRequest,
+    ) -> Result<Reply, CodedError> {
+        let response = match request {
+            PeerRequest::ReadImage { image } => return self.send_image(image).map(Reply::Stream),
             PeerRequest::MakeVolume(volume) => {
-                let made = self.make_volume_here(*volume).await;
-                made.map(|size| PeerResponse::Text(Some(size.to_string())))
+                PeerResponse::Text(Some(self.make_volume_here(*volume).await?.to_string()))
             }
             PeerRequest::SettleVolume { volume, created } => {
-                let settled = self.settle_volume_here(volume, created).await;
-                settled.map(|()| PeerResponse::Done)
+                self.settle_volume_here(volume, created).await?;
+                PeerResponse::Done
             }
-            _ => Err(wrong_answer()),
+            _ => return Err(wrong_answer()),
         };
-        answer.unwrap_or_else(PeerResponse::Error).into()
+        Ok(response.into())
     }
 }

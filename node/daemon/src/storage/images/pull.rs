@@ -17,8 +17,9 @@ use godwit_system::size::bytes;
 use tokio::runtime::Handle;
 
 use super::download::{Download, TRANSIENT, unwritable};
-use super::{Images, UNDECIDED, locked};
+use super::{Images, UNDECIDED};
 use crate::storage::retention::reclaim_on;
+use crate::threads::locked;
 
 /// The same limit as that of `godwit image import`.
 const MAX_DISK_BYTES: u64 = 16 << 40;

@@ -10,9 +10,10 @@ use godwit_proto::peer::{DataRequest, NewVolume, PeerRequest, PeerResponse, Volu
 use godwit_storage::InitialContent;
 
 use super::Images;
-use super::{UNDECIDED, locked};
+use super::UNDECIDED;
 use crate::rpc::peer::{peer_of, wrong_answer};
 use crate::storage::growth::prepare_growth;
+use crate::threads::{locked, run_blocking};
 
 /// How long another node may take to make a file. It may have to fetch an image first, and notices by itself when that
 /// stops.
@@ -24,15 +25,24 @@ const GROW_TIME: Duration = Duration::from_secs(600);
 
 impl Images {
     /// Names the node of a failed request. A node that has just gone down counts as ready until its lease expires.
-    fn no_response(&self, node: NodeId, error: CodedError) -> CodedError {
-        let name = self.node_name(node);
-        error
-            .causing(format!(
-                "node {name} does not respond, and may have just gone down"
-            ))
-            .with_fix(format!(
-                "check that node {name} is running and reachable over UDP, or try again once `godwit node list` shows that it is down"
-            ))
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: &PeerRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, CodedError> {
+        let peer = self.replica.with_state(|state| peer_of(state, node))?;
+        match self.peers.call(&peer, request, within).await {
+            Ok(PeerResponse::Error(error)) => Err(error),
+            Ok(response) => Ok(response),
+            Err(error) => {
+                let name = self.node_name(node);
+                let text = format!("node {name} does not respond, and may have just gone down");
+                Err(error.coded().causing(text).with_fix(format!(
+                    "check that node {name} is running and reachable over UDP, or try again once `godwit node list` shows that it is down"
+                )))
+            }
+        }
     }
 
     /// Has `node` make the file of a volume. Returns the size of the file.
@@ -44,12 +54,9 @@ impl Images {
         if node == self.me {
             return self.make_volume_here(volume).await;
         }
-        let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::MakeVolume(Box::new(volume));
-        let answer = self.peers.call(&peer, &request, MAKE_TIME).await;
-        match answer.map_err(|error| self.no_response(node, error.coded()))? {
+        match self.ask(node, &request, MAKE_TIME).await? {
             PeerResponse::Text(Some(size)) => size.parse().map_err(|_| wrong_answer()),
-            PeerResponse::Error(error) => Err(error),
             _ => Err(wrong_answer()),
         }
     }
@@ -64,13 +71,8 @@ impl Images {
         if node == self.me {
             return self.settle_volume_here(volume, created).await;
         }
-        let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::SettleVolume { volume, created };
-        let answer = self.peers.call(&peer, &request, SETTLE_TIME).await;
-        match answer.map_err(|error| self.no_response(node, error.coded()))? {
-            PeerResponse::Error(error) => Err(error),
-            _ => Ok(()),
-        }
+        self.ask(node, &request, SETTLE_TIME).await.map(drop)
     }
 
     /// Has `node` prepare its files for the growth of a volume.
@@ -83,12 +85,9 @@ impl Images {
         if node == self.me {
             return prepare_growth(&self.log, &self.storage, volume, size_bytes).await;
         }
-        let peer = self.replica.with_state(|state| peer_of(state, node))?;
         let request = PeerRequest::Data(Box::new(DataRequest::PrepareGrowth(volume, size_bytes)));
-        let answer = self.peers.call(&peer, &request, GROW_TIME).await;
-        match answer.map_err(|error| self.no_response(node, error.coded()))? {
+        match self.ask(node, &request, GROW_TIME).await? {
             PeerResponse::Text(Some(_)) => Ok(()),
-            PeerResponse::Error(error) => Err(error),
             _ => Err(wrong_answer()),
         }
     }
@@ -116,7 +115,7 @@ impl Images {
             VolumeSource::Seed(seed) => InitialContent::Seed(seed),
         };
         let (images, id) = (self.clone(), volume.id);
-        let created = tokio::task::spawn_blocking(move || {
+        let created = run_blocking(move || {
             let reclaim = |needed_bytes| images.reclaim_for_volume(&pool, needed_bytes);
             images
                 .storage
@@ -126,8 +125,6 @@ impl Images {
                     locked(&images.made).insert(id, (pool.clone(), until));
                 })
         });
-        created
-            .await
-            .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+        created.await?
     }
 }

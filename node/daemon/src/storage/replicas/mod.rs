@@ -69,20 +69,13 @@ impl Replicas {
             let mut before = std::mem::take(&mut supervisors);
             for volume in desired.borrow_and_update().iter() {
                 let id = volume.volume.id;
-                let sender = before
-                    .remove(&id)
-                    .filter(|sender| !sender.is_closed())
-                    .unwrap_or_else(|| {
-                        let (sender, receiver) = watch::channel(volume.clone());
-                        tasks.spawn(
-                            Supervisor::new(
-                                self.clone(),
-                                inherited.remove(&id).unwrap_or_default(),
-                            )
-                            .run(receiver),
-                        );
-                        sender
-                    });
+                let running = before.remove(&id).filter(|sender| !sender.is_closed());
+                let sender = running.unwrap_or_else(|| {
+                    let (sender, receiver) = watch::channel(volume.clone());
+                    let servers = inherited.remove(&id).unwrap_or_default();
+                    tasks.spawn(Supervisor::new(self.clone(), servers).run(receiver));
+                    sender
+                });
                 if *sender.borrow() != *volume {
                     sender.send_replace(volume.clone());
                 }
@@ -154,11 +147,7 @@ impl Replicas {
             {
                 None | Some((_, Owner::Nobody)) => Some((volume.id, None)),
                 Some((guest, Owner::Node { epoch, .. })) => {
-                    let (_, dir) = self
-                        .guests
-                        .directories(guest)
-                        .into_iter()
-                        .find(|(found, _)| *found == epoch)?;
+                    let dir = self.guests.directory(guest, epoch)?;
                     dir.join(control::SOCKET)
                         .exists()
                         .then_some((volume.id, Some(epoch)))

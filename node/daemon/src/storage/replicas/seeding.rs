@@ -28,13 +28,10 @@ const CLONE_INTERVAL: Duration = Duration::from_millis(20);
 const SPACE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clones in progress. Dropping a receiver stops its task.
+#[derive(Default)]
 pub(super) struct Seeding(BTreeMap<ReplicaId, oneshot::Receiver<SeededFile>>);
 
 impl Seeding {
-    pub(super) const fn new() -> Self {
-        Self(BTreeMap::new())
-    }
-
     /// Stops the clones that are no longer needed.
     pub(super) fn follow(&mut self, replication: &Replication) {
         self.0

@@ -1,11 +1,10 @@
 //! Starts, finds and stops the processes that serve replicas. Like VM processes, they outlive the daemon.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command};
 
 use godwit_guest::guest_process::assignment::FIRST_USER;
 use godwit_mirror::control;
@@ -15,8 +14,8 @@ use godwit_system::{process_ids, unix_path};
 use rustix::process::{Signal, kill_process};
 
 use super::Replicas;
+use crate::host::server;
 
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG: &str = "replica.log";
 
 pub(super) struct ServerProcess {
@@ -25,6 +24,10 @@ pub(super) struct ServerProcess {
 }
 
 impl ServerProcess {
+    const fn inherited(dir: PathBuf) -> Self {
+        Self { dir, child: None }
+    }
+
     /// The servers that earlier daemons have started in `dir`. They may have exited.
     pub(super) fn find_all(dir: &Path) -> BTreeMap<VolumeId, BTreeMap<ReplicaId, Self>> {
         let mut found = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -32,13 +35,8 @@ impl ServerProcess {
             if let Some((volume, replica)) = entry.file_name().to_string_lossy().split_once('.')
                 && let (Ok(volume), Ok(replica)) = (volume.parse(), replica.parse())
             {
-                found.entry(volume).or_default().insert(
-                    replica,
-                    Self {
-                        dir: entry.path(),
-                        child: None,
-                    },
-                );
+                let server = Self::inherited(entry.path());
+                found.entry(volume).or_default().insert(replica, server);
             }
         }
         found
@@ -47,46 +45,17 @@ impl ServerProcess {
     /// Starts a server, and waits until it listens.
     pub(super) fn start(node: &Replicas, volume: VolumeId, replica: ReplicaId) -> io::Result<Self> {
         let dir = node.dir.join(format!("{volume}.{replica}"));
-        Self {
-            dir: dir.clone(),
-            child: None,
-        }
-        .stop();
+        Self::inherited(dir.clone()).stop();
         fs::create_dir_all(&dir)?;
-        let log = File::options()
-            .read(true)
-            .create(true)
-            .append(true)
-            .open(dir.join(LOG))?;
         let mut command = Command::new(&node.program.path);
-        command
-            .args(["replica", "--dir"])
-            .arg(&dir)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        command.args([
-            "--id",
-            &replica.to_string(),
-            "--address",
-            &node.guests.address().to_string(),
-        ]);
-        let mut child = match node.program.jail {
-            true => {
-                let [.., a, b, c] = *volume.as_bytes();
-                command.args([
-                    "--user",
-                    &(FIRST_USER + u32::from_le_bytes([a, b, c, 0])).to_string(),
-                ]);
-                godwit_guest::guest_process::spawn::spawn_jailed(&mut command)?
-            }
-            false => command.spawn()?,
-        };
-        let (deadline, socket) = (Instant::now() + START_TIMEOUT, dir.join(control::SOCKET));
-        while !socket.exists() && matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline
-        {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        command.args(["replica", "--dir"]).arg(&dir);
+        command.args(["--id", &replica.to_string()]);
+        command.args(["--address", &node.guests.address().to_string()]);
+        let [.., a, b, c] = *volume.as_bytes();
+        let user = FIRST_USER + u32::from_le_bytes([a, b, c, 0]);
+        let user = node.program.jail.then_some(user);
+        let socket = dir.join(control::SOCKET);
+        let child = server::start(&mut command, &dir.join(LOG), user, &socket)?;
         let process = Self {
             dir,
             child: Some(child),

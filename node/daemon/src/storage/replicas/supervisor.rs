@@ -76,7 +76,7 @@ impl Supervisor {
         Self {
             node,
             servers,
-            seeding: Seeding::new(),
+            seeding: Seeding::default(),
             failures: BTreeMap::new(),
             needs_scrub: false,
             voting_term: 0,

@@ -68,34 +68,17 @@ mod tests {
     #[test]
     fn long_waits_and_current_errors_are_faults_and_an_old_error_only_until_it_is_recorded() {
         let vm = GuestId::from_bytes([1; 16]);
+        let [stalled, retries, errors] =
+            [Fault::DiskStalled, Fault::DiskRetries, Fault::DiskErrors]
+                .map(|fault| Some(fault(vm)));
         for (name, value, has_known_errors, expected) in [
             (DeviceStats::STALL_MS, 11_000, false, None),
-            (
-                DeviceStats::STALL_MS,
-                12_000,
-                false,
-                Some(Fault::DiskStalled(vm)),
-            ),
-            (
-                DeviceStats::RETRY_AGE_MS,
-                100,
-                false,
-                Some(Fault::DiskRetries(vm)),
-            ),
+            (DeviceStats::STALL_MS, 12_000, false, stalled),
+            (DeviceStats::RETRY_AGE_MS, 100, false, retries),
             (DeviceStats::RETRY_AGE_MS, 5000, false, None),
             (DeviceStats::ERROR_AGE_MS, 0, false, None),
-            (
-                DeviceStats::ERROR_AGE_MS,
-                100,
-                true,
-                Some(Fault::DiskErrors(vm)),
-            ),
-            (
-                DeviceStats::ERROR_AGE_MS,
-                60_000,
-                false,
-                Some(Fault::DiskErrors(vm)),
-            ),
+            (DeviceStats::ERROR_AGE_MS, 100, true, errors),
+            (DeviceStats::ERROR_AGE_MS, 60_000, false, errors),
             (DeviceStats::ERROR_AGE_MS, 60_000, true, None),
         ] {
             let counters = vec![NamedCounter {

@@ -29,12 +29,9 @@ impl Guests {
         if !self.is_own(source) {
             return Ok(None);
         }
-        let found = self
-            .directories(guest)
-            .into_iter()
-            .find(|(epoch, _)| *epoch == source.epoch);
-        let (_, dir) = found.ok_or_else(|| io::Error::other("the VM's process is gone"))?;
-        Ok(Some(dir))
+        let dir = self.directory(guest, source.epoch);
+        dir.map(Some)
+            .ok_or_else(|| io::Error::other("the VM's process is gone"))
     }
 
     /// The VMs whose process runs another binary than the installed one.
@@ -49,9 +46,7 @@ impl Guests {
 
     /// The processes that have a VM and have not given it away.
     pub(crate) fn running(&self) -> Vec<Running> {
-        let processes = self.processes();
-        let running = processes.values().filter_map(|process| {
-            let known = process.shared.known();
+        self.select(|process, known| {
             let found = &known.found;
             (matches!(found.doing, Doing::Running | Doing::Paused) && !found.is_relinquished())
                 .then_some(Running {
@@ -60,8 +55,7 @@ impl Guests {
                     dir: process.dir.clone(),
                     usage: known.usage?,
                 })
-        });
-        running.collect()
+        })
     }
 }
 

@@ -89,19 +89,10 @@ impl Guests {
     }
 
     fn limit_changes(&self) -> Vec<Change> {
-        let processes = self.processes();
-        let alive = processes.values().filter_map(|process| {
-            let known = process.shared.known();
-            let found = &known.found;
-            (found.is_alive() && !found.is_unread).then_some((
-                found.guest,
-                found.epoch,
-                process.dir.clone(),
-                known.pid?,
-            ))
+        let alive = self.select(|process, known| {
+            let found = Some(&known.found).filter(|found| found.is_alive() && !found.is_unread)?;
+            Some((found.guest, found.epoch, process.dir.clone(), known.pid?))
         });
-        let alive: Vec<_> = alive.collect();
-        drop(processes);
         let mut inner = self.limits.lock();
         inner
             .applied
@@ -125,16 +116,9 @@ impl Guests {
         changes.collect()
     }
 
-    fn change_limits(
-        &self,
-        Change {
-            guest,
-            dir,
-            pid,
-            limits,
-        }: Change,
-    ) {
-        let error = self.apply_limits(&dir, pid, limits).err();
+    fn change_limits(&self, change: Change) {
+        let (guest, dir, limits) = (change.guest, change.dir, change.limits);
+        let error = self.apply_limits(&dir, change.pid, limits).err();
         let mut inner = self.limits.lock();
         let known = inner
             .applied

@@ -41,7 +41,7 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -58,13 +58,14 @@ use tokio::sync::Notify;
 
 use self::control_group::ControlGroups;
 use self::forecast::ForecastTargets;
-use self::known::Shared;
+use self::known::{Known, Shared};
 use self::readings::Readings;
 use self::supervisor::{GuestSupervisor, Incoming, Order, StartMode};
 use self::usage::Usage;
 use crate::config::DataDir;
 use crate::network::nat_activation::NatActivation;
 use crate::storage::volumes::Preparation;
+use crate::threads::locked;
 use crate::vms::host_shutdown;
 use godwit_guest::guest_process::client::{Client, ConsoleStream};
 use godwit_guest::guest_process::spawn::GuestProgram;
@@ -223,15 +224,10 @@ impl Guests {
 
     /// The resources that each running or paused guest uses.
     pub(crate) fn usage(&self) -> Vec<(GuestId, Usage)> {
-        let processes = self.processes();
-        let used = processes
-            .iter()
-            .filter_map(|(ProcessKey(guest, _), process)| {
-                let known = process.shared.known();
-                let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
-                known.usage.filter(|_| runs).map(|usage| (*guest, usage))
-            });
-        used.collect()
+        self.select(|_, known| {
+            let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
+            Some((known.found.guest, known.usage.filter(|_| runs)?))
+        })
     }
 
     /// The ID of the process that runs `guest`.
@@ -319,11 +315,11 @@ impl Guests {
     }
 
     pub(crate) fn address(&self) -> IpAddr {
-        *self.address.lock().unwrap_or_else(PoisonError::into_inner)
+        *locked(&self.address)
     }
 
     pub(crate) fn set_address(&self, address: IpAddr) {
-        *self.address.lock().unwrap_or_else(PoisonError::into_inner) = address;
+        *locked(&self.address) = address;
     }
 
     /// Whether the process that waits for this guest, if there is one, has a proof that is valid at `now`, of
@@ -450,16 +446,11 @@ impl Guests {
 
     /// The progress of all migrations away from this node, by guest.
     pub(crate) fn departures(&self) -> Vec<(GuestId, Departure)> {
-        let processes = self.processes();
-        let leaving = processes
-            .iter()
-            .filter_map(|(ProcessKey(guest, _), process)| {
-                let known = process.shared.known();
-                known.found.sending.as_ref()?;
-                let progress = serde_json::from_str(known.progress.as_ref()?).ok()?;
-                Some((*guest, progress))
-            });
-        leaving.collect()
+        self.select(|_, known| {
+            known.found.sending.as_ref()?;
+            let progress = serde_json::from_str(known.progress.as_ref()?).ok()?;
+            Some((known.found.guest, progress))
+        })
     }
 
     /// All readings of a migration away from this node, a line of JSON for each, until it ends.
@@ -496,6 +487,12 @@ impl Guests {
             found.push((epoch, process.dir.clone()));
         });
         found
+    }
+
+    /// The directory of the VM's process with this epoch.
+    pub(crate) fn directory(&self, guest: GuestId, epoch: Epoch) -> Option<PathBuf> {
+        let mut all = self.directories(guest).into_iter();
+        all.find_map(|(found, dir)| (found == epoch).then_some(dir))
     }
 
     /// The directory of the newest process of a guest.
@@ -550,10 +547,14 @@ impl Guests {
         }
     }
 
+    /// What `read` finds in the processes. It runs with the list and the process locked.
+    fn select<T>(&self, read: impl Fn(&Process, &Known) -> Option<T>) -> Vec<T> {
+        let read = |process: &Process| read(process, &process.shared.known());
+        self.processes().values().filter_map(read).collect()
+    }
+
     fn processes(&self) -> MutexGuard<'_, BTreeMap<ProcessKey, Process>> {
-        self.processes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        locked(&self.processes)
     }
 }
 

@@ -222,14 +222,7 @@ mod tests {
     use super::*;
 
     fn card(id: &str) -> MachineNet {
-        MachineNet {
-            id: id.into(),
-            bridge: "br-not-there".into(),
-            mac: [0x52, 0, 0, 0, 0, 1],
-            filter: Default::default(),
-            subnet: None,
-            vlan: None,
-        }
+        crate::fixtures::nic(id, "br-not-there", [0x52, 0, 0, 0, 0, 1])
     }
 
     #[test]

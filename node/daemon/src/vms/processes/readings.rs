@@ -20,6 +20,7 @@ const WAITING_BYTES: usize = 64 << 10;
 pub(super) struct Readings(Mutex<VecDeque<(MigrationId, Arc<watch::Sender<History>>)>>);
 
 /// How one migration went.
+#[derive(Default)]
 struct History {
     readings: Vec<Reading>,
     /// The least time between two readings that are kept, in milliseconds.
@@ -43,7 +44,7 @@ impl Readings {
         if all.len() == MAX_MIGRATIONS {
             all.pop_front();
         }
-        let history = Arc::new(watch::Sender::new(History::new()));
+        let history = Arc::new(watch::Sender::new(History::default()));
         all.push_back((migration, history.clone()));
         history
     }
@@ -84,14 +85,6 @@ impl Readings {
 }
 
 impl History {
-    fn new() -> Self {
-        Self {
-            readings: Vec::new(),
-            gap_ms: 0.0,
-            is_over: false,
-        }
-    }
-
     /// Returns whether the reading is news.
     fn add(&mut self, text: &str) -> bool {
         #[derive(Deserialize)]
@@ -173,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_long_migration_keeps_a_bounded_number_of_readings_spread_over_all_of_it() {
-        let mut history = History::new();
+        let mut history = History::default();
         for at in 0..100_000 {
             assert!(history.add(&reading(at * 200)));
             assert!(history.readings.len() <= MAX_READINGS);

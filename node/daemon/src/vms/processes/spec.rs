@@ -210,12 +210,13 @@ pub(super) mod tests {
     use std::path::PathBuf;
 
     use godwit_control_plane::ownership::Origin;
-    use godwit_proto::cluster::{LeaseProfile, MachineNet};
+    use godwit_proto::cluster::LeaseProfile;
     use godwit_proto::guest::HugePages;
     use godwit_proto::id::{Epoch, GuestId, VolumeId};
 
     use super::*;
     use crate::config::DataDir;
+    use crate::fixtures::nic;
     use crate::storage::open_for_test;
 
     /// The specification of the guest of `launch`, on a node with its own files in `node` that lets guests use files
@@ -238,6 +239,13 @@ pub(super) mod tests {
         fs::write(pool.join("godwit-pool.json"), mark).unwrap();
         let volume = machine(pool).disks[0].volume.to_string();
         fs::write(pool.join(volume), "data").unwrap();
+    }
+
+    fn launch_in_new_pool() -> (tempfile::TempDir, Launch) {
+        let dir = tempfile::tempdir().unwrap();
+        mark(dir.path());
+        let launch = launch(dir.path());
+        (dir, launch)
     }
 
     fn launch(pool: &Path) -> Launch {
@@ -272,14 +280,7 @@ pub(super) mod tests {
                 size_bytes: 1 << 20,
                 read_only: false,
             }],
-            nets: vec![MachineNet {
-                id: "lan".into(),
-                bridge: "br0".into(),
-                mac: [0x52, 1, 2, 3, 4, 5],
-                filter: Default::default(),
-                subnet: None,
-                vlan: None,
-            }],
+            nets: vec![nic("lan", "br0", [0x52, 1, 2, 3, 4, 5])],
             rng: true,
             firmware: None,
             slots: Default::default(),
@@ -291,9 +292,7 @@ pub(super) mod tests {
 
     #[test]
     fn the_process_of_a_vm_in_a_project_gets_the_name_within_the_project() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let mut launch = launch(dir.path());
+        let (dir, mut launch) = launch_in_new_pool();
         launch.name = "red/web".into();
         assert_eq!(spec(&launch, dir.path()).unwrap().name, "web");
     }
@@ -321,9 +320,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_card_keeps_its_address_under_every_epoch_and_has_another_tap_in_each() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let mut launch = launch(dir.path());
+        let (dir, mut launch) = launch_in_new_pool();
         let first = spec(&launch, dir.path()).unwrap().nets.remove(0);
         launch.epoch = launch.epoch.next();
         let next = spec(&launch, dir.path()).unwrap().nets.remove(0);
@@ -334,9 +331,7 @@ pub(super) mod tests {
 
     #[test]
     fn an_existing_vm_keeps_one_queue_and_a_new_one_has_one_per_vcpu() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let mut launch = launch(dir.path());
+        let (dir, mut launch) = launch_in_new_pool();
         let old = spec(&launch, dir.path()).unwrap();
         assert_eq!((old.disks[0].queues, old.nets[0].queue_pairs), (None, 1));
         launch.machine.queues = godwit_proto::device::Queues::PerVcpu;
@@ -346,9 +341,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_vm_has_the_slots_that_the_cluster_assigned() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let mut launch = launch(dir.path());
+        let (dir, mut launch) = launch_in_new_pool();
         let implied = spec(&launch, dir.path()).unwrap();
         assert!(implied.slots.is_implied());
         launch.machine.slots = implied.device_set().request(&[("lan", 9)]).unwrap();
@@ -358,9 +351,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_plugged_device_gets_its_implied_or_stored_slot() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let mut launch = launch(dir.path());
+        let (dir, mut launch) = launch_in_new_pool();
         let slots = |machine: &GuestMachine| {
             ["root", "lan", "rng", DiskSpec::UEFI_VARIABLES]
                 .map(|id| device(machine, id).map(|device| device.slot))
@@ -423,9 +414,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_volume_is_a_file_of_its_pool_and_no_link_to_another() {
-        let dir = tempfile::tempdir().unwrap();
-        mark(dir.path());
-        let launch = launch(dir.path());
+        let (dir, launch) = launch_in_new_pool();
         let other = dir.path().join("other");
         fs::write(&other, "text").unwrap();
         let volume = launch.machine.disks[0].volume.to_string();

@@ -128,9 +128,7 @@ impl StallWatch {
 impl Guests {
     /// The VMs that run on this node or are stalled here.
     pub(crate) fn statuses(&self) -> Vec<Status> {
-        let processes = self.processes();
-        let statuses = processes.values().filter_map(|process| {
-            let known = process.shared.known();
+        self.select(|_, known| {
             let stalled = match known.found.doing {
                 Doing::Running => None,
                 Doing::Paused => Some(known.stall.stalled.clone()?),
@@ -142,8 +140,7 @@ impl Guests {
                 stalled,
                 has_failed_tpm: known.stall.has_failed_tpm,
             })
-        });
-        statuses.collect()
+        })
     }
 
     /// The faults of the running VMs, with their details (HLT-05). `has_known_errors` has those whose disk errors are recorded.

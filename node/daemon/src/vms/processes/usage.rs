@@ -58,10 +58,7 @@ impl StandbyCounters {
         let device = devices
             .iter()
             .find(|device| device.id == StandbyStatus::DEVICE)?;
-        let value = |name: &str| {
-            let found = device.counters.iter().find(|counter| counter.name == name);
-            found.map_or(0, |counter| counter.value)
-        };
+        let value = |name| device.counter(name);
         Some(Self {
             checkpoints: value(StandbyStatus::CHECKPOINTS),
             pause_ns: value(StandbyStatus::PAUSE_NS),

@@ -3,7 +3,7 @@
 use std::fs;
 
 use godwit_peers::identity::Certificates;
-use godwit_proto::cluster::{CertificateCommand, FeatureLevel, RaiseLevel};
+use godwit_proto::cluster::{CertificateCommand, RaiseLevel};
 
 use super::*;
 
@@ -22,7 +22,7 @@ async fn a_failed_write_of_the_certificates_loses_nothing_and_is_retried() {
     let (dir, replica, rotation) = (one.dir.path(), &one.node.replica, &one.node.rotation);
     authority.keep(dir, authority.certificate()).unwrap();
     let first = stored(&one);
-    let mut joining = join(1, &one.here.address).command;
+    let mut joining = join(1, &one.here.address);
     if let Command::Node(NodeCommand::Join { report, .. }) = &mut joining {
         report.certificate = first.digest();
     }
@@ -33,13 +33,7 @@ async fn a_failed_write_of_the_certificates_loses_nothing_and_is_retried() {
     };
     one.commit(Command::RaiseLevel(raise)).await;
     // A host that has yet to join keeps the replacement in its first stage.
-    let host = AdmittedMachine {
-        id: id(6),
-        name: "new".into(),
-        since: now_millis(),
-    };
-    let admission = replica.with_state(|state| state.admission(id(1), host));
-    one.commit(admission.unwrap()).await;
+    one.commit(one.admission(id(6))).await;
 
     // A directory in place of the temporary file fails these writes as a full disk does, and spares the Raft log.
     let obstacle = dir.join(format!("{}.partial", Certificates::FILE));

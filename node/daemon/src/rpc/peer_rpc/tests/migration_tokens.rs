@@ -1,5 +1,6 @@
 //! Tests from whom the source of a migration accepts its token.
 
+use godwit_control_plane::workload::Workload;
 use godwit_proto::cluster::{
     FailoverPolicy, GuestCommand, GuestReport, Labels, MigrationCommand, MigrationReason,
     ObservedState,
@@ -13,12 +14,7 @@ const PLACEHOLDER: &str = "withheld";
 
 /// Records a VM that runs on node 1, and a migration of it to `target`.
 async fn prepare_migration(one: &TestNode, target: NodeId) -> MigrationId {
-    let size = Size {
-        nodes: 0,
-        guests: 1,
-        services: 1,
-    };
-    let mut new = Workload::new(size, 1).guest();
+    let mut new = Workload::new(fixtures::size(0, 1, 1), 1).guest();
     new.template.volumes.clear();
     new.template.networks.clear();
     new.template.node_selector = Labels::none();
@@ -64,14 +60,14 @@ async fn prepare_migration(one: &TestNode, target: NodeId) -> MigrationId {
 async fn a_migrations_source_accepts_the_token_only_from_its_target() {
     let authority = Authority::generate().unwrap();
     let one = TestNode::alone(&authority).await;
-    one.commit(join(1, &one.here.address).command).await;
+    one.commit(join(1, &one.here.address)).await;
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let mut callers = Vec::new();
     for number in [2, 3, Who::Worker as u8] {
         let credentials = Credentials::first(id(number), &authority).unwrap();
         let peers = Peers::bind(any, &credentials).unwrap();
         let address = peers.address().unwrap().to_string();
-        one.commit(join(number, &address).command).await;
+        one.commit(join(number, &address)).await;
         callers.push(peers);
     }
     for node in [id(1), id(2)] {

@@ -47,15 +47,10 @@ impl Guests {
     }
 
     fn live_processes(&self) -> Vec<(i32, PathBuf)> {
-        let processes = self.processes();
-        let alive = processes.values().filter_map(|process| {
-            let known = process.shared.known();
-            Some((
-                known.pid.filter(|_| known.found.is_alive())?,
-                process.dir.clone(),
-            ))
-        });
-        alive.collect()
+        self.select(|process, known| {
+            let pid = known.pid.filter(|_| known.found.is_alive())?;
+            Some((pid, process.dir.clone()))
+        })
     }
 }
 
