@@ -10,7 +10,6 @@ use crate::cluster::{Cluster, queue};
 use crate::devices;
 use crate::failure::{Failure, lock};
 use crate::godwit::local;
-use crate::manifest::manifest;
 use crate::schema::Kind;
 use crate::value::text;
 
@@ -62,9 +61,7 @@ pub(crate) fn create(cluster: &Cluster<'_>, kind: Kind, config: &Value) -> Resul
             first["node"] = Value::Null;
             first["delete_protection"] = Value::Null;
         }
-        cluster
-            .apply(&manifest(kind, &first, None))
-            .map_err(unconfirmed)?;
+        cluster.apply(kind, &first, None).map_err(unconfirmed)?;
     }
     let created = cluster.find(kind, &reference).map_err(unconfirmed)?;
     created.ok_or_else(|| Failure::new(format!("{title} was deleted immediately"), "apply again"))
@@ -72,18 +69,11 @@ pub(crate) fn create(cluster: &Cluster<'_>, kind: Kind, config: &Value) -> Resul
 
 pub(crate) fn start(cluster: &Cluster<'_>, config: &Value, vm: &Value) -> Result<(), Failure> {
     let intent = config["intent"].as_str().unwrap_or("running");
-    cluster.apply(&manifest(
-        Kind::Vm,
-        &json!({"intent": intent, "node": config["node"]}),
-        Some(vm),
-    ))?;
+    let started = json!({"intent": intent, "node": config["node"]});
+    cluster.apply(Kind::Vm, &started, Some(vm))?;
     // Last, or a VM that has failed to start could not be replaced.
     if config["delete_protection"] == true {
-        cluster.apply(&manifest(
-            Kind::Vm,
-            &json!({"delete_protection": true}),
-            Some(vm),
-        ))?;
+        cluster.apply(Kind::Vm, &json!({"delete_protection": true}), Some(vm))?;
     }
     Ok(())
 }
@@ -96,11 +86,7 @@ pub(crate) fn update(
 ) -> Result<(), Failure> {
     match kind {
         Kind::Image | Kind::Network => Ok(()),
-        Kind::Volume => cluster.apply(&manifest(
-            kind,
-            config,
-            Some(&cluster.existing(kind, state)?),
-        )),
+        Kind::Volume => cluster.apply(kind, config, Some(&cluster.existing(kind, state)?)),
         Kind::Vm => update_vm(cluster, state, config),
     }
 }
@@ -119,7 +105,7 @@ fn update_vm(cluster: &Cluster<'_>, state: &Value, config: &Value) -> Result<(),
     for labels in ["labels", "node_selector"] {
         vm[labels] = state[labels].clone();
     }
-    cluster.apply(&manifest(Kind::Vm, config, Some(&vm)))?;
+    cluster.apply(Kind::Vm, config, Some(&vm))?;
     if config["name"] != local(&vm["name"]) {
         cluster
             .client
@@ -159,11 +145,7 @@ pub(crate) fn delete(cluster: &Cluster<'_>, kind: Kind, object: &Value) -> Resul
 
 fn stop(cluster: &Cluster<'_>, vm: &Value) -> Result<(), Failure> {
     let vm = cluster.existing(Kind::Vm, vm)?;
-    cluster.apply(&manifest(
-        Kind::Vm,
-        &json!({"intent": "stopped"}),
-        Some(&vm),
-    ))?;
+    cluster.apply(Kind::Vm, &json!({"intent": "stopped"}), Some(&vm))?;
     // An interrupted apply may have begun the shutdown.
     devices::settle(cluster, &vm)
 }

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::failure::{FILE, Failure, Warnings};
 use crate::godwit::{Godwit, local, split};
 use crate::interrupt::{self, POLL_INTERVAL};
+use crate::manifest::manifest;
 use crate::schema::Kind;
 use crate::value::{items, text};
 
@@ -77,9 +78,15 @@ impl<'a> Cluster<'a> {
         self.with_applier(|applier| Ok(applier.plan(&objects).map(drop)?))
     }
 
-    /// A manifest with an ID only updates, and one without only creates.
-    pub(crate) fn apply(&self, manifest: &Value) -> Result<(), Failure> {
-        let objects = self.parse(manifest)?;
+    /// With `current` this only updates that object, and without it only creates one.
+    pub(crate) fn apply(
+        &self,
+        kind: Kind,
+        config: &Value,
+        current: Option<&Value>,
+    ) -> Result<(), Failure> {
+        let manifest = manifest(kind, config, current);
+        let objects = self.parse(&manifest)?;
         if let Some(dry_run) = self.dry_run {
             return Ok(dry_run.apply(&objects)?);
         }

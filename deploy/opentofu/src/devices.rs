@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, QUEUE_TIMEOUT};
 use crate::failure::Failure;
 use crate::godwit::local;
-use crate::manifest::manifest;
 use crate::restored::{self, is_called};
 use crate::schema::{DEVICES, Kind};
 use crate::value::{items, text};
@@ -163,11 +162,11 @@ fn carry(cluster: &Cluster<'_>, volume: &Value, node: &Value) -> Result<(), Fail
     let name = carrier(volume);
     if volume["attached"].is_null() {
         let vm = json!({"name": name, "intent": "stopped", "memory": "64M", "disks": [{"volume": volume["id"]}]});
-        cluster.apply(&manifest(Kind::Vm, &vm, None))?;
+        cluster.apply(Kind::Vm, &vm, None)?;
     }
     let Some(vm) = cluster.find(Kind::Vm, &name)? else {
         return Ok(());
     };
-    let moved = cluster.apply(&manifest(Kind::Vm, &json!({"node": node}), Some(&vm)));
+    let moved = cluster.apply(Kind::Vm, &json!({"node": node}), Some(&vm));
     moved.and(cluster.delete(Kind::Vm, &vm))
 }

@@ -220,7 +220,7 @@ impl Rehearsal {
         }
         // An image counts against the quota as a volume does.
         let volume = json!({"name": format!("size-of-new-image-{}", self.images.len()), "size": size.to_string()});
-        match copy.apply(&manifest(Kind::Volume, &volume, None)) {
+        match copy.apply(Kind::Volume, &volume, None) {
             Err(failure) if failure.code == ErrorCode::QuotaExceeded => Err(Failure {
                 message: format!("cannot import image {name}"),
                 ..failure
@@ -399,7 +399,7 @@ fn reserve(copy: &Cluster<'_>, kind: Kind, old: &Value, new: &Value) {
     let warnings = copy.warnings.take();
     for name in ["vcpus", "memory", "intent", "size", "replicas"] {
         if amount(&before[name]) > amount(&after[name]) {
-            let _ = copy.apply(&manifest(kind, &json!({name: before[name]}), Some(new)));
+            let _ = copy.apply(kind, &json!({name: before[name]}), Some(new));
         }
     }
     copy.warnings.take();

@@ -8,9 +8,10 @@ use godwit_proto::codes::CodedError;
 use schemars::JsonSchema;
 
 use super::error::ApiError;
-use super::extract::{Name, NoBody, NoQuery, Query};
-use super::idempotency::Requester;
+use super::extract::{Name, Query};
+use super::idempotency::ChangeRequest;
 use super::list::ListQuery;
+use super::object_request::Action;
 use super::openapi::{Routes, changes, lists, shows};
 use super::service::{Api, Decision, ReadQuery};
 use crate::access::Scoped;
@@ -62,6 +63,26 @@ impl Routes {
 }
 
 impl Api {
+    /// Commits the only command of a request, and responds with the `T` that it has changed.
+    pub(super) async fn change_object<T: Collection>(
+        &self,
+        asked: &ChangeRequest,
+        decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
+    ) -> Result<Response, ApiError> {
+        let applied = self.commit(asked, 0, decide).await?;
+        Ok(self.written_object::<T>(StatusCode::OK, applied).await)
+    }
+
+    /// The same for a command that creates a `T`.
+    pub(super) async fn create_object<T: Collection>(
+        &self,
+        asked: &ChangeRequest,
+        decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
+    ) -> Result<Response, ApiError> {
+        let applied = self.commit(asked, 0, decide).await?;
+        Ok(self.written_object::<T>(StatusCode::CREATED, applied).await)
+    }
+
     /// Responds to a committed change of a `T`.
     pub(super) async fn written_object<T: Collection>(
         &self,
@@ -107,16 +128,9 @@ async fn show<T: Collection>(
         .await
 }
 
-async fn delete<T: Deletable>(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
+async fn delete<T: Deletable>(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| Ok(Decision::again(T::find(state, &name)?.delete_command()));
-    let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(api.written_object::<T>(StatusCode::OK, applied).await)
+    api.change_object::<T>(&asked, decide).await
 }
 
 fn object_path<R: Resource>() -> String {

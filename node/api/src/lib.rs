@@ -46,6 +46,7 @@ mod monitoring;
 mod new_hardware;
 mod nics;
 mod node_loss;
+mod object_request;
 mod openapi;
 mod placing;
 mod pool_space;

@@ -83,16 +83,7 @@ mod tests {
     #[test]
     fn a_volume_that_may_outgrow_its_pool_is_told_and_one_that_no_file_can_be_refused() {
         let said = |size_bytes: u64, room: &PoolRoom| {
-            let request = CreateVolume {
-                name: "root".into(),
-                pool: "stick".into(),
-                node: None,
-                size_bytes,
-                image: None,
-                seed: None,
-                content_follows: false,
-                replicas: None,
-            };
+            let request = CreateVolume::new("root", "stick", size_bytes);
             fits(&request, "stick", room)
         };
         let room = PoolRoom {

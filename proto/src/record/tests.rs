@@ -40,6 +40,15 @@ struct DelayV3 {
 }
 record!(DelayV3, Kind::Clock, version = 3);
 
+/// Asserts that `result` is an error that matches `pattern`, and returns the error.
+macro_rules! assert_fails {
+    ($result:expr, $pattern:pat) => {{
+        let error = $result.unwrap_err();
+        assert!(matches!(error, $pattern), "{error}");
+        error
+    }};
+}
+
 fn layout() -> MemoryLayout {
     MemoryLayout {
         size_bytes: 0x100_0000,
@@ -132,11 +141,8 @@ fn a_newer_optional_record_counts_as_absent_but_a_mandatory_one_does_not() {
     reader.finish().unwrap();
 
     let mandatory = sequence(|w| w.push(&DelayV3 { picoseconds: 1 }).unwrap());
-    let error = RecordReader::new(&mandatory)
-        .unwrap()
-        .optional::<Delay>()
-        .unwrap_err();
-    assert!(matches!(error, RecordError::NewerVersion { .. }), "{error}");
+    let mut reader = RecordReader::new(&mandatory).unwrap();
+    assert_fails!(reader.optional::<Delay>(), RecordError::NewerVersion { .. });
 }
 
 #[test]
@@ -168,36 +174,22 @@ fn a_missing_a_doubled_and_an_unused_record_are_told_apart() {
         w.push(&GedState { pending: 2 }).unwrap();
     });
     let mut reader = RecordReader::new(&bytes).unwrap();
-    let error = reader.one::<MemoryLayout>().unwrap_err();
-    assert!(
-        matches!(
-            error,
-            RecordError::Missing {
-                kind: Kind::MemoryLayout
-            }
-        ),
-        "{error}"
+    assert_fails!(
+        reader.one::<MemoryLayout>(),
+        RecordError::Missing {
+            kind: Kind::MemoryLayout
+        }
     );
-    let error = RecordReader::new(&bytes)
-        .unwrap()
-        .one::<GedState>()
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            RecordError::Duplicate {
-                kind: Kind::Ged,
-                count: 2
-            }
-        ),
-        "{error}"
+    let mut fresh = RecordReader::new(&bytes).unwrap();
+    assert_fails!(
+        fresh.one::<GedState>(),
+        RecordError::Duplicate {
+            kind: Kind::Ged,
+            count: 2
+        }
     );
     assert_eq!(reader.remaining().len(), 2);
-    let error = reader.finish().unwrap_err();
-    assert!(
-        matches!(error, RecordError::Unused { kind: Kind::Ged }),
-        "{error}"
-    );
+    assert_fails!(reader.finish(), RecordError::Unused { kind: Kind::Ged });
 }
 
 #[test]
@@ -208,13 +200,8 @@ fn records_of_a_kind_come_in_the_order_they_were_pushed() {
         }
     });
     let mut reader = RecordReader::new(&bytes).unwrap();
-    let pending: Vec<u8> = reader
-        .many::<GedState>()
-        .unwrap()
-        .iter()
-        .map(|state| state.pending)
-        .collect();
-    assert_eq!(pending, [3, 1, 2]);
+    let pushed = [3, 1, 2].map(|pending| GedState { pending });
+    assert_eq!(reader.many::<GedState>().unwrap(), pushed);
     reader.finish().unwrap();
 }
 
@@ -229,16 +216,16 @@ fn a_sequence_is_refused_when_a_whole_record_was_lost_or_moved() {
     let end = &rest[record(1).len() * 2..];
 
     let lost = [magic, &record(1), end].concat();
-    let error = RecordReader::new(&lost).unwrap_err();
-    assert!(matches!(error, RecordError::End { count: 1 }), "{error}");
+    assert_fails!(RecordReader::new(&lost), RecordError::End { count: 1 });
 
     let moved = [magic, &record(2), &record(1), end].concat();
-    let error = RecordReader::new(&moved).unwrap_err();
-    assert!(matches!(error, RecordError::End { count: 2 }), "{error}");
+    assert_fails!(RecordReader::new(&moved), RecordError::End { count: 2 });
 
     let without_end = [magic, &record(1), &record(2)].concat();
-    let error = RecordReader::new(&without_end).unwrap_err();
-    assert!(matches!(error, RecordError::Truncated { .. }), "{error}");
+    assert_fails!(
+        RecordReader::new(&without_end),
+        RecordError::Truncated { .. }
+    );
 }
 
 #[test]
@@ -246,60 +233,51 @@ fn bytes_after_the_end_are_refused() {
     let mut bytes = sequence(|_| ());
     RecordReader::new(&bytes).unwrap().finish().unwrap();
     bytes.push(0);
-    let error = RecordReader::new(&bytes).unwrap_err();
-    assert!(
-        matches!(error, RecordError::TrailingBytes { count: 1 }),
-        "{error}"
+    assert_fails!(
+        RecordReader::new(&bytes),
+        RecordError::TrailingBytes { count: 1 }
     );
 
     let mut record = layout().encode().unwrap();
     record.extend_from_slice(b"xy");
-    let error = MemoryLayout::decode(&record).unwrap_err();
-    assert!(
-        matches!(error, RecordError::TrailingBytes { count: 2 }),
-        "{error}"
+    assert_fails!(
+        MemoryLayout::decode(&record),
+        RecordError::TrailingBytes { count: 2 }
     );
 }
 
 #[test]
 fn a_file_of_something_else_or_of_another_format_is_named() {
-    let error = RecordReader::new(b"\x7fELF.....").unwrap_err();
-    assert!(matches!(error, RecordError::NotASequence { .. }), "{error}");
-    let error = RecordReader::new(b"").unwrap_err();
-    assert!(
-        matches!(
-            error,
-            RecordError::Truncated {
-                needed: 8,
-                found: 0
-            }
-        ),
-        "{error}"
+    assert_fails!(
+        RecordReader::new(b"\x7fELF....."),
+        RecordError::NotASequence { .. }
     );
-    let error = RecordReader::new(b"GODWIT\x02\x00").unwrap_err();
-    assert!(
-        matches!(
-            error,
-            RecordError::SequenceVersion {
-                found: 2,
-                supported: 1
-            }
-        ),
-        "{error}"
+    assert_fails!(
+        RecordReader::new(b""),
+        RecordError::Truncated {
+            needed: 8,
+            found: 0
+        }
+    );
+    let error = assert_fails!(
+        RecordReader::new(b"GODWIT\x02\x00"),
+        RecordError::SequenceVersion {
+            found: 2,
+            supported: 1
+        }
     );
     assert!(error.is_from_newer_build());
 }
 
 #[test]
 fn a_record_of_another_kind_is_refused() {
-    let error = GedState::decode(&layout().encode().unwrap()).unwrap_err();
-    assert!(matches!(
-        error,
+    assert_fails!(
+        GedState::decode(&layout().encode().unwrap()),
         RecordError::WrongKind {
             found: 0x0010,
             wanted: Kind::Ged
         }
-    ));
+    );
 }
 
 #[test]
@@ -323,27 +301,25 @@ fn length_and_count_are_bounded_on_both_sides() {
         in_buffer: vec![0; MAX_PAYLOAD_BYTES],
         ..Default::default()
     };
-    assert!(matches!(long.encode(), Err(RecordError::TooLong { .. })));
+    assert_fails!(long.encode(), RecordError::TooLong { .. });
 
     let mut bytes = GedState { pending: 1 }.encode().unwrap();
     bytes[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert!(matches!(
-        GedState::decode(&bytes),
-        Err(RecordError::TooLong { .. })
-    ));
+    assert_fails!(GedState::decode(&bytes), RecordError::TooLong { .. });
 
     let mut writer = RecordWriter::new();
     for _ in 0..MAX_RECORDS {
         writer.push(&GedState { pending: 0 }).unwrap();
     }
-    let error = writer.push(&GedState { pending: 0 }).unwrap_err();
-    assert!(matches!(error, RecordError::TooMany { .. }), "{error}");
+    assert_fails!(
+        writer.push(&GedState { pending: 0 }),
+        RecordError::TooMany { .. }
+    );
     let full = writer.finish().unwrap();
     let mut reader = RecordReader::new(&full).unwrap();
     assert_eq!(reader.many::<GedState>().unwrap().len(), MAX_RECORDS);
 
     let record = GedState { pending: 0 }.encode().unwrap();
     let overfull = [&full[..8], &record.repeat(MAX_RECORDS + 1)].concat();
-    let error = RecordReader::new(&overfull).unwrap_err();
-    assert!(matches!(error, RecordError::TooMany { .. }), "{error}");
+    assert_fails!(RecordReader::new(&overfull), RecordError::TooMany { .. });
 }

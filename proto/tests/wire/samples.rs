@@ -1,6 +1,6 @@
 //! A fixed value of every type that is sent or stored, as the source of the golden files.
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::{self, Frame, FrameError, FrameKind};
@@ -10,9 +10,9 @@ use godwit_proto::guest::{
 use godwit_proto::id::{Epoch, MigrationId};
 use godwit_proto::process::{
     AwaitRequest, ConsoleKind, Departure, DeviceStats, ExitReason, GuestState, GuestStats,
-    HandedTap, Leaving, MandateState, MandateStatus, NamedCounter, Parting, Proof, REQUEST_LIMITS,
-    RESPONSE_LIMITS, Request, Response, SnapshotReport, StandbyPhase, StandbyRequest,
-    StandbyStatus, VERSIONS, VcpuStats,
+    HandedTap, Leaving, MandateState, MandateStatus, MessageError, NamedCounter, Parting, Proof,
+    REQUEST_LIMITS, RESPONSE_LIMITS, Request, Response, SnapshotReport, StandbyPhase,
+    StandbyRequest, StandbyStatus, VERSIONS, VcpuStats,
 };
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use godwit_proto::state::clock::ClockState;
@@ -70,13 +70,16 @@ pub(crate) fn records() -> Vec<Sample> {
 }
 
 fn machine_records() -> Vec<Sample> {
+    let ovmf = "/usr/share/OVMF/OVMF_CODE_4M.fd".into();
+    let cloudhv = "/srv/CLOUDHV.fd".into();
+    let bios = "/usr/share/seabios/bios-256k.bin".into();
     let mut samples = vec![
         record("guest-spec", guest_spec()),
         record("guest-spec-minimal", minimal_guest_spec()),
         record("guest-spec-stdio", stdio_guest_spec()),
-        record("guest-spec-firmware", firmware_guest_spec()),
-        record("guest-spec-cloudhv", cloudhv_guest_spec()),
-        record("guest-spec-bios", bios_guest_spec()),
+        record("guest-spec-firmware", booting(Kernel::Firmware(ovmf))),
+        record("guest-spec-cloudhv", booting(Kernel::CloudHv(cloudhv))),
+        record("guest-spec-bios", booting(Kernel::Bios(bios))),
         record("guest-spec-uuid", guest_spec_with_uuid()),
         record("memory-layout", memory_layout()),
         record("snapshot-memory", snapshot_memory()),
@@ -90,17 +93,50 @@ fn machine_records() -> Vec<Sample> {
     samples
 }
 
-fn record<R: Record + PartialEq + Debug + 'static>(name: &str, value: R) -> Sample {
-    let bytes = value.encode().unwrap();
-    Sample {
-        // The version is the second field of the header.
-        name: format!("record-{name}.v{}", bytes[2]),
-        bytes,
-        is_sample: Box::new(move |bytes| match R::decode(bytes) {
+impl Sample {
+    /// `bytes` is the encoding of `value`, and `decode` its decoder.
+    fn new<T: PartialEq + 'static, E: Display>(
+        name: String,
+        value: T,
+        bytes: Vec<u8>,
+        decode: impl Fn(&[u8]) -> Result<T, E> + 'static,
+    ) -> Self {
+        let is_sample = move |bytes: &[u8]| match decode(bytes) {
             Ok(found) => Ok(found == value),
             Err(error) => Err(error.to_string()),
-        }),
+        };
+        Self {
+            name,
+            bytes,
+            is_sample: Box::new(is_sample),
+            payload_at: None,
+        }
+    }
+}
+
+fn record<R: Record + PartialEq + Debug + 'static>(name: &str, value: R) -> Sample {
+    let bytes = value.encode().unwrap();
+    // The version is the second field of the header.
+    let name = format!("record-{name}.v{}", bytes[2]);
+    Sample {
         payload_at: Some(godwit_proto::record::HEADER_BYTES),
+        ..Sample::new(name, value, bytes, R::decode)
+    }
+}
+
+/// A message in a frame of version 1.
+fn message<T: PartialEq + 'static>(
+    name: &str,
+    value: T,
+    limits: frame::Limits,
+    encode: fn(&T, u16) -> Result<Vec<u8>, MessageError>,
+    decode: fn(&Frame) -> Result<T, MessageError>,
+) -> Sample {
+    let bytes = encode(&value, 1).unwrap();
+    let decode = move |bytes: &[u8]| decode(&one_frame(bytes, &limits)?);
+    Sample {
+        payload_at: Some(frame::HEADER_BYTES),
+        ..Sample::new(format!("{name}.v1"), value, bytes, decode)
     }
 }
 
@@ -143,32 +179,28 @@ fn sequence() -> Sample {
 }
 
 fn request(value: Request) -> Sample {
-    Sample {
-        name: format!("request-{}.v1", request_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &REQUEST_LIMITS).map_err(|error| error.to_string())?;
-            let found = Request::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("request-{}", request_name(&value));
+    message(
+        &name,
+        value,
+        REQUEST_LIMITS,
+        Request::to_frame,
+        Request::from_frame,
+    )
 }
 
 fn response(value: Response) -> Sample {
-    Sample {
-        name: format!("response-{}.v1", response_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &RESPONSE_LIMITS).map_err(|error| error.to_string())?;
-            let found = Response::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("response-{}", response_name(&value));
+    message(
+        &name,
+        value,
+        RESPONSE_LIMITS,
+        Response::to_frame,
+        Response::from_frame,
+    )
 }
 
-pub(crate) fn one_frame(bytes: &[u8], limits: &frame::Limits) -> Result<Frame, FrameError> {
+fn one_frame(bytes: &[u8], limits: &frame::Limits) -> Result<Frame, FrameError> {
     let (frame, length) = frame::decode(bytes, limits)?;
     assert_eq!(length, bytes.len(), "a sample is one frame");
     Ok(frame.expect("a sample is of a known kind"))
@@ -185,15 +217,11 @@ fn request_name(request: &Request) -> &'static str {
         Request::Save => "save",
         Request::Snapshot { .. } => "snapshot",
         Request::Stats => "stats",
-        Request::AttachConsole {
-            which: ConsoleKind::Serial,
-        } => "attach-serial",
-        Request::AttachConsole {
-            which: ConsoleKind::Virtio,
-        } => "attach-virtio",
-        Request::AttachConsole {
-            which: ConsoleKind::Screen,
-        } => "attach-screen",
+        Request::AttachConsole { which } => match which {
+            ConsoleKind::Serial => "attach-serial",
+            ConsoleKind::Virtio => "attach-virtio",
+            ConsoleKind::Screen => "attach-screen",
+        },
         Request::PowerButton => "power-button",
         Request::Reset => "reset",
         Request::Stop => "stop",
@@ -260,6 +288,7 @@ fn response_name(response: &Response) -> &'static str {
 }
 
 pub(crate) fn requests() -> Vec<Request> {
+    let attach = |which| Request::AttachConsole { which };
     let mut requests = vec![
         Request::Create(guest_spec()),
         Request::Restore {
@@ -275,15 +304,9 @@ pub(crate) fn requests() -> Vec<Request> {
             dir: "/var/lib/godwit/snapshots/web-1".into(),
         },
         Request::Stats,
-        Request::AttachConsole {
-            which: ConsoleKind::Serial,
-        },
-        Request::AttachConsole {
-            which: ConsoleKind::Virtio,
-        },
-        Request::AttachConsole {
-            which: ConsoleKind::Screen,
-        },
+        attach(ConsoleKind::Serial),
+        attach(ConsoleKind::Virtio),
+        attach(ConsoleKind::Screen),
         Request::PowerButton,
         Request::Reset,
         Request::Stop,
@@ -494,11 +517,7 @@ pub(crate) fn guest_spec() -> GuestSpec {
         }],
         rng: true,
         console: Some(SerialSpec::Socket("/run/godwit/web-1.console".into())),
-        slots: Default::default(),
-        uuid: None,
-        fallback_firmware: None,
-        guest_agent: false,
-        hardware: Default::default(),
+        ..minimal_guest_spec()
     }
 }
 
@@ -550,38 +569,18 @@ fn stdio_guest_spec() -> GuestSpec {
     spec
 }
 
-fn firmware_guest_spec() -> GuestSpec {
+fn booting(kernel: Kernel) -> GuestSpec {
     let mut spec = minimal_guest_spec();
-    spec.boot.kernel = Kernel::Firmware("/usr/share/OVMF/OVMF_CODE_4M.fd".into());
-    spec
-}
-
-fn cloudhv_guest_spec() -> GuestSpec {
-    let mut spec = minimal_guest_spec();
-    spec.boot.kernel = Kernel::CloudHv("/srv/CLOUDHV.fd".into());
-    spec
-}
-
-fn bios_guest_spec() -> GuestSpec {
-    let mut spec = minimal_guest_spec();
-    spec.boot.kernel = Kernel::Bios("/usr/share/seabios/bios-256k.bin".into());
+    spec.boot.kernel = kernel;
     spec
 }
 
 pub(crate) fn memory_layout() -> MemoryLayout {
+    let range = |start, len| MemoryRange { start, len };
     MemoryLayout {
         size_bytes: 4 << 30,
         page_size: 4096,
-        ranges: vec![
-            MemoryRange {
-                start: 0,
-                len: 3 << 30,
-            },
-            MemoryRange {
-                start: 4 << 30,
-                len: 1 << 30,
-            },
-        ],
+        ranges: vec![range(0, 3 << 30), range(4 << 30, 1 << 30)],
     }
 }
 
@@ -594,6 +593,7 @@ fn snapshot_memory() -> SnapshotMemory {
 }
 
 pub(crate) fn vcpu() -> VcpuState {
+    let msr = |index, value| Msr { index, value };
     VcpuState {
         index: 3,
         mp_state: 0,
@@ -603,16 +603,7 @@ pub(crate) fn vcpu() -> VcpuState {
         xsave: counting(4096),
         debug_regs: counting_array(),
         lapic: counting_array(),
-        msrs: vec![
-            Msr {
-                index: 0x10,
-                value: 0x1234_5678_9abc,
-            },
-            Msr {
-                index: 0xc000_0080,
-                value: 0xd01,
-            },
-        ],
+        msrs: vec![msr(0x10, 0x1234_5678_9abc), msr(0xc000_0080, 0xd01)],
         events: counting_array(),
         tsc_khz: 2_400_000,
         cpuid: vec![CpuidEntry {

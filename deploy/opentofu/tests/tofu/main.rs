@@ -64,16 +64,11 @@ fn a_project_member_creates_changes_imports_and_destroys() {
     // A member may not migrate.
     site.fails(PLAN, "permission denied");
     site.configure("project = \"red\"", &resources);
-    assert!(
-        site.tofu(APPLY, 0)
-            .contains("0 added, 2 changed, 0 destroyed")
-    );
+    site.succeeds(APPLY, "0 added, 2 changed, 0 destroyed");
     let changed = web();
     assert_eq!(changed["id"], created["id"]);
-    assert_eq!(
-        (&changed["node"]["name"], &changed["vcpus"]),
-        (&json!("a"), &json!(2))
-    );
+    assert_eq!(changed["node"]["name"], "a");
+    assert_eq!(changed["vcpus"], 2);
     assert_eq!(site.godwit("volume show red/root")["size_bytes"], 4 << 20);
 
     site.godwit("vm set red/web --label tier=db --label extra=1");
@@ -81,11 +76,11 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         MEMBER,
         &resources.replace("node = \"a\"", "lifecycle { ignore_changes = [labels] }"),
     );
-    assert!(site.tofu(APPLY, 0).contains("1 changed"));
+    site.succeeds(APPLY, "1 changed");
     assert_eq!(web()["labels"]["tier"], "db");
     site.configure(MEMBER, &resources);
     site.godwit("vm rename red/web red/other");
-    assert!(site.tofu(APPLY, 0).contains(r#""tier" = "db" -> "web""#));
+    site.succeeds(APPLY, r#""tier" = "db" -> "web""#);
     assert_eq!(web()["labels"], created["labels"]);
 
     for (from, to, command, error) in [
@@ -129,16 +124,11 @@ fn a_project_member_creates_changes_imports_and_destroys() {
     // The cluster does not record a source, so an apply only stores it in the state, and uploads nothing.
     site.write("base.raw", &"y".repeat(1 << 20));
     site.configure(MEMBER, &resources);
-    assert!(
-        site.tofu(APPLY, 0)
-            .contains("0 added, 1 changed, 0 destroyed")
-    );
+    site.succeeds(APPLY, "0 added, 1 changed, 0 destroyed");
     site.tofu(PLAN, 0);
     let imported = site.godwit("image show red/base");
-    assert_eq!(
-        (&imported["id"], &imported["sha256"]),
-        (&image["id"], &image["sha256"])
-    );
+    assert_eq!(imported["id"], image["id"]);
+    assert_eq!(imported["sha256"], image["sha256"]);
 
     // A replacement is validated before anything is destroyed, and cannot rely on what another resource releases.
     let replace = "plan -replace=godwit_vm.web -replace=godwit_volume.seed";
@@ -159,9 +149,9 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         &format!("{APPLY} -replace=godwit_volume.other"),
         "seed cannot be changed",
     );
-    assert!(
-        site.tofu("plan -replace=godwit_volume.seed", 0)
-            .contains("2 to add, 0 to change, 2 to destroy")
+    site.succeeds(
+        "plan -replace=godwit_volume.seed",
+        "2 to add, 0 to change, 2 to destroy",
     );
     site.tofu(DESTROY, 0);
     for kind in ["vm", "volume", "image"] {
@@ -200,10 +190,7 @@ fn failures_and_namesakes_never_cost_data() {
     let data = site.godwit("volume show data")["id"].clone();
     let resources = resources.replace("running", "stopped");
     site.configure("", &resources);
-    assert!(
-        site.tofu(APPLY, 0)
-            .contains("1 added, 1 changed, 1 destroyed")
-    );
+    site.succeeds(APPLY, "1 added, 1 changed, 1 destroyed");
     assert_eq!(site.godwit("vm show db")["disks"][0]["volume"]["id"], data);
     site.fails(DESTROY, "protected against deletion");
 

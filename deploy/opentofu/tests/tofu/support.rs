@@ -151,6 +151,12 @@ impl Site {
     }
 
     #[track_caller]
+    pub(crate) fn succeeds(&self, line: &str, expected: &str) {
+        let output = self.tofu(line, 0);
+        assert!(output.contains(expected), "{output}");
+    }
+
+    #[track_caller]
     pub(crate) fn fails(&self, line: &str, expected: &str) -> String {
         let output = self.tofu(line, 1);
         assert!(output.contains(expected), "{output}");

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::super::connection::Connection;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{MAX_KEY_BYTES, Requester};
+use super::super::object_request::{Action, Update};
 use super::super::routes::images::CONTENT;
 use super::super::service::Api;
 use super::super::time_limit::TimeLimit;
@@ -117,6 +118,18 @@ impl Argument for Name {
     fn add_to(request: &mut Request, _: &mut Schemas) {
         request.errors.add(400, ErrorCode::RequestInvalid);
         request.errors.add(404, ErrorCode::NotFound);
+    }
+}
+
+impl Argument for Action {
+    fn add_to(request: &mut Request, schemas: &mut Schemas) {
+        <fn(Name, Requester, NoQuery, NoBody)>::takes(request, schemas);
+    }
+}
+
+impl<T: JsonSchema> Argument for Update<T> {
+    fn add_to(request: &mut Request, schemas: &mut Schemas) {
+        <fn(Name, Requester, NoQuery, Json<T>)>::takes(request, schemas);
     }
 }
 

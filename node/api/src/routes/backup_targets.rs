@@ -189,13 +189,7 @@ async fn create_target(
     if let Some(needed) =
         api.look(|state| requirement(state, &Command::Backup(BackupCommand::DeleteTarget(id))))
     {
-        let text = format!(
-            "{} requires feature level {} on every node",
-            needed.feature, needed.level
-        );
-        return Err(CodedError::new(FeatureLevel, text)
-            .with_fix("upgrade all nodes")
-            .into());
+        return Err(needed.error().with_fix("upgrade all nodes").into());
     }
     check_token(&api, request.session_token.as_deref())?;
     time.lift();
@@ -208,10 +202,7 @@ async fn create_target(
             expected: None,
         })))
     };
-    let applied = api.commit(&asked, 0, put).await?;
-    Ok(api
-        .written_object::<BackupTarget>(StatusCode::CREATED, applied)
-        .await)
+    api.create_object::<BackupTarget>(&asked, put).await
 }
 
 /// An older node would drop the token, and all of its backups would fail.
@@ -274,10 +265,7 @@ async fn set_credentials(
             expected: state.has_level_4().then_some(current.meta.revision),
         })))
     };
-    let applied = api.commit(&asked, 0, put).await?;
-    Ok(api
-        .written_object::<BackupTarget>(StatusCode::OK, applied)
-        .await)
+    api.change_object::<BackupTarget>(&asked, put).await
 }
 
 async fn create_schedule(
@@ -336,13 +324,8 @@ async fn create_schedule(
     };
     let applied = api.commit(&requester.request(&request), 0, put).await?;
     let warn = |state: &Scoped<'_>, schedule: &BackupSchedule| {
-        Vec::from_iter(
-            state
-                .scheduled_guests(&schedule.plan)
-                .next()
-                .is_none()
-                .then(|| "the schedule selects no VMs yet".into()),
-        )
+        let is_empty = state.scheduled_guests(&schedule.plan).next().is_none();
+        Vec::from_iter(is_empty.then(|| "the schedule selects no VMs yet".into()))
     };
     Ok(api
         .written_object_with(StatusCode::CREATED, applied, warn)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use data_encoding::BASE64;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
@@ -28,6 +29,7 @@ use serde::Deserialize;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
+use super::super::object_request::Update;
 use super::super::openapi::{About, Routes, answers};
 use super::super::response::json;
 use super::super::service::{Api, Decision};
@@ -149,19 +151,12 @@ async fn open(api: &Api, time: &TimeLimit, name: &str) -> Result<TargetId, Coded
 
 async fn create(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<CreateBackup>,
+    Update(name, asked, request): Update<CreateBackup>,
 ) -> Result<Response, ApiError> {
-    queue(&api, &requester.request(&request), |state| {
-        let (guest, target) = (
-            find::guest(state, &name)?.id,
-            state.resolve::<BackupTarget>(&request.target)?.id,
-        );
+    queue(&api, &asked, |state| {
         Ok(Task::Backup {
-            guest,
-            target,
+            guest: find::guest(state, &name)?.id,
+            target: state.resolve::<BackupTarget>(&request.target)?.id,
             schedule: None,
             full: request.full,
         })
@@ -208,16 +203,13 @@ async fn forget(
 
 async fn verify(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<VerifyBackups>,
+    Update(name, asked, request): Update<VerifyBackups>,
 ) -> Result<Response, ApiError> {
     request.backup.as_deref().map(parse).transpose()?;
     // The VM need not exist any more.
     let vm = request.vm.as_deref().map(|vm| api.access.new_name(vm));
     let vm = vm.transpose()?;
-    queue(&api, &requester.request(&request), |state| {
+    queue(&api, &asked, |state| {
         Ok(Task::Verify {
             target: state.resolve::<BackupTarget>(&name)?.id,
             vm: vm.clone(),
@@ -348,10 +340,7 @@ async fn files(
 async fn boot_test(
     api: Api,
     time: TimeLimit,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<BootBackup>,
+    Update(name, asked, request): Update<BootBackup>,
 ) -> Result<Response, ApiError> {
     let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
     // What a repository says is only a claim.
@@ -367,7 +356,7 @@ async fn boot_test(
         ..RestoreBackup::default()
     };
     let rooms = measure_pools(&api).await;
-    queue(&api, &requester.request(&request), |state| {
+    queue(&api, &asked, |state| {
         let Plan { new, disks, .. } = plan(state, &definition, &restore, id, Vec::new())?;
         Ok(Task::BootTest(Box::new(BootTest {
             target,
@@ -386,26 +375,16 @@ async fn boot_test(
 async fn restore(
     api: Api,
     time: TimeLimit,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<RestoreBackup>,
+    Update(name, asked, request): Update<RestoreBackup>,
 ) -> Result<Response, ApiError> {
     let (target, mut definition) = describe(&api, &time, &name, &request.backup).await?;
     let files = replace_forbidden_files(&api, &mut definition.guest).await?;
-    let (job, id) = (
-        JobId::from_bytes(random::id()?),
-        GuestId::from_bytes(random::id()?),
-    );
+    let job = JobId::from_bytes(random::id()?);
+    let id = GuestId::from_bytes(random::id()?);
     let rooms = measure_pools(&api).await;
     let decide = |state: &Scoped<'_>| {
-        plan(
-            state,
-            &definition,
-            &request,
-            id,
-            Vec::from_iter(files.clone()),
-        )
+        let warnings = Vec::from_iter(files.clone());
+        plan(state, &definition, &request, id, warnings)
     };
     // Below feature level 4 the job cannot carry the warnings, so the response does.
     let early = api.look(|state| (!state.has_level_4()).then(|| decide(state).ok()).flatten());
@@ -423,12 +402,10 @@ async fn restore(
             disks,
             details: state.has_level_4().then(|| Box::new(details)),
         };
-        Ok(Decision::again(Command::Backup(BackupCommand::CreateJob(
-            job,
-            Box::new(task),
-        ))))
+        let create = BackupCommand::CreateJob(job, Box::new(task));
+        Ok(Decision::again(Command::Backup(create)))
     };
-    let applied = api.commit(&requester.request(&request), 0, create).await?;
+    let applied = api.commit(&asked, 0, create).await?;
     let response = api
         .written_object::<Job>(StatusCode::ACCEPTED, applied)
         .await;
@@ -548,15 +525,8 @@ async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
     let chunks = chunks
         .map_err(|error| failed(&error))?
         .map_err(|error| failed(&error))?;
-    Ok(json(
-        StatusCode::OK,
-        &ClusterDump {
-            chunks: chunks
-                .iter()
-                .map(|chunk| data_encoding::BASE64.encode(chunk))
-                .collect(),
-        },
-    ))
+    let chunks = chunks.iter().map(|chunk| BASE64.encode(chunk)).collect();
+    Ok(json(StatusCode::OK, &ClusterDump { chunks }))
 }
 
 #[cfg(test)]

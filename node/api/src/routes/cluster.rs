@@ -8,9 +8,7 @@ use godwit_proto::api::{
     ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Replication,
     SlowLink, Survival, Time, Unconfirmed, Voter,
 };
-use godwit_proto::cluster::{
-    Applied, ClusterCommand, Command, Guest, Migration, ObjectRef, Volume,
-};
+use godwit_proto::cluster::{ClusterCommand, Command, Guest, Migration, ObjectRef, Volume};
 use godwit_proto::id::{NodeId, Revision};
 
 use super::super::error::ApiError;
@@ -188,10 +186,11 @@ pub(in super::super) async fn configure(
         let settings = state.settings();
         let configure = ClusterCommand::Configure {
             settings: request.over(settings),
-            expected: match request.revision {
-                Some(revision) => Some(Revision::new(revision)),
-                None => Some(settings.meta.revision),
-            },
+            expected: Some(
+                request
+                    .revision
+                    .map_or(settings.meta.revision, Revision::new),
+            ),
         };
         Ok(Decision {
             command: Command::Cluster(configure),
@@ -241,12 +240,8 @@ pub(in super::super) async fn raise_baseline(
         )))
     };
     let applied = api.commit(&requester.request(&()), 0, raise).await?;
-    Ok(written(&api, applied).await)
-}
-
-async fn written(api: &Api, applied: Applied) -> Response {
     let view = |state: &Scoped<'_>| Some(view::settings(state));
-    api.written(StatusCode::OK, applied, view).await
+    Ok(api.written(StatusCode::OK, applied, view).await)
 }
 
 fn volumes_with(

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::feature_level::Requirement;
 use godwit_control_plane::state::VmAction;
 use godwit_proto::api::{self, RenameGuest, SerialLog};
 use godwit_proto::cluster::{
@@ -16,9 +17,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
+use super::super::extract::{Name, NoBody, NoQuery, Query};
 use super::super::find;
-use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::idempotency::ChangeRequest;
+use super::super::object_request::{Action, Update};
 use super::super::openapi::{Routes, answers, changes};
 use super::super::response::json;
 use super::super::service::{Api, Decision};
@@ -110,51 +112,26 @@ async fn commit(
     name: &str,
     wanted: GuestControl,
 ) -> Result<Response, ApiError> {
-    let applied = api.commit(asked, 0, |state| {
-        Ok(control(find::guest(state, name)?, wanted.clone()))
-    });
-    let applied = applied.await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+    let decide = |state: &Scoped<'_>| Ok(control(find::guest(state, name)?, wanted.clone()));
+    api.change_object::<Guest>(asked, decide).await
 }
 
-async fn reboot(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    commit(&api, &requester.request(&()), &name, GuestControl::Reboot).await
+async fn reboot(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    commit(&api, &asked, &name, GuestControl::Reboot).await
 }
 
-async fn pause(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    commit(&api, &requester.request(&()), &name, GuestControl::Pause).await
+async fn pause(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    commit(&api, &asked, &name, GuestControl::Pause).await
 }
 
-async fn resume(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    commit(&api, &requester.request(&()), &name, GuestControl::Resume).await
+async fn resume(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    commit(&api, &asked, &name, GuestControl::Resume).await
 }
 
 async fn rename(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<RenameGuest>,
+    Update(name, asked, request): Update<RenameGuest>,
 ) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
     let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         let renamed = state
@@ -162,8 +139,7 @@ async fn rename(
             .new_name_beside(&guest.meta.name, &request.name)?;
         Ok(control(guest, GuestControl::Rename(renamed)))
     };
-    let applied = api.commit(&asked, 0, decide).await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+    api.change_object::<Guest>(&asked, decide).await
 }
 
 async fn reset(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
@@ -218,9 +194,8 @@ async fn serial_log(
 fn check_on_node(state: &Scoped<'_>, guest: &Guest, action: &str) -> Result<(), CodedError> {
     let level = cluster::FeatureLevel::COMMITTED;
     if state.feature_level() < level {
-        let text = format!("{action} requires feature level {level} on every node");
-        return Err(CodedError::new(FeatureLevel, text)
-            .with_fix("upgrade and start all nodes (`godwit doctor` lists them), then try again"));
+        let feature = action.to_owned().into();
+        return Err(Requirement { level, feature }.error());
     }
     if guest.ownership.hosts().next().is_none() {
         let name = &guest.meta.name;

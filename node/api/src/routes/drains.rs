@@ -20,6 +20,7 @@ use super::super::collection::Collection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
+use super::super::object_request::Update;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, space, view};
 use super::migrations::{check_terms, dropped_terms, supported_terms};
@@ -221,18 +222,13 @@ async fn change_operation(
         }
         Ok(Decision::again(Command::Cluster(change(operation.id))))
     };
-    let applied = api.commit(&requester.request(&verb), 0, decide).await?;
-    Ok(api
-        .written_object::<Operation>(StatusCode::OK, applied)
-        .await)
+    let asked = requester.request(&verb);
+    api.change_object::<Operation>(&asked, decide).await
 }
 
 pub(in super::super) async fn restore(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<StartRestore>,
+    Update(name, asked, request): Update<StartRestore>,
 ) -> Result<Response, ApiError> {
     check_terms(&request.terms)?;
     let decide = |state: &Scoped<'_>| {
@@ -250,7 +246,7 @@ pub(in super::super) async fn restore(
         });
         Ok(Decision::again(uncordon))
     };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
+    let applied = api.commit(&asked, 0, decide).await?;
     let space = space::measure(&api, |state| needs_space(state)).await;
     let view = |state: &Scoped<'_>| match applied.object {
         ObjectRef::Node(id) => returning(state, &space, id),

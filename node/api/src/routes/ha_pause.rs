@@ -41,12 +41,8 @@ async fn pause(
     _: NoQuery,
     Json(body): Json<PauseHa>,
 ) -> Result<Response, ApiError> {
-    commit(
-        &api,
-        &requester.request(&body),
-        HealthCommand::PauseHa(body.seconds),
-    )
-    .await
+    let pause = HealthCommand::PauseHa(body.seconds);
+    commit(&api, &requester.request(&body), pause).await
 }
 
 async fn resume(
@@ -55,12 +51,8 @@ async fn resume(
     _: NoQuery,
     Json(body): Json<ResumeHa>,
 ) -> Result<Response, ApiError> {
-    commit(
-        &api,
-        &requester.request(&body),
-        HealthCommand::ResumeHa { force: body.force },
-    )
-    .await
+    let resume = HealthCommand::ResumeHa { force: body.force };
+    commit(&api, &requester.request(&body), resume).await
 }
 
 async fn commit(
@@ -70,10 +62,8 @@ async fn commit(
 ) -> Result<Response, ApiError> {
     let decide = |_: &Scoped<'_>| Ok(Decision::once(Command::Health(command.clone())));
     let applied = api.commit(request, 0, decide).await?;
-    let view = |state: &Scoped<'_>| Some((status(state), Vec::new()));
-    Ok(api
-        .written_with_warnings(StatusCode::OK, applied, view)
-        .await)
+    let view = |state: &Scoped<'_>| Some(status(state));
+    Ok(api.written(StatusCode::OK, applied, view).await)
 }
 
 fn status(state: &Scoped<'_>) -> HaStatus {

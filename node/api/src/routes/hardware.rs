@@ -1,6 +1,5 @@
 //! Adds, changes and removes the disks and NICs of a running or stopped VM.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{self, Disk, NewDisk, NewNetworkCard, RemoveDevice, SetNic};
 use godwit_proto::cluster::{self, Guest, Volume, VolumeAttachment};
@@ -16,8 +15,9 @@ use serde::Deserialize;
 
 use super::super::edit::{Edit, has_device};
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
+use super::super::extract::{Json, Name, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::object_request::{Action, Update};
 use super::super::openapi::{Routes, changes};
 use super::super::service::{Api, Decision, ForceQuery};
 use super::super::{new_hardware, nics, view};
@@ -98,24 +98,19 @@ async fn commit(
     force: ForceQuery,
     decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
-    let applied = api.commit(asked, 0, |state| {
+    api.change_object::<Guest>(asked, |state| {
         let Decision { command, again } = decide(state)?;
         let command = force.apply(command);
         Ok(Decision { command, again })
-    });
-    let applied = applied.await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+    })
+    .await
 }
 
 async fn set_nic(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetNic>,
+    Update(name, asked, request): Update<SetNic>,
 ) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
-    commit(&api, &asked, ForceQuery::default(), |state| {
+    api.change_object::<Guest>(&asked, |state| {
         let mut edit = Edit::of(state, &name)?;
         nics::change(state, &mut edit.wanted.networks, &request)?;
         edit.decide(request.revision)
@@ -170,19 +165,10 @@ async fn add_disk(
 
 /// A connection of the new device `id` for which the guest has a driver. One that boots from NVMe may have none for virtio.
 fn like_boot_disk(edit: &Edit<'_>, id: &str) -> Option<Connection> {
-    let kind = edit
-        .wanted
-        .device_set()
-        .implied()
-        .ok()?
-        .disk_or_nic(id)?
-        .kind;
-    let connection = edit
-        .guest
-        .template
-        .devices()
-        .ok()?
-        .connection(&boot_disk(edit.guest)?.id);
+    let wanted = edit.wanted.device_set().implied().ok()?;
+    let kind = wanted.disk_or_nic(id)?.kind;
+    let present = edit.guest.template.devices().ok()?;
+    let connection = present.connection(&boot_disk(edit.guest)?.id);
     match kind {
         DeviceKind::Cdrom if connection.bus == DiskBus::Nvme && edit.wanted.hardware.pc.is_pc() => {
             Some(Connection::on(DiskBus::Sata))
@@ -217,7 +203,7 @@ async fn remove_device(
     Json(request): Json<RemoveDevice>,
 ) -> Result<Response, ApiError> {
     let asked = requester.request(&request);
-    commit(&api, &asked, ForceQuery::default(), |state| {
+    api.change_object::<Guest>(&asked, |state| {
         let mut edit = Edit::of(state, &name)?;
         check_removable(edit.guest, &request.id, query.force)?;
         // If the removal is pending already, this asks the guest again.
@@ -255,15 +241,8 @@ fn boot_disk(guest: &Guest) -> Option<&VolumeAttachment> {
     disks.find(|disk| !view::is_cdrom(disk) && DiskSpec::device_state(&disk.id).is_none())
 }
 
-async fn eject(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&());
-    commit(&api, &asked, ForceQuery::default(), |state| {
+async fn eject(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    api.change_object::<Guest>(&asked, |state| {
         let mut edit = Edit::of(state, &name)?;
         if !edit.guest.template.volumes.iter().any(view::is_cdrom) {
             let text = format!("VM {} has no CD-ROM", edit.guest.meta.name);
@@ -279,14 +258,7 @@ async fn eject(
     .await
 }
 
-async fn cancel(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&());
+async fn cancel(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
     // What the VM has already needs no capacity that it does not have.
     commit(&api, &asked, ForceQuery { force: true }, |state| {
         let mut edit = Edit::of(state, &name)?;

@@ -42,11 +42,8 @@ async fn of_node(
     let (revision, node) = api
         .read(query, |state| Ok(find::node(state, &name)?.id))
         .await?;
-    Ok(shown(
-        query,
-        revision,
-        collect(&api, [node].into(), None).await,
-    ))
+    let history = collect(&api, [node].into(), None).await;
+    Ok(shown(query, revision, history))
 }
 
 async fn of_guest(
@@ -67,11 +64,8 @@ async fn of_guest(
         ))
     };
     let (revision, (guest, nodes)) = api.read(query, find).await?;
-    Ok(shown(
-        query,
-        revision,
-        collect(&api, nodes, Some(guest)).await,
-    ))
+    let history = collect(&api, nodes, Some(guest)).await;
+    Ok(shown(query, revision, history))
 }
 
 async fn collect(api: &Api, nodes: BTreeSet<NodeId>, guest: Option<GuestId>) -> History {

@@ -14,8 +14,9 @@ use crate::access::Scoped;
 use crate::collection::{Collection, Deletable};
 use crate::connection::Connection;
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoBody, NoQuery};
+use crate::extract::{Json, NoQuery};
 use crate::idempotency::{ChangeRequest, Requester};
+use crate::object_request::{Action, Update};
 use crate::openapi::{Routes, answers, changes, creates};
 use crate::response::json;
 use crate::service::{Api, Decision, now};
@@ -180,25 +181,16 @@ async fn create(
 
 async fn set_roles(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetRoles>,
+    Update(name, asked, request): Update<SetRoles>,
 ) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&request), &name, |id| {
+    change(&api, &asked, &name, |id| {
         AccessCommand::SetGrants(id, request.roles.clone())
     })
     .await
 }
 
-async fn revoke(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&()), &name, AccessCommand::Revoke).await
+async fn revoke(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &asked, &name, AccessCommand::Revoke).await
 }
 
 async fn change(
@@ -208,12 +200,8 @@ async fn change(
     command: impl Fn(IdentityId) -> AccessCommand + Sync,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
-        Ok(Decision::again(Command::Access(command(
-            Identity::find(state, name)?.id,
-        ))))
+        let command = command(Identity::find(state, name)?.id);
+        Ok(Decision::again(Command::Access(command)))
     };
-    let applied = api.commit(asked, 0, decide).await?;
-    Ok(api
-        .written_object::<Identity>(StatusCode::OK, applied)
-        .await)
+    api.change_object::<Identity>(asked, decide).await
 }

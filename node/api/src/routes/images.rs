@@ -102,16 +102,9 @@ async fn import(
 ) -> Result<Response, ApiError> {
     let imported = async {
         import.name = api.access.new_name(&import.name)?;
-        take(
-            &api,
-            &connection,
-            &time,
-            &requester,
-            &import,
-            &headers,
-            &mut body,
-        )
-        .await
+        check(&import, &headers, &body)?;
+        let asked = requester.request(&import);
+        take(&api, &connection, &time, &asked, &import, &mut body).await
     };
     let imported = imported.await;
     if imported.is_err() {
@@ -128,14 +121,11 @@ async fn take(
     api: &Api,
     connection: &Connection,
     time: &TimeLimit,
-    requester: &Requester,
+    asked: &ChangeRequest,
     import: &Import,
-    headers: &HeaderMap,
     body: &mut Body,
 ) -> Result<Response, ApiError> {
     let size = import.size_bytes;
-    check(import, headers, body)?;
-    let asked = requester.request(import);
     if let Some(applied) = api.look(|state| asked.done(0, state))? {
         return Ok(written(api, applied, Vec::new()).await);
     }
@@ -164,7 +154,7 @@ async fn take(
         },
     };
     let mut warnings = Vec::from_iter(warning);
-    let applied = create(api, &asked, id, &import.name, &stored, &mut warnings).await?;
+    let applied = create(api, asked, id, &import.name, &stored, &mut warnings).await?;
     Ok(written(api, applied, warnings).await)
 }
 

@@ -10,8 +10,9 @@ use godwit_system::random;
 
 use super::super::collection::Collection;
 use super::super::error::ApiError;
-use super::super::extract::{Name, NoBody, NoQuery, Query};
-use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::extract::{Name, Query};
+use super::super::idempotency::ChangeRequest;
+use super::super::object_request::Action;
 use super::super::openapi::{About, Routes, changes, commits, shows};
 use super::super::service::{Api, Decision, ReadQuery, shown};
 use super::super::view::{named_guest, named_node};
@@ -94,10 +95,8 @@ pub(super) async fn queue(
 ) -> Result<Response, ApiError> {
     let id = JobId::from_bytes(random::id()?);
     let create = |state: &Scoped<'_>| {
-        Ok(Decision::again(Command::Backup(BackupCommand::CreateJob(
-            id,
-            Box::new(decide(state)?),
-        ))))
+        let create = BackupCommand::CreateJob(id, Box::new(decide(state)?));
+        Ok(Decision::again(Command::Backup(create)))
     };
     let applied = api.commit(asked, 0, create).await?;
     Ok(api
@@ -122,18 +121,10 @@ async fn show(
     Ok(shown(query, revision, job))
 }
 
-async fn cancel(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
+async fn cancel(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
-        Ok(Decision::again(Command::Backup(BackupCommand::CancelJob(
-            state.resolve::<Job>(&name)?.id,
-        ))))
+        let cancel = BackupCommand::CancelJob(state.resolve::<Job>(&name)?.id);
+        Ok(Decision::again(Command::Backup(cancel)))
     };
-    let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(api.written_object::<Job>(StatusCode::OK, applied).await)
+    api.change_object::<Job>(&asked, decide).await
 }

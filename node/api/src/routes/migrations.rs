@@ -289,11 +289,7 @@ pub(in super::super) async fn receipt(
             }
         })
     })?;
-    // The receipt comes from another node, so it is checked.
-    match serde_json::from_str::<IgnoredAny>(&receipt) {
-        Ok(IgnoredAny) => Ok(raw_json(StatusCode::OK, receipt)),
-        Err(_) => Err(not_json("report").into()),
-    }
+    pass_on(receipt, "report")
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -317,10 +313,13 @@ pub(in super::super) async fn forecast(
         Ok::<_, CodedError>((guest.id, target))
     })?;
     let forecast = api.cluster.forecast(guest, target).await?;
-    match serde_json::from_str::<IgnoredAny>(&forecast) {
-        Ok(IgnoredAny) => Ok(raw_json(StatusCode::OK, forecast)),
-        Err(_) => Err(not_json("forecast").into()),
-    }
+    pass_on(forecast, "forecast")
+}
+
+/// The text comes from another node, so it is checked.
+fn pass_on(text: String, what: &str) -> Result<Response, ApiError> {
+    serde_json::from_str::<IgnoredAny>(&text).map_err(|_| not_json(what))?;
+    Ok(raw_json(StatusCode::OK, text))
 }
 
 fn not_json(what: &str) -> CodedError {

@@ -1,21 +1,20 @@
 //! Nodes: show, cordon, uncordon, label, remove.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::rebalance::ROLL_LABEL;
 use godwit_proto::api::{self, Cordon, ReplaceLabels, labels};
 use godwit_proto::cluster::{
     Command, CordonCause, Node, NodeCommand, ObjectRef, OwnCordon, released_text,
 };
-use godwit_proto::codes::CodedError;
 use godwit_proto::id::Revision;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::super::collection::Collection;
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
-use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::extract::{Json, Name, NoBody, Query};
+use super::super::idempotency::Requester;
+use super::super::object_request::{Action, Update};
 use super::super::service::{Api, Decision, ReadQuery, shown};
 use super::super::{find, view};
 use crate::access::Scoped;
@@ -81,7 +80,7 @@ pub(in super::super) async fn cordon(
     Query(query): Query<CordonQuery>,
     Json(request): Json<Cordon>,
 ) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&request), |state| {
+    api.change_object::<Node>(&requester.request(&request), |state| {
         let node = find::node(state, &name)?.id;
         let cordon = match (query.host_shutdown, state.has_level_4()) {
             (false, _) => NodeCommand::Cordon {
@@ -106,12 +105,9 @@ pub(in super::super) async fn cordon(
 
 pub(in super::super) async fn uncordon(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
+    Action(name, asked): Action,
 ) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&()), |state| {
+    api.change_object::<Node>(&asked, |state| {
         let uncordon = NodeCommand::Uncordon {
             node: find::node(state, &name)?.id,
             plan: None,
@@ -137,7 +133,7 @@ pub(in super::super) async fn remove(
     requester: Requester,
     _: NoBody,
 ) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&query.force), |state| {
+    api.change_object::<Node>(&requester.request(&query.force), |state| {
         let node = find::node_or_admitted(state, &name)?;
         Ok(Decision::again(state.removal(node, query.force)))
     })
@@ -146,12 +142,9 @@ pub(in super::super) async fn remove(
 
 pub(in super::super) async fn replace_labels(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<ReplaceLabels>,
+    Update(name, asked, request): Update<ReplaceLabels>,
 ) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&request), |state| {
+    api.change_object::<Node>(&asked, |state| {
         let node = find::node(state, &name)?;
         let mut wanted = request.labels.clone();
         if let Some(shown) = state.roll_label(node.id) {
@@ -172,13 +165,4 @@ pub(in super::super) async fn replace_labels(
         Ok(Decision::once(Command::Node(command)))
     })
     .await
-}
-
-async fn change(
-    api: &Api,
-    asked: &ChangeRequest,
-    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
-) -> Result<Response, ApiError> {
-    let applied = api.commit(asked, 0, decide).await?;
-    Ok(api.written_object::<Node>(StatusCode::OK, applied).await)
 }

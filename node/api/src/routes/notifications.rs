@@ -74,12 +74,8 @@ async fn create(
     let endpoint = api.cluster.seal_receiver(&request)?;
     let id = ReceiverId::from_bytes(random::id()?);
     let command = Command::Notify(NotifyCommand::Create(id, request.name, endpoint));
-    let applied = api
-        .commit(&asked, 0, |_| Ok(Decision::again(command.clone())))
-        .await?;
-    Ok(api
-        .written_object::<Receiver>(StatusCode::CREATED, applied)
-        .await)
+    let decide = |_: &Scoped<'_>| Ok(Decision::again(command.clone()));
+    api.create_object::<Receiver>(&asked, decide).await
 }
 
 async fn test(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {

@@ -16,9 +16,9 @@ use serde::Deserialize;
 use crate::access::Scoped;
 use crate::collection::Collection;
 use crate::error::ApiError;
-use crate::extract::{Name, NoBody, NoQuery, Query};
-use crate::idempotency::Requester;
+use crate::extract::{Name, Query};
 use crate::list::ListQuery;
+use crate::object_request::Action;
 use crate::openapi::{Routes, commits, lists, shows};
 use crate::service::{Api, Decision, ReadQuery, shown};
 
@@ -150,13 +150,7 @@ async fn show(
     Ok(shown(query, revision, record))
 }
 
-async fn cancel(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
+async fn cancel(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
     api.refresh(false).await?;
     let (id, found) = api.look(|state| {
         find_running(state, &name).map(|record| (record.id, cancellation(state, record)))
@@ -175,7 +169,7 @@ async fn cancel(
                 )
                 .with_fix("try again")),
             };
-        let applied = api.commit(&requester.request(&()), 0, decide).await?;
+        let applied = api.commit(&asked, 0, decide).await?;
         applied.revision
     };
     let object = ObjectRef::OperationRecord(id);

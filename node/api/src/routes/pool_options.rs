@@ -1,6 +1,5 @@
 //! The options of local pools: the size of a file-backed pool, and direct I/O.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::check_pool_size;
 use godwit_proto::api::{self, CreatePoolWithOptions, PoolKind, SetPool};
@@ -9,8 +8,7 @@ use godwit_proto::codes::ErrorCode::FeatureLevel;
 use godwit_proto::id::PoolId;
 
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoQuery};
-use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, changes};
 use crate::service::{Api, Decision};
 
@@ -62,20 +60,15 @@ pub(super) fn creation(
 
 async fn set_options(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetPool>,
+    Update(name, asked, request): Update<SetPool>,
 ) -> Result<Response, ApiError> {
-    let change = requester.request(&request);
-    let applied = api.commit(&change, 0, |state| {
+    api.change_object::<Pool>(&asked, |state| {
         let set = PoolChange::Set {
             size_bytes: request.size_bytes,
             direct_io: request.direct_io,
         };
         let command = ResourceCommand::ChangePool(state.resolve::<Pool>(&name)?.id, Box::new(set));
         Ok(Decision::again(Command::Resource(command)))
-    });
-    let applied = applied.await?;
-    Ok(api.written_object::<Pool>(StatusCode::OK, applied).await)
+    })
+    .await
 }

@@ -12,8 +12,9 @@ use godwit_system::random;
 use crate::access::Scoped;
 use crate::collection::{Collection, Deletable};
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoQuery};
+use crate::extract::{Json, NoQuery};
 use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, changes, creates};
 use crate::service::{Api, Decision};
 
@@ -93,30 +94,20 @@ async fn create(
         name: request.name.clone(),
         quota: request.quota,
     });
-    let applied = api
-        .commit(&requester.request(&request), 0, |_| {
-            Ok(Decision::again(command.clone()))
-        })
-        .await?;
-    Ok(api
-        .written_object::<Project>(StatusCode::CREATED, applied)
-        .await)
+    let asked = requester.request(&request);
+    let decide = |_: &Scoped<'_>| Ok(Decision::again(command.clone()));
+    api.create_object::<Project>(&asked, decide).await
 }
 
 async fn set_quota(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(quota): Json<Quota>,
+    Update(name, asked, quota): Update<Quota>,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
-        Ok(Decision::again(Command::Access(AccessCommand::SetQuota(
-            Project::find(state, &name)?.id,
-            quota,
-        ))))
+        let set = AccessCommand::SetQuota(Project::find(state, &name)?.id, quota);
+        Ok(Decision::again(Command::Access(set)))
     };
-    let applied = api.commit(&requester.request(&quota), 0, decide).await?;
+    let applied = api.commit(&asked, 0, decide).await?;
     let warn = |state: &Scoped<'_>, project: &Project| {
         let used = state.used_by(&project.meta.name);
         let limits = [

@@ -55,12 +55,12 @@ async fn update_pool(
     _: NoQuery,
     Json(access): Json<CephAccess>,
 ) -> Result<Response, ApiError> {
-    let change = requester.request(&access);
+    let asked = requester.request(&access);
     api.refresh(false).await?;
     let Pool { id, rbd, .. } = api.look(|state| state.resolve::<Pool>(&name).cloned())?;
     let rbd = rbd.ok_or_else(|| ApiError::invalid(format!("pool {name} is not an RBD pool")))?;
     let update = |rbd| ResourceCommand::UpdateRbdPool { id, rbd };
-    commit_access(&api, &change, rbd.pool, access, StatusCode::OK, update).await
+    commit_access(&api, &asked, rbd.pool, access, StatusCode::OK, update).await
 }
 
 /// Commits `command` once Ceph has accepted `access` and this node has stored the key.

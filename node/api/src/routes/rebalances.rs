@@ -1,6 +1,5 @@
 //! Rebalances: plan, start, pause, resume, abort.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::rebalance::{Proposal, Request, make_room};
 use godwit_control_plane::state::not_found;
@@ -16,8 +15,9 @@ use serde::Deserialize;
 
 use super::super::collection::Collection;
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
-use super::super::idempotency::Requester;
+use super::super::extract::{Json, NoQuery, Query};
+use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::object_request::Action;
 use super::super::openapi::{Routes, changes, creates, shows};
 use super::super::rebalancer::Figures;
 use super::super::service::{Api, Decision, ReadQuery, now, shown};
@@ -191,55 +191,31 @@ async fn start(
             },
         )))
     };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(api
-        .written_object::<Rebalance>(StatusCode::CREATED, applied)
-        .await)
+    let asked = requester.request(&request);
+    api.create_object::<Rebalance>(&asked, decide).await
 }
 
-async fn pause(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &name, &requester, RebalanceCommand::Pause).await
+async fn pause(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &name, &asked, RebalanceCommand::Pause).await
 }
 
-async fn resume(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &name, &requester, RebalanceCommand::Resume).await
+async fn resume(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &name, &asked, RebalanceCommand::Resume).await
 }
 
-async fn abort(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &name, &requester, RebalanceCommand::Abort).await
+async fn abort(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &name, &asked, RebalanceCommand::Abort).await
 }
 
 async fn change(
     api: &Api,
     name: &str,
-    requester: &Requester,
+    asked: &ChangeRequest,
     command: fn(RebalanceId) -> RebalanceCommand,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
-        Ok(Decision::once(Command::Rebalance(command(
-            state.resolve::<Rebalance>(name)?.id,
-        ))))
+        let id = state.resolve::<Rebalance>(name)?.id;
+        Ok(Decision::once(Command::Rebalance(command(id))))
     };
-    let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(api
-        .written_object::<Rebalance>(StatusCode::OK, applied)
-        .await)
+    api.change_object::<Rebalance>(asked, decide).await
 }

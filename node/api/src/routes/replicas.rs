@@ -18,8 +18,8 @@ use godwit_proto::codes::ErrorCode::{
 use godwit_proto::id::VolumeId;
 
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery};
-use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::idempotency::ChangeRequest;
+use super::super::object_request::{Action, Update};
 use super::super::openapi::{Routes, changes};
 use super::super::replica_space::{self, Need};
 use super::super::service::{Api, Decision, now};
@@ -92,16 +92,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn set(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetReplicas>,
+    Update(name, asked, request): Update<SetReplicas>,
 ) -> Result<Response, ApiError> {
     check_space(&api, false, |state| {
         Need::to_grow(state, state.resolve(&name)?, request.replicas)
     })
     .await?;
-    change(&api, &requester.request(&request), &name, |_, _| {
+    change(&api, &asked, &name, |_, _| {
         Ok(ReplicaChange::SetWanted(request.replicas))
     })
     .await
@@ -109,56 +106,31 @@ async fn set(
 
 async fn move_to_pool(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<MoveVolume>,
+    Update(name, asked, request): Update<MoveVolume>,
 ) -> Result<Response, ApiError> {
     let pool = |state: &Scoped<'_>| state.resolve::<Pool>(&request.pool).map(|pool| pool.id);
     check_space(&api, false, |state| {
         Ok(Need::to_move(state.resolve(&name)?, pool(state)?))
     })
     .await?;
-    change(&api, &requester.request(&request), &name, |state, _| {
+    change(&api, &asked, &name, |state, _| {
         Ok(ReplicaChange::MovePool(pool(state)?))
     })
     .await
 }
 
-async fn scrub(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&()), &name, |_, _| {
-        Ok(ReplicaChange::Scrub)
-    })
-    .await
+async fn scrub(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &asked, &name, |_, _| Ok(ReplicaChange::Scrub)).await
 }
 
-async fn clear_damage(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &requester.request(&()), &name, |_, _| {
-        Ok(ReplicaChange::ClearDamage)
-    })
-    .await
+async fn clear_damage(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &asked, &name, |_, _| Ok(ReplicaChange::ClearDamage)).await
 }
 
 async fn discard(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<DiscardReplica>,
+    Update(name, asked, request): Update<DiscardReplica>,
 ) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
     let chosen = AtomicU64::new(0);
     let applied = api.commit(&asked, 0, |state| {
         let volume = state.resolve::<Volume>(&name)?;
@@ -201,30 +173,22 @@ async fn discard(
 
 async fn recover(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<RecoverVolume>,
+    Update(name, asked, request): Update<RecoverVolume>,
 ) -> Result<Response, ApiError> {
-    change(
-        &api,
-        &requester.request(&request),
-        &name,
-        |state, volume| {
-            let best = |replica: &VolumeReplica| {
-                (
-                    replica.sync != SyncState::New,
-                    replica.problem.is_none(),
-                    replica.since,
-                )
-            };
-            let replica = replica_on(state, volume, &request.node, best)?;
-            match request.force {
-                true => Ok(ReplicaChange::Recover(replica.id)),
-                false => Err(recovery_preview(state, volume, replica)),
-            }
-        },
-    )
+    change(&api, &asked, &name, |state, volume| {
+        let best = |replica: &VolumeReplica| {
+            (
+                replica.sync != SyncState::New,
+                replica.problem.is_none(),
+                replica.since,
+            )
+        };
+        let replica = replica_on(state, volume, &request.node, best)?;
+        match request.force {
+            true => Ok(ReplicaChange::Recover(replica.id)),
+            false => Err(recovery_preview(state, volume, replica)),
+        }
+    })
     .await
 }
 
@@ -308,13 +272,11 @@ async fn change(
     name: &str,
     decide: impl Fn(&Scoped<'_>, &Volume) -> Result<ReplicaChange, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
-    let applied = api.commit(asked, 0, |state| {
+    api.change_object::<Volume>(asked, |state| {
         let volume = state.resolve::<Volume>(name)?;
         Ok(decision(volume.id, decide(state, volume)?))
-    });
-    Ok(api
-        .written_object::<Volume>(StatusCode::OK, applied.await?)
-        .await)
+    })
+    .await
 }
 
 fn decision(volume: VolumeId, change: ReplicaChange) -> Decision {

@@ -420,17 +420,15 @@ async fn delete_volume(
     _: NoBody,
 ) -> Result<Response, ApiError> {
     let asked = requester.request(&how);
-    let applied = api.commit(&asked, 0, |state| {
+    api.change_object::<Volume>(&asked, |state| {
         let id = state.resolve::<Volume>(&name)?.id;
         let delete = match how.keep_image {
             true => ResourceCommand::DeleteVolume { id },
             false => ResourceCommand::EraseVolume { id },
         };
         Ok(Decision::again(Command::Resource(delete)))
-    });
-    Ok(api
-        .written_object::<Volume>(StatusCode::OK, applied.await?)
-        .await)
+    })
+    .await
 }
 
 async fn create_network(
@@ -460,7 +458,7 @@ async fn create_network(
         (is_asked && is_given).then_some(ResourceCommand::DeleteNetwork { id: given.id })
     })
     .await?;
-    let applied = api.commit(&asked, 0, |state| {
+    api.create_object::<Network>(&asked, |state| {
         let range = range.unwrap_or_else(|| Range::of(state.networks()));
         let create = ResourceCommand::CreateNetwork {
             subnet: range.to_stored().filter(|_| request.bridge == BRIDGE),
@@ -470,8 +468,6 @@ async fn create_network(
             bridge: request.bridge.clone(),
         };
         Ok(Decision::again(Command::Resource(create)))
-    });
-    Ok(api
-        .written_object::<Network>(StatusCode::CREATED, applied.await?)
-        .await)
+    })
+    .await
 }

@@ -1,6 +1,5 @@
 //! Retained copies of volumes: list, show, restore, delete.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{self, RestoreRetainedCopy};
 use godwit_proto::cluster::{
@@ -13,8 +12,7 @@ use godwit_system::random;
 use crate::access::Scoped;
 use crate::collection::{Collection, Deletable};
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoQuery};
-use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, creates};
 use crate::service::{Api, Decision};
 use crate::view::{named_node, named_pool, named_volume};
@@ -68,26 +66,18 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn restore(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<RestoreRetainedCopy>,
+    Update(name, asked, request): Update<RestoreRetainedCopy>,
 ) -> Result<Response, ApiError> {
     let id = VolumeId::from_bytes(random::id()?);
-    let change = requester.request(&request);
-    let applied = api.commit(&change, 0, |state| {
+    api.create_object::<Volume>(&asked, |state| {
         let copy = state.resolve::<RetainedCopy>(&name)?;
         let name = state
             .access
             .new_name_beside(&copy.meta.name, &request.name)?;
-        Ok(Decision::again(command(
-            copy,
-            RetentionChange::Restore(id, name),
-        )))
-    });
-    Ok(api
-        .written_object::<Volume>(StatusCode::CREATED, applied.await?)
-        .await)
+        let restore = command(copy, RetentionChange::Restore(id, name));
+        Ok(Decision::again(restore))
+    })
+    .await
 }
 
 fn command(copy: &RetainedCopy, change: RetentionChange) -> Command {

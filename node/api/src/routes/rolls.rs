@@ -1,6 +1,5 @@
 //! Rolls and upgrades: start, resume, abort, and the driver's reports.
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::upgrade_migration_id;
 use godwit_proto::api::{self, ReportRoll, RollReport, StartRoll};
@@ -14,8 +13,9 @@ use godwit_system::random;
 
 use super::super::collection::Collection;
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoBody, NoQuery};
+use super::super::extract::{Json, NoQuery};
 use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::object_request::{Action, Update};
 use super::super::openapi::{Routes, changes, creates};
 use super::super::service::{Api, Decision};
 use super::super::{find, view};
@@ -109,18 +109,13 @@ async fn start(
         let change = RollChange::Start(options(&request), batches(state, &request)?);
         Ok(Decision::once(Command::Roll(RollCommand { roll, change })))
     };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(api
-        .written_object::<Roll>(StatusCode::CREATED, applied)
-        .await)
+    let asked = requester.request(&request);
+    api.create_object::<Roll>(&asked, decide).await
 }
 
 async fn resume(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<StartRoll>,
+    Update(name, asked, request): Update<StartRoll>,
 ) -> Result<Response, ApiError> {
     let resume = |state: &Scoped<'_>| {
         Ok(RollChange::Resume(
@@ -128,15 +123,12 @@ async fn resume(
             batches(state, &request)?,
         ))
     };
-    change(&api, &name, &requester.request(&request), &resume).await
+    change(&api, &name, &asked, &resume).await
 }
 
 async fn report(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<ReportRoll>,
+    Update(name, asked, request): Update<ReportRoll>,
 ) -> Result<Response, ApiError> {
     let report = |state: &Scoped<'_>| {
         let id = |node: &str| find::node(state, node).map(|node| node.id);
@@ -161,20 +153,11 @@ async fn report(
         };
         Ok(RollChange::Driver(request.driver, report))
     };
-    change(&api, &name, &requester.request(&request), &report).await
+    change(&api, &name, &asked, &report).await
 }
 
-async fn abort(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    change(&api, &name, &requester.request(&()), &|_| {
-        Ok(RollChange::Abort)
-    })
-    .await
+async fn abort(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
+    change(&api, &name, &asked, &|_| Ok(RollChange::Abort)).await
 }
 
 async fn change(
@@ -189,8 +172,7 @@ async fn change(
             change: change(state)?,
         })))
     };
-    let applied = api.commit(request, 0, decide).await?;
-    Ok(api.written_object::<Roll>(StatusCode::OK, applied).await)
+    api.change_object::<Roll>(request, decide).await
 }
 
 fn options(request: &StartRoll) -> RollOptions {

@@ -15,8 +15,9 @@ use godwit_system::random;
 use crate::access::Scoped;
 use crate::collection::{Collection, Deletable};
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoQuery};
+use crate::extract::{Json, NoQuery};
 use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, changes, creates};
 use crate::service::{Api, Decision};
 
@@ -77,12 +78,8 @@ async fn create(
 
 async fn set(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetSecurityGroup>,
+    Update(name, asked, request): Update<SetSecurityGroup>,
 ) -> Result<Response, ApiError> {
-    let asked = requester.request(&request);
     let applied = api.commit(&asked, 0, |state| {
         let update = SecurityGroupCommand::Update {
             id: state.resolve::<SecurityGroup>(&name)?.id,

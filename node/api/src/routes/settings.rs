@@ -21,6 +21,7 @@ use crate::configure::{Change, Part};
 use crate::error::ApiError;
 use crate::extract::{Json, Name, NoQuery, Query};
 use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, answers, changes, shows};
 use crate::response::json;
 use crate::service::{Api, ForceQuery, ReadQuery};
@@ -216,10 +217,7 @@ async fn set_size(
 
 async fn set_policy(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetPolicy>,
+    Update(name, asked, request): Update<SetPolicy>,
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         if let Some(wanted) = &request.labels {
@@ -233,65 +231,53 @@ async fn set_policy(
         revision: request.revision,
         ..Change::of(&name, &[Part::Policy], &edit)
     };
-    change.commit(&api, &requester.request(&request)).await
+    change.commit(&api, &asked).await
 }
 
 async fn set_options(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<Hardware>,
+    Update(name, asked, request): Update<Hardware>,
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         config.template.hardware = new_hardware::over(&request, config.template.hardware)?;
         Ok(())
     };
     let change = Change::of(&name, &[Part::Template], &edit);
-    change.commit(&api, &requester.request(&request)).await
+    change.commit(&api, &asked).await
 }
 
 async fn set_agent(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetGuestAgent>,
+    Update(name, asked, request): Update<SetGuestAgent>,
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         config.template.guest_agent = request.enabled;
         Ok(())
     };
     let change = Change::of(&name, &[Part::Template], &edit);
-    change.commit(&api, &requester.request(&request)).await
+    change.commit(&api, &asked).await
 }
 
 async fn set_tuning(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<Tuning>,
+    Update(name, asked, request): Update<Tuning>,
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         config.tuning = request.over(config.tuning);
         Ok(())
     };
     let change = Change::of(&name, &[Part::Tuning], &edit);
-    change.commit(&api, &requester.request(&request)).await
+    change.commit(&api, &asked).await
 }
 
 async fn protect(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetDeleteProtection>,
+    Update(name, asked, request): Update<SetDeleteProtection>,
 ) -> Result<Response, ApiError> {
     let edit = |config: &mut GuestConfig| {
         config.is_protected = request.enabled;
         Ok(())
     };
     let change = Change::of(&name, &[Part::Protection], &edit);
-    change.commit(&api, &requester.request(&request)).await
+    change.commit(&api, &asked).await
 }

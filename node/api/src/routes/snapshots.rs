@@ -24,9 +24,9 @@ use super::super::collection::{Collection, Deletable};
 use super::super::connection::Connection;
 use super::super::definition::{definition, remove_identity, without_volumes};
 use super::super::error::ApiError;
-use super::super::extract::{Json, Name, NoQuery};
+use super::super::extract::{Name, NoQuery};
 use super::super::find;
-use super::super::idempotency::Requester;
+use super::super::object_request::Update;
 use super::super::openapi::{About, Routes, answers};
 use super::super::response::json;
 use super::super::service::Api;
@@ -136,10 +136,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 async fn create(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<CreateSnapshot>,
+    Update(name, asked, request): Update<CreateSnapshot>,
 ) -> Result<Response, ApiError> {
     let task = |state: &Scoped<'_>| {
         Ok(Task::Snapshot {
@@ -148,22 +145,19 @@ async fn create(
             memory: request.memory,
         })
     };
-    queue(&api, &requester.request(&request), task).await
+    queue(&api, &asked, task).await
 }
 
 async fn roll_back(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<Rollback>,
+    Update(name, asked, request): Update<Rollback>,
 ) -> Result<Response, ApiError> {
     if !request.discard_changes {
         return Err(ApiError::invalid(
             "a rollback discards everything that the VM has written since the snapshot; confirm that with discard_changes",
         ));
     }
-    queue(&api, &requester.request(&request), |state| {
+    queue(&api, &asked, |state| {
         let snapshot = state.resolve::<VmSnapshot>(&name)?;
         let is_running = state
             .guest(snapshot.guest)
@@ -213,13 +207,10 @@ fn check_reserve(state: &Scoped<'_>, snapshot: &VmSnapshot, task: &Task) -> Resu
 
 async fn clone(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<CloneGuest>,
+    Update(name, asked, request): Update<CloneGuest>,
 ) -> Result<Response, ApiError> {
     let id = GuestId::from_bytes(random::id()?);
-    queue(&api, &requester.request(&request), |state| {
+    queue(&api, &asked, |state| {
         let guest = find::guest(state, &name)?;
         let snapshot = request
             .snapshot
@@ -259,12 +250,9 @@ async fn clone(
 
 async fn template(
     api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<CreateTemplate>,
+    Update(name, asked, request): Update<CreateTemplate>,
 ) -> Result<Response, ApiError> {
-    queue(&api, &requester.request(&request), |state| {
+    queue(&api, &asked, |state| {
         let guest = find::guest(state, &name)?;
         let mut disks = guest.template.volumes.iter();
         let disk = disks.find(|disk| {
@@ -299,14 +287,10 @@ async fn template(
 async fn show_agent(api: Api, Name(name): Name, _: NoQuery) -> Result<Response, ApiError> {
     api.refresh(false).await?;
     let place = api.look(|state| {
-        find::guest(state, &name).map(|guest| {
-            guest
-                .ownership
-                .hosts()
-                .next()
-                .filter(|_| guest.template.guest_agent)
-                .map(|node| (node, guest.id))
-        })
+        let guest = find::guest(state, &name)?;
+        let host = guest.ownership.hosts().next();
+        let host = host.filter(|_| guest.template.guest_agent);
+        Ok::<_, CodedError>(host.map(|node| (node, guest.id)))
     })?;
     let agent = match place {
         Some((node, guest)) => api.cluster.guest_agent(node, guest).await?,
@@ -347,9 +331,6 @@ async fn export(
         ))
     })?;
     time.lift();
-    Ok(console::switch(
-        upgrade,
-        api.cluster.export_volume(node, volume).await?,
-        connection,
-    ))
+    let stream = api.cluster.export_volume(node, volume).await?;
+    Ok(console::switch(upgrade, stream, connection))
 }

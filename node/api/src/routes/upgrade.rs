@@ -12,7 +12,7 @@ use godwit_system::random;
 
 use super::super::error::ApiError;
 use super::super::extract::{Name, NoBody, NoQuery};
-use super::super::idempotency::Requester;
+use super::super::object_request::Action;
 use super::super::openapi::{Routes, answers, creates};
 use super::super::response::json;
 use super::super::service::{Api, Decision, ReadQuery};
@@ -47,22 +47,12 @@ async fn restart(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Re
     Ok(json(StatusCode::ACCEPTED, &node))
 }
 
-async fn upgrade(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
+async fn upgrade(api: Api, Action(name, asked): Action) -> Result<Response, ApiError> {
     let migration = MigrationId::from_bytes(random::id()?);
     let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?.id;
-        Ok(Decision::once(Command::Migration(
-            MigrationCommand::PrepareInPlace { migration, guest },
-        )))
+        let prepare = MigrationCommand::PrepareInPlace { migration, guest };
+        Ok(Decision::once(Command::Migration(prepare)))
     };
-    let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(api
-        .written_object::<Migration>(StatusCode::CREATED, applied)
-        .await)
+    api.create_object::<Migration>(&asked, decide).await
 }

@@ -19,8 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::access::Scoped;
 use crate::error::ApiError;
-use crate::extract::{Json, Name, NoQuery};
-use crate::idempotency::Requester;
+use crate::object_request::Update;
 use crate::openapi::{Routes, changes};
 use crate::pool_space;
 use crate::service::{Api, Decision};
@@ -58,14 +57,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
 async fn resize_volume(
     api: Api,
     time: TimeLimit,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<ResizeVolume>,
+    Update(name, asked, request): Update<ResizeVolume>,
 ) -> Result<Response, ApiError> {
-    let (change, size_bytes) = (requester.request(&request), request.size_bytes);
+    let size_bytes = request.size_bytes;
     api.refresh(false).await?;
-    if let Some(applied) = api.look(|state| change.done(0, state))? {
+    if let Some(applied) = api.look(|state| asked.done(0, state))? {
         time.lift();
         let applied = await_growth(&api, applied, size_bytes).await?;
         return Ok(api.written_object::<Volume>(StatusCode::OK, applied).await);
@@ -84,7 +80,7 @@ async fn resize_volume(
         api.cluster.prepare_growth(node, id, size_bytes).await?;
     }
     let applied = api
-        .commit(&change, 0, |state| {
+        .commit(&asked, 0, |state| {
             Ok(Decision::again(grow(state, id, size_bytes)))
         })
         .await?;
@@ -163,12 +159,7 @@ fn plan(state: &Scoped<'_>, name: &str, size_bytes: u64, here: NodeId) -> Result
     let volume = state.resolve::<Volume>(name)?;
     // The leader checks this too, but only after the file has changed.
     if let Some(needed) = requirement(state, &grow(state, volume.id, size_bytes)) {
-        let text = format!(
-            "{} requires feature level {} on every node",
-            needed.feature, needed.level
-        );
-        return Err(CodedError::new(FeatureLevel, text)
-            .with_fix("upgrade and start all nodes (`godwit doctor` lists them), then try again"));
+        return Err(needed.error());
     }
     let checked = state.check_growth(volume, size_bytes);
     checked.map_err(|refusal| refusal.to_coded_error())?;

@@ -9,7 +9,7 @@ use godwit_proto::cluster::AccessRole::{self, Admin, Operator, Viewer};
 use serde_json::{Value, json};
 
 use super::World;
-use super::described::{DOCUMENT, check_answer, operation};
+use super::described::{check_answer, operation, operations};
 use super::teams::backup_id;
 
 /// Where a role is needed, the role, and a valid request. `any` is any project, and `red` that of the objects in the request.
@@ -275,9 +275,7 @@ impl Row {
 #[test]
 fn the_table_of_roles_has_every_operation_once() {
     let id = |operation: &'static Value| operation["operationId"].as_str().unwrap();
-    let paths = DOCUMENT["paths"].as_object().unwrap().values();
-    let operations = paths.flat_map(|path| path.as_object().unwrap().values());
-    let mut missing: BTreeSet<&str> = operations.map(id).collect();
+    let mut missing: BTreeSet<&str> = operations().map(id).collect();
     for row in Row::all() {
         let found = operation(row.method, row.path).map(id);
         assert!(found.is_some_and(|id| missing.remove(id)), "{row:?}");
@@ -376,8 +374,7 @@ async fn a_member_gets_nothing_that_reaches_beyond_its_project() {
         (json!({"labels": {"a": "b"}}), "affinity rule"),
     ] {
         let denied = admin.post("/v1/guests", create(&extra)).await;
-        let error = denied.refused(403, 82).error();
-        assert!(error.contains(action), "{extra}: {error}");
+        denied.refused(403, 82).says(action);
     }
     let bridged = create(&json!({"networks": [{"network": "lan"}]}));
     admin.post("/v1/guests", bridged).await.refused(404, 60);
@@ -420,8 +417,7 @@ async fn a_quota_is_shown_with_its_use_and_limits_administrators_too() {
     assert_eq!(project["used"]["vms"], 2);
     for caller in [&operator, &world] {
         let denied = caller.post("/v1/guests", json!({"name": "red/new"})).await;
-        let error = denied.refused(403, 83).error();
-        assert!(error.contains("uses 2 of 1 VMs"), "{error}");
+        denied.refused(403, 83).says("uses 2 of 1 VMs");
     }
     world.post("/v1/guests", json!({"name": "new"})).await.ok();
     world.put("/v1/projects/default/quota", quota).await.ok();

@@ -35,14 +35,7 @@ async fn changes_and_denials_are_audited_and_allowed_reads_are_not() {
     let records = take(&world);
     let found: Vec<_> = records
         .iter()
-        .map(|one| {
-            (
-                one.method.as_str(),
-                one.path.as_str(),
-                one.outcome,
-                one.code,
-            )
-        })
+        .map(|one| (&*one.method, &*one.path, one.outcome, one.code))
         .collect();
     let expected = [
         ("POST", "/v1/guests", Succeeded, None),

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -9,8 +10,13 @@ use hyper::body::Frame;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::World;
-use super::fake::options;
+use super::{Answer, World};
+
+/// Asks for a new VM with a body that claims to be JSON.
+async fn post_json(world: &World, body: Body) -> Answer {
+    let request = Request::post("/v1/guests").header("content-type", "application/json");
+    world.send(request.body(body).unwrap()).await
+}
 
 #[tokio::test]
 async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
@@ -53,12 +59,7 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
         ("", "missing field `name`"),
     ] {
         let refused = world.with_body("POST", "/v1/guests", body, None).await;
-        let refused = refused.refused(400, 65);
-        assert!(
-            refused.error().contains(part),
-            "{body}: {}",
-            refused.error()
-        );
+        refused.refused(400, 65).says(part);
     }
     assert_eq!(world.fake.state().guests().len(), 0);
 }
@@ -66,17 +67,13 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
 #[tokio::test]
 async fn a_body_is_taken_as_editors_and_shells_save_it() {
     let world = World::new();
-    let send = |bytes: Vec<u8>| {
-        let request = Request::post("/v1/guests").header("content-type", "application/json");
-        world.send(request.body(Body::from(bytes)).unwrap())
-    };
+    let send = |bytes: Vec<u8>| post_json(&world, bytes.into());
     send("\u{feff}{\"name\": \"web\"}\r\n".into()).await.ok();
     let utf16 = "\u{feff}{\"name\": \"db\"}\r\n".encode_utf16();
     send(utf16.flat_map(u16::to_le_bytes).collect()).await.ok();
     assert_eq!(world.fake.state().guests().len(), 2);
     let refused = send(b"{\"name\": \"caf\xe9\"}".into()).await;
-    let refused = refused.refused(400, 65);
-    assert!(refused.error().contains("UTF-8"), "{}", refused.error());
+    refused.refused(400, 65).says("UTF-8");
 }
 
 #[tokio::test]
@@ -119,12 +116,7 @@ async fn a_body_is_json_and_of_bounded_length() {
     post(Some("application/json; charset=utf-8"), body)
         .await
         .ok();
-    let endless = Body::new(Endless);
-    let request = Request::post("/v1/guests").header("content-type", "application/json");
-    world
-        .send(request.body(endless).unwrap())
-        .await
-        .refused(413, 65);
+    post_json(&world, Body::new(Endless)).await.refused(413, 65);
 }
 
 #[tokio::test]
@@ -137,10 +129,7 @@ async fn a_change_takes_no_query() {
         .refused(400, 65);
     world.delete("/v1/pools/local?force").await.refused(400, 65);
     let path = "/v1/migrations/x/cancel?now=true";
-    world
-        .with_body("POST", path, "", None)
-        .await
-        .refused(400, 65);
+    world.post_empty(path).await.refused(400, 65);
     assert_eq!(world.fake.state().guests().len(), 0);
     world.post("/v1/guests?", json!({"name": "web"})).await.ok();
 }
@@ -170,26 +159,15 @@ async fn a_path_or_method_that_is_not_there_is_told_as_json() {
     world.get("/v2/guests").await.refused(404, 60);
     world.delete("/v1/guests").await.refused(405, 65);
     world.get("/v1/guests/%ff").await.refused(400, 65);
-    let refused = world
-        .get("/v1/guests/web?stale=maybe")
-        .await
-        .refused(400, 65);
-    assert!(refused.error().contains("stale"), "{}", refused.error());
+    let answer = world.get("/v1/guests/web?stale=maybe").await;
+    answer.refused(400, 65).says("stale");
 }
 
 #[tokio::test]
 async fn a_body_that_does_not_come_ends_with_the_request() {
-    let mut world = World::new();
-    let mut options = options();
-    options.request_time = std::time::Duration::from_millis(50);
-    world.router = super::super::router(world.fake.clone(), options);
-    let never = Body::new(Never);
-    let request = Request::post("/v1/guests").header("content-type", "application/json");
-    let refused = world
-        .send(request.body(never).unwrap())
-        .await
-        .refused(503, 75);
-    assert!(refused.error().contains("Idempotency-Key"));
+    let world = World::new().with_request_time(Duration::from_millis(50));
+    let answer = post_json(&world, Body::new(Never)).await;
+    answer.refused(503, 75).says("Idempotency-Key");
 }
 
 /// A body that never comes.

@@ -9,27 +9,15 @@ use super::World;
 async fn only_a_vm_that_runs_undisturbed_can_be_reset() {
     let world = World::with_web(true).await;
     let is_rejected = async |problem: &str| {
-        let error = world
-            .web("POST reset", Value::Null)
-            .await
-            .refused(409, 24)
-            .error();
-        assert!(error.contains(problem), "{error}");
+        let answer = world.web_empty("POST reset").await;
+        answer.refused(409, 24).says(problem);
     };
-    assert_eq!(
-        world.changed("POST reset", Value::Null).await["name"],
-        "web"
-    );
-    assert_eq!(
-        world.changed("POST pause", Value::Null).await["pause_requested"],
-        true
-    );
+    let after = async |request| world.changed(request, Value::Null).await;
+    assert_eq!(after("POST reset").await["name"], "web");
+    assert_eq!(after("POST pause").await["pause_requested"], true);
     is_rejected("is paused").await;
-    assert!(world.changed("POST resume", Value::Null).await["pause_requested"].is_null());
-    assert_eq!(
-        world.changed("POST reboot", Value::Null).await["rebooting"],
-        true
-    );
+    assert!(after("POST resume").await["pause_requested"].is_null());
+    assert_eq!(after("POST reboot").await["rebooting"], true);
     is_rejected("is rebooting").await;
     world.fake.report("web", ObservedState::Stopped);
     is_rejected("not been reported as running").await;
@@ -49,26 +37,18 @@ async fn a_stopped_vm_and_an_old_cluster_say_what_an_operation_needs() {
         "POST resume",
         "GET serial-log",
     ] {
-        let error = stopped
-            .web(request, Value::Null)
-            .await
-            .refused(409, 24)
-            .error();
-        assert!(error.contains("is not running"), "{error}");
+        let answer = stopped.web_empty(request).await;
+        answer.refused(409, 24).says("is not running");
     }
     for request in ["POST reset", "GET serial-log"] {
-        old.web(request, Value::Null).await.refused(409, 80);
+        old.web_empty(request).await.refused(409, 80);
     }
 }
 
 #[tokio::test]
 async fn the_serial_log_is_read_from_its_end_or_from_a_position() {
     let world = World::with_web(true).await;
-    let read = async |query: &str| {
-        world
-            .web(&format!("GET serial-log{query}"), Value::Null)
-            .await
-    };
+    let read = async |query: &str| world.web_empty(&format!("GET serial-log{query}")).await;
     assert_eq!(read("").await.ok()["text"], "from 0\n");
     let part = json!({"text": "from 7\n", "epoch": 3, "offset": 7});
     assert_eq!(read("?epoch=3&offset=7").await.ok(), part);
@@ -91,31 +71,19 @@ async fn a_rename_can_be_resent_after_the_old_name_has_gone_to_another_vm() {
     assert_eq!(renamed["object"]["name"], "www");
     world.post("/v1/guests", json!({"name": "web"})).await.ok();
     assert_eq!(rename().await["id"], renamed["id"]);
-    world
-        .web("PUT name", json!({"name": "www"}))
-        .await
-        .refused(409, 61);
-    world
-        .web("PUT name", json!({"name": "W W"}))
-        .await
-        .refused(400, 65);
+    for (name, status, code) in [("www", 409, 61), ("W W", 400, 65)] {
+        let answer = world.web("PUT name", json!({"name": name})).await;
+        answer.refused(status, code);
+    }
 }
 
 #[tokio::test]
 async fn a_protected_vm_cannot_be_deleted() {
     let world = World::with_web(false).await;
-    let vm = world
-        .changed("PUT delete-protection", json!({"enabled": true}))
-        .await;
-    assert_eq!(vm["delete_protection"], true);
-    let error = world
-        .delete("/v1/guests/web")
-        .await
-        .refused(409, 24)
-        .error();
-    assert!(error.contains("--protect off"), "{error}");
-    world
-        .changed("PUT delete-protection", json!({"enabled": false}))
-        .await;
+    let protect = |enabled| world.changed("PUT delete-protection", json!({"enabled": enabled}));
+    assert_eq!(protect(true).await["delete_protection"], true);
+    let answer = world.delete("/v1/guests/web").await;
+    answer.refused(409, 24).says("--protect off");
+    protect(false).await;
     world.delete("/v1/guests/web").await.ok();
 }

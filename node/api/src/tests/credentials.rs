@@ -41,8 +41,7 @@ async fn a_token_is_shown_once_and_has_only_its_roles_on_the_socket_too() {
     assert_eq!(caller["expires"], first["object"]["expires"]);
     ci.get("/v1/cluster/state").await.refused(403, 78);
     ci.post("/v1/guests", json!({"name": "web"})).await.ok();
-    let actor = world.fake.state().events().last().unwrap().actor.clone();
-    assert_eq!(actor, "identity ci");
+    assert_eq!(world.last_actor(), "identity ci");
     let roles = json!({"roles": [{"role": "viewer"}]});
     world.put("/v1/identities/ci/roles", roles).await.ok();
     let denied = ci.post("/v1/guests", json!({"name": "db"})).await;
@@ -74,7 +73,7 @@ async fn an_expired_revoked_foreign_or_malformed_token_is_rejected_with_the_reas
     ] {
         let answer = world.with_token(token).get("/v1/guests").await;
         let answer = answer.refused(401, 81);
-        assert!(answer.error().contains(reason), "{answer:?}");
+        answer.says(reason);
         assert!(!answer.error().contains(ApiToken::PREFIX), "{answer:?}");
         assert_eq!(answer.headers["www-authenticate"], "Bearer");
     }

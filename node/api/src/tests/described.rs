@@ -24,6 +24,12 @@ pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(super::super::openap
 /// Reports that the fake cluster shortens.
 const SHORTENED: [&str; 3] = ["showProgress", "showReceipt", "forecastMigration"];
 
+/// All operations in the document.
+pub(super) fn operations() -> impl Iterator<Item = &'static Value> {
+    let paths = DOCUMENT["paths"].as_object().unwrap().values();
+    paths.flat_map(|path| path.as_object().unwrap().values())
+}
+
 /// What the document says of a request. A word in a path comes before a name in its place.
 pub(super) fn operation(method: &str, path: &str) -> Option<&'static Value> {
     let path = path.split('?').next()?;
@@ -114,11 +120,7 @@ async fn the_document_is_served_and_has_every_path_once() {
     let answer = world.get("/v1/openapi.json").await;
     assert_eq!(answer.headers["content-type"], "application/json");
     assert_eq!(answer.ok(), *DOCUMENT);
-    let paths = DOCUMENT["paths"].as_object().unwrap();
-    let operations = paths
-        .values()
-        .flat_map(|path| path.as_object().unwrap().values());
-    let mut ids: Vec<_> = operations
+    let mut ids: Vec<_> = operations()
         .map(|one| one["operationId"].as_str().unwrap())
         .collect();
     let count = ids.len();

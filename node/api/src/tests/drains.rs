@@ -76,38 +76,26 @@ async fn a_drain_is_planned_begun_by_that_plan_and_undone() {
 
     guests(&world, &["three"]).await;
     let begin = json!({"plan": plan["id"]});
-    let refused = world
-        .post("/v1/nodes/a/drain", begin)
-        .await
-        .refused(409, 62);
-    assert!(refused.error().contains("review the new plan"));
+    let answer = world.post("/v1/nodes/a/drain", begin).await;
+    answer.refused(409, 62).says("review the new plan");
     let plan = world.get("/v1/nodes/a/drain").await.ok();
     let begin = json!({"plan": plan["id"], "terms": {"retain_ms": 1000}});
     let begun = world.post("/v1/nodes/a/drain", begin).await.ok();
     let operation = &begun["object"];
-    assert_eq!(
-        (&operation["guests_total"], &operation["guests_moved"]),
-        (&json!(3), &json!(0))
-    );
+    assert_eq!(operation["guests_total"], 3);
+    assert_eq!(operation["guests_moved"], 0);
     let path = format!("/v1/operations/{}", begun["id"].as_str().unwrap());
+    let control = async |verb| world.post_empty(&format!("{path}/{verb}")).await;
     for (verb, state) in [("pause", "paused"), ("resume", "running")] {
-        let changed = world
-            .with_body("POST", &format!("{path}/{verb}"), "", None)
-            .await
-            .ok();
+        let changed = control(verb).await.ok();
         assert_eq!(changed["object"]["state"], state);
     }
     let id: OperationId = begun["id"].as_str().unwrap().parse().unwrap();
     move_all(&world, id, false).await;
     let done = world.get(&path).await.ok();
-    assert_eq!(
-        (&done["state"], &done["guests_moved"]),
-        (&json!("done"), &json!(3))
-    );
-    world
-        .with_body("POST", &format!("{path}/abort"), "", None)
-        .await
-        .refused(409, 24);
+    assert_eq!(done["state"], "done");
+    assert_eq!(done["guests_moved"], 3);
+    control("abort").await.refused(409, 24);
 
     // What was measured tells how long the next one takes.
     let plan = world.get("/v1/nodes/b/drain").await.ok();
@@ -121,14 +109,8 @@ async fn a_drain_is_planned_begun_by_that_plan_and_undone() {
     assert_eq!(restored["object"]["guests"][0]["state"], "waiting");
     move_all(&world, id, true).await;
     let back = world.get("/v1/nodes/a/restore").await.ok();
-    assert!(
-        back["guests"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|one| one["state"] == "home"),
-        "{back:#}"
-    );
+    let returned = back["guests"].as_array().unwrap();
+    assert!(returned.iter().all(|vm| vm["state"] == "home"), "{back:#}");
     let plan = world.get("/v1/nodes/a/drain").await.ok();
     let forecast = &plan["steps"][0]["forecast"];
     assert!(
@@ -146,24 +128,19 @@ async fn a_drain_is_planned_begun_by_that_plan_and_undone() {
 async fn what_cannot_be_drained_or_undone_says_why() {
     let world = World::new();
     world.get("/v1/nodes/x/drain").await.refused(404, 60);
-    world
-        .post("/v1/nodes/a/restore", json!({}))
-        .await
-        .refused(409, 24);
-    world
-        .post("/v1/nodes/a/drain", json!({"parallel": 0}))
-        .await
-        .refused(400, 65);
-    world
-        .post("/v1/nodes/a/drain", json!({"terms": {"streams": 99}}))
-        .await
-        .refused(400, 65);
-    for path in ["/v1/nodes/a/drain", "/v1/nodes/a/restore"] {
-        let too_slow = json!({"terms": {"bandwidth_cap": 1000}});
-        world.post(path, too_slow).await.refused(400, 2);
+    let too_slow = json!({"terms": {"bandwidth_cap": 1000}});
+    for (action, body, status, code) in [
+        ("restore", json!({}), 409, 24),
+        ("drain", json!({"parallel": 0}), 400, 65),
+        ("drain", json!({"terms": {"streams": 99}}), 400, 65),
+        ("drain", too_slow.clone(), 400, 2),
+        ("restore", too_slow, 400, 2),
+    ] {
+        let path = format!("/v1/nodes/a/{action}");
+        world.post(&path, body).await.refused(status, code);
     }
     world
-        .with_body("POST", "/v1/operations/x/pause", "", None)
+        .post_empty("/v1/operations/x/pause")
         .await
         .refused(404, 60);
     guests(&world, &["pinned"]).await;
@@ -174,12 +151,8 @@ async fn what_cannot_be_drained_or_undone_says_why() {
     let blocked = &plan["blocked"][0];
     assert_eq!(blocked["guest"]["name"], "far");
     assert_eq!(blocked["failure"]["code"], 63);
-    assert!(
-        blocked["failure"]["fix"]
-            .as_str()
-            .unwrap()
-            .contains("label node b with zone=a")
-    );
+    let fix = blocked["failure"]["fix"].as_str().unwrap();
+    assert!(fix.contains("label node b with zone=a"), "{fix}");
 }
 
 #[tokio::test]
@@ -191,10 +164,7 @@ async fn urgency_is_stored_from_feature_level_3_and_ignored_below() {
         }
         guests(&world, &["one", "two"]).await;
         let urgent = json!({"terms": {"urgent": true}});
-        let begun = world
-            .post("/v1/guests/one/migrate", urgent.clone())
-            .await
-            .ok();
+        let begun = world.act("one", "migrate", urgent.clone()).await.ok();
         assert_eq!(begun["object"]["urgent"], is_raised);
         assert_eq!(begun["object"]["terms"], json!({}));
         world.post("/v1/nodes/a/drain", urgent).await.ok();

@@ -18,24 +18,19 @@ impl World {
     }
 
     async fn open_dry_run(&self) -> String {
-        let created = self.with_body("POST", "/v1/dry-runs", "", None).await.ok();
+        let created = self.post_empty("/v1/dry-runs").await.ok();
         format!("/v1/dry-runs/{}", created["id"].as_str().unwrap())
     }
 
     async fn try_in(&self, dry_run: &str, method: &str, path: &str, body: &str) -> Answer {
-        self.raw(
-            "POST",
-            &format!("{dry_run}/requests?method={method}&path={path}"),
-            body,
-        )
-        .await
+        let path = format!("{dry_run}/requests?method={method}&path={path}");
+        self.raw("POST", &path, body).await
     }
 }
 
 #[tokio::test]
 async fn a_dry_run_validates_each_request_after_the_earlier_ones_and_changes_nothing() {
-    let world = World::new();
-    world.fake.raise_level();
+    let world = World::current();
     let revision = world.fake.state().revision();
     let dry_run = world.open_dry_run().await;
     let requests = r#"
@@ -76,22 +71,16 @@ async fn a_dry_run_gives_no_rights_and_members_cannot_use_up_the_limit() {
     let member = world.member("operator").await;
     let own = member.open_dry_run().await;
     let listed = member.try_in(&own, "GET", "/v1/guests", "").await.ok();
-    let names = listed["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|vm| vm["name"].as_str().unwrap());
-    assert!(names.clone().count() > 0 && names.clone().all(|name| name.starts_with("red/")));
+    let vms = listed["items"].as_array().unwrap();
+    let is_own = |vm: &Value| vm["name"].as_str().unwrap().starts_with("red/");
+    assert!(!vms.is_empty() && vms.iter().all(is_own));
     member
         .try_in(&own, "PUT", "/v1/projects/red/quota", "{}")
         .await
         .refused(403, 82);
     let audited = world.fake.audited.lock().unwrap().clone();
-    assert!(
-        audited
-            .iter()
-            .any(|record| record.path == "/v1/projects/red/quota (dry run)")
-    );
+    let path = "/v1/projects/red/quota (dry run)";
+    assert!(audited.iter().any(|record| record.path == path));
     for _ in 0..3 {
         member.open_dry_run().await;
     }
@@ -121,12 +110,8 @@ async fn no_operation_ignores_a_parameter_or_a_field() {
     let paths = DOCUMENT["paths"].as_object().unwrap().iter();
     for (template, operations) in paths.filter(|(path, _)| !FIXED.contains(&path.as_str())) {
         let path = template.replace(['{', '}'], "");
-        for method in operations
-            .as_object()
-            .unwrap()
-            .keys()
-            .map(|method| method.to_uppercase())
-        {
+        let methods = operations.as_object().unwrap().keys();
+        for method in methods.map(|method| method.to_uppercase()) {
             let error = world
                 .raw(&method, &format!("{path}?surplus=1"), "")
                 .await
@@ -150,10 +135,7 @@ async fn no_operation_ignores_a_parameter_or_a_field() {
         ("POST", "/v1/guests", r#"{"name":"v","name":"w"}"#),
         ("GET", "/v1/guests?label=a=1&label=b=2", ""),
     ] {
-        assert_eq!(
-            world.raw(method, path, body).await.status,
-            400,
-            "{path} {body}"
-        );
+        let answer = world.raw(method, path, body).await;
+        assert_eq!(answer.status, 400, "{path} {body}");
     }
 }

@@ -144,12 +144,8 @@ impl Fake {
             };
             apply(&mut state, Command::Node(join), None).unwrap();
             let node = node_id(number);
-            apply(
-                &mut state,
-                Command::Node(NodeCommand::GrantLease { node }),
-                None,
-            )
-            .unwrap();
+            let lease = NodeCommand::GrantLease { node };
+            apply(&mut state, Command::Node(lease), None).unwrap();
         }
         Self {
             revision: watch::Sender::new(state.revision()),
@@ -196,21 +192,8 @@ impl Fake {
 
     /// Reports a state of a guest, as the node that owns it would.
     pub(super) fn report(&self, name: &str, state: ObservedState) {
-        let report = {
-            let known = self.state();
-            let guest = known.guest_named(name).unwrap();
-            let (node, epoch) = guest.ownership.runners().next().unwrap();
-            GuestReport {
-                guest: guest.id,
-                node,
-                epoch,
-                state,
-                generation: guest.meta.generation,
-                note: None,
-            }
-        };
-        self.apply(Command::Guest(GuestCommand::Report(report)))
-            .unwrap();
+        let guest = self.state().guest_named(name).unwrap().clone();
+        self.apply(state_report(&guest, state).unwrap()).unwrap();
     }
 
     /// Lets the lease of a node lapse.
@@ -229,7 +212,11 @@ impl Fake {
     }
 
     pub(super) fn raise_level(&self) {
-        let (level, supporters) = (FeatureLevel::SUPPORTED, (0..8).map(node_id).collect());
+        self.raise_level_to(FeatureLevel::SUPPORTED);
+    }
+
+    pub(super) fn raise_level_to(&self, level: FeatureLevel) {
+        let supporters = (0..8).map(node_id).collect();
         self.apply(Command::RaiseLevel(RaiseLevel { level, supporters }))
             .unwrap();
     }
@@ -305,20 +292,29 @@ impl Fake {
         let left = self.overtaken.load(Ordering::SeqCst);
         if left > 0 {
             self.overtaken.store(left - 1, Ordering::SeqCst);
-            let policy = {
-                let state = self.state();
-                let guest = state.guest(guest).unwrap();
-                GuestCommand::SetPolicy {
-                    guest: guest.id,
-                    labels: [("left", left.to_string())].into_iter().collect::<Labels>(),
-                    failover: guest.failover,
-                    expected: None,
-                    options: Default::default(),
-                }
+            let policy = GuestCommand::SetPolicy {
+                guest,
+                labels: [("left", left.to_string())].into_iter().collect::<Labels>(),
+                failover: self.state().guest(guest).unwrap().failover,
+                expected: None,
+                options: Default::default(),
             };
             self.apply(Command::Guest(policy)).unwrap();
         }
     }
+}
+
+/// What the node that runs `guest` would report; `None` if no node does.
+fn state_report(guest: &Guest, state: ObservedState) -> Option<Command> {
+    let (node, epoch) = guest.ownership.runners().next()?;
+    Some(Command::Guest(GuestCommand::Report(GuestReport {
+        guest: guest.id,
+        node,
+        epoch,
+        state,
+        generation: guest.meta.generation,
+        note: None,
+    })))
 }
 
 /// `header` is that of a proposal; without one, the cluster itself is the author.
@@ -570,23 +566,11 @@ impl Cluster for Fake {
     }
 
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
-        let stopped = {
-            let known = self.state();
-            known.guest(guest).and_then(|guest| {
-                let (node, epoch) = guest.ownership.runners().next()?;
-                Some(GuestReport {
-                    guest: guest.id,
-                    node,
-                    epoch,
-                    state: ObservedState::Stopped,
-                    generation: guest.meta.generation,
-                    note: None,
-                })
-            })
-        };
-        if let Some(report) = stopped {
+        let stopped = |guest: Guest| state_report(&guest, ObservedState::Stopped);
+        let found = self.state().guest(guest).cloned();
+        if let Some(report) = found.and_then(stopped) {
             // The guest may have stopped by itself just now.
-            let _ = self.apply(Command::Guest(GuestCommand::Report(report)));
+            let _ = self.apply(report);
         }
         Box::pin(async { Ok(()) })
     }

@@ -16,10 +16,7 @@ pub(super) async fn world(volumes: &[&str]) -> World {
         expected: None,
     };
     world.fake.apply(Command::Node(label)).unwrap();
-    for name in volumes {
-        let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
-        world.post("/v1/volumes", volume).await.ok();
-    }
+    world.volumes(volumes).await;
     world
 }
 
@@ -45,27 +42,20 @@ async fn a_guest_with_firmware_runs_where_there_is_some_and_its_cd_can_be_ejecte
     });
     let made = world.post("/v1/guests", request).await.ok()["object"].clone();
     assert_eq!(made["node"]["name"], "b");
-    assert_eq!(
-        (&made["firmware"], &made["boot"]),
-        (&json!("auto"), &json!({}))
-    );
+    assert_eq!(made["firmware"], "auto");
+    assert_eq!(made["boot"], json!({}));
     let with_cd = [("disk0", false, false), ("cdrom1", true, true)];
     assert_eq!(disks(&made), with_cd);
 
-    let eject = async || {
-        world
-            .with_body("POST", "/v1/guests/web/eject", "", None)
-            .await
-    };
+    let eject = || world.post_empty("/v1/guests/web/eject");
     eject().await.refused(409, 24);
     let force = "/v1/guests/web/stop?force=true";
-    world.with_body("POST", force, "", None).await.ok();
+    world.post_empty(force).await.ok();
     let ejected = eject().await.ok();
     assert_eq!(disks(&ejected["object"]), with_cd[..1]);
     let volume = world.get("/v1/volumes/setup").await.ok();
     assert!(volume.get("attached").is_none(), "{volume}");
-    let again = eject().await.refused(409, 24);
-    assert!(again.error().contains("has no CD"), "{}", again.error());
+    eject().await.refused(409, 24).says("has no CD");
 }
 
 #[tokio::test]
@@ -91,18 +81,10 @@ async fn what_firmware_cannot_start_is_refused() {
         let fields = request.as_object().unwrap().clone();
         guest.as_object_mut().unwrap().extend(fields);
         let refused = world.post("/v1/guests", guest).await.refused(400, 65);
-        assert!(
-            refused.error().contains(part),
-            "{part}: {}",
-            refused.error()
-        );
+        refused.says(part);
     }
     // No node can have both.
     let nowhere = json!({"name": "web", "firmware": "auto", "node_selector": {"zone": "a"}});
     let refused = world.post("/v1/guests", nowhere).await.refused(422, 63);
-    let error = refused.error();
-    assert!(
-        error.contains("a: it has no UEFI firmware installed"),
-        "{error}"
-    );
+    refused.says("a: it has no UEFI firmware installed");
 }

@@ -30,28 +30,23 @@ async fn read(world: &World, path: &str) -> Value {
     world.send(request.body(Body::empty()).unwrap()).await.ok()
 }
 
-/// What the VM, its node and the cluster say about a failover.
-async fn headlines(world: &World) -> Value {
-    json!([
+/// Asserts what the VM, its node and the cluster say about a failover.
+async fn assert_headlines(world: &World, expected: [&str; 3]) {
+    let found = json!([
         read(world, "/v1/guests/web").await["protection"]["summary"]["headline"],
         read(world, "/v1/nodes/a").await["failover"]["headline"],
         read(world, "/v1/cluster").await["survival"]["summary"]["headline"],
-    ])
+    ]);
+    assert_eq!(found, json!(expected));
 }
 
 #[tokio::test]
 async fn the_vm_its_node_and_the_cluster_agree_on_a_failover() {
     let world = world().await;
-    assert_eq!(
-        headlines(&world).await,
-        json!(["yes", "sufficient", "sufficient"])
-    );
+    assert_headlines(&world, ["yes", "sufficient", "sufficient"]).await;
     // The capacity remains, but not the quorum.
     world.fake.lose(2);
-    assert_eq!(
-        headlines(&world).await,
-        json!(["no", "not possible", "not possible"])
-    );
+    assert_headlines(&world, ["no", "not possible", "not possible"]).await;
     let survival = read(&world, "/v1/cluster").await["survival"].take();
     assert_eq!(survival["survives_loss"], true);
     let detail = survival["summary"]["detail"].as_str().unwrap();
@@ -92,10 +87,7 @@ async fn what_depends_on_a_silent_node_or_a_lost_quorum_is_unknown() {
 
     world.fake.freshness.lock().unwrap().silent = [(node_id(1), AT)].into();
     assert_eq!(ages().await, json!([null, null, SINCE, SINCE]));
-    assert_eq!(
-        headlines(&world).await,
-        json!(["unknown", "unknown", "unknown"])
-    );
+    assert_headlines(&world, ["unknown"; 3]).await;
     assert_eq!(
         read(&world, "/v1/cluster").await["unconfirmed"],
         json!({

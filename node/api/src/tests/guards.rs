@@ -14,6 +14,13 @@ fn vm(name: &str, extra: &Value) -> Value {
     request
 }
 
+impl World {
+    /// Queues a clone, and returns the response.
+    async fn clone_vm(&self, vm: &str, name: &str) -> Value {
+        self.act(vm, "clone", json!({"name": name})).await.ok()
+    }
+}
+
 /// The label `data=secret` keeps a VM on node `a`.
 async fn with_node_rule() -> World {
     let world = World::with_teams().await;
@@ -32,10 +39,7 @@ async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
         for (has_other, header) in [(false, None), (false, Some("true")), (true, Some("false"))] {
             let member = World::with_teams().await.member("operator").await;
             let labels = json!({"role": "db"});
-            member
-                .put("/v1/guests/db/policy", json!({"labels": labels}))
-                .await
-                .ok();
+            member.set_labels("db", &labels).await.ok();
             // `web` has no NIC.
             let narrowed = member.put(GROUP, json!({"guests": labels})).await.ok();
             assert!(narrowed["warnings"].to_string().contains("red/web"));
@@ -43,7 +47,7 @@ async fn taking_the_last_security_group_gets_a_warning_or_a_rejection() {
             for value in ["false", "no"] {
                 let careful = member.with_header(ALLOW_OPEN, value);
                 let rejected = careful.with_body(method, path, body, None).await;
-                assert!(rejected.refused(409, 66).error().contains("red/db"));
+                rejected.refused(409, 66).says("red/db");
             }
             if has_other {
                 member
@@ -82,10 +86,7 @@ async fn a_clone_without_a_group_and_a_rule_without_effect_get_a_warning() {
         ("blue/copy", false),
         ("bare/copy", true),
     ] {
-        let queued = world
-            .post("/v1/guests/red%2Fdb/clone", json!({"name": name}))
-            .await
-            .ok();
+        let queued = world.clone_vm("red/db", name).await;
         assert_eq!(queued["warnings"].to_string().contains(name), warns);
     }
     let member = world.member("operator").await;
@@ -159,30 +160,21 @@ async fn a_member_is_denied_an_effect_whichever_option_has_it() {
         (json!({"huge_pages": "2m"}), false, "huge pages"),
     ] {
         let denied = member.post("/v1/guests", vm("new", &extra)).await;
-        assert!(denied.refused(403, 82).error().contains(effect), "{extra}");
+        denied.refused(403, 82).says(effect);
         if is_policy {
-            member
-                .put("/v1/guests/db/policy", extra)
-                .await
-                .refused(403, 82);
+            member.set("db", "policy", extra).await.refused(403, 82);
         }
     }
     let modest =
         json!({"cpu": "host", "failover": {"restart": {}}, "labels": {"stop-grace": "300"}});
     member.post("/v1/guests", vm("new", &modest)).await.ok();
     member
-        .with_body("POST", "/v1/guests/web/stop?grace=301", "", None)
+        .post_empty("/v1/guests/web/stop?grace=301")
         .await
         .refused(403, 82);
     for labels in [json!({"data": "secret"}), json!({"a": "b"})] {
-        world
-            .put("/v1/guests/red%2Fdb/policy", json!({"labels": labels}))
-            .await
-            .ok();
-        member
-            .put("/v1/guests/db/policy", json!({"labels": {}}))
-            .await
-            .refused(403, 82);
+        world.set_labels("red/db", &labels).await.ok();
+        member.set_labels("db", &json!({})).await.refused(403, 82);
     }
 }
 
@@ -218,33 +210,19 @@ async fn what_an_operator_gave_a_vm_does_not_lock_its_team_out() {
     ];
     for (number, (mut gift, lost)) in gifts.into_iter().enumerate() {
         let name = format!("red/vm{number}");
-        let path = |action: &str| format!("/v1/guests/vm{number}/{action}");
-        world
-            .post(
-                "/v1/volumes",
-                json!({"name": name, "pool": "shared", "size_bytes": 1 << 20}),
-            )
-            .await
-            .ok();
+        let own = format!("vm{number}");
+        world.volumes(&[&name]).await;
         gift["disks"] = json!([{"volume": name}]);
         world.post("/v1/guests", vm(&name, &gift)).await.ok();
 
         gift["labels"]["tier"] = json!("new");
-        member
-            .put(&path("policy"), json!({"labels": gift["labels"]}))
-            .await
-            .ok();
-        member.put(&path("size"), json!({"vcpus": 2})).await.ok();
+        member.set_labels(&own, &gift["labels"]).await.ok();
+        member.set(&own, "size", json!({"vcpus": 2})).await.ok();
         if gift["networks"].is_array() {
-            member
-                .put(&path("nic"), json!({"id": "net0", "anti_spoofing": true}))
-                .await
-                .ok();
+            let nic = json!({"id": "net0", "anti_spoofing": true});
+            member.set(&own, "nic", nic).await.ok();
         }
-        let clone = member
-            .post(&path("clone"), json!({"name": format!("copy{number}")}))
-            .await
-            .ok();
+        let clone = member.clone_vm(&own, &format!("copy{number}")).await;
         let warning = clone["warnings"][0].as_str().unwrap_or_default();
         assert!(
             warning.contains(lost) && warning.is_empty() == lost.is_empty(),
@@ -305,13 +283,8 @@ async fn the_audit_log_names_destinations_and_granted_roles() {
             .await
             .ok();
         let records = world.fake.audited.lock().unwrap().clone();
-        assert_eq!(
-            records[0]
-                .destination
-                .as_deref()
-                .or(records[0].roles.as_deref()),
-            Some(detail)
-        );
+        let (destination, roles) = (&records[0].destination, &records[0].roles);
+        assert_eq!(destination.as_deref().or(roles.as_deref()), Some(detail));
         let found: Vec<_> = records
             .into_iter()
             .filter_map(|record| record.project)
@@ -327,16 +300,10 @@ async fn a_clone_that_loses_a_label_is_neither_open_nor_free_to_run_anywhere() {
     let apart =
         json!({"name": "apart", "guests": labels, "rule": {"anti-affinity": {"scope": "node"}}});
     world.post("/v1/rules", apart).await.ok();
-    world
-        .put("/v1/guests/red%2Fdb/policy", json!({"labels": labels}))
-        .await
-        .ok();
+    world.set_labels("red/db", &labels).await.ok();
     let member = world.member("operator").await;
     member.put(GROUP, json!({"guests": labels})).await.ok();
-    let job = member
-        .post("/v1/guests/db/clone", json!({"name": "copy"}))
-        .await
-        .ok();
+    let job = member.clone_vm("db", "copy").await;
     world.run_job(job["id"].as_str().unwrap().parse().unwrap());
     let copy = member.get("/v1/guests/copy").await.ok();
     assert_eq!(copy["node_selector"], json!({"zone": "a"}));

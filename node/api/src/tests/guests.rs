@@ -16,10 +16,8 @@ async fn a_guest_is_made_and_started_where_the_scheduler_wants_it() {
     let made = made.ok();
     let guest = &made["object"];
     assert_eq!(made["id"], guest["id"]);
-    assert_eq!(
-        (&guest["state"], &guest["intent"]),
-        (&json!("starting"), &json!("running"))
-    );
+    assert_eq!(guest["state"], "starting");
+    assert_eq!(guest["intent"], "running");
     assert_eq!(guest["node"]["name"], "a");
     // Both nodes are equally empty, so the second guest is placed on the other one.
     let other = world.post("/v1/guests", json!({"name": "db"})).await.ok();
@@ -69,12 +67,8 @@ async fn a_guest_has_all_that_was_asked_for() {
     assert_eq!(guest["disks"][0]["volume"]["name"], "root");
     assert_eq!(guest["networks"][0]["mac"], "52:54:00:12:34:56");
     assert_eq!(guest["networks"][1]["id"], "dmz");
-    assert!(
-        guest["networks"][1]["mac"]
-            .as_str()
-            .unwrap()
-            .starts_with("52:")
-    );
+    let generated = guest["networks"][1]["mac"].as_str().unwrap();
+    assert!(generated.starts_with("52:"), "{generated}");
     assert_eq!(guest["intent"], "stopped");
     let started = world.post("/v1/guests/full/start", json!({})).await.ok();
     assert_eq!(started["object"]["node"]["name"], "b");
@@ -89,10 +83,7 @@ async fn a_guest_is_stopped_and_deleted() {
     let stopping = world.post("/v1/guests/web/stop", json!({})).await;
     // A request without a document must not have an empty one either.
     stopping.refused(400, 65);
-    let stopping = world
-        .with_body("POST", "/v1/guests/web/stop", "", None)
-        .await
-        .ok();
+    let stopping = world.post_empty("/v1/guests/web/stop").await.ok();
     assert_eq!(stopping["object"]["intent"], "stopped");
     assert_eq!(stopping["object"]["state"], "running");
     world.fake.report("web", ObservedState::Stopped);
@@ -107,12 +98,7 @@ async fn a_stopped_guest_gets_another_size_and_keeps_the_rest() {
     let world = World::new();
     let request = json!({"name": "web", "vcpus": 2, "start": false, "labels": {"a": "b"}});
     let before = world.post("/v1/guests", request).await.ok()["object"].clone();
-    let size = async |request: Value| {
-        let request = request.to_string();
-        world
-            .with_body("PUT", "/v1/guests/web/size", &request, None)
-            .await
-    };
+    let size = |request| world.set("web", "size", request);
     let larger = json!({"memory_bytes": 3_u64 << 30, "revision": before["revision"]});
     let after = size(larger.clone()).await.ok()["object"].clone();
     assert_eq!(after["memory_bytes"], 3_u64 << 30);
@@ -121,31 +107,21 @@ async fn a_stopped_guest_gets_another_size_and_keeps_the_rest() {
     }
     size(larger).await.refused(409, 62);
     size(json!({"vcpus": 0})).await.refused(400, 65);
-    world
-        .with_body("POST", "/v1/guests/web/start", "", None)
-        .await
-        .ok();
+    world.post_empty("/v1/guests/web/start").await.ok();
     size(json!({"vcpus": 1})).await.refused(409, 24);
 }
 
 #[tokio::test]
 async fn a_guest_is_ended_at_once_also_while_it_is_being_stopped() {
     let world = World::new();
-    let force = async || {
-        world
-            .with_body("POST", "/v1/guests/web/stop?force=true", "", None)
-            .await
-    };
+    let force = || world.post_empty("/v1/guests/web/stop?force=true");
     force().await.refused(404, 60);
     for is_stopping in [false, true] {
         world.delete("/v1/guests/web").await;
         world.post("/v1/guests", json!({"name": "web"})).await.ok();
         world.fake.report("web", ObservedState::Running);
         if is_stopping {
-            world
-                .with_body("POST", "/v1/guests/web/stop", "", None)
-                .await
-                .ok();
+            world.post_empty("/v1/guests/web/stop").await.ok();
         }
         let ended = force().await.ok();
         assert_eq!(ended["object"]["state"], "stopped");
@@ -163,24 +139,18 @@ async fn a_guest_that_fits_nowhere_is_not_made_and_every_node_says_why() {
     };
     world.fake.apply(Command::Node(cordon)).unwrap();
     let request = json!({"name": "big", "memory_bytes": 16_u64 << 30});
-    let refused = world
-        .post("/v1/guests", request.clone())
-        .await
-        .refused(422, 63);
-    let error = refused.error();
+    let answer = world.post("/v1/guests", request.clone()).await;
+    let refused = answer.refused(422, 63);
     for part in ["a: ", "broken fan", "b: ", "16384 MiB", "8192 MiB"] {
-        assert!(error.contains(part), "{part}: {error}");
+        refused.says(part);
     }
-    assert!(refused.body["fix"].is_string(), "{error}");
+    assert!(refused.body["fix"].is_string(), "{refused:?}");
     world.get("/v1/guests/big").await.refused(404, 60);
     // A stopped guest can be created; then only its start is refused.
     let mut stopped = request;
     stopped["start"] = false.into();
     world.post("/v1/guests", stopped).await.ok();
-    world
-        .post("/v1/guests/big/start", json!({}))
-        .await
-        .refused(422, 63);
+    world.act("big", "start", json!({})).await.refused(422, 63);
 }
 
 #[tokio::test]
@@ -192,20 +162,11 @@ async fn a_node_that_is_named_is_taken_or_says_why_not() {
     let stopped = json!({"name": "db", "start": false, "memory_bytes": 8_u64 << 30});
     world.post("/v1/guests", stopped).await.ok();
     let before = world.fake.proposed.load(Ordering::SeqCst);
-    let refused = world
-        .post("/v1/guests/db/start", json!({"node": "b"}))
-        .await
-        .refused(422, 63);
-    assert!(
-        refused.error().contains("node b cannot run VM db"),
-        "{}",
-        refused.error()
-    );
+    let start_on = |node| world.act("db", "start", json!({"node": node}));
+    let refused = start_on("b").await.refused(422, 63);
+    refused.says("node b cannot run VM db");
     assert_eq!(world.fake.proposed.load(Ordering::SeqCst), before + 1);
-    world
-        .post("/v1/guests/db/start", json!({"node": "c"}))
-        .await
-        .refused(404, 60);
+    start_on("c").await.refused(404, 60);
     let contradiction = json!({"name": "x", "start": false, "node": "b"});
     world
         .post("/v1/guests", contradiction)
@@ -216,10 +177,7 @@ async fn a_node_that_is_named_is_taken_or_says_why_not() {
 #[tokio::test]
 async fn of_two_starts_at_once_one_wins() {
     let world = World::new();
-    world
-        .post("/v1/guests", json!({"name": "web", "start": false}))
-        .await
-        .ok();
+    world.stopped("web").await;
     for _ in 0..50 {
         let [one, other] = [(), ()].map(|()| {
             let world = world.clone();
@@ -229,8 +187,7 @@ async fn of_two_starts_at_once_one_wins() {
         let won = [&one, &other].into_iter().filter(|a| a.status.is_success());
         assert_eq!(won.count(), 1, "{one:?} {other:?}");
         let lost = [one, other].into_iter().find(|a| !a.status.is_success());
-        let lost = lost.unwrap().refused(409, 24);
-        assert!(lost.error().contains("already started"), "{}", lost.error());
+        lost.unwrap().refused(409, 24).says("already started");
         world.fake.report("web", ObservedState::Stopped);
     }
 }
@@ -254,18 +211,13 @@ async fn guests_that_are_started_at_once_are_spread() {
 #[tokio::test]
 async fn a_decision_that_is_overtaken_is_made_anew_a_few_times() {
     let world = World::new();
-    world
-        .post("/v1/guests", json!({"name": "web", "start": false}))
-        .await
-        .ok();
+    world.stopped("web").await;
     world.fake.overtaken.store(3, Ordering::SeqCst);
     let started = world.post("/v1/guests/web/start", json!({})).await.ok();
     assert_eq!(started["object"]["state"], "starting");
     world.fake.report("web", ObservedState::Running);
     world.fake.overtaken.store(1000, Ordering::SeqCst);
-    let stopped = world
-        .with_body("POST", "/v1/guests/web/stop", "", None)
-        .await;
+    let stopped = world.post_empty("/v1/guests/web/stop").await;
     stopped.refused(409, 62);
     assert!(world.fake.overtaken.load(Ordering::SeqCst) > 900);
 }
@@ -274,12 +226,10 @@ async fn a_decision_that_is_overtaken_is_made_anew_a_few_times() {
 async fn a_request_that_is_sent_twice_with_a_key_is_done_once() {
     let world = World::new();
     let request = json!({"name": "web"});
-    let first = world
-        .post_with_key("/v1/guests", request.clone(), Some("k1"))
-        .await;
-    let again = world
-        .post_with_key("/v1/guests", request.clone(), Some("k1"))
-        .await;
+    let long = "k".repeat(256);
+    let create = |body: &Value, key| world.post_with_key("/v1/guests", body.clone(), Some(key));
+    let first = create(&request, "k1").await;
+    let again = create(&request, "k1").await;
     assert_eq!((first.status.as_u16(), again.status.as_u16()), (201, 201));
     assert_eq!(first.body["id"], again.body["id"]);
     assert_eq!(first.body["revision"], again.body["revision"]);
@@ -287,20 +237,13 @@ async fn a_request_that_is_sent_twice_with_a_key_is_done_once() {
     let refused = world.post("/v1/guests", request.clone()).await;
     refused.refused(409, 61);
     let other = json!({"name": "other"});
-    world
-        .post_with_key("/v1/guests", other, Some("k1"))
-        .await
-        .refused(422, 70);
+    create(&other, "k1").await.refused(422, 70);
     let elsewhere = world
         .post_with_key("/v1/guests/web/start", json!({}), Some("k1"))
         .await;
     elsewhere.refused(422, 70);
-    let long = "k".repeat(256);
     for key in ["", long.as_str()] {
-        world
-            .post_with_key("/v1/guests", request.clone(), Some(key))
-            .await
-            .refused(400, 65);
+        create(&request, key).await.refused(400, 65);
     }
 }
 
@@ -325,22 +268,12 @@ async fn a_request_that_is_sent_twice_at_once_with_a_key_is_done_once() {
 #[tokio::test]
 async fn a_start_that_fails_after_the_guest_was_made_is_finished_by_asking_again() {
     let world = World::new();
-    let request = json!({"name": "web"});
+    let create = || world.post_with_key("/v1/guests", json!({"name": "web"}), Some("k"));
     world.fake.overtaken.store(1000, Ordering::SeqCst);
-    let refused = world
-        .post_with_key("/v1/guests", request.clone(), Some("k"))
-        .await;
-    let refused = refused.refused(409, 62);
-    assert!(
-        refused
-            .error()
-            .contains("VM web was created but not started")
-    );
+    let refused = create().await.refused(409, 62);
+    refused.says("VM web was created but not started");
     world.fake.overtaken.store(0, Ordering::SeqCst);
-    let made = world
-        .post_with_key("/v1/guests", request, Some("k"))
-        .await
-        .ok();
+    let made = create().await.ok();
     assert_eq!(made["object"]["state"], "starting");
 }
 
@@ -412,10 +345,8 @@ async fn guests_are_listed_in_parts_by_node_and_by_label() {
     }
     names.sort();
     assert_eq!(names, ["g0", "g1", "g2", "g3", "g4"]);
-    let count = async |query: &str| {
-        let page = world.get(&format!("/v1/guests?{query}")).await.ok();
-        page["items"].as_array().unwrap().len()
-    };
+    let list = async |query: &str| world.get(&format!("/v1/guests?{query}")).await;
+    let count = async |query: &str| list(query).await.ok()["items"].as_array().unwrap().len();
     assert_eq!(count("label=tier=web").await, 3);
     assert_eq!(count("label=tier=web,zone=a").await, 0);
     assert_eq!(count("label=tier=db,tier=web").await, 0);
@@ -428,12 +359,9 @@ async fn guests_are_listed_in_parts_by_node_and_by_label() {
         "label=tier",
         "colour=red",
     ] {
-        world
-            .get(&format!("/v1/guests?{bad}"))
-            .await
-            .refused(400, 65);
+        list(bad).await.refused(400, 65);
     }
-    world.get("/v1/guests?node=nobody").await.refused(404, 60);
+    list("node=nobody").await.refused(404, 60);
 }
 
 #[tokio::test]
@@ -455,9 +383,7 @@ async fn of_two_guests_with_one_address_the_later_is_told_of_the_other() {
     assert!(warned.count() > 0, "{told:?}");
     let started = world.post("/v1/guests/one/start", json!({})).await.ok();
     assert!(started["warnings"].to_string().contains("VM two"));
-    let stopped = world
-        .with_body("POST", "/v1/guests/one/stop", "", None)
-        .await;
+    let stopped = world.post_empty("/v1/guests/one/stop").await;
     assert!(stopped.body.get("warnings").is_none());
 }
 
@@ -471,7 +397,7 @@ async fn an_address_that_no_card_can_have_is_refused_with_the_reason() {
     ] {
         let guest = json!({"name": "web", "networks": [{"network": "lan", "mac": mac}]});
         let refused = world.post("/v1/guests", guest).await.refused(400, 65);
-        assert!(refused.error().contains(reason), "{}", refused.error());
+        refused.says(reason);
     }
 }
 

@@ -19,12 +19,8 @@ const UUID: &str = "01234567-89ab-cdef-0123-456789abcdef";
 impl World {
     /// A cluster at the current level with the volumes `root`, `data` and `iso`, and the VM `web`, which has `root` and a NIC.
     pub(super) async fn with_web(start: bool) -> Self {
-        let world = Self::new();
-        world.fake.raise_level();
-        for name in ["root", "data", "iso"] {
-            let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
-            world.post("/v1/volumes", volume).await.ok();
-        }
+        let world = Self::current();
+        world.volumes(&["root", "data", "iso"]).await;
         let web = json!({
             "name": "web", "memory_bytes": GIB, "start": start,
             "disks": [{"volume": "root"}], "networks": [{"network": "lan"}],
@@ -43,6 +39,15 @@ impl World {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let path = format!("/v1/guests/web/{action}");
         self.with_body(method, &path, &body, None).await
+    }
+
+    pub(super) async fn web_empty(&self, request: &str) -> Answer {
+        self.web(request, Value::Null).await
+    }
+
+    /// Removes a disk or a NIC from `web`.
+    async fn remove_device(&self, id: &str) {
+        self.changed("POST remove-device", json!({"id": id})).await;
     }
 
     /// `web` after a request that succeeds.
@@ -115,8 +120,7 @@ async fn new_vms_get_the_optional_hardware_that_fits() {
     let nics = |count| vec![json!({"network": "lan"}); count];
     let in_slot_31 = json!([{"network": "lan", "slot": 31}]);
     let old = World::new();
-    let world = World::new();
-    world.fake.raise_level();
+    let world = World::current();
     let mut disks = Vec::new();
     for name in (0..12).map(|number| format!("v{number}")) {
         let volume = json!({"name": name, "pool": "shared", "size_bytes": 512});
@@ -157,12 +161,8 @@ async fn new_vms_get_the_optional_hardware_that_fits() {
         (json!({"headroom": {}}), "unknown field"),
     ] {
         let request = json!({"name": "web", "networks": in_slot_31, "hardware": hardware});
-        let error = world
-            .post("/v1/guests", request)
-            .await
-            .refused(400, 65)
-            .error();
-        assert!(error.contains(problem), "{error}");
+        let answer = world.post("/v1/guests", request).await;
+        answer.refused(400, 65).says(problem);
     }
 }
 
@@ -203,14 +203,12 @@ async fn a_new_disk_cannot_take_an_id_that_a_rollback_would_replace() {
     world.changed("POST disks", json!({"volume": "data"})).await;
     world.changed("POST disks", cdrom.clone()).await;
     world.snapshot_web();
-    world
-        .changed("POST remove-device", json!({"id": "disk1"}))
-        .await;
+    world.remove_device("disk1").await;
     world.changed("POST eject", Value::Null).await;
 
     let same_id = json!({"volume": "data", "id": "disk1"});
     let rejected = world.web("POST disks", same_id.clone()).await;
-    assert!(rejected.refused(409, 66).error().contains("snapshot web.s"));
+    rejected.refused(409, 66).says("snapshot web.s");
     let vm = world.changed("POST disks", cdrom).await;
     assert_eq!(vm["disks"][1]["id"], "cdrom1");
     world.delete("/v1/snapshots/web.s").await.ok();
@@ -223,11 +221,9 @@ async fn the_uefi_variables_keep_their_id_although_a_snapshot_has_it() {
     let variables = json!({"volume": "data", "id": "uefi-variables"});
     world.changed("POST disks", variables.clone()).await;
     world.snapshot_web();
+    let removal = json!({"id": "uefi-variables"});
     world
-        .changed(
-            "POST remove-device?force=true",
-            json!({"id": "uefi-variables"}),
-        )
+        .changed("POST remove-device?force=true", removal)
         .await;
     world.changed("POST disks", variables).await;
 }
@@ -240,9 +236,7 @@ async fn a_running_vm_has_a_new_device_at_once_and_an_old_one_until_its_node_rep
     assert_eq!(vm["pending"]["status"], "applying");
     assert!(world.applied(None).await.get("pending").is_none());
 
-    world
-        .changed("POST remove-device", json!({"id": "disk1"}))
-        .await;
+    world.remove_device("disk1").await;
     let vm = world
         .applied(Some(ChangeStatus::AwaitsGuest("it is mounted".into())))
         .await;
@@ -255,9 +249,7 @@ async fn a_running_vm_has_a_new_device_at_once_and_an_old_one_until_its_node_rep
     world.web("POST disks", same_id).await.refused(409, 61);
     let vm = world.changed("POST disks", json!({"volume": "iso"})).await;
     assert_eq!(devices(&vm), "disk0@1 disk1@6 disk2@7 net0@2");
-    world
-        .changed("POST remove-device", json!({"id": "disk1"}))
-        .await;
+    world.remove_device("disk1").await;
     assert_eq!(
         devices(&world.applied(None).await),
         "disk0@1 disk2@7 net0@2"
@@ -269,9 +261,7 @@ async fn a_member_is_not_told_why_a_node_could_not_change_a_vm() {
     let world = World::with_web(true).await;
     let roles = json!([{"role": "viewer", "project": "default"}]);
     let member = world.with_token(&world.token("member", roles).await);
-    world
-        .changed("POST remove-device", json!({"id": "net0"}))
-        .await;
+    world.remove_device("net0").await;
     let failed = ChangeStatus::Failed("cannot close /dev/net/tun".into());
     let full = world.applied(Some(failed)).await;
     assert!(full["pending"].to_string().contains("/dev/net"), "{full}");
@@ -283,15 +273,10 @@ async fn a_member_is_not_told_why_a_node_could_not_change_a_vm() {
 #[tokio::test]
 async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
     let world = World::with_web(true).await;
-    world
-        .web("DELETE pending", Value::Null)
-        .await
-        .refused(409, 24);
+    world.web_empty("DELETE pending").await.refused(409, 24);
     let vm = world.changed("PUT size", json!({"vcpus": 5})).await;
-    assert_eq!(
-        (&vm["vcpus"], &vm["hardware"]["max_vcpus"]),
-        (&json!(1), &json!(4))
-    );
+    assert_eq!(vm["vcpus"], 1);
+    assert_eq!(vm["hardware"]["max_vcpus"], 4);
     assert_eq!(vm["hardware"]["max_memory_bytes"], 4 * GIB);
     let stale = json!({"vcpus": 2, "revision": 1});
     world.web("PUT size", stale).await.refused(409, 62);
@@ -304,12 +289,8 @@ async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
         .await;
     let pending = &vm["pending"];
     assert_eq!(pending["status"], "needs-restart");
-    assert!(
-        pending["reason"]
-            .as_str()
-            .unwrap()
-            .contains("maximum of 4 vCPUs")
-    );
+    let reason = pending["reason"].as_str().unwrap();
+    assert!(reason.contains("maximum of 4 vCPUs"), "{reason}");
     let changes = [
         "change vCPUs from 1 to 5",
         "turn off watchdog",
@@ -329,10 +310,8 @@ async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
     world.changed("POST reboot", Value::Null).await;
     world.fake.report("web", ObservedState::Stopped);
     let vm = world.get("/v1/guests/web").await.ok();
-    assert_eq!(
-        (&vm["state"], &vm["vcpus"]),
-        (&json!("starting"), &json!(5))
-    );
+    assert_eq!(vm["state"], "starting");
+    assert_eq!(vm["vcpus"], 5);
     assert!(vm.get("pending").is_none());
 }
 
@@ -345,12 +324,8 @@ async fn a_size_that_the_node_lacks_is_rejected_and_can_be_explained() {
     let rejected = world
         .web("PUT size", json!({"memory_bytes": 3 * GIB}))
         .await;
-    assert!(rejected.refused(422, 63).error().contains("--migrate"));
-    let explain = async |query: String| {
-        world
-            .web(&format!("GET explain?{query}"), Value::Null)
-            .await
-    };
+    rejected.refused(422, 63).says("--migrate");
+    let explain = async |query: String| world.web_empty(&format!("GET explain?{query}")).await;
     let fits = explain(format!("vcpus=2&memory_bytes={}", 3 * GIB))
         .await
         .ok();
@@ -426,15 +401,12 @@ async fn a_change_that_a_running_vm_cannot_take_changes_nothing() {
         ),
     ] {
         let answer = world.web(request, body).await;
-        assert!(
-            answer.status == status && answer.error().contains(problem),
-            "{answer:?}"
-        );
+        assert_eq!(answer.says(problem).status, status, "{answer:?}");
     }
     assert_eq!(world.fake.state().revision(), before);
     world.web("POST migrate", json!({})).await.ok();
     let rejected = world.web("PUT size", json!({"vcpus": 2})).await;
-    assert!(rejected.refused(409, 24).error().contains("being migrated"));
+    rejected.refused(409, 24).says("being migrated");
 }
 
 #[tokio::test]

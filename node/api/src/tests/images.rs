@@ -94,8 +94,7 @@ async fn an_image_is_imported_listed_shown_and_deleted() {
 
 #[tokio::test]
 async fn an_image_never_exists_without_its_boot_method() {
-    let world = World::new();
-    world.fake.raise_level();
+    let world = World::current();
     let before = world.fake.state().revision();
     let query = "name=freebsd&size_bytes=5&startup=firmware";
     let created = import(&world, query, Body::from("image")).await.ok();
@@ -116,11 +115,7 @@ async fn an_image_that_does_not_arrive_whole_is_none() {
         (Body::empty(), "body is 0 bytes"),
     ] {
         let refused = import(&world, query, body).await.refused(400, 65);
-        assert!(
-            refused.error().contains(part),
-            "{part}: {}",
-            refused.error()
-        );
+        refused.says(part);
     }
     for query in [
         "",
@@ -153,7 +148,7 @@ async fn seed_fields_that_old_nodes_would_ignore_need_level_3() {
     ] {
         let volume = json!({"name": "seed", "pool": "shared", "seed": seed});
         let answer = world.post("/v1/volumes", volume).await;
-        assert!(answer.error().contains("feature level 3"));
+        answer.says("feature level 3");
     }
     assert_eq!(files(&world), 0);
 }
@@ -171,8 +166,7 @@ async fn a_caller_imports_one_image_at_a_time() {
     };
     let (first, second) = tokio::join!(import(&world, "name=i&size_bytes=5", stalls), second);
     first.refused(400, 65);
-    let refused = second.refused(503, 75);
-    assert!(refused.error().contains("already"), "{}", refused.error());
+    second.refused(503, 75).says("already");
     // The stalled one counts no more.
     let third = import(&world, "name=j&size_bytes=5", Body::from("image")).await;
     third.ok();
@@ -180,10 +174,7 @@ async fn a_caller_imports_one_image_at_a_time() {
 
 #[tokio::test]
 async fn an_import_takes_as_long_as_it_needs_and_a_request_with_its_key_is_done_once() {
-    let mut world = World::new();
-    let mut options = super::fake::options();
-    options.request_time = Duration::from_secs(2);
-    world.router = crate::router(world.fake.clone(), options);
+    let world = World::new().with_request_time(Duration::from_secs(2));
     let send = || {
         let request = Request::post("/v1/images?name=i&size_bytes=5")
             .header("content-type", "application/octet-stream")
@@ -253,12 +244,7 @@ async fn a_volume_gets_the_content_of_an_image_and_at_least_its_size() {
         (json!({"seed": {}}), 400, 65, "mutually exclusive"),
     ] {
         let refused = world.post("/v1/volumes", volume("v", more)).await;
-        let refused = refused.refused(status, code);
-        assert!(
-            refused.error().contains(part),
-            "{part}: {}",
-            refused.error()
-        );
+        refused.refused(status, code).says(part);
     }
     assert_eq!((files(&world), world.fake.state().revision()), (5, before));
 }

@@ -6,9 +6,9 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Timestamp};
 use serde_json::{Value, json};
 
-use super::World;
 use super::teams::backup_id;
 use super::watching::Watching;
+use super::{Answer, World};
 
 const OF_PROJECTS: [&str; 9] = [
     "guests",
@@ -25,9 +25,8 @@ const OF_PROJECTS: [&str; 9] = [
 /// A cluster in which the other projects also have a migration.
 async fn busy() -> World {
     let world = World::with_teams().await;
-    for name in ["blue%2Fhidden-web", "hidden-web"] {
-        let path = format!("/v1/guests/{name}/migrate");
-        world.post(&path, json!({})).await.ok();
+    for name in ["blue/hidden-web", "hidden-web"] {
+        world.migrate(name).await.ok();
     }
     world
 }
@@ -156,11 +155,7 @@ async fn a_member_is_not_told_why_a_vm_does_not_fit() {
     let operator = world.member("operator").await;
     let huge = json!({"name": "red/huge", "memory_bytes": 32_u64 << 30});
     let full = world.post("/v1/guests", huge.clone()).await;
-    assert!(
-        full.refused(422, 63)
-            .error()
-            .contains("insufficient memory")
-    );
+    full.refused(422, 63).says("insufficient memory");
     let short = operator.post("/v1/guests", huge.clone()).await;
     let short = short.refused(422, 63).error();
     assert!(short.contains("operators of the cluster") && !short.contains("insufficient"));
@@ -204,10 +199,8 @@ async fn a_member_uses_only_the_backups_of_its_project() {
     let world = World::with_teams().await;
     let admin = world.member("admin").await;
     for action in ["restore", "boot-test", "forget"] {
-        let path = format!("/v1/backup-targets/offsite/{action}");
         for other in [2, 3] {
-            let request = json!({"backup": backup_id(other)});
-            admin.post(&path, request).await.refused(404, 60);
+            use_backup(&admin, action, other).await.refused(404, 60);
         }
     }
     // Its own backup lacks only the upgrade headers.
@@ -218,8 +211,7 @@ async fn a_member_uses_only_the_backups_of_its_project() {
         );
         assert_eq!(admin.get(&path).await.status, status);
     }
-    let path = "/v1/backup-targets/offsite/forget";
-    admin.post(path, json!({"backup": backup_id(1)})).await.ok();
+    use_backup(&admin, "forget", 1).await.ok();
     assert_eq!(world.fake.backups.lock().unwrap().len(), 2);
 }
 
@@ -230,15 +222,12 @@ async fn a_member_cannot_use_a_backup_that_is_older_than_its_project() {
     for (time, ..) in world.fake.backups.lock().unwrap().values_mut() {
         *time = Timestamp::from_millis(0);
     }
-    let request = json!({"backup": backup_id(1)});
-    let path = |action: &str| format!("/v1/backup-targets/offsite/{action}");
-    assert_eq!(admin.get(&path("backups")).await.ok()["items"], json!([]));
+    assert_eq!(admin.get(BACKUPS).await.ok()["items"], json!([]));
     for action in ["restore", "boot-test", "forget"] {
-        let response = admin.post(&path(action), request.clone()).await;
-        response.refused(404, 60);
+        use_backup(&admin, action, 1).await.refused(404, 60);
     }
     let confined = world.with_header(PROJECT, "red");
-    confined.post(&path("forget"), request).await.ok();
+    use_backup(&confined, "forget", 1).await.ok();
 }
 
 const BACKUPS: &str = "/v1/backup-targets/offsite/backups";
@@ -263,11 +252,15 @@ fn copy_backup(world: &World, from: u8, to: u8, source: BackupSource) {
     backups.insert(backup_id(to), (time, definition, source));
 }
 
+async fn use_backup(caller: &World, action: &str, number: u8) -> Answer {
+    let path = format!("/v1/backup-targets/offsite/{action}");
+    let request = json!({"backup": backup_id(number)});
+    caller.post(&path, request).await
+}
+
 async fn count_backups(caller: &World) -> usize {
-    caller.get(BACKUPS).await.ok()["items"]
-        .as_array()
-        .unwrap()
-        .len()
+    let list = caller.get(BACKUPS).await.ok();
+    list["items"].as_array().unwrap().len()
 }
 
 #[tokio::test]
@@ -286,14 +279,9 @@ async fn a_member_cannot_use_the_backups_of_another_cluster() {
         assert_eq!(count_backups(&member).await, 1, "{project} {cluster:?}");
         let withheld = u64::from(cluster.is_none());
         assert_eq!(member.get(BACKUPS).await.ok()["withheld"], withheld);
-        let path = |action: &str| format!("/v1/backup-targets/offsite/{action}");
         for action in ["restore", "boot-test", "forget"] {
-            let request = json!({"backup": backup_id(4)});
-            viewer
-                .post(&path(action), request.clone())
-                .await
-                .refused(403, 82);
-            member.post(&path(action), request).await.refused(404, 60);
+            use_backup(&viewer, action, 4).await.refused(403, 82);
+            use_backup(&member, action, 4).await.refused(404, 60);
         }
         assert_eq!(count_backups(&world.with_header(PROJECT, project)).await, 2);
     }
@@ -324,11 +312,9 @@ async fn a_member_keeps_the_backups_of_deleted_vms() {
 #[tokio::test]
 async fn a_backup_is_expected_until_a_retry_of_its_deletion_succeeds() {
     let world = World::with_teams().await;
-    let path = "/v1/backup-targets/offsite/forget";
     for is_read_only in [true, false] {
         *world.fake.are_targets_read_only.lock().unwrap() = is_read_only;
-        let request = json!({"backup": backup_id(1)});
-        let response = world.post(path, request).await;
+        let response = use_backup(&world, "forget", 1).await;
         assert_eq!(response.status.is_success(), !is_read_only);
         let state = world.fake.state();
         let target = state.object_named::<BackupTarget>("offsite").unwrap().id;
@@ -383,10 +369,8 @@ async fn the_watch_of_a_member_has_only_its_project_including_deletions() {
 #[tokio::test]
 async fn a_name_is_in_the_project_of_the_request_unless_it_names_one() {
     let world = World::with_teams().await;
-    let (member, blue) = (
-        world.member("operator").await,
-        world.with_header(PROJECT, "blue"),
-    );
+    let member = world.member("operator").await;
+    let blue = world.with_header(PROJECT, "blue");
     for (caller, written, stored) in [
         (&world, "one", "one"),
         (&world, "default/two", "two"),

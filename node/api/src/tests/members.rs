@@ -16,14 +16,10 @@ async fn nodes_are_shown_with_what_they_have_and_what_is_used() {
     let page = world.get("/v1/nodes").await.ok();
     assert_eq!(page["items"].as_array().unwrap().len(), 2);
     let node = world.get("/v1/nodes/a").await.ok();
-    assert_eq!(
-        (&node["state"], &node["scheduling"]),
-        (&json!("ready"), &json!("enabled"))
-    );
-    assert_eq!(
-        (&node["guests"], &node["used_vcpus"]),
-        (&json!(1), &json!(2))
-    );
+    assert_eq!(node["state"], "ready");
+    assert_eq!(node["scheduling"], "enabled");
+    assert_eq!(node["guests"], 1);
+    assert_eq!(node["used_vcpus"], 2);
     assert_eq!(node["used_memory_bytes"], 512 << 20);
     assert_eq!(node["lease"]["held"], true);
     assert_eq!(node["pools"][0]["name"], "shared");
@@ -34,20 +30,12 @@ async fn nodes_are_shown_with_what_they_have_and_what_is_used() {
 #[tokio::test]
 async fn a_node_is_cordoned_and_uncordoned() {
     let world = World::new();
-    let cordoned = world
-        .post("/v1/nodes/a/cordon", json!({"reason": "fan"}))
-        .await
-        .ok();
-    assert_eq!(
-        cordoned["object"]["scheduling"],
-        json!({"cordoned": {"reason": "fan"}})
-    );
+    let fan = json!({"reason": "fan"});
+    let cordoned = world.post("/v1/nodes/a/cordon", fan.clone()).await.ok();
+    assert_eq!(cordoned["object"]["scheduling"], json!({"cordoned": fan}));
     let made = world.post("/v1/guests", json!({"name": "web"})).await.ok();
     assert_eq!(made["object"]["node"]["name"], "b");
-    let open = world
-        .with_body("POST", "/v1/nodes/a/uncordon", "", None)
-        .await
-        .ok();
+    let open = world.post_empty("/v1/nodes/a/uncordon").await.ok();
     assert_eq!(open["object"]["scheduling"], "enabled");
     world
         .post("/v1/nodes/x/cordon", json!({}))
@@ -72,10 +60,7 @@ async fn a_node_is_drained_once_and_the_drain_is_an_operation() {
     let operations = world.get("/v1/operations").await.ok();
     assert_eq!(operations["items"].as_array().unwrap().len(), 1);
     let path = "/v1/nodes/x/drain";
-    world
-        .with_body("POST", path, "", None)
-        .await
-        .refused(404, 60);
+    world.post_empty(path).await.refused(404, 60);
 }
 
 #[tokio::test]
@@ -101,20 +86,13 @@ async fn a_node_with_guests_is_removed_by_force_only() {
 #[tokio::test]
 async fn labels_are_replaced_unless_the_node_changed_since_it_was_read() {
     let world = World::new();
-    let read = world.get("/v1/nodes/a").await.ok()["revision"]
-        .as_u64()
-        .unwrap();
-    let body = json!({"labels": {"disk": "ssd"}, "revision": read}).to_string();
-    let set = world
-        .with_body("PUT", "/v1/nodes/a/labels", &body, None)
-        .await
-        .ok();
+    let read = world.get("/v1/nodes/a").await.ok();
+    let body = json!({"labels": {"disk": "ssd"}, "revision": read["revision"].as_u64().unwrap()});
+    let replace = || world.put("/v1/nodes/a/labels", body.clone());
+    let set = replace().await.ok();
     assert_eq!(set["object"]["labels"], json!({"disk": "ssd"}));
     let before = world.fake.proposed.load(Ordering::SeqCst);
-    world
-        .with_body("PUT", "/v1/nodes/a/labels", &body, None)
-        .await
-        .refused(409, 62);
+    replace().await.refused(409, 62);
     assert_eq!(world.fake.proposed.load(Ordering::SeqCst), before + 1);
 }
 
@@ -124,10 +102,8 @@ async fn the_cluster_tells_where_it_stands_also_without_a_majority() {
     world.post("/v1/guests", json!({"name": "web"})).await.ok();
     world.fake.quorum.store(false, Ordering::SeqCst);
     let status = world.get("/v1/cluster").await.ok();
-    assert_eq!(
-        (&status["name"], &status["quorum"]),
-        (&json!("test"), &json!(false))
-    );
+    assert_eq!(status["name"], "test");
+    assert_eq!(status["quorum"], false);
     assert!(status["leader"].is_null());
     assert_eq!(status["voters"][0]["name"], "a");
     assert_eq!(status["voters"][0]["reachable"], true);
@@ -147,25 +123,14 @@ async fn settings_change_where_they_are_asked_to() {
     let world = World::new();
     let before = world.get("/v1/cluster/settings").await.ok();
     let patch = json!({"strategy": "pack", "lease": {"duration_ms": 3000, "renew_ms": 1000}});
-    let after = world
-        .with_body("PATCH", "/v1/cluster/settings", &patch.to_string(), None)
-        .await;
-    let after = after.ok()["object"].clone();
-    assert_eq!(
-        (&after["strategy"], &after["lease"]),
-        (&json!("pack"), &patch["lease"])
-    );
+    let after = world.change_settings(patch.clone()).await.ok()["object"].take();
+    assert_eq!(after["strategy"], "pack");
+    assert_eq!(after["lease"], patch["lease"]);
     assert_eq!(after["overcommit"], before["overcommit"]);
-    let stale = json!({"strategy": "spread", "revision": before["revision"]}).to_string();
-    world
-        .with_body("PATCH", "/v1/cluster/settings", &stale, None)
-        .await
-        .refused(409, 62);
-    let bad = json!({"lease": {"duration_ms": 1, "renew_ms": 1}}).to_string();
-    world
-        .with_body("PATCH", "/v1/cluster/settings", &bad, None)
-        .await
-        .refused(400, 65);
+    let stale = json!({"strategy": "spread", "revision": before["revision"]});
+    world.change_settings(stale).await.refused(409, 62);
+    let bad = json!({"lease": {"duration_ms": 1, "renew_ms": 1}});
+    world.change_settings(bad).await.refused(400, 65);
 }
 
 #[tokio::test]
@@ -175,7 +140,7 @@ async fn the_baseline_is_told_and_rises_when_that_is_asked_for() {
     let vendor = before["cpu_baseline"]["vendor"].as_str();
     assert!(vendor.is_some_and(|vendor| !vendor.is_empty()), "{before}");
     let path = "/v1/cluster/raise-baseline";
-    let raised = world.with_body("POST", path, "", None).await.ok();
+    let raised = world.post_empty(path).await.ok();
     assert!(raised["revision"].as_u64() > before["revision"].as_u64());
     assert_eq!(raised["object"]["cpu_baseline"], before["cpu_baseline"]);
 }
@@ -188,10 +153,8 @@ async fn health_and_readiness_are_told_apart() {
     world.fake.quorum.store(false, Ordering::SeqCst);
     assert_eq!(world.get("/healthz").await.status, 200);
     let ready = world.get("/readyz").await;
-    assert_eq!(
-        (ready.status.as_u16(), &ready.body["quorum"]),
-        (503, &json!(false))
-    );
+    assert_eq!(ready.status, 503);
+    assert_eq!(ready.body["quorum"], false);
 }
 
 #[tokio::test]
@@ -200,16 +163,14 @@ async fn a_node_that_is_asked_to_leave_says_so_from_then_on() {
     let status = world.get("/v1/cluster").await.ok();
     assert_eq!(status["standing"], "member");
     let path = "/v1/cluster/leave";
+    let now = json!({"now": true});
+    world.post(path, now).await.refused(400, 65);
     world
-        .with_body("POST", path, "{\"now\": true}", None)
-        .await
-        .refused(400, 65);
-    world
-        .with_body("POST", &format!("{path}?force=true"), "", None)
+        .post_empty(&format!("{path}?force=true"))
         .await
         .refused(400, 65);
     assert_eq!(world.get("/v1/cluster").await.ok()["standing"], "member");
-    let begun = world.with_body("POST", path, "", None).await;
+    let begun = world.post_empty(path).await;
     assert_eq!(begun.status.as_u16(), 202);
     assert_eq!(begun.body["standing"], "leaving");
     assert_eq!(world.get("/v1/cluster").await.ok()["standing"], "leaving");

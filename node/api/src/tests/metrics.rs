@@ -14,14 +14,14 @@ use super::World;
 
 /// Asserts that the metrics have these lines.
 #[track_caller]
-fn assert_lines(text: &str, lines: &[&str]) {
-    for line in lines {
-        assert!(text.lines().any(|found| found == *line), "{line}\n{text}");
+fn assert_lines(text: &str, lines: &[impl AsRef<str>]) {
+    for line in lines.iter().map(AsRef::as_ref) {
+        assert!(text.lines().any(|found| found == line), "{line}\n{text}");
     }
 }
 
-async fn metrics(world: &World) -> String {
-    let text = world.get("/metrics").await.body;
+pub(super) async fn metrics(world: &World) -> String {
+    let text = world.get("/metrics").await.ok();
     text.as_str().unwrap().to_owned()
 }
 
@@ -35,7 +35,7 @@ async fn metrics_count_objects_and_requests_and_have_the_daemons() {
     let kind = text.headers["content-type"].to_str().unwrap();
     assert!(kind.starts_with("application/openmetrics-text"), "{kind}");
     let text = text.body.as_str().unwrap();
-    for line in [
+    let lines = [
         "godwit_guests{state=\"starting\"} 1",
         "godwit_guests{state=\"running\"} 0",
         "godwit_nodes{state=\"ready\"} 2",
@@ -46,9 +46,8 @@ async fn metrics_count_objects_and_requests_and_have_the_daemons() {
         "godwit_http_requests_total{method=\"GET\",route=\"/v1/guests/{guest}\",status=\"404\"} 1",
         "godwit_http_requests_total{method=\"GET\",route=\"none\",status=\"404\"} 1",
         "# EOF",
-    ] {
-        assert!(text.lines().any(|found| found == line), "{line}\n{text}");
-    }
+    ];
+    assert_lines(text, &lines);
 }
 
 #[tokio::test]
@@ -66,7 +65,7 @@ async fn metrics_tell_of_guests_that_do_not_run_as_they_should_and_would_not_aft
     assert_lines(&metrics(&world).await, &healthy);
     world.fake.report("db", ObservedState::Paused);
     let stop = "/v1/guests/cache/stop?force=true";
-    world.with_body("POST", stop, "", None).await.ok();
+    world.post_empty(stop).await.ok();
     world.fake.lose(1);
     let lines = [
         "godwit_guests_not_running 1",
@@ -92,19 +91,11 @@ async fn migrations_that_ended_are_counted_once_by_their_result() {
         ("db", "failed"),
         ("cache", "cancelled"),
     ] {
-        world
-            .post("/v1/guests", json!({"name": name, "node": "a"}))
-            .await
-            .ok();
-        world.fake.report(name, ObservedState::Running);
-        let none = counts(0, 0, 0);
+        world.running(name).await;
         if name == "web" {
-            assert_lines(&metrics(&world).await, &none.each_ref().map(String::as_str));
+            assert_lines(&metrics(&world).await, &counts(0, 0, 0));
         }
-        let begun = world
-            .post(&format!("/v1/guests/{name}/migrate"), json!({}))
-            .await
-            .ok();
+        let begun = world.migrate(name).await.ok();
         let id = begun["id"].as_str().unwrap();
         match end {
             "completed" => world.fake.complete(id.parse().unwrap(), "{}"),
@@ -118,15 +109,12 @@ async fn migrations_that_ended_are_counted_once_by_their_result() {
             }
             _ => {
                 let path = format!("/v1/migrations/{id}/cancel");
-                world.with_body("POST", &path, "", None).await.ok();
+                world.post_empty(&path).await.ok();
             }
         }
     }
     for _ in 0..2 {
-        assert_lines(
-            &metrics(&world).await,
-            &counts(1, 1, 1).each_ref().map(String::as_str),
-        );
+        assert_lines(&metrics(&world).await, &counts(1, 1, 1));
     }
 }
 

@@ -42,14 +42,16 @@ mod usage;
 mod watching;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
+use godwit_proto::cluster::{FeatureLevel, ObservedState};
 use http_body_util::BodyExt;
 use hyper_util::service::TowerToHyperService;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::router;
 use super::serve::Limits;
@@ -63,6 +65,10 @@ fn few() -> Limits {
         streams: 96,
         ..Limits::default()
     }
+}
+
+fn vm_path(vm: &str, rest: &str) -> String {
+    format!("/v1/guests/{}/{rest}", vm.replace('/', "%2F"))
 }
 
 /// A response.
@@ -98,6 +104,13 @@ impl Answer {
         );
         self
     }
+
+    /// Asserts that the error contains `part`.
+    #[track_caller]
+    fn says(&self, part: &str) -> &Self {
+        assert!(self.error().contains(part), "no {part:?} in {self:?}");
+        self
+    }
 }
 
 /// A router over a fake cluster.
@@ -113,10 +126,80 @@ impl World {
         Self::over(Fake::with_nodes(&["a", "b"]))
     }
 
+    /// The same, at the newest feature level.
+    fn current() -> Self {
+        Self::at_level(FeatureLevel::SUPPORTED)
+    }
+
+    fn at_level(level: FeatureLevel) -> Self {
+        let world = Self::new();
+        if level >= FeatureLevel::COMMITTED {
+            world.fake.raise_level_to(level);
+        }
+        world
+    }
+
     fn over(fake: Fake) -> Self {
         let fake = Arc::new(fake);
         let router = router(fake.clone(), fake::options());
         Self { fake, router }
+    }
+
+    /// The same cluster, with another time limit for requests.
+    fn with_request_time(self, request_time: Duration) -> Self {
+        let options = api::Options {
+            request_time,
+            ..fake::options()
+        };
+        let router = router(self.fake.clone(), options);
+        Self { router, ..self }
+    }
+
+    /// Creates a VM that runs on node `a`.
+    async fn running(&self, name: &str) {
+        let vm = json!({"name": name, "node": "a"});
+        self.post("/v1/guests", vm).await.ok();
+        self.fake.report(name, ObservedState::Running);
+    }
+
+    async fn stopped(&self, name: &str) {
+        let vm = json!({"name": name, "start": false});
+        self.post("/v1/guests", vm).await.ok();
+    }
+
+    /// Creates a volume of 1 MiB in the pool `shared` for each name.
+    async fn volumes(&self, names: &[&str]) {
+        for name in names {
+            let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
+            self.post("/v1/volumes", volume).await.ok();
+        }
+    }
+
+    /// Sends `POST /v1/guests/VM/ACTION`.
+    async fn act(&self, vm: &str, action: &str, body: Value) -> Answer {
+        self.post(&vm_path(vm, action), body).await
+    }
+
+    /// Sends `PUT /v1/guests/VM/PART`.
+    async fn set(&self, vm: &str, part: &str, body: Value) -> Answer {
+        self.put(&vm_path(vm, part), body).await
+    }
+
+    /// Asks to migrate a VM to the node that the scheduler chooses.
+    async fn migrate(&self, vm: &str) -> Answer {
+        self.act(vm, "migrate", json!({})).await
+    }
+
+    async fn migrate_to(&self, vm: &str, target: &str) -> Answer {
+        self.act(vm, "migrate", json!({"target": target})).await
+    }
+
+    async fn set_labels(&self, vm: &str, labels: &Value) -> Answer {
+        self.set(vm, "policy", json!({"labels": labels})).await
+    }
+
+    async fn change_settings(&self, body: Value) -> Answer {
+        self.patch("/v1/cluster/settings", body).await
     }
 
     async fn send(&self, request: Request) -> Answer {
@@ -155,6 +238,14 @@ impl World {
 
     async fn post(&self, path: &str, body: Value) -> Answer {
         self.post_with_key(path, body, None).await
+    }
+
+    async fn post_empty(&self, path: &str) -> Answer {
+        self.with_body("POST", path, "", None).await
+    }
+
+    async fn patch(&self, path: &str, body: Value) -> Answer {
+        self.with_body("PATCH", path, &body.to_string(), None).await
     }
 
     async fn put(&self, path: &str, body: Value) -> Answer {

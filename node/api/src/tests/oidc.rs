@@ -12,19 +12,10 @@ const ISSUER: &str = "https://login.example";
 
 async fn world() -> World {
     let world = World::with_teams().await;
+    let operator_in = |project| json!({"role": "operator", "project": project});
     for (name, claim, value, role) in [
-        (
-            "reds",
-            "group",
-            "reds",
-            json!({"role": "operator", "project": "red"}),
-        ),
-        (
-            "blues",
-            "group",
-            "blues",
-            json!({"role": "operator", "project": "blue"}),
-        ),
+        ("reds", "group", "reds", operator_in("red")),
+        ("blues", "group", "blues", operator_in("blue")),
         ("admins", "group", "admins", json!({"role": "admin"})),
         ("former", "group", "former", json!({"role": "admin"})),
         ("ann", "email", "ann@example.org", json!({"role": "viewer"})),
@@ -99,10 +90,7 @@ async fn a_user_has_the_roles_of_a_personal_identity_or_else_of_all_groups() {
                 assert_eq!(caller["name"], name);
                 assert_eq!(caller["roles"].as_array().unwrap().len(), roles);
             }
-            Err(reason) => assert!(
-                answer.status == 401 && answer.error().contains(reason),
-                "{answer:?}"
-            ),
+            Err(reason) => assert_eq!(answer.says(reason).status, 401, "{answer:?}"),
         }
     }
 }
@@ -117,11 +105,12 @@ async fn a_join_token_is_valid_only_while_its_creator_is_a_cluster_administrator
         created["token"].as_str().unwrap().to_owned()
     }
     let world = world().await;
-    let roles = |role: &str| json!({"roles": [{"role": role}]});
-    world
-        .put("/v1/identities/ann/roles", roles("admin"))
-        .await
-        .ok();
+    let set_role = async |name: &str, role: &str| {
+        let roles = json!({"roles": [{"role": role}]});
+        let path = format!("/v1/identities/{name}/roles");
+        world.put(&path, roles).await.ok();
+    };
+    set_role("ann", "admin").await;
     let token = world.token("joiner", json!([{"role": "admin"}])).await;
     let ann = creator(logged_in(&world, claims("ann", ""))).await;
     let bob = creator(logged_in(&world, claims("bob", "admins"))).await;
@@ -132,19 +121,14 @@ async fn a_join_token_is_valid_only_while_its_creator_is_a_cluster_administrator
     // An identity for the subject takes precedence over an email address and over groups.
     for (subject, text) in [("ann", &ann), ("bob", &bob)] {
         assert!(is_valid(text));
-        let (name, oidc) = (
-            format!("only-{subject}"),
-            json!({"issuer": ISSUER, "subject": subject}),
-        );
+        let name = format!("only-{subject}");
+        let oidc = json!({"issuer": ISSUER, "subject": subject});
         let request = json!({"name": name, "credential": "oidc", "oidc": oidc, "roles": [{"role": "viewer"}]});
         world.post("/v1/identities", request).await.ok();
         assert!(!is_valid(text));
     }
     assert!(is_valid(&joe));
-    world
-        .put("/v1/identities/admins/roles", roles("operator"))
-        .await
-        .ok();
+    set_role("admins", "operator").await;
     assert!(!is_valid(&joe));
 
     assert!(is_valid(&script));
@@ -167,6 +151,5 @@ async fn each_change_is_checked_against_the_group_that_allows_it() {
     world.revoke("reds").await;
     assert!(create("red/two").await.status.is_client_error());
     create("blue/two").await.ok();
-    let actor = world.fake.state().events().last().unwrap().actor.clone();
-    assert_eq!(actor, "user bob (bob@example.org)");
+    assert_eq!(world.last_actor(), "user bob (bob@example.org)");
 }

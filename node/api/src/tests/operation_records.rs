@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::described::operations;
 use super::{Answer, World};
 
 async fn cancel(world: &World, name: &str, key: Option<&str>) -> Answer {
@@ -27,10 +28,7 @@ async fn operation_records_are_an_error_below_level_4() {
 async fn a_member_sees_the_progress_of_a_migration_but_cannot_cancel_it() {
     let world = World::with_teams().await;
     let member = world.member("admin").await;
-    world
-        .post("/v1/guests/red%2Fweb/migrate", json!({}))
-        .await
-        .ok();
+    world.migrate("red/web").await.ok();
     let name = "red%2Fmigration-web";
     let shown = show(&member, name).await;
     assert_eq!(shown["objects"][0]["name"], "red/web");
@@ -83,11 +81,7 @@ async fn a_member_does_not_see_the_operations_of_the_cluster() {
 #[tokio::test]
 async fn a_migration_is_rejected_if_its_new_size_is_invalid_too_large_or_over_quota() {
     let world = World::with_teams().await;
-    let migrate = async |size| {
-        world
-            .post("/v1/guests/red%2Fweb/migrate", json!({"size": size}))
-            .await
-    };
+    let migrate = |size| world.act("red/web", "migrate", json!({"size": size}));
     migrate(json!({"memory_bytes": 32_u64 << 30}))
         .await
         .refused(422, 63);
@@ -102,18 +96,14 @@ async fn a_migration_is_rejected_if_its_new_size_is_invalid_too_large_or_over_qu
         .put("/v1/projects/red/quota", json!({"vcpus": 3}))
         .await
         .ok();
-    let over = migrate(json!({"vcpus": 3})).await.error();
-    assert!(over.contains("quota"), "{over}");
+    migrate(json!({"vcpus": 3})).await.says("quota");
     migrate(json!({"vcpus": 2})).await.ok();
 }
 
 #[tokio::test]
 async fn a_ca_replacement_is_an_operation_that_only_its_finish_ends() {
     let world = World::with_teams().await;
-    world
-        .with_body("POST", "/v1/cluster/ca/replace", "", None)
-        .await
-        .ok();
+    world.post_empty("/v1/cluster/ca/replace").await.ok();
     let shown = show(&world, "ca-replacement").await;
     assert_eq!(shown["phase"], "distributing");
     assert_eq!(shown["cancelable"], false);
@@ -121,22 +111,13 @@ async fn a_ca_replacement_is_an_operation_that_only_its_finish_ends() {
         .await
         .refused(409, 24);
     let member = world.member("admin").await;
-    assert!(
-        !member
-            .names("operation-records")
-            .await
-            .contains(&"ca-replacement".into())
-    );
+    let names = member.names("operation-records").await;
+    assert!(!names.contains(&"ca-replacement".into()));
 }
 
 #[test]
 fn the_routes_that_records_replace_are_deprecated() {
-    let document = crate::openapi::document();
-    let paths = document["paths"].as_object().unwrap();
-    let routes = paths
-        .values()
-        .flat_map(|path| path.as_object().unwrap().values());
-    let deprecated = routes.filter(|route| route["deprecated"] == true);
+    let deprecated = operations().filter(|route| route["deprecated"] == true);
     let mut ids = Vec::from_iter(deprecated.map(|route| route["operationId"].as_str().unwrap()));
     ids.sort_unstable();
     assert_eq!(

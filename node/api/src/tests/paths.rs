@@ -75,12 +75,9 @@ async fn every_path_that_a_client_says_has_to_be_allowed() {
             let answer = world
                 .with_body(method, path, &document.to_string(), None)
                 .await;
-            let refused = answer.refused(400, 65).error();
             let name = field[1..].replace('/', ".");
-            assert!(
-                refused.contains(&format!("{name}: /srv/closed/file is not allowed")),
-                "{refused}"
-            );
+            let reason = format!("{name}: /srv/closed/file is not allowed");
+            answer.refused(400, 65).says(&reason);
             assert_eq!(world.fake.state().revision(), before, "{path} {field}");
             seen.insert(format!("{path} {field}"));
         }

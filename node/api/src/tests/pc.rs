@@ -85,8 +85,7 @@ async fn impossible_hardware_is_rejected_with_its_cause() {
     ] {
         let mut request = web();
         request[field] = value;
-        let answer = world.post("/v1/guests", request).await;
-        assert!(answer.body.to_string().contains(cause), "{}", answer.body);
+        world.post("/v1/guests", request).await.says(cause);
         assert!(world.fake.state().guest_named("web").is_none());
     }
 }
@@ -97,12 +96,6 @@ async fn the_state_of_a_tpm_does_not_become_a_visible_disk() {
     let disks = json!([{"volume": "root"}, {"volume": "data", "id": "tpm-state"}]);
     let request = json!({"name": "web", "firmware": "auto", "start": false, "disks": disks});
     world.post("/v1/guests", request).await.ok();
-    let answer = world
-        .web("PUT hardware", json!({"pc": {"machine": "minimal"}}))
-        .await;
-    assert!(
-        answer.body.to_string().contains("TPM's keys"),
-        "{}",
-        answer.body
-    );
+    let minimal = json!({"pc": {"machine": "minimal"}});
+    world.web("PUT hardware", minimal).await.says("TPM's keys");
 }

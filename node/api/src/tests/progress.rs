@@ -1,6 +1,5 @@
 //! Watches of migrations.
 
-use godwit_proto::cluster::ObservedState;
 use godwit_proto::id::MigrationId;
 use serde_json::json;
 
@@ -9,10 +8,8 @@ use super::watching::Watching;
 
 /// Begins to move a guest, and returns the migration and the path of its progress.
 async fn moving(world: &World) -> (MigrationId, String) {
-    let guest = json!({"name": "web", "node": "a"});
-    world.post("/v1/guests", guest).await.ok();
-    world.fake.report("web", ObservedState::Running);
-    let begun = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    world.running("web").await;
+    let begun = world.migrate("web").await.ok();
     let id = begun["id"].as_str().unwrap();
     let path = format!("/v1/migrations/{id}/progress?watch=true");
     (id.parse().unwrap(), path)
@@ -25,7 +22,7 @@ async fn the_name_of_a_vm_stands_for_its_latest_migration() {
     let found = world.get("/v1/migrations/web").await.ok();
     assert_eq!(found["id"], first.to_string());
     world.fake.complete(first, "{}");
-    let second = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    let second = world.migrate("web").await.ok();
     let found = world.get("/v1/migrations/web").await.ok();
     assert_eq!(found["id"], second["id"]);
     let by_id = format!("/v1/migrations/{}", found["guest"]["id"].as_str().unwrap());

@@ -17,16 +17,7 @@ async fn without_a_majority_reads_fail_at_once_with_the_reason_and_the_way_aroun
         "/v1/cluster/settings",
     ] {
         let refused = world.get(path).await.refused(503, 71);
-        assert!(
-            refused.error().contains("1 of 3 voters"),
-            "{}",
-            refused.error()
-        );
-        assert!(
-            refused.error().contains("stale=true"),
-            "{}",
-            refused.error()
-        );
+        refused.says("1 of 3 voters").says("stale=true");
         assert_eq!(refused.headers["retry-after"], "1");
     }
     world

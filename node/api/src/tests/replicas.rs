@@ -29,10 +29,8 @@ async fn replication(world: &World) -> Value {
 }
 
 async fn set_replicas(world: &World, replicas: u8) -> Answer {
-    let body = json!({"replicas": replicas}).to_string();
-    world
-        .with_body("PUT", "/v1/volumes/v/replicas", &body, None)
-        .await
+    let body = json!({"replicas": replicas});
+    world.put("/v1/volumes/v/replicas", body).await
 }
 
 fn vm(field: &str, value: impl Into<Value>) -> Value {
@@ -62,13 +60,7 @@ async fn an_ha_vm_is_protected_while_a_second_replica_is_in_sync() {
         let status = world.get("/v1/cluster").await.ok();
         assert_eq!(status["volumes"], json!({state: 1}));
         assert_eq!(status["unprotected"].is_null(), is_protected);
-        let metrics = world
-            .get("/metrics")
-            .await
-            .ok()
-            .as_str()
-            .unwrap()
-            .to_owned();
+        let metrics = super::metrics::metrics(&world).await;
         assert_contains(&metrics, &format!("godwit_volumes{{state=\"{state}\"}} 1"));
         assert_contains(
             &metrics,
@@ -77,10 +69,8 @@ async fn an_ha_vm_is_protected_while_a_second_replica_is_in_sync() {
         metrics
     };
     expect("degraded", false).await;
-    assert_contains(
-        &set_replicas(&world, 1).await.refused(409, 24).error(),
-        "failover",
-    );
+    let refused = set_replicas(&world, 1).await.refused(409, 24);
+    refused.says("failover");
     world
         .fake
         .change_replicas("v", |_| ReplicaChange::Add(node_id(1)));
@@ -110,7 +100,7 @@ async fn more_replicas_than_nodes_or_space_are_rejected() {
                 .post("/v1/guests/explain", vm("replicas", replicas))
                 .await,
         ] {
-            assert_contains(&answer.refused(400, 65).error(), part);
+            answer.refused(400, 65).says(part);
         }
     }
     let shared = json!({"name": "w", "pool": "shared", "size_bytes": 512, "replicas": 2});
@@ -134,10 +124,8 @@ async fn more_replicas_than_nodes_or_space_are_rejected() {
         set_replicas(&world, 2).await,
         world.post("/v1/guests", ha).await,
     ] {
-        assert_contains(
-            &answer.refused(422, 63).error(),
-            "node b needs 8 MiB and has 7 MiB",
-        );
+        let refused = answer.refused(422, 63);
+        refused.says("node b needs 8 MiB and has 7 MiB");
     }
     set_free(0);
     let seed = json!({"name": "w", "pool": "local", "seed": {}, "replicas": 2});
@@ -173,23 +161,16 @@ async fn a_recovery_without_force_reports_the_age_of_the_data_and_changes_nothin
         )
     };
     for force in [false, true] {
-        assert_contains(
-            &recover("b", force).await.refused(409, 24).error(),
-            "no recovery is needed",
-        );
+        let refused = recover("b", force).await.refused(409, 24);
+        refused.says("no recovery is needed");
     }
     world.fake.lose(0);
     let before = replication(&world).await;
     assert_eq!(before["state"], "unavailable");
     recover("c", true).await.refused(404, 60);
-    let preview = recover("b", false).await.refused(409, 24).error();
-    for part in [
-        before["replicas"][1]["since"].as_str().unwrap(),
-        "inconsistent",
-        "--force",
-    ] {
-        assert_contains(&preview, part);
-    }
+    let preview = recover("b", false).await.refused(409, 24);
+    let since = before["replicas"][1]["since"].as_str().unwrap();
+    preview.says(since).says("inconsistent").says("--force");
     world
         .post("/v1/volumes/v/discard-replica", json!({"node": "b"}))
         .await
@@ -206,10 +187,7 @@ async fn a_migration_shows_its_disk_copy_and_then_the_samples_of_its_source() {
         if is_live {
             world.fake.report("db", ObservedState::Running);
         }
-        world
-            .post("/v1/guests/db/migrate", json!({"target": "b"}))
-            .await
-            .ok();
+        world.migrate_to("db", "b").await.ok();
         world.fake.report_as_writer("v", |_| HALF);
         let found = world.get("/v1/migrations/db/progress").await.ok();
         assert_eq!(
@@ -233,12 +211,7 @@ async fn a_migration_shows_its_disk_copy_and_then_the_samples_of_its_source() {
 #[tokio::test]
 async fn replication_settings_are_checked_and_changed_separately() {
     let world = world(&["a"]).await;
-    let change = async |field: &str, value: u32| {
-        let body = json!({field: value}).to_string();
-        world
-            .with_body("PATCH", "/v1/cluster/settings", &body, None)
-            .await
-    };
+    let change = |field: &str, value: u32| world.change_settings(json!({field: value}));
     let rows = [
         ("resync_bytes_per_second", 100, 1 << 20),
         ("replace_replicas_after_seconds", u32::MAX, 0),

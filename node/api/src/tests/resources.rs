@@ -127,7 +127,7 @@ async fn a_volume_is_there_until_its_image_is_removed() {
     }
     let guest = json!({"name": "web", "disks": [{"volume": "root"}], "start": false});
     let refused = world.post("/v1/guests", guest).await.refused(400, 65);
-    assert!(refused.error().contains("being deleted"));
+    refused.says("being deleted");
 }
 
 #[tokio::test]
@@ -142,11 +142,7 @@ async fn a_volume_that_its_pool_has_no_room_for_is_told_when_it_is_asked_for() {
     assert!(warnings.contains("9 GiB"), "{warnings}");
     assert!(warnings.contains("8 GiB free of 64 GiB"), "{warnings}");
     let refused = world.post("/v1/volumes", volume("huge", 17 << 40)).await;
-    let refused = refused.refused(400, 65).error();
-    assert!(
-        refused.contains("17 TiB") && refused.contains("16 TiB"),
-        "{refused}"
-    );
+    refused.refused(400, 65).says("17 TiB").says("16 TiB");
     world.get("/v1/volumes/huge").await.refused(404, 60);
 }
 
@@ -170,8 +166,7 @@ async fn rules_that_contradict_each_other_are_told_with_the_second() {
 #[tokio::test]
 async fn what_is_used_is_not_deleted() {
     let world = World::new();
-    let volume = json!({"name": "root", "pool": "shared", "size_bytes": 1 << 20});
-    world.post("/v1/volumes", volume).await.ok();
+    world.volumes(&["root"]).await;
     let guest =
         json!({"name": "web", "disks": [{"volume": "root"}], "networks": [{"network": "lan"}]});
     world.post("/v1/guests", guest).await.ok();
@@ -237,15 +232,8 @@ async fn what_a_resource_cannot_be_is_refused_by_the_field() {
             "weight",
         ),
     ] {
-        let refused = world
-            .post(&format!("/v1/{path}"), request)
-            .await
-            .refused(400, 65);
-        assert!(
-            refused.error().contains(part),
-            "{part}: {}",
-            refused.error()
-        );
+        let answer = world.post(&format!("/v1/{path}"), request).await;
+        answer.refused(400, 65).says(part);
     }
     let nowhere = json!({"name": "v", "pool": "moon", "size_bytes": 512});
     world.post("/v1/volumes", nowhere).await.refused(404, 60);

@@ -65,11 +65,8 @@ async fn restore(
     let notes = world.get(&format!("/v1/jobs/{id}")).await.ok()["result"]["notes"].to_string();
     let state = world.fake.state();
     let guest = state.guest_named("red/lost").unwrap();
-    (
-        before,
-        crate::definition(&state, guest, &guest.template),
-        notes,
-    )
+    let after = crate::definition(&state, guest, &guest.template);
+    (before, after, notes)
 }
 
 #[tokio::test]
@@ -183,14 +180,8 @@ async fn another_network_replaces_only_the_missing_ones_if_there_are_any() {
     for (second, expected) in [("gone", ["nat", "wan"]), ("nat", ["wan", "wan"])] {
         let changes = json!({"guest.networks": [{"network": "nat"}, {"network": second}]});
         let (_, after, notes) = restore(&changes, json!({"network": "wan"}), false).await;
-        assert!(
-            after
-                .guest
-                .networks
-                .iter()
-                .map(|nic| &nic.network)
-                .eq(expected)
-        );
+        let networks = after.guest.networks.iter().map(|nic| &nic.network);
+        assert!(networks.eq(expected));
         assert!(notes.contains(&format!("instead of {second}")), "{notes}");
     }
 }

@@ -115,16 +115,7 @@ async fn a_client_with_a_certificate_is_answered_and_told_by_name() {
     let config = server.client(PATIENCE);
     let answer = server.exchange(config, &text).await.unwrap();
     assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
-    let actor = server
-        .world
-        .fake
-        .state()
-        .events()
-        .last()
-        .unwrap()
-        .actor
-        .clone();
-    assert_eq!(actor, "client eve");
+    assert_eq!(server.world.last_actor(), "client eve");
     // Monitoring warns before the certificate ends.
     let metrics = server.world.get("/metrics").await.body;
     let name = "godwit_client_certificate_expiration_timestamp_seconds{client=\"eve\"} ";
@@ -186,15 +177,8 @@ async fn without_a_certificate_every_request_needs_a_token() {
     let header = format!("Authorization: Bearer {text}\r\n");
     assert_eq!(server.status(&config, "/v1/guests", &header).await, 200);
     assert_eq!(server.status(&config, "/v1/audit", &header).await, 403);
-    let source = server
-        .world
-        .fake
-        .audited
-        .lock()
-        .unwrap()
-        .pop()
-        .unwrap()
-        .source;
+    let record = server.world.fake.audited.lock().unwrap().pop();
+    let source = record.unwrap().source;
     assert!(source.starts_with("127.0.0.1:"), "{source}");
     // The token of another cluster is never sent to this one.
     let foreign = ApiToken::generate([1; 32]).unwrap().to_tls(None).unwrap();

@@ -1,7 +1,6 @@
 //! The server on a Unix socket.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
@@ -26,7 +25,7 @@ struct Server {
     stop: watch::Sender<bool>,
     served: JoinHandle<()>,
     socket: PathBuf,
-    _dir: Arc<TempDir>,
+    _dir: TempDir,
 }
 
 impl Server {
@@ -47,7 +46,7 @@ impl Server {
             stop,
             served,
             socket,
-            _dir: Arc::new(dir),
+            _dir: dir,
         }
     }
 
@@ -55,18 +54,32 @@ impl Server {
         UnixStream::connect(&self.socket).await.unwrap()
     }
 
-    /// Sends `text` and reads until the other end closes.
-    async fn exchange(&self, text: &str) -> String {
+    /// Sends `text` on a new connection.
+    async fn send(&self, text: &str) -> UnixStream {
         let mut stream = self.connect().await;
         stream.write_all(text.as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// Asks for `/healthz` on a connection that the server closes afterwards.
+    async fn health(&self) -> String {
+        let text = request("GET", "/healthz", "Connection: close\r\n");
+        self.exchange(&text).await
+    }
+
+    /// Sends `text` and reads until the other end closes.
+    async fn exchange(&self, text: &str) -> String {
+        let mut stream = self.send(text).await;
         let mut answer = Vec::new();
-        let read = timeout(PATIENCE, stream.read_to_end(&mut answer))
-            .await
-            .unwrap();
+        let read = in_time(stream.read_to_end(&mut answer)).await;
         // A server that has not read the whole request may reset the connection.
         let _ = read;
         String::from_utf8_lossy(&answer).into_owned()
     }
+}
+
+async fn in_time<T>(step: impl Future<Output = T>) -> T {
+    timeout(PATIENCE, step).await.unwrap()
 }
 
 fn request(method: &str, path: &str, headers: &str) -> String {
@@ -90,8 +103,7 @@ async fn requests_are_answered_over_a_socket_for_its_owner_and_told_by_name() {
     let text = request("POST", "/v1/pools", &headers) + &body;
     let answer = server.exchange(&text).await;
     assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
-    let state = server.world.fake.state();
-    let actor = &state.events().last().unwrap().actor;
+    let actor = server.world.last_actor();
     assert!(actor == "root" || actor.starts_with("uid "), "{actor}");
 }
 
@@ -108,9 +120,7 @@ async fn what_is_no_http_is_let_go() {
     let head = format!("X: {}\r\n", "x".repeat(200 << 10));
     let answer = server.exchange(&request("GET", "/healthz", &head)).await;
     assert!(!answer.contains("200 OK"), "{answer}");
-    let answer = server
-        .exchange(&request("GET", "/healthz", "Connection: close\r\n"))
-        .await;
+    let answer = server.health().await;
     assert!(answer.contains("200 OK"), "{answer}");
 }
 
@@ -130,16 +140,9 @@ async fn one_connection_too_many_is_told_so() {
     let server = Server::start();
     let mut held = Vec::new();
     for _ in 0..few().connections {
-        let mut stream = server.connect().await;
-        stream
-            .write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
-            .await
-            .unwrap();
+        let mut stream = server.send(&request("GET", "/healthz", "")).await;
         let mut first = [0; 12];
-        timeout(PATIENCE, stream.read_exact(&mut first))
-            .await
-            .unwrap()
-            .unwrap();
+        in_time(stream.read_exact(&mut first)).await.unwrap();
         assert_eq!(&first, b"HTTP/1.1 200");
         held.push(stream);
     }
@@ -149,15 +152,11 @@ async fn one_connection_too_many_is_told_so() {
     drop(held);
     // Places are free again as soon as the server has noticed.
     let tried = async {
-        while !server
-            .exchange(&request("GET", "/healthz", "Connection: close\r\n"))
-            .await
-            .contains("200 OK")
-        {
+        while !server.health().await.contains("200 OK") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, tried).await.unwrap();
+    in_time(tried).await;
 }
 
 #[tokio::test]
@@ -167,11 +166,10 @@ async fn connections_over_which_nothing_was_asked_give_way_to_new_ones() {
     for _ in 0..few().connections + 10 {
         silent.push(server.connect().await);
     }
-    let text = request("GET", "/healthz", "Connection: close\r\n");
-    let answer = server.exchange(&text).await;
+    let answer = server.health().await;
     assert!(answer.contains("200 OK"), "{answer}");
     // The first connection was the oldest.
-    let ended = timeout(PATIENCE, silent[0].read(&mut [0])).await.unwrap();
+    let ended = in_time(silent[0].read(&mut [0])).await;
     assert_eq!(ended.unwrap(), 0);
     let last = silent.last_mut().unwrap();
     let text = request("GET", "/healthz", "");
@@ -184,15 +182,14 @@ async fn connections_over_which_nothing_was_asked_give_way_to_new_ones() {
 #[tokio::test]
 async fn a_watch_ends_when_the_server_stops_and_the_socket_goes() {
     let server = Server::start();
-    let mut stream = server.connect().await;
     let text = request("GET", "/v1/events?watch=true", "");
-    stream.write_all(text.as_bytes()).await.unwrap();
+    let mut stream = server.send(&text).await;
     let mut chunk = [0; 64];
     assert!(stream.read(&mut chunk).await.unwrap() > 0);
     // A silent connection does not delay the end.
     let _silent = server.connect().await;
     server.stop.send(true).unwrap();
-    timeout(PATIENCE, server.served).await.unwrap().unwrap();
+    in_time(server.served).await.unwrap();
     let mut rest = Vec::new();
     stream.read_to_end(&mut rest).await.unwrap();
     assert!(
@@ -208,43 +205,25 @@ async fn a_console_is_connected_by_an_upgrade() {
     let world = &server.world;
     world.post("/v1/guests", json!({"name": "web"})).await.ok();
     world.fake.report("web", ObservedState::Running);
-    let plain = server
-        .exchange(&request(
-            "GET",
-            "/v1/guests/web/console",
-            "Connection: close\r\n",
-        ))
-        .await;
+    let plain = request("GET", "/v1/guests/web/console", "Connection: close\r\n");
+    let plain = server.exchange(&plain).await;
     assert!(plain.starts_with("HTTP/1.1 426 "), "{plain}");
     let upgrade = "Connection: Upgrade\r\nUpgrade: godwit-console\r\n";
-    let mut stream = server.connect().await;
     let text = request("GET", "/v1/guests/web/console?which=virtio", upgrade);
-    stream.write_all(text.as_bytes()).await.unwrap();
+    let mut stream = server.send(&text).await;
     let mut seen = String::new();
     let mut chunk = [0; 256];
     while !seen.contains("Virtio console") {
-        let length = timeout(PATIENCE, stream.read(&mut chunk))
-            .await
-            .unwrap()
-            .unwrap();
+        let length = in_time(stream.read(&mut chunk)).await.unwrap();
         assert!(length > 0, "{seen}");
         seen += &String::from_utf8_lossy(&chunk[..length]);
     }
     assert!(seen.starts_with("HTTP/1.1 101 "), "{seen}");
     stream.write_all(b"echo").await.unwrap();
-    timeout(PATIENCE, stream.read_exact(&mut chunk[..4]))
-        .await
-        .unwrap()
-        .unwrap();
+    in_time(stream.read_exact(&mut chunk[..4])).await.unwrap();
     assert_eq!(&chunk[..4], b"echo");
     stream.write_all(b"q").await.unwrap();
-    assert_eq!(
-        timeout(PATIENCE, stream.read(&mut chunk))
-            .await
-            .unwrap()
-            .unwrap(),
-        0
-    );
+    assert_eq!(in_time(stream.read(&mut chunk)).await.unwrap(), 0);
     let upgrade = "Connection: Upgrade, close\r\nUpgrade: godwit-console\r\n";
     let missing = request("GET", "/v1/guests/x/console", upgrade);
     let missing = server.exchange(&missing).await;
@@ -253,44 +232,30 @@ async fn a_console_is_connected_by_an_upgrade() {
 
 #[tokio::test]
 async fn a_watcher_that_reads_nothing_costs_a_bounded_amount_and_is_let_go() {
-    use godwit_proto::cluster::{Command, NodeCommand};
     let patience = Duration::from_millis(300);
     let server = Server::within(Limits {
         patience,
         ..Limits::default()
     });
     let world = &server.world;
-    let mut stream = server.connect().await;
     let text = request("GET", "/v1/events?watch=true&changes=true", "");
-    stream.write_all(text.as_bytes()).await.unwrap();
+    let mut stream = server.send(&text).await;
     let mut chunk = [0; 64];
     assert!(stream.read(&mut chunk).await.unwrap() > 0);
     // Many more changes than fit in a socket's buffer, bit by bit.
-    let node = super::fake::node_id(0);
     let began = std::time::Instant::now();
     let mut told = 0;
     for round in 0..400 {
         for _ in 0..10 {
-            for command in [
-                NodeCommand::Cordon {
-                    node,
-                    reason: "x".repeat(900),
-                    use_reserve: false,
-                },
-                NodeCommand::Uncordon { node, plan: None },
-            ] {
-                world.fake.apply(Command::Node(command)).unwrap();
-                told += 900;
-            }
+            world.cordon_and_uncordon(&"x".repeat(900));
+            told += 2 * 900;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
         assert!(began.elapsed() < PATIENCE, "round {round}");
     }
     tokio::time::sleep(patience * 4).await;
     let mut rest = Vec::new();
-    let read = timeout(PATIENCE, stream.read_to_end(&mut rest))
-        .await
-        .unwrap();
+    let read = in_time(stream.read_to_end(&mut rest)).await;
     assert!(
         read.is_err() || !rest.ends_with(b"0\r\n\r\n"),
         "it was cut, not ended"
@@ -330,12 +295,11 @@ async fn streams_leave_room_for_short_requests_and_end_when_the_server_stops() {
     let mut consoles = Vec::new();
     let text = request("GET", "/v1/guests/web/console", upgrade);
     for _ in 0..few().streams {
-        let mut stream = server.connect().await;
-        stream.write_all(text.as_bytes()).await.unwrap();
+        let mut stream = server.send(&text).await;
         let mut seen = Vec::new();
         let mut chunk = [0; 256];
         while !seen.ends_with(b"console\r\n") {
-            let read = timeout(PATIENCE, stream.read(&mut chunk)).await.unwrap();
+            let read = in_time(stream.read(&mut chunk)).await;
             let length = read.unwrap();
             assert!(length > 0, "{}", String::from_utf8_lossy(&seen));
             seen.extend_from_slice(&chunk[..length]);
@@ -349,14 +313,12 @@ async fn streams_leave_room_for_short_requests_and_end_when_the_server_stops() {
         assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
         assert!(answer.contains("96 open watches and consoles"), "{answer}");
     }
-    let answer = server.exchange(&request("GET", "/healthz", close)).await;
+    let answer = server.health().await;
     assert!(answer.contains("200 OK"), "{answer}");
     server.stop.send(true).unwrap();
     for mut console in consoles {
         let mut rest = Vec::new();
-        let read = timeout(PATIENCE, console.read_to_end(&mut rest))
-            .await
-            .unwrap();
+        let read = in_time(console.read_to_end(&mut rest)).await;
         assert_eq!(read.unwrap_or(0), 0);
     }
 }

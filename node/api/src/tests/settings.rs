@@ -1,19 +1,17 @@
 //! One request changes any set of a VM's settings, or none.
 
-use godwit_proto::cluster::{Command, FeatureLevel, ObservedState, RaiseLevel};
-use godwit_proto::codes::ErrorCode;
+use godwit_proto::cluster::{FeatureLevel, ObservedState};
+use godwit_proto::codes::ErrorCode::{self, Conflict, QuotaExceeded, RequestInvalid};
 use godwit_proto::settings::{CLUSTER, Kind, Setting, Values};
 use serde_json::{Value, json};
 
-use super::fake::node_id;
 use super::{Answer, World};
 
 const SETTINGS: &str = "/v1/guests/db/settings";
 
 impl World {
-    async fn patch(&self, values: Value) -> Answer {
-        self.with_body("PATCH", SETTINGS, &values.to_string(), None)
-            .await
+    async fn configure(&self, values: Value) -> Answer {
+        self.patch(SETTINGS, values).await
     }
 
     async fn settings(&self) -> Value {
@@ -22,13 +20,9 @@ impl World {
 
     /// A cluster at `level` with the VM `db`.
     async fn with_vm(level: FeatureLevel, start: bool) -> Self {
-        let (world, supporters) = (Self::new(), (0..8).map(node_id).collect());
-        let raise = Command::RaiseLevel(RaiseLevel { level, supporters });
-        world.fake.apply(raise).unwrap();
-        world
-            .post("/v1/guests", json!({"name": "db", "start": start}))
-            .await
-            .ok();
+        let world = Self::at_level(level);
+        let vm = json!({"name": "db", "start": start});
+        world.post("/v1/guests", vm).await.ok();
         if start {
             world.fake.report("db", ObservedState::Running);
         }
@@ -36,12 +30,12 @@ impl World {
     }
 }
 
-#[track_caller]
-fn assert_rejected(answer: &Answer, code: ErrorCode, text: &str) {
-    assert!(
-        answer.code() == u64::from(code.exit_code()) && answer.error().contains(text),
-        "{answer:?}"
-    );
+impl Answer {
+    #[track_caller]
+    fn has_code(&self, code: ErrorCode) -> &Self {
+        assert_eq!(self.code(), u64::from(code.exit_code()), "{self:?}");
+        self
+    }
 }
 
 #[tokio::test]
@@ -64,12 +58,8 @@ async fn every_cluster_setting_is_declared_with_the_range_that_the_cluster_accep
     let document = crate::openapi::document();
     let fields = document["components"]["schemas"]["Configure"]["properties"].as_object();
     for name in fields.unwrap().keys().filter(|name| *name != "revision") {
-        assert!(
-            CLUSTER
-                .iter()
-                .any(|one| one.name.split('.').next() == Some(name)),
-            "{name}"
-        );
+        let declares = |one: &Setting| one.name.split('.').next() == Some(name);
+        assert!(CLUSTER.iter().any(declares), "{name}");
     }
     for setting in CLUSTER {
         let Kind::Number { min, max, zero, .. } = setting.kind else {
@@ -84,10 +74,8 @@ async fn every_cluster_setting_is_declared_with_the_range_that_the_cluster_accep
             let overcommit = json!({"cpu_permille": 1000, "memory_permille": 1000});
             let mut request = Values::of(&json!({"lease": lease, "overcommit": overcommit}));
             request.insert(setting.name, number.into());
-            let body = json!(request).to_string();
-            let answer = world
-                .with_body("PATCH", "/v1/cluster/settings", &body, None)
-                .await;
+            let body = json!(request);
+            let answer = world.change_settings(body.clone()).await;
             let is_valid = (min..=max).contains(&number) || number == 0 && !zero.is_empty();
             assert_eq!(answer.status.is_success(), is_valid, "{body}: {answer:?}");
         }
@@ -105,28 +93,19 @@ async fn a_request_changes_all_of_its_settings_or_none() {
                 "hardware": {"min_memory_bytes": 1 << 30},
             });
             // The minimum is valid only together with more memory.
-            assert_rejected(
-                &world.patch(request.clone()).await,
-                ErrorCode::RequestInvalid,
-                "minimum memory",
-            );
+            let answer = world.configure(request.clone()).await;
+            answer.has_code(RequestInvalid).says("minimum memory");
             assert_eq!(world.settings().await, before);
             request["memory_bytes"] = (1 << 30).into();
-            world.patch(request.clone()).await.ok();
+            world.configure(request.clone()).await.ok();
             let after = Values::of(&world.settings().await);
             for (setting, value) in Values::of(&request).of_vm() {
                 assert_eq!(after.get(setting.name), Some(value), "{}", setting.name);
             }
             let steps =
                 after.0["revision"].as_u64().unwrap() - before["revision"].as_u64().unwrap();
-            assert_eq!(
-                steps,
-                if level == FeatureLevel::SUPPORTED {
-                    1
-                } else {
-                    4
-                }
-            );
+            let is_atomic = level == FeatureLevel::SUPPORTED;
+            assert_eq!(steps, if is_atomic { 1 } else { 4 });
         }
     }
 }
@@ -136,8 +115,10 @@ async fn a_setting_that_an_older_node_does_not_know_changes_nothing() {
     let world = World::with_vm(FeatureLevel::OPERATIONS, false).await;
     let before = world.settings().await;
     for name in ["description", "firmware"] {
-        let answer = world.patch(json!({"vcpus": 2, name: "auto"})).await;
-        assert_rejected(&answer, ErrorCode::FeatureLevel, "feature level 5");
+        let answer = world.configure(json!({"vcpus": 2, name: "auto"})).await;
+        answer
+            .has_code(ErrorCode::FeatureLevel)
+            .says("feature level 5");
     }
     assert_eq!(world.settings().await, before);
 }
@@ -185,20 +166,14 @@ async fn invalid_requests_name_the_setting() {
         (json!({"standby": true}), "requires failover"),
         (json!({"huge_pages": "2m"}), "balloon"),
     ] {
-        let answer = world.patch(request).await;
-        assert!(
-            answer.status == 400 && answer.error().contains(text),
-            "{answer:?}"
-        );
+        let answer = world.configure(request).await;
+        assert_eq!(answer.says(text).status, 400, "{answer:?}");
     }
-    assert_rejected(
-        &world.patch(json!({"revision": 1})).await,
-        ErrorCode::Conflict,
-        "",
-    );
+    let stale = json!({"revision": 1});
+    world.configure(stale).await.has_code(Conflict);
     // An empty request is valid.
     world
-        .patch(json!({"revision": before["revision"]}))
+        .configure(json!({"revision": before["revision"]}))
         .await
         .ok();
     assert_eq!(world.settings().await, before);
@@ -208,7 +183,7 @@ async fn invalid_requests_name_the_setting() {
 async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
     let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
     world
-        .patch(json!({"boot": {"cmdline": "a"}, "node_selector": {"rack": "1"}}))
+        .configure(json!({"boot": {"cmdline": "a"}, "node_selector": {"rack": "1"}}))
         .await
         .ok();
     for (firmware, selector) in [
@@ -222,7 +197,7 @@ async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
         ),
         (json!(null), json!({"rack": "1"})),
     ] {
-        let changed = world.patch(json!({"firmware": firmware})).await.ok();
+        let changed = world.configure(json!({"firmware": firmware})).await.ok();
         assert!(
             changed["warnings"].to_string().contains("no disk to boot"),
             "{changed}"
@@ -235,10 +210,8 @@ async fn firmware_replaces_the_kernel_and_selects_its_nodes() {
         let status = json!(firmware.as_str().map(|_| "needs-restart"));
         assert_eq!(changed["object"]["pending"]["status"], status);
         let shown = world.settings().await;
-        assert_eq!(
-            (&shown["node_selector"], &shown["boot"]["cmdline"]),
-            (&selector, &Value::Null)
-        );
+        assert_eq!(shown["node_selector"], selector);
+        assert!(shown["boot"]["cmdline"].is_null());
     }
 }
 
@@ -247,44 +220,28 @@ async fn a_member_gains_nothing_by_combining_settings() {
     let world = World::with_teams().await;
     let quota = json!({"memory_bytes": 1536 << 20});
     world.put("/v1/projects/red/quota", quota).await.ok();
-    let selector = json!({"node_selector": {"trusted": "yes"}}).to_string();
-    world
-        .with_body("PATCH", "/v1/guests/red%2Fdb/settings", &selector, None)
-        .await
-        .ok();
+    let selector = json!({"node_selector": {"trusted": "yes"}});
+    let path = "/v1/guests/red%2Fdb/settings";
+    world.patch(path, selector).await.ok();
     let member = world.member("operator").await;
     let before = member.settings().await;
     let standby = json!({"failover": {"restart": {}}, "standby": true, "memory_bytes": 768 << 20});
-    for (mut request, code) in [
-        (json!({"tuning": {"disk_iops": 100}}), ErrorCode::Denied),
-        (
-            json!({"node_selector": {"trusted": null}}),
-            ErrorCode::Denied,
-        ),
-        (
-            json!({"boot": {"kernel": "/boot/vmlinuz"}}),
-            ErrorCode::Denied,
-        ),
-        (
-            json!({"labels": {"publish-tcp-22": "22"}}),
-            ErrorCode::Denied,
-        ),
-        (
-            json!({"failover": {"restart": {"priority": 9}}}),
-            ErrorCode::Denied,
-        ),
-        (
-            json!({"huge_pages": "2m", "hardware": {"balloon": false}}),
-            ErrorCode::Denied,
-        ),
-        (standby, ErrorCode::QuotaExceeded),
-    ] {
+    let denied = [
+        json!({"tuning": {"disk_iops": 100}}),
+        json!({"node_selector": {"trusted": null}}),
+        json!({"boot": {"kernel": "/boot/vmlinuz"}}),
+        json!({"labels": {"publish-tcp-22": "22"}}),
+        json!({"failover": {"restart": {"priority": 9}}}),
+        json!({"huge_pages": "2m", "hardware": {"balloon": false}}),
+    ];
+    let denied = denied.map(|request| (request, ErrorCode::Denied));
+    for (mut request, code) in denied.into_iter().chain([(standby, QuotaExceeded)]) {
         request["description"] = "mine".into();
-        assert_rejected(&member.patch(request).await, code, "");
+        member.configure(request).await.has_code(code);
         assert_eq!(member.settings().await, before);
     }
     member
-        .patch(json!({"description": "mine", "vcpus": 2}))
+        .configure(json!({"description": "mine", "vcpus": 2}))
         .await
         .ok();
 }
@@ -293,7 +250,7 @@ async fn a_member_gains_nothing_by_combining_settings() {
 async fn a_node_selector_applies_immediately_so_that_nobody_can_cancel_it() {
     let world = World::with_vm(FeatureLevel::SUPPORTED, true).await;
     let request = json!({"node_selector": {"zone": "b"}, "firmware": "bios"});
-    let changed = world.patch(request).await.ok();
+    let changed = world.configure(request).await.ok();
     assert!(
         changed["warnings"].to_string().contains("no node has"),
         "{changed}"
@@ -302,35 +259,25 @@ async fn a_node_selector_applies_immediately_so_that_nobody_can_cancel_it() {
     for vm in [&changed["object"], &canceled["object"]] {
         assert_eq!(vm["node_selector"], json!({"zone": "b"}));
     }
-    let cleared = world.patch(json!({"node_selector": null})).await.ok();
-    assert_eq!(
-        (
-            &cleared["object"]["node_selector"],
-            &cleared["object"]["pending"]
-        ),
-        (&json!({}), &Value::Null)
-    );
+    let cleared = world.configure(json!({"node_selector": null})).await.ok();
+    assert_eq!(cleared["object"]["node_selector"], json!({}));
+    assert!(cleared["object"]["pending"].is_null());
 }
 
 #[tokio::test]
 async fn uefi_variables_never_become_a_disk_of_the_guest() {
-    let world = World::new();
-    world.fake.raise_level();
-    let volume = json!({"name": "v", "pool": "shared", "size_bytes": 1 << 20});
-    world.post("/v1/volumes", volume).await.ok();
+    let world = World::current();
+    world.volumes(&["v"]).await;
     let disks = json!([{"volume": "v", "id": "uefi-variables"}]);
     let vm = json!({"name": "db", "firmware": "auto", "disks": disks, "start": false});
     world.post("/v1/guests", vm).await.ok();
     let bios = json!({"firmware": "bios"});
-    assert_rejected(
-        &world.patch(bios.clone()).await,
-        ErrorCode::RequestInvalid,
-        "vm disk remove",
-    );
+    let answer = world.configure(bios.clone()).await;
+    answer.has_code(RequestInvalid).says("vm disk remove");
     let removal = json!({"id": "uefi-variables"});
     world
         .post("/v1/guests/db/remove-device?force=true", removal)
         .await
         .ok();
-    world.patch(bios).await.ok();
+    world.configure(bios).await.ok();
 }

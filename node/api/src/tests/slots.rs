@@ -1,23 +1,14 @@
 //! Hardware that depends on the feature level: PCI slots, queues and huge pages.
 
-use godwit_proto::cluster::{Command, FeatureLevel, RaiseLevel};
+use godwit_proto::cluster::FeatureLevel;
 use serde_json::{Value, json};
 
 use super::World;
-use super::fake::node_id;
 
 /// A cluster with the volumes `root`, `setup` and `vars`.
 async fn world(level: FeatureLevel) -> World {
-    let world = World::new();
-    if level >= FeatureLevel::COMMITTED {
-        let supporters = (0..8).map(node_id).collect();
-        let raise = Command::RaiseLevel(RaiseLevel { level, supporters });
-        world.fake.apply(raise).unwrap();
-    }
-    for name in ["root", "setup", "vars"] {
-        let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
-        world.post("/v1/volumes", volume).await.ok();
-    }
+    let world = World::at_level(level);
+    world.volumes(&["root", "setup", "vars"]).await;
     world
 }
 
@@ -48,7 +39,7 @@ async fn ejecting_a_cdrom_keeps_the_other_slots_if_the_feature_level_allows_it()
         world.post("/v1/guests", request()).await.ok();
         assert_eq!(slots(&world).await, json!([1, 2, null, 3]));
         let eject = "/v1/guests/web/eject";
-        world.with_body("POST", eject, "", None).await.ok();
+        world.post_empty(eject).await.ok();
         assert_eq!(slots(&world).await, json!([1, null, nic]));
     }
 }
@@ -68,7 +59,7 @@ async fn a_new_vm_gets_the_requested_slots_or_is_rejected() {
         let mut bad = good.clone();
         bad["disks"][disk]["slot"] = slot.into();
         let rejected = world.post("/v1/guests", bad).await.refused(400, 65);
-        assert!(rejected.error().contains(problem), "{}", rejected.error());
+        rejected.says(problem);
     }
     world.post("/v1/guests", good).await.ok();
     assert_eq!(slots(&world).await, json!([2, 30, null, 1]));
@@ -84,19 +75,15 @@ async fn queues_follow_the_vcpus_from_feature_level_3_unless_they_are_set() {
     ] {
         let world = world(level).await;
         let queues = async || world.get("/v1/guests/web").await.ok()["queues"].as_u64();
-        let resize = async |body| {
-            world
-                .with_body("PUT", "/v1/guests/web/size", body, None)
-                .await
-        };
+        let resize = |body| world.set("web", "size", body);
         let new = json!({"name": "web", "start": false, "vcpus": 2, "queues": requested});
         world.post("/v1/guests", new).await.ok();
         assert_eq!(queues().await, created);
-        resize(r#"{"vcpus": 12}"#).await.ok();
+        resize(json!({"vcpus": 12})).await.ok();
         assert_eq!(queues().await, resized);
         if level >= FeatureLevel::COMMITTED {
-            resize(r#"{"queues": 17}"#).await.refused(400, 65);
-            resize(r#"{"queues": 0}"#).await.ok();
+            resize(json!({"queues": 17})).await.refused(400, 65);
+            resize(json!({"queues": 0})).await.ok();
             assert_eq!(queues().await, Some(8));
         }
     }
@@ -109,8 +96,7 @@ async fn huge_pages_are_the_default_only_when_no_older_daemon_can_run_the_vm() {
         (FeatureLevel::COMMITTED, "transparent"),
     ] {
         let world = world(level).await;
-        let new = json!({"name": "web", "start": false});
-        world.post("/v1/guests", new).await.ok();
+        world.stopped("web").await;
         assert_eq!(world.get("/v1/guests/web").await.ok()["huge_pages"], kind);
     }
 }

@@ -13,12 +13,6 @@ use super::fake::node_id;
 
 const POLICY: &str = "/v1/guests/db/policy";
 
-fn world() -> World {
-    let world = World::new();
-    world.fake.raise_level();
-    world
-}
-
 fn new_vm() -> Value {
     json!({"name": "db", "node": "a", "failover": {"restart": {}}, "standby": true})
 }
@@ -30,7 +24,7 @@ async fn standby(world: &World) -> Value {
 
 #[tokio::test]
 async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
-    let world = world();
+    let world = World::current();
     world.post("/v1/guests", new_vm()).await.ok();
     world.fake.report("db", ObservedState::Running);
     let guest = world.fake.state().guest_named("db").unwrap().clone();
@@ -90,7 +84,7 @@ async fn the_vm_and_the_metrics_follow_a_standby_to_its_takeover() {
 
 #[tokio::test]
 async fn a_standby_stays_until_it_or_failover_is_turned_off() {
-    let world = world();
+    let world = World::current();
     world.post("/v1/guests", json!({"name": "db"})).await.ok();
     for (path, request, is_on) in [
         (
@@ -128,18 +122,10 @@ async fn a_standby_stays_until_it_or_failover_is_turned_off() {
 
 #[tokio::test]
 async fn a_rejected_standby_changes_nothing() {
-    let world = world();
-    for name in ["v", "w"] {
-        let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
-        world.post("/v1/volumes", volume).await.ok();
-    }
-    world
-        .post(
-            "/v1/guests",
-            json!({"name": "db", "disks": [{"volume": "v"}]}),
-        )
-        .await
-        .ok();
+    let world = World::current();
+    world.volumes(&["v", "w"]).await;
+    let vm = json!({"name": "db", "disks": [{"volume": "v"}]});
+    world.post("/v1/guests", vm).await.ok();
     let before = world.get("/v1/guests").await.ok()["items"].take();
     for (failover, reason) in [
         (json!("never"), "requires failover"),
@@ -152,7 +138,7 @@ async fn a_rejected_standby_changes_nothing() {
             world.put(POLICY, policy).await,
         ] {
             assert!(answer.status.is_client_error(), "{}", answer.body);
-            assert!(answer.error().contains(reason), "{}", answer.body);
+            answer.says(reason);
         }
     }
     assert_eq!(world.get("/v1/guests").await.ok()["items"], before);

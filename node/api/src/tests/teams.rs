@@ -21,8 +21,7 @@ pub(super) fn backup_id(number: u8) -> String {
 impl World {
     /// The projects `red`, `blue` and `default`, with one object of each kind. Outside `red`, every name contains `hidden`.
     pub(super) async fn with_teams() -> Self {
-        let world = Self::new();
-        world.fake.raise_level();
+        let world = Self::current();
         for name in ["red", "blue"] {
             world.post("/v1/projects", json!({"name": name})).await.ok();
         }
@@ -54,10 +53,7 @@ impl World {
     async fn populate(&self, number: u8, prefix: &str) {
         let [web, db, root, data, base, spare] =
             ["web", "db", "root", "data", "base", "spare"].map(|name| format!("{prefix}{name}"));
-        for name in [&root, &data] {
-            let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
-            self.post("/v1/volumes", volume).await.ok();
-        }
+        self.volumes(&[&root, &data]).await;
         self.post("/v1/guests", json!({"name": web})).await.ok();
         self.fake.report(&web, ObservedState::Running);
         let stopped = json!({"name": db, "start": false, "disks": [{"volume": root}], "networks": [{"network": "nat"}]});
@@ -120,7 +116,7 @@ impl World {
 
     pub(super) async fn revoke(&self, name: &str) {
         let path = format!("/v1/identities/{}/revoke", name.replace('/', "%2F"));
-        self.with_body("POST", &path, "", None).await.ok();
+        self.post_empty(&path).await.ok();
     }
 
     /// The cluster as the new identity `red/ROLE` uses it.
@@ -144,6 +140,11 @@ impl World {
             fake: self.fake.clone(),
             router: self.router.clone().layer(add),
         }
+    }
+
+    /// Who caused the latest event.
+    pub(super) fn last_actor(&self) -> String {
+        self.fake.state().events().last().unwrap().actor.clone()
     }
 
     /// The sorted names in a list.

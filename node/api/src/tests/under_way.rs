@@ -2,21 +2,13 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::{AbortCause, Command, MigrationCommand, NodeCommand, ObservedState};
+use godwit_proto::cluster::{AbortCause, Command, MigrationCommand, NodeCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, OperationId};
 use serde_json::{Value, json};
 
 use super::World;
-use super::fake::{node_id, options};
-
-async fn running(world: &World, name: &str) {
-    world
-        .post("/v1/guests", json!({"name": name, "node": "a"}))
-        .await
-        .ok();
-    world.fake.report(name, ObservedState::Running);
-}
+use super::fake::node_id;
 
 fn id_of(migration: &Value) -> MigrationId {
     migration["id"].as_str().unwrap().parse().unwrap()
@@ -25,44 +17,32 @@ fn id_of(migration: &Value) -> MigrationId {
 #[tokio::test]
 async fn a_guest_is_migrated_to_where_the_scheduler_wants_it_and_leaves_a_receipt() {
     let world = World::new();
-    running(&world, "web").await;
-    let begun = world.post("/v1/guests/web/migrate", json!({})).await;
+    world.running("web").await;
+    let begun = world.migrate("web").await;
     assert_eq!(begun.status, 201);
     let begun = begun.ok();
     let migration = &begun["object"];
-    assert_eq!(
-        (&migration["source"]["name"], &migration["target"]["name"]),
-        (&json!("a"), &json!("b"))
-    );
-    assert_eq!(
-        (&migration["phase"], &migration["reason"]),
-        (&json!("prepared"), &json!("asked"))
-    );
+    assert_eq!(migration["source"]["name"], "a");
+    assert_eq!(migration["target"]["name"], "b");
+    assert_eq!(migration["phase"], "prepared");
+    assert_eq!(migration["reason"], "asked");
     assert_eq!(migration["asked_by"], "internal");
     let name = migration["name"].as_str().unwrap();
     let guest = world.get("/v1/guests/web").await.ok();
     assert_eq!(guest["moving"]["target"]["name"], "b");
-    world
-        .post("/v1/guests/web/migrate", json!({}))
-        .await
-        .refused(409, 24);
-    let progress = world
-        .get(&format!("/v1/migrations/{name}/progress"))
-        .await
-        .ok();
+    world.migrate("web").await.refused(409, 24);
+    let progress_path = format!("/v1/migrations/{name}/progress");
+    let progress = world.get(&progress_path).await.ok();
     assert_eq!(progress["progress"]["round"], 2);
     assert_eq!(progress["migration"]["phase"], "prepared");
     let receipt = format!("/v1/migrations/{name}/receipt");
     let refused = world.get(&receipt).await.refused(404, 60);
-    assert!(refused.error().contains("wait for the migration to finish"));
+    refused.says("wait for the migration to finish");
     let end =
         r#"{"total_ms": 12.5, "blackout": {"total_ms": 4.5}, "bytes": {"zero": 8, "raw": 4096}}"#;
     world.fake.complete(id_of(&begun), end);
     assert_eq!(world.get(&receipt).await.ok()["total_ms"], 12.5);
-    let progress = world
-        .get(&format!("/v1/migrations/{name}/progress"))
-        .await
-        .ok();
+    let progress = world.get(&progress_path).await.ok();
     assert_eq!(progress["migration"]["phase"], "completed");
     assert!(progress["progress"].is_null());
     let guest = world.get("/v1/guests/web").await.ok();
@@ -77,7 +57,7 @@ async fn a_guest_is_migrated_to_where_the_scheduler_wants_it_and_leaves_a_receip
 #[tokio::test]
 async fn a_guest_says_why_it_is_where_it_is() {
     let world = World::new();
-    running(&world, "web").await;
+    world.running("web").await;
     let placed = async || {
         let guest = world.get("/v1/guests/web").await.ok();
         let listed = world.get("/v1/guests").await.ok();
@@ -87,7 +67,7 @@ async fn a_guest_says_why_it_is_where_it_is() {
     let started = placed().await;
     assert_eq!(started["reasons"], json!(["started on this node"]));
     assert_eq!(started["actor"], "internal");
-    let begun = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    let begun = world.migrate("web").await.ok();
     assert_eq!(placed().await, started, "it is still there");
     world.fake.complete(id_of(&begun), "{}");
     let moved = placed().await;
@@ -95,18 +75,15 @@ async fn a_guest_says_why_it_is_where_it_is() {
     let migration = world.get("/v1/migrations").await.ok()["items"][0].clone();
     assert_eq!(moved["at"], migration["ended"]);
     let stop = "/v1/guests/web/stop?force=true";
-    world.with_body("POST", stop, "", None).await.ok();
+    world.post_empty(stop).await.ok();
     assert!(placed().await.is_null(), "it is nowhere");
 }
 
 #[tokio::test]
 async fn a_receipt_that_is_no_json_is_not_told_on() {
     let world = World::new();
-    running(&world, "web").await;
-    let begun = world
-        .post("/v1/guests/web/migrate", json!({"target": "b"}))
-        .await
-        .ok();
+    world.running("web").await;
+    let begun = world.migrate_to("web", "b").await.ok();
     world.fake.complete(id_of(&begun), "<html>");
     let path = format!("/v1/migrations/{}/receipt", begun["id"].as_str().unwrap());
     world.get(&path).await.refused(502, 23);
@@ -115,20 +92,17 @@ async fn a_receipt_that_is_no_json_is_not_told_on() {
 #[tokio::test]
 async fn a_migration_is_cancelled_once() {
     let world = World::new();
-    running(&world, "web").await;
-    let begun = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    world.running("web").await;
+    let begun = world.migrate("web").await.ok();
     let path = format!("/v1/migrations/{}/cancel", begun["id"].as_str().unwrap());
-    let cancelled = world.with_body("POST", &path, "", None).await;
+    let cancelled = world.post_empty(&path).await;
     assert_eq!(cancelled.status, 202);
     let cancelled = cancelled.ok();
     assert_eq!(cancelled["phase"], "aborted");
     assert_eq!(cancelled["failure"]["code"], 43);
+    world.post_empty(&path).await.refused(409, 24);
     world
-        .with_body("POST", &path, "", None)
-        .await
-        .refused(409, 24);
-    world
-        .with_body("POST", "/v1/migrations/x/cancel", "", None)
+        .post_empty("/v1/migrations/x/cancel")
         .await
         .refused(404, 60);
 }
@@ -137,13 +111,9 @@ async fn a_migration_is_cancelled_once() {
 async fn a_cancellation_during_the_handover_reports_its_outcome() {
     for collection in ["migrations", "operation-records"] {
         for outcome in ["canceled", "completed", "failed", "not confirmed"] {
-            let mut world = World::new();
-            let mut options = options();
-            options.request_time = Duration::from_secs(6);
-            world.router = super::super::router(world.fake.clone(), options);
-            world.fake.raise_level();
-            running(&world, "web").await;
-            let migration = id_of(&world.post("/v1/guests/web/migrate", json!({})).await.ok());
+            let world = World::current().with_request_time(Duration::from_secs(6));
+            world.running("web").await;
+            let migration = id_of(&world.migrate("web").await.ok());
             let epoch = world.fake.state().migration(migration).unwrap().successor;
             let apply = |command| world.fake.apply(Command::Migration(command)).unwrap();
             apply(MigrationCommand::OpenWindow { migration });
@@ -168,7 +138,7 @@ async fn a_cancellation_during_the_handover_reports_its_outcome() {
             let listed = world.get(&format!("/v1/{collection}")).await.ok();
             let id = listed["items"][0]["id"].as_str().unwrap();
             let path = format!("/v1/{collection}/{id}/cancel");
-            let (response, ()) = tokio::join!(world.with_body("POST", &path, "", None), source);
+            let (response, ()) = tokio::join!(world.post_empty(&path), source);
             assert_eq!(response.status == 202, outcome == "canceled", "{outcome}");
             assert!(outcome == "canceled" || response.error().contains(outcome));
         }
@@ -178,27 +148,15 @@ async fn a_cancellation_during_the_handover_reports_its_outcome() {
 #[tokio::test]
 async fn what_cannot_be_migrated_says_why() {
     let world = World::new();
-    world
-        .post("/v1/guests", json!({"name": "off", "start": false}))
-        .await
-        .ok();
-    let refused = world
-        .post("/v1/guests/off/migrate", json!({}))
-        .await
-        .refused(409, 24);
-    assert!(refused.error().contains("is not running"));
-    running(&world, "web").await;
-    let here = world
-        .post("/v1/guests/web/migrate", json!({"target": "a"}))
-        .await;
-    assert!(
-        here.refused(422, 63)
-            .error()
-            .contains("already on this node")
-    );
+    world.stopped("off").await;
+    let refused = world.migrate("off").await.refused(409, 24);
+    refused.says("is not running");
+    world.running("web").await;
+    let here = world.migrate_to("web", "a").await;
+    here.refused(422, 63).says("already on this node");
     let within = json!({"terms": {"mode": "local"}});
     let refused = world.post("/v1/guests/web/migrate", within).await;
-    assert!(refused.refused(400, 65).error().contains("within a host"));
+    refused.refused(400, 65).says("within a host");
     for (terms, told) in [
         (json!({"bandwidth_cap": 1000}), "64 KiB/s or more"),
         (json!({"downtime_limit_ms": 0}), "1 ms to 60 s"),
@@ -206,7 +164,7 @@ async fn what_cannot_be_migrated_says_why() {
     ] {
         let asked = json!({ "terms": terms });
         let refused = world.post("/v1/guests/web/migrate", asked).await;
-        assert!(refused.refused(400, 2).error().contains(told), "{told}");
+        refused.refused(400, 2).says(told);
     }
     let cordon = NodeCommand::Cordon {
         node: node_id(1),
@@ -214,68 +172,40 @@ async fn what_cannot_be_migrated_says_why() {
         use_reserve: false,
     };
     world.fake.apply(Command::Node(cordon)).unwrap();
-    let nowhere = world
-        .post("/v1/guests/web/migrate", json!({}))
-        .await
-        .refused(422, 63);
-    assert!(
-        nowhere.error().contains("b: it is cordoned (fan)"),
-        "{}",
-        nowhere.error()
-    );
-    assert!(
-        nowhere
-            .error()
-            .contains("a: the VM is already on this node")
-    );
+    let nowhere = world.migrate("web").await.refused(422, 63);
+    nowhere.says("b: it is cordoned (fan)");
+    nowhere.says("a: the VM is already on this node");
 }
 
 #[tokio::test]
 async fn more_migrations_than_may_be_are_to_be_asked_for_later() {
     let world = World::new();
     for name in ["one", "two", "three"] {
-        running(&world, name).await;
+        world.running(name).await;
     }
     for name in ["one", "two"] {
-        world
-            .post(
-                &format!("/v1/guests/{name}/migrate"),
-                json!({"target": "b"}),
-            )
-            .await
-            .ok();
+        world.migrate_to(name, "b").await.ok();
     }
-    let refused = world
-        .post("/v1/guests/three/migrate", json!({"target": "b"}))
-        .await;
-    let refused = refused.refused(429, 68);
+    let refused = world.migrate_to("three", "b").await.refused(429, 68);
     assert_eq!(refused.headers["retry-after"], "1");
 }
 
 #[tokio::test]
 async fn a_forecast_is_told_on() {
     let world = World::new();
-    running(&world, "web").await;
-    let forecast = world.get("/v1/guests/web/forecast?target=b").await.ok();
-    assert_eq!(forecast["target"], node_id(1).to_string());
-    assert_eq!(
-        world.get("/v1/guests/web/forecast").await.ok()["converges"],
-        true
-    );
-    world
-        .get("/v1/guests/web/forecast?target=x")
-        .await
-        .refused(404, 60);
-    world
-        .get("/v1/guests/web/forecast?to=b")
-        .await
-        .refused(400, 65);
+    world.running("web").await;
+    let forecast = async |query| world.get(&format!("/v1/guests/web/forecast{query}")).await;
+    let to_b = forecast("?target=b").await.ok();
+    assert_eq!(to_b["target"], node_id(1).to_string());
+    assert_eq!(forecast("").await.ok()["converges"], true);
+    forecast("?target=x").await.refused(404, 60);
+    forecast("?to=b").await.refused(400, 65);
 }
 
 #[tokio::test]
 async fn operations_are_shown() {
     let world = World::new();
-    running(&world, "web").await;
+    world.running("web").await;
     let drain = NodeCommand::Drain {
         node: node_id(0),
         operation: OperationId::from_bytes([7; 16]),
@@ -288,10 +218,8 @@ async fn operations_are_shown() {
     world.fake.apply(Command::Node(drain)).unwrap();
     let page = world.get("/v1/operations").await.ok();
     let operation = &page["items"][0];
-    assert_eq!(
-        (&operation["kind"], &operation["state"]),
-        (&json!("drain"), &json!("running"))
-    );
+    assert_eq!(operation["kind"], "drain");
+    assert_eq!(operation["state"], "running");
     assert_eq!(operation["node"]["name"], "a");
     let path = format!("/v1/operations/{}", operation["id"].as_str().unwrap());
     assert_eq!(&world.get(&path).await.ok(), operation);
@@ -302,15 +230,8 @@ async fn operations_are_shown() {
 #[tokio::test]
 async fn a_guest_that_runs_gets_another_policy_and_keeps_what_is_left_out() {
     let world = World::new();
-    running(&world, "web").await;
-    let set = |body: serde_json::Value| {
-        let body = body.to_string();
-        let world = &world;
-        async move {
-            let path = "/v1/guests/web/policy";
-            world.with_body("PUT", path, &body, None).await
-        }
-    };
+    world.running("web").await;
+    let set = |body| world.set("web", "policy", body);
     let changed = set(json!({"labels": {"tier": "db"}})).await.ok();
     assert_eq!(changed["object"]["labels"], json!({"tier": "db"}));
     assert_eq!(changed["object"]["failover"], "never");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use godwit_proto::cluster::{ObservedState, limits};
+use godwit_proto::cluster::{Command, NodeCommand, limits};
 use http_body_util::BodyExt;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
@@ -71,6 +71,21 @@ impl Watching {
     }
 }
 
+impl World {
+    /// Makes two events about node `a`, and leaves it as it was.
+    pub(super) fn cordon_and_uncordon(&self, reason: &str) {
+        let node = super::fake::node_id(0);
+        let cordon = NodeCommand::Cordon {
+            node,
+            reason: reason.into(),
+            use_reserve: false,
+        };
+        for command in [cordon, NodeCommand::Uncordon { node, plan: None }] {
+            self.fake.apply(Command::Node(command)).unwrap();
+        }
+    }
+}
+
 async fn pool(world: &World, name: &str) -> u64 {
     let pool = json!({"name": name, "kind": "shared", "path": format!("/{name}")});
     let made = world.post("/v1/pools", pool).await.ok();
@@ -89,18 +104,12 @@ async fn a_watch_says_where_it_begins_and_tells_what_happens() {
     );
     let made = pool(&world, "p").await;
     let event = watching.news().await;
-    assert_eq!(
-        (&event["type"], &event["event"]),
-        (&json!("event"), &json!("created"))
-    );
-    assert_eq!(
-        (&event["revision"], &event["object"]["kind"]),
-        (&json!(made), &json!("pool"))
-    );
-    assert_eq!(
-        (&event["message"], &event["actor"]),
-        (&json!("created pool p"), &json!("internal"))
-    );
+    assert_eq!(event["type"], "event");
+    assert_eq!(event["event"], "created");
+    assert_eq!(event["revision"], made);
+    assert_eq!(event["object"]["kind"], "pool");
+    assert_eq!(event["message"], "created pool p");
+    assert_eq!(event["actor"], "internal");
 }
 
 #[tokio::test]
@@ -114,10 +123,8 @@ async fn a_watch_with_nothing_to_tell_says_that_it_lives() {
     world.fake.quorum.store(false, Ordering::SeqCst);
     watching.line().await;
     let lost = watching.line().await;
-    assert_eq!(
-        (&lost["quorum"], &lost["leader"]),
-        (&json!(false), &json!(null))
-    );
+    assert_eq!(lost["quorum"], false);
+    assert_eq!(lost["leader"], Value::Null);
 }
 
 #[tokio::test]
@@ -146,13 +153,8 @@ async fn changes_are_told_in_their_place_among_events() {
     let from = world.fake.state().revision().get();
     let volume = json!({"name": "v", "pool": "shared", "size_bytes": 512});
     world.post("/v1/volumes", volume).await.ok();
-    world
-        .post(
-            "/v1/guests",
-            json!({"name": "g", "start": false, "disks": [{"volume": "v"}]}),
-        )
-        .await
-        .ok();
+    let vm = json!({"name": "g", "start": false, "disks": [{"volume": "v"}]});
+    world.post("/v1/guests", vm).await.ok();
     world.delete("/v1/guests/g").await.ok();
     let mut watching = Watching::begin(&world, &format!("&from={from}&changes=true")).await;
     let mut told = Vec::new();
@@ -200,23 +202,12 @@ async fn a_watcher_that_has_missed_too_much_or_is_of_another_cluster_is_told_so_
 
 #[tokio::test]
 async fn a_watcher_falls_behind_the_events_that_are_remembered() {
-    use godwit_proto::cluster::{Command, NodeCommand};
     let world = World::new();
     let from = world.fake.state().revision().get();
-    let node = super::fake::node_id(0);
     let mut watching = Watching::begin(&world, "").await;
     watching.line().await;
     for _ in 0..limits::MAX_EVENTS / 2 + 10 {
-        for command in [
-            NodeCommand::Cordon {
-                node,
-                reason: String::new(),
-                use_reserve: false,
-            },
-            NodeCommand::Uncordon { node, plan: None },
-        ] {
-            world.fake.apply(Command::Node(command)).unwrap();
-        }
+        world.cordon_and_uncordon("");
     }
     let now = world.fake.state().revision().get();
     let resync = json!({"type": "resync", "revision": now});
@@ -234,15 +225,9 @@ async fn the_last_events_are_listed() {
         pool(&world, name).await;
     }
     let page = world.get("/v1/events?limit=2").await.ok();
-    let messages = page["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|e| e["message"].clone());
-    assert_eq!(
-        messages.collect::<Vec<_>>(),
-        ["created pool q", "created pool r"]
-    );
+    let events = page["items"].as_array().unwrap();
+    let messages = Vec::from_iter(events.iter().map(|event| &event["message"]));
+    assert_eq!(messages, ["created pool q", "created pool r"]);
     for bad in [
         "limit=0",
         "object=web",
@@ -264,11 +249,9 @@ async fn past_events_are_read_on_from_a_revision_and_about_one_object() {
     let world = World::new();
     let mut from = pool(&world, "p").await;
     for name in ["web", "db"] {
-        let guest = json!({"name": name, "node": "a"});
-        world.post("/v1/guests", guest).await.ok();
-        world.fake.report(name, ObservedState::Running);
+        world.running(name).await;
     }
-    let begun = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    let begun = world.migrate("web").await.ok();
     world
         .fake
         .complete(begun["id"].as_str().unwrap().parse().unwrap(), "{}");

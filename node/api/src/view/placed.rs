@@ -70,14 +70,6 @@ impl<'a> Placements<'a> {
             return None;
         };
         let source = named_node(self.state, migration.source).name;
-        if migration.is_in_place() {
-            let reasons = vec!["was upgraded in place, and stayed on its node".into()];
-            return Some(Placed {
-                at: at.into(),
-                actor: migration.asked_by.clone(),
-                reasons,
-            });
-        }
         let why = match migration.reason {
             MigrationReason::Asked => "",
             MigrationReason::Drain(_) => ", which was drained",
@@ -85,10 +77,14 @@ impl<'a> Placements<'a> {
             MigrationReason::HostFault => ", where its network or storage had failed",
             MigrationReason::PlacementRule => " to satisfy a required placement rule",
         };
+        let reason = match migration.is_in_place() {
+            true => "was upgraded in place, and stayed on its node".into(),
+            false => format!("migrated from node {source}{why}"),
+        };
         Some(Placed {
             at: at.into(),
             actor: migration.asked_by.clone(),
-            reasons: vec![format!("migrated from node {source}{why}")],
+            reasons: vec![reason],
         })
     }
 }

@@ -23,6 +23,7 @@ pub(super) fn records() -> Vec<Sample> {
         incarnation: Incarnation::new(4),
         valid_for_ms: 9_876,
     };
+    let refusal = |name, lease| record(name, answer(lease, None));
     vec![
         record(
             "heartbeat",
@@ -35,18 +36,9 @@ pub(super) fn records() -> Vec<Sample> {
             },
         ),
         record("heartbeat-answer-renewed", answer(renewed, Some(desired()))),
-        record(
-            "heartbeat-answer-not-held",
-            answer(LeaseAnswer::NotHeld, None),
-        ),
-        record(
-            "heartbeat-answer-unconfirmed",
-            answer(LeaseAnswer::Unconfirmed, None),
-        ),
-        record(
-            "heartbeat-answer-not-member",
-            answer(LeaseAnswer::NotMember, None),
-        ),
+        refusal("heartbeat-answer-not-held", LeaseAnswer::NotHeld),
+        refusal("heartbeat-answer-unconfirmed", LeaseAnswer::Unconfirmed),
+        refusal("heartbeat-answer-not-member", LeaseAnswer::NotMember),
         record(
             "ledger",
             Ledger {

@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     CpuChoice, CpuFeatures, CpuLevel, Departure, DiskLease, DiskOwner, DiskRequest, DoneRequest,
     DrainPlan, DrainWay, Entry, EntryHeader, Event, EventKind, FailoverPolicy, FeatureLevel,
     FormerNode, Guest, GuestTemplate, Handoff, Image, Labels, Lease, LeaseProfile, LeaseState,
-    Meta, Migration, MigrationPhase, MigrationReason, Network, NetworkAttachment, Node,
+    Meta, Migration, MigrationPhase, MigrationReason, Network, NetworkAttachment, NewGuest, Node,
     NodeCommand, NodeCpu, NodeProcessor, NodeState, ObjectRef, Observed, ObservedState, Operation,
     OperationKind, OperationState, Owner, Ownership, PlacementRule, PlannedMove, Pool, PoolKind,
     ProposerLevel, RaiseLevel, Reign, Response, RoomForNodeLoss, RuleKind, RunIntent, Scheduling,
@@ -114,15 +114,8 @@ fn entry_sample(name: String, command: Command, level: FeatureLevel) -> Sample {
 }
 
 fn sample_of(name: String, entry: Entry, level: FeatureLevel) -> Sample {
-    Sample {
-        name,
-        bytes: entry.encode(level).unwrap(),
-        is_sample: Box::new(move |bytes| match Entry::decode(bytes) {
-            Ok(found) => Ok(found == entry),
-            Err(error) => Err(error.to_string()),
-        }),
-        payload_at: None,
-    }
+    let bytes = entry.encode(level).unwrap();
+    Sample::new(name, entry, bytes, Entry::decode)
 }
 
 fn header() -> EntryHeader {
@@ -273,6 +266,19 @@ fn guest(owner: Owner) -> Guest {
     }
 }
 
+fn new_guest(name: &str) -> NewGuest {
+    NewGuest {
+        id: GUEST,
+        name: name.into(),
+        labels: labels(),
+        template: template(),
+        failover: FailoverPolicy::Never,
+        options: Default::default(),
+        tuning: Default::default(),
+        details: Default::default(),
+    }
+}
+
 fn ownerships() -> impl Iterator<Item = (&'static str, Owner)> {
     let handoff = |window| {
         Owner::Moving(Handoff {
@@ -313,6 +319,39 @@ fn migration(phase: MigrationPhase, reason: MigrationReason) -> Migration {
         memory_follows: true,
         offline: false,
         resize: None,
+    }
+}
+
+fn prepared_migration() -> Migration {
+    migration(MigrationPhase::Prepared, MigrationReason::Asked)
+}
+
+fn pool(kind: PoolKind) -> Pool {
+    Pool {
+        id: POOL,
+        meta: meta("fast"),
+        kind,
+        path: "pools/fast".into(),
+        rbd: None,
+        options: Default::default(),
+    }
+}
+
+fn network() -> Network {
+    Network {
+        id: NETWORK,
+        meta: meta("lan"),
+        bridge: "br0".into(),
+        subnet: None,
+        vlan: None,
+    }
+}
+
+fn change_of(object: ObjectRef) -> Change {
+    Change {
+        revision: REVISION,
+        object,
+        deleted: false,
     }
 }
 
@@ -394,20 +433,18 @@ fn objects() -> Vec<Sample> {
         node: NODE,
         epoch: Epoch::new(number),
     };
+    let level = FeatureLevel(3);
     let software = Node {
         cpu: software_cpu(),
         ..node(NodeState::Ready, Scheduling::Enabled)
     };
-    let mut samples = vec![
+    vec![
         record("cluster-entry", header()),
         record("node-ready", node(NodeState::Ready, Scheduling::Enabled)),
         record("node-software", software),
         record("node-joining", node(NodeState::Joining, cordoned)),
         record("node-lost", node(NodeState::Lost, draining)),
-        record(
-            "migration-prepared",
-            migration(MigrationPhase::Prepared, MigrationReason::Asked),
-        ),
+        record("migration-prepared", prepared_migration()),
         record(
             "migration-open",
             migration(
@@ -429,19 +466,11 @@ fn objects() -> Vec<Sample> {
         record(
             "volume",
             Volume {
-                replication: Default::default(),
-                id: VOLUME,
-                meta: meta("web-1-root"),
-                pool: POOL,
                 node: Some(NODE),
                 size_bytes: 10 << 30,
                 attached: Some(GUEST),
-                growth: None,
-                erasing: false,
                 content: None,
-                holder: None,
-                inherited_id: None,
-                restored_from: None,
+                ..added::volume()
             },
         ),
         record(
@@ -456,16 +485,7 @@ fn objects() -> Vec<Sample> {
                 provisioning: Default::default(),
             },
         ),
-        record(
-            "network",
-            Network {
-                id: NETWORK,
-                meta: meta("lan"),
-                bridge: "br0".into(),
-                subnet: None,
-                vlan: None,
-            },
-        ),
+        record("network", network()),
         record(
             "placement-rule-node",
             rule(
@@ -581,22 +601,12 @@ fn objects() -> Vec<Sample> {
         record(
             "raise-level",
             RaiseLevel {
-                level: FeatureLevel(3),
+                level,
                 supporters: vec![NODE],
             },
         ),
-        record(
-            "committed-level",
-            CommittedLevel {
-                level: FeatureLevel(3),
-            },
-        ),
-        record(
-            "proposer-level",
-            ProposerLevel {
-                level: FeatureLevel(3),
-            },
-        ),
+        record("committed-level", CommittedLevel { level }),
+        record("proposer-level", ProposerLevel { level }),
         record("volume-content", VolumeContent { is_blank: true }),
         record(
             "guest-note",
@@ -625,27 +635,10 @@ fn objects() -> Vec<Sample> {
                 by: disk_owner(9),
             },
         ),
-    ];
-    let pools = [
-        ("pool-local", PoolKind::Local),
-        ("pool-shared", PoolKind::Shared),
-    ];
-    samples.extend(pools.map(|(name, kind)| {
-        let pool = Pool {
-            id: POOL,
-            meta: meta("fast"),
-            kind,
-            path: "pools/fast".into(),
-            rbd: None,
-            options: Default::default(),
-        };
-        record(name, pool)
-    }));
-    let strategies = [
-        ("settings-pack", Strategy::Pack),
-        ("settings-spread", Strategy::Spread),
-        ("settings-balanced", Strategy::Balanced),
-    ];
-    samples.extend(strategies.map(|(name, strategy)| record(name, settings(strategy))));
-    samples
+        record("pool-local", pool(PoolKind::Local)),
+        record("pool-shared", pool(PoolKind::Shared)),
+        record("settings-pack", settings(Strategy::Pack)),
+        record("settings-spread", settings(Strategy::Spread)),
+        record("settings-balanced", settings(Strategy::Balanced)),
+    ]
 }

@@ -1,6 +1,5 @@
 //! Samples of the messages of a migration.
 
-use godwit_proto::frame;
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::migrate::{
     Accept, DigestMode, FromSource, FromTarget, LIMITS, Mode, Offer, OfferedDevice, PageRun,
@@ -8,7 +7,7 @@ use godwit_proto::migrate::{
 };
 use godwit_proto::record::Record;
 
-use super::{Sample, coded_error, guest_spec, memory_layout, one_frame, vcpu};
+use super::{Sample, coded_error, guest_spec, memory_layout, message, vcpu};
 
 pub(super) fn samples() -> Vec<Sample> {
     let modes = [Mode::PreCopy, Mode::PostCopy, Mode::Hybrid, Mode::Local];
@@ -159,29 +158,25 @@ fn an_offer_carries_the_tsc_frequency_and_the_arch_capabilities() {
 }
 
 fn from_source(value: FromSource) -> Sample {
-    Sample {
-        name: format!("from-source-{}.v1", source_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &LIMITS).map_err(|error| error.to_string())?;
-            let found = FromSource::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("from-source-{}", source_name(&value));
+    message(
+        &name,
+        value,
+        LIMITS,
+        FromSource::to_frame,
+        FromSource::from_frame,
+    )
 }
 
 fn from_target(value: FromTarget) -> Sample {
-    Sample {
-        name: format!("from-target-{}.v1", target_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &LIMITS).map_err(|error| error.to_string())?;
-            let found = FromTarget::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("from-target-{}", target_name(&value));
+    message(
+        &name,
+        value,
+        LIMITS,
+        FromTarget::to_frame,
+        FromTarget::from_frame,
+    )
 }
 
 /// No wildcard: a new message must get a name here, and then a sample.

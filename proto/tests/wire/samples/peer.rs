@@ -1,7 +1,6 @@
 //! Samples of the messages between nodes.
 
 use godwit_proto::api::Seed;
-use godwit_proto::frame;
 use godwit_proto::id::{Epoch, GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
 use godwit_proto::peer::{
     CloneRequest, CloneStep, DataRequest, JoinRequest, Joined, LIMITS, NewVolume, Peer,
@@ -9,7 +8,7 @@ use godwit_proto::peer::{
 };
 use godwit_proto::process::ConsoleKind;
 
-use super::{Sample, coded_error, counting, one_frame};
+use super::{Sample, coded_error, counting, message};
 
 pub(super) fn samples() -> Vec<Sample> {
     let requests = requests().into_iter().map(request);
@@ -20,6 +19,9 @@ pub(super) fn samples() -> Vec<Sample> {
 
 fn requests() -> Vec<PeerRequest> {
     let migration = MigrationId::from_bytes([2; 16]);
+    let guest = GuestId::from_bytes([1; 16]);
+    let volume = VolumeId::from_bytes([7; 16]);
+    let pool = PoolId::from_bytes([8; 16]);
     vec![
         PeerRequest::Join(JoinRequest {
             secret: [3; 16],
@@ -37,42 +39,33 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Progress { migration },
         PeerRequest::Cancel { migration },
         PeerRequest::Forecast {
-            guest: GuestId::from_bytes([1; 16]),
+            guest,
             target: NodeId::from_bytes([2; 16]),
         },
-        PeerRequest::AwaitForecast {
-            guest: GuestId::from_bytes([1; 16]),
-        },
-        PeerRequest::GuestUsage {
-            guest: GuestId::from_bytes([1; 16]),
-        },
+        PeerRequest::AwaitForecast { guest },
+        PeerRequest::GuestUsage { guest },
         PeerRequest::NodeUsage,
         PeerRequest::Console {
-            guest: GuestId::from_bytes([1; 16]),
+            guest,
             which: ConsoleKind::Serial,
         },
         PeerRequest::KeepAuthorityKey(counting(20)),
-        PeerRequest::EndGuest {
-            guest: GuestId::from_bytes([1; 16]),
-        },
+        PeerRequest::EndGuest { guest },
         PeerRequest::ReadImage {
             image: ImageId::from_bytes([6; 16]),
         },
         PeerRequest::ConsoleSession(Box::new((
-            GuestId::from_bytes([1; 16]),
+            guest,
             godwit_proto::process::ConsoleSession {
                 id: 7,
                 which: ConsoleKind::Screen,
                 state: vec![1, 2],
             },
         ))),
-        PeerRequest::Connect {
-            guest: GuestId::from_bytes([1; 16]),
-            port: 22,
-        },
+        PeerRequest::Connect { guest, port: 22 },
         PeerRequest::MakeVolume(Box::new(NewVolume {
-            id: VolumeId::from_bytes([7; 16]),
-            pool: PoolId::from_bytes([8; 16]),
+            id: volume,
+            pool,
             size_bytes: 10 << 30,
             source: VolumeSource::Seed(Seed {
                 hostname: Some("web".into()),
@@ -82,7 +75,7 @@ fn requests() -> Vec<PeerRequest> {
             }),
         })),
         PeerRequest::SettleVolume {
-            volume: VolumeId::from_bytes([7; 16]),
+            volume,
             created: true,
         },
         PeerRequest::TakeFrames,
@@ -91,24 +84,15 @@ fn requests() -> Vec<PeerRequest> {
             standby: NodeId::from_bytes([6; 16]),
         })),
         PeerRequest::OpenTunnel(Box::new(([7; 32], [40_001, 40_002, 40_003, 40_004]))),
-        PeerRequest::ReadVolume {
-            migration,
-            volume: VolumeId::from_bytes([7; 16]),
-        },
-        PeerRequest::ReadCephKey {
-            pool: PoolId::from_bytes([8; 16]),
-        },
-        PeerRequest::ReadDiskLease {
-            guest: GuestId::from_bytes([1; 16]),
-        },
-        PeerRequest::History {
-            guest: Some(GuestId::from_bytes([1; 16])),
-        },
+        PeerRequest::ReadVolume { migration, volume },
+        PeerRequest::ReadCephKey { pool },
+        PeerRequest::ReadDiskLease { guest },
+        PeerRequest::History { guest: Some(guest) },
         PeerRequest::Restart,
-        PeerRequest::Data(Box::new(DataRequest::Export(VolumeId::from_bytes([7; 16])))),
+        PeerRequest::Data(Box::new(DataRequest::Export(volume))),
         PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
         PeerRequest::Data(Box::new(DataRequest::Clone(Box::new(CloneRequest {
-            volume: VolumeId::from_bytes([7; 16]),
+            volume,
             step: CloneStep::Restore(vec![(4096, counting(8))]),
         })))),
         PeerRequest::Data(Box::new(DataRequest::Notify(Box::new(
@@ -122,11 +106,9 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::HostReport,
         PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
         PeerRequest::RenewCertificate(counting(65)),
-        PeerRequest::ResetGuest {
-            guest: GuestId::from_bytes([1; 16]),
-        },
+        PeerRequest::ResetGuest { guest },
         PeerRequest::SerialLog {
-            guest: GuestId::from_bytes([1; 16]),
+            guest,
             after: Some(Box::new((Epoch::new(7), 4096))),
         },
         PeerRequest::WatchProgress { migration },
@@ -240,27 +222,23 @@ fn response_name(response: &PeerResponse) -> &'static str {
 }
 
 fn request(value: PeerRequest) -> Sample {
-    Sample {
-        name: format!("peer-request-{}.v1", request_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &LIMITS).map_err(|error| error.to_string())?;
-            let found = PeerRequest::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("peer-request-{}", request_name(&value));
+    message(
+        &name,
+        value,
+        LIMITS,
+        PeerRequest::to_frame,
+        PeerRequest::from_frame,
+    )
 }
 
 fn response(value: PeerResponse) -> Sample {
-    Sample {
-        name: format!("peer-response-{}.v1", response_name(&value)),
-        bytes: value.to_frame(1).unwrap(),
-        is_sample: Box::new(move |bytes| {
-            let frame = one_frame(bytes, &LIMITS).map_err(|error| error.to_string())?;
-            let found = PeerResponse::from_frame(&frame).map_err(|error| error.to_string())?;
-            Ok(found == value)
-        }),
-        payload_at: Some(frame::HEADER_BYTES),
-    }
+    let name = format!("peer-response-{}", response_name(&value));
+    message(
+        &name,
+        value,
+        LIMITS,
+        PeerResponse::to_frame,
+        PeerResponse::from_frame,
+    )
 }

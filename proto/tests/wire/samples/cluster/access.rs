@@ -1,7 +1,7 @@
 //! Samples of the records about identities and projects.
 
 use godwit_proto::cluster::{
-    AccessCommand, AccessRole, Credential, Grant, Identity, Project, Quota,
+    AccessCommand, AccessRole, Credential, Grant, Identity, OidcUser, Project, Quota,
 };
 use godwit_proto::id::{IdentityId, ProjectId};
 
@@ -30,11 +30,16 @@ pub(super) fn records() -> Vec<Sample> {
         meta: meta("red"),
         quota: QUOTA,
     };
-    let change = |object| Change {
-        revision: REVISION,
-        object,
-        deleted: false,
+    let oidc = |subject: Option<&str>, email: Option<&str>, group: Option<&str>| {
+        let user = OidcUser {
+            issuer: "https://login.example.org".into(),
+            subject: subject.map(Into::into),
+            email: email.map(Into::into),
+            group: group.map(Into::into),
+        };
+        identity(Credential::Oidc(Box::new(user)), None)
     };
+    let user = oidc(Some("1234"), Some("ann@example.org"), None);
     let create_identity = AccessCommand::CreateIdentity {
         id: IDENTITY,
         name: "ann".into(),
@@ -57,33 +62,14 @@ pub(super) fn records() -> Vec<Sample> {
             "identity-client-name",
             identity(Credential::ClientName("ann".into()), Some(NOW)),
         ),
-        record(
-            "identity-oidc",
-            identity(
-                Credential::Oidc(Box::new(godwit_proto::cluster::OidcUser {
-                    issuer: "https://login.example.org".into(),
-                    subject: Some("1234".into()),
-                    email: Some("ann@example.org".into()),
-                    group: None,
-                })),
-                None,
-            ),
-        ),
-        record(
-            "identity-oidc-group",
-            identity(
-                Credential::Oidc(Box::new(godwit_proto::cluster::OidcUser {
-                    issuer: "https://login.example.org".into(),
-                    subject: None,
-                    email: None,
-                    group: Some("ops".into()),
-                })),
-                None,
-            ),
-        ),
+        record("identity-oidc", user),
+        record("identity-oidc-group", oidc(None, None, Some("ops"))),
         record("project", project),
-        record("change-of-identity", change(ObjectRef::Identity(IDENTITY))),
-        record("change-of-project", change(ObjectRef::Project(PROJECT))),
+        record(
+            "change-of-identity",
+            change_of(ObjectRef::Identity(IDENTITY)),
+        ),
+        record("change-of-project", change_of(ObjectRef::Project(PROJECT))),
     ];
     for (name, command) in [
         ("create-identity", create_identity),

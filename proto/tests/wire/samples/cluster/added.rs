@@ -35,10 +35,7 @@ pub(super) fn records() -> Vec<Sample> {
         record(
             "heartbeat-answer-with-silent-nodes",
             HeartbeatAnswer {
-                silent: vec![(
-                    godwit_proto::id::NodeId::from_bytes([2; 16]),
-                    godwit_proto::id::Timestamp::from_millis(3),
-                )],
+                silent: vec![(NodeId::from_bytes([2; 16]), Timestamp::from_millis(3))],
                 ..heartbeat_answer()
             },
         ),
@@ -66,11 +63,11 @@ pub(super) fn records() -> Vec<Sample> {
             "migration-offline",
             Migration {
                 offline: true,
-                ..migration(MigrationPhase::Prepared, MigrationReason::Asked)
+                ..prepared_migration()
             },
         ),
         record("migration-tcp", {
-            let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
+            let mut migration = prepared_migration();
             migration.terms.transport = Some(godwit_proto::migrate::Transport::Tcp);
             migration
         }),
@@ -86,7 +83,7 @@ pub(super) fn records() -> Vec<Sample> {
             },
         ),
         record("migration-urgent", {
-            let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
+            let mut migration = prepared_migration();
             migration.terms.urgent = true;
             migration
         }),
@@ -97,18 +94,7 @@ pub(super) fn records() -> Vec<Sample> {
                 ..operation(OperationState::Running)
             },
         ),
-        record::<NodeCommand>(
-            "node-command-drain-stopped",
-            NodeCommand::Drain {
-                node: NODE,
-                operation: OPERATION,
-                plan: None,
-                use_reserve: false,
-                stopped_vms: true,
-                move_replicas: false,
-                stop_blocked_s: None,
-            },
-        ),
+        record("node-command-drain-stopped", drain_stopped_vms(false)),
         record(
             "operation-moving-replicas",
             Operation {
@@ -117,18 +103,7 @@ pub(super) fn records() -> Vec<Sample> {
                 ..operation(OperationState::Running)
             },
         ),
-        record::<NodeCommand>(
-            "node-command-drain-replicas",
-            NodeCommand::Drain {
-                node: NODE,
-                operation: OPERATION,
-                plan: None,
-                use_reserve: false,
-                stopped_vms: true,
-                move_replicas: true,
-                stop_blocked_s: None,
-            },
-        ),
+        record("node-command-drain-replicas", drain_stopped_vms(true)),
         record(
             "cluster-command-report-volume-blockers",
             ClusterCommand::ReportBlockers {
@@ -152,33 +127,27 @@ pub(super) fn records() -> Vec<Sample> {
         record(
             "pool-rbd",
             Pool {
-                id: POOL,
                 meta: meta("ceph"),
-                kind: PoolKind::Rbd,
                 path: "rbd:vms".into(),
                 rbd: Some(rbd_pool()),
-                options: Default::default(),
+                ..pool(PoolKind::Rbd)
             },
         ),
         record("settings-with-fields", settings),
         record(
             "network-with-fields",
             Network {
-                id: NETWORK,
                 meta: meta("default"),
                 bridge: "godwit0".into(),
                 subnet: Some("172.29.0.0/16".into()),
-                vlan: None,
+                ..network()
             },
         ),
         record(
             "network-with-vlan",
             Network {
-                id: NETWORK,
-                meta: meta("lan"),
-                bridge: "br0".into(),
-                subnet: None,
                 vlan: Some(20),
+                ..network()
             },
         ),
         record("heartbeat-answer-with-vlan", answer_with_vlan()),
@@ -221,6 +190,18 @@ pub(super) fn entries() -> Vec<Sample> {
         })
     });
     samples.collect()
+}
+
+fn drain_stopped_vms(move_replicas: bool) -> NodeCommand {
+    NodeCommand::Drain {
+        node: NODE,
+        operation: OPERATION,
+        plan: None,
+        use_reserve: false,
+        stopped_vms: true,
+        move_replicas,
+        stop_blocked_s: None,
+    }
 }
 
 pub(super) fn rbd_pool() -> RbdPool {
@@ -380,14 +361,9 @@ fn commands() -> Vec<(&'static str, Command)> {
     let (node, guest, operation, expected, use_reserve) = (NODE, GUEST, OPERATION, None, true);
     let failover = FailoverPolicy::Never;
     let new = NewGuest {
-        id: GUEST,
-        name: "web-1".into(),
-        labels: labels(),
         template: template.clone(),
-        failover,
         options: options.clone(),
-        tuning: Default::default(),
-        details: Default::default(),
+        ..new_guest("web-1")
     };
     let report = GuestReport {
         guest,

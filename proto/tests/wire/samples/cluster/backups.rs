@@ -3,8 +3,8 @@
 use godwit_proto::api::{Consistency, Provisioner, Provisioning, Startup};
 use godwit_proto::cluster::{
     BackupCommand, BackupSchedule, BackupTarget, BootTest, GuestBackups, ImageContent, Job,
-    JobPhase, JobResult, JobSource, NewGuest, PlannedVolume, SchedulePlan, TargetAccess, Task,
-    Tracking, VmSnapshot,
+    JobPhase, JobResult, JobSource, PlannedVolume, SchedulePlan, TargetAccess, Task, Tracking,
+    VmSnapshot,
 };
 use godwit_proto::id::{JobId, ScheduleId, SnapshotId, TargetId};
 use godwit_proto::state::console::AgentPortState;
@@ -18,6 +18,13 @@ const SCHEDULE: ScheduleId = ScheduleId::from_bytes([0x93; 16]);
 /// The commands of templates and boot tests, and for the replicas of a job.
 pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
     let create = |task| BackupCommand::CreateJob(JOB, Box::new(task));
+    let replicate = |clones| BackupCommand::ReplicateJob {
+        job: JOB,
+        attempt: 1,
+        sizes: vec![1 << 30],
+        clones,
+    };
+    let clone = (VolumeId::from_bytes([7; 16]), NodeId::from_bytes([2; 16]));
     let image = Box::new(ImageContent {
         size_bytes: 1 << 30,
         digest: [9; 32],
@@ -31,16 +38,7 @@ pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
         target: TARGET,
         backup: "ab".repeat(32),
         vm: "web".into(),
-        new: NewGuest {
-            id: GUEST,
-            name: "verify-1".into(),
-            labels: labels(),
-            template: template(),
-            failover: FailoverPolicy::Never,
-            options: Default::default(),
-            tuning: Default::default(),
-            details: Default::default(),
-        },
+        new: new_guest("verify-1"),
         disks: vec![PlannedVolume {
             pool: POOL,
             size_bytes: 1 << 30,
@@ -79,24 +77,8 @@ pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
             },
         ),
         record("delete-test-vm", BackupCommand::DeleteTestVm(JOB)),
-        record(
-            "replicate-job",
-            BackupCommand::ReplicateJob {
-                job: JOB,
-                attempt: 1,
-                sizes: vec![1 << 30],
-                clones: Vec::new(),
-            },
-        ),
-        record(
-            "replicate-job-with-clones",
-            BackupCommand::ReplicateJob {
-                job: JOB,
-                attempt: 1,
-                sizes: vec![1 << 30],
-                clones: vec![(VolumeId::from_bytes([7; 16]), NodeId::from_bytes([2; 16]))],
-            },
-        ),
+        record("replicate-job", replicate(Vec::new())),
+        record("replicate-job-with-clones", replicate(vec![clone])),
     ]
 }
 

@@ -4,14 +4,14 @@ use godwit_proto::api::Startup;
 use godwit_proto::cluster::{
     AbortCause, ClusterCommand, CpuChoice, CpuLevel, Desired, FailoverPolicy, GuestCommand,
     GuestReport, GuestTemplate, ImageCommand, LeaseProfile, MigrationCommand, MigrationReason,
-    NewGuest, NodeCommand, NodeReport, ObservedState, Overcommit, PoolKind, ResourceCommand,
-    RuleKind, Scope, Settings, Strategy, Strength,
+    NodeCommand, NodeReport, ObservedState, Overcommit, PoolKind, ResourceCommand, RuleKind, Scope,
+    Settings, Strategy, Strength,
 };
 use godwit_proto::id::{Epoch, Generation, Incarnation};
 
 use super::{
     GUEST, IMAGE, MIGRATION, NETWORK, NODE, OPERATION, OTHER, POOL, REVISION, RULE, VOLUME,
-    blocker, capacity, cpu, labels, software_cpu, template,
+    blocker, capacity, cpu, labels, new_guest, software_cpu, template,
 };
 use crate::samples::{Sample, coded_error, record};
 
@@ -106,16 +106,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
 fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
     let (guest, expected) = (GUEST, Some(REVISION));
     let commands = [
-        GuestCommand::Create(Box::new(NewGuest {
-            id: GUEST,
-            name: "web-1".into(),
-            labels: labels(),
-            template: template(),
-            failover: FailoverPolicy::Never,
-            options: Default::default(),
-            tuning: Default::default(),
-            details: Default::default(),
-        })),
+        GuestCommand::Create(Box::new(new_guest("web-1"))),
         GuestCommand::Update {
             guest,
             template: GuestTemplate {

@@ -127,17 +127,11 @@ fn changing(status: ChangeStatus) -> Guest {
     Guest {
         template: with_hardware(),
         controls: GuestControls {
-            awaits_failover: false,
-            parked: None,
-            has_lost_groups: false,
-            last_rollback: None,
-            disk_errors_at: None,
-            standby: godwit_proto::cluster::StandbyState::default(),
             is_paused: status == ChangeStatus::Applying,
             is_rebooting: status == ChangeStatus::NeedsRestart,
             is_protected: true,
-            stop_grace: None,
             change: Some(Box::new(HardwareChange { wanted, status })),
+            ..GuestControls::default()
         },
         ..guest(Owner::Node {
             node: NODE,

@@ -1,11 +1,9 @@
 //! Samples of a resize that follows a migration.
 
-use godwit_proto::cluster::{
-    MigrationCommand, MigrationPhase, MigrationReason, MigrationResize, NewSize,
-};
+use godwit_proto::cluster::{MigrationCommand, MigrationResize, NewSize};
 use godwit_proto::device::Queues;
 
-use super::{GUEST, MIGRATION, OTHER, Sample, coded_error, migration, record};
+use super::{GUEST, MIGRATION, OTHER, Sample, coded_error, prepared_migration, record};
 
 pub(super) fn records() -> Vec<Sample> {
     let size = NewSize {
@@ -14,7 +12,7 @@ pub(super) fn records() -> Vec<Sample> {
         queues: Some(Queues::Fixed(2)),
     };
     let with = |name: &str, resize| {
-        let mut found = migration(MigrationPhase::Prepared, MigrationReason::Asked);
+        let mut found = prepared_migration();
         found.resize = Some(Box::new(resize));
         record(name, found)
     };

@@ -4,7 +4,7 @@ use godwit_proto::cluster::{OperationRecord, OperationType};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, OperationId, Timestamp};
 
-use super::{Change, ObjectRef, REVISION, Sample, meta, record};
+use super::{ObjectRef, Sample, change_of, meta, record};
 
 pub(super) fn records() -> Vec<Sample> {
     let id = OperationId::from_bytes([0xb1; 16]);
@@ -23,11 +23,7 @@ pub(super) fn records() -> Vec<Sample> {
             "the job was canceled",
         ))),
     };
-    let change = Change {
-        revision: REVISION,
-        object: ObjectRef::OperationRecord(id),
-        deleted: false,
-    };
+    let change = change_of(ObjectRef::OperationRecord(id));
     vec![
         record("operation-record", operation),
         record("change-of-operation-record", change),

@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     Scheduling,
 };
 
-use super::{NODE, POOL, meta, node};
+use super::{NODE, POOL, node, pool};
 use crate::samples::{Sample, coded_error, record};
 
 pub(super) fn records() -> Vec<Sample> {
@@ -20,12 +20,9 @@ pub(super) fn records() -> Vec<Sample> {
         error: Some(coded_error()),
     };
     let pool = Pool {
-        id: POOL,
-        meta: meta("fast"),
-        kind: PoolKind::Local,
         path: Pool::path_in_file(POOL),
-        rbd: None,
         options,
+        ..pool(PoolKind::Local)
     };
     let node = Node {
         pool_reports: vec![(POOL, status.clone())],

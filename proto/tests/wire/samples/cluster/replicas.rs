@@ -83,16 +83,16 @@ pub(super) fn records() -> Vec<Sample> {
     let mut damaged = volume.clone();
     let scrub = &mut damaged.replication.as_mut().unwrap().scrub;
     (scrub.uses_digests, scrub.digests) = (true, digests);
+    let scrubbed = |repaired_bytes, conflict_bytes, digests| {
+        report(WriterReport::Scrubbed {
+            count: 8,
+            repaired_bytes,
+            conflict_bytes,
+            digests,
+        })
+    };
     let changes = [
-        (
-            "damage",
-            report(WriterReport::Scrubbed {
-                count: 8,
-                repaired_bytes: 0,
-                conflict_bytes: 0,
-                digests,
-            }),
-        ),
+        ("damage", scrubbed(0, 0, digests)),
         ("cancel-scrub", ReplicaChange::CancelScrub),
         ("set-wanted", ReplicaChange::SetWanted(2)),
         ("move-pool", ReplicaChange::MovePool(POOL)),
@@ -132,15 +132,7 @@ pub(super) fn records() -> Vec<Sample> {
                 bytes,
             }),
         ),
-        (
-            "scrubbed",
-            report(WriterReport::Scrubbed {
-                count: 8,
-                repaired_bytes: bytes,
-                conflict_bytes: 0,
-                digests: None,
-            }),
-        ),
+        ("scrubbed", scrubbed(bytes, 0, None)),
         ("confirm", ReplicaChange::Confirm(replica, version)),
         (
             "generation",
@@ -164,15 +156,7 @@ pub(super) fn records() -> Vec<Sample> {
             report(WriterReport::UnconfirmedFlush(replica)),
         ),
         ("diverged", report(WriterReport::Diverged(replica))),
-        (
-            "conflict",
-            report(WriterReport::Scrubbed {
-                count: 8,
-                repaired_bytes: 0,
-                conflict_bytes: bytes,
-                digests: None,
-            }),
-        ),
+        ("conflict", scrubbed(0, bytes, None)),
     ];
     let commands = changes.map(|(name, change)| {
         record(

@@ -14,14 +14,8 @@ pub(super) fn records() -> Vec<Sample> {
         target,
         backup: "1a2b".into(),
         new: Box::new(NewGuest {
-            id: vm.id,
-            name: "web".into(),
-            labels: labels(),
-            template: vm.template.clone(),
             failover: vm.failover,
-            options: Default::default(),
-            tuning: Default::default(),
-            details: Default::default(),
+            ..new_guest("web")
         }),
         disks: Vec::new(),
         node: NODE,

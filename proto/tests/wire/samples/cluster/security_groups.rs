@@ -23,11 +23,7 @@ pub(super) fn records() -> Vec<Sample> {
         guests: guests.clone(),
         rules: rules.clone(),
     };
-    let change = Change {
-        revision: REVISION,
-        object: ObjectRef::SecurityGroup(GROUP),
-        deleted: false,
-    };
+    let change = change_of(ObjectRef::SecurityGroup(GROUP));
     let create = SecurityGroupCommand::Create {
         id: GROUP,
         name: "red/db".into(),

@@ -9,11 +9,17 @@ use godwit_proto::id::{GuestId, JobId, TargetId};
 use super::*;
 
 pub(super) fn records() -> Vec<Sample> {
-    let (job, target, meta) = (
-        JobId::from_bytes([0xb1; 16]),
-        TargetId::from_bytes([0xb2; 16]),
-        meta("offsite"),
-    );
+    let job = JobId::from_bytes([0xb1; 16]);
+    let target = TargetId::from_bytes([0xb2; 16]);
+    let meta = meta("offsite");
+    let create = |task| BackupCommand::CreateJob(job, Box::new(task));
+    let prune = |is_forced| create(Task::Prune { target, is_forced });
+    let repair = |accepts_loss| {
+        create(Task::Repair {
+            target,
+            accepts_loss,
+        })
+    };
     let findings = Box::new(TargetFindings {
         backups: vec!["1a2b3c4d".into()],
         files: vec!["config".into()],
@@ -77,36 +83,9 @@ pub(super) fn records() -> Vec<Sample> {
             })),
         ),
         record("backup-target-damaged", damaged),
-        record(
-            "backup-command-forced-prune",
-            BackupCommand::CreateJob(
-                job,
-                Box::new(Task::Prune {
-                    target,
-                    is_forced: true,
-                }),
-            ),
-        ),
-        record(
-            "backup-command-accept-loss",
-            BackupCommand::CreateJob(
-                job,
-                Box::new(Task::Repair {
-                    target,
-                    accepts_loss: true,
-                }),
-            ),
-        ),
-        record(
-            "backup-command-repair",
-            BackupCommand::CreateJob(
-                job,
-                Box::new(Task::Repair {
-                    target,
-                    accepts_loss: false,
-                }),
-            ),
-        ),
+        record("backup-command-forced-prune", prune(true)),
+        record("backup-command-accept-loss", repair(true)),
+        record("backup-command-repair", repair(false)),
         record(
             "backup-command-report-findings",
             BackupCommand::ReportFindings {
