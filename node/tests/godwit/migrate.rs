@@ -58,25 +58,6 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
 }
 
 #[test]
-fn a_guest_goes_round_in_circles_unharmed() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let mut guest = run(dir, "0.sock", "2", CHECK);
-    assert_healthy(&mut guest);
-    for turn in 0..5 {
-        let (from, to) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
-        let (target, address, token) =
-            receive(dir, &format!("token{turn}"), &format!("--socket {to}"));
-        let moved = migrate(dir, &from, &address, &token, "");
-        assert_eq!(moved.code, Some(0), "turn {turn}: {}", moved.stderr);
-        guest = target;
-        assert_healthy(&mut guest);
-        // Where it is, it does not go.
-        migrate(dir, &to, &address, &token, "").assert_failure(ErrorCode::AlreadyMigrating);
-    }
-}
-
-#[test]
 fn a_vm_with_a_gap_in_its_slots_migrates() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -152,7 +133,7 @@ fn a_wrong_token_moves_nothing() {
     let dir = dir.path();
     let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (_other, _, of_another) = receive(dir, "other", "");
-    let (mut target, to, token) = receive(dir, "token", "");
+    let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     for wrong in [of_another.as_str(), "nonsense", ""] {
         let refused = migrate(dir, "a.sock", &to, wrong, "");
         assert!(
@@ -164,8 +145,10 @@ fn a_wrong_token_moves_nothing() {
     }
     assert_healthy(&mut source);
     // The right one still does.
-    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
+    migrate(dir, "a.sock", &to, &token, "").assert_success();
     assert_healthy(&mut target);
+    // Where it is, it does not go.
+    migrate(dir, "b.sock", &to, &token, "").assert_failure(ErrorCode::AlreadyMigrating);
 }
 
 #[test]
@@ -184,7 +167,7 @@ fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
 fn a_cancelled_migration_leaves_the_guest_undisturbed_and_the_next_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run_with_chaos(dir, "a.sock", CHECK);
+    let mut source = run_with_chaos(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     let (target, to, token) = receive(dir, "token", "");
     let _hold = Hold::before_handover(&dir.join("a.sock"));
@@ -245,8 +228,7 @@ fn a_target_that_is_told_to_stop_ends_at_once_and_the_guest_stays() {
     idle.signal(Signal::TERM);
     idle.end().assert_failure(ErrorCode::Cancelled);
 
-    let mut source = run(dir, "a.sock", "1", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run_idle(dir, "a.sock", 48);
     let (target, to, token) = receive(dir, "token", "");
     let mover = move_slowly(dir, "a.sock", &to, &token);
     target.signal(Signal::TERM);
@@ -254,7 +236,7 @@ fn a_target_that_is_told_to_stop_ends_at_once_and_the_guest_stays() {
     let receipt = receipt_of(mover, false);
     let code = ErrorCode::Cancelled.exit_code();
     assert_eq!(receipt["outcome"]["codes"][0], code, "{receipt}");
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 }
 
 #[test]

@@ -10,8 +10,9 @@ use serde_json::Value;
 
 use crate::migrate_modes::{await_post_copy, has_post_copy, slow_post_copy};
 use crate::moving::{
-    CHECK, assert_healthy, assert_memory_intact, migrate, move_slowly, mover, page_bytes,
-    receipt_of, receive, request, run, run_idle, until_progress,
+    CHECK, Hold, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
+    assert_memory_intact, migrate, move_slowly, mover, page_bytes, receipt_of, receive, request,
+    run, run_idle, run_with_chaos, until_progress,
 };
 use crate::peer::{dial, runtime};
 use crate::relay::Relay;
@@ -84,7 +85,7 @@ fn memory_goes_over_both_addresses_in_every_mode_that_copies_it() {
 fn without_an_address_the_guest_goes_where_the_token_says() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let source = run(dir, "a.sock", "1", CHECK);
+    let source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (mut target, to, token) = receive_at_two(dir, "token", "");
     let args = format!("migrate --from a.sock --token {token} --receipt");
     let moved = godwit(dir, &args);
@@ -103,7 +104,7 @@ fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands
     let dir = dir.path();
     let nobody = UdpSocket::bind("127.0.0.3:0").unwrap();
     let missing = nobody.local_addr().unwrap().to_string();
-    let mut guest = run(dir, "0.sock", "1", CHECK);
+    let mut guest = run_idle(dir, "0.sock", 4);
     for (turn, first) in [false, true].into_iter().enumerate() {
         let (here, there) = (format!("{turn}.sock"), format!("{}.sock", turn + 1));
         let (target, to, token) =
@@ -120,7 +121,7 @@ fn an_address_that_nobody_answers_at_is_told_and_done_without_wherever_it_stands
         assert!(told, "{receipt}");
         assert_eq!(guest.end().code, Some(0));
         guest = target;
-        assert_healthy(&mut guest);
+        assert_memory_intact(&mut guest);
     }
 }
 
@@ -162,8 +163,8 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
     let dir = dir.path();
     for cut_first in [false, true] {
         let name = if cut_first { "first" } else { "second" };
-        let mut source = run(dir, name, "2", CHECK);
-        assert_healthy(&mut source);
+        let mut source = run(dir, name, "2", MEMORY_CHECK);
+        assert_memory_intact(&mut source);
         let (mut target, [one, other], token) = receive_at_two(dir, &format!("{name}.token"), "");
         let relay = Relay::start(if cut_first { &one } else { &other });
         let to = match cut_first {
@@ -181,8 +182,7 @@ fn memory_that_follows_goes_on_by_what_is_left_when_one_way_is_cut_and_stays_so(
         assert!(told, "{receipt}");
         assert_eq!(sent(&receipt).len(), 2, "{receipt}");
         assert_eq!(source.end().code, Some(0));
-        assert_healthy(&mut target);
-        assert_healthy(&mut target);
+        assert_all_memory_intact(&mut target);
     }
 }
 
@@ -214,12 +214,11 @@ fn the_cap_holds_for_all_addresses_together() {
 fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
+    let mut source = run_with_chaos(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     let (mut target, to, token) = receive_at_two(dir, "token", "");
-    let mut slow = request(&to.join(","), &token);
-    slow.terms.bandwidth_cap = Some(12 << 20);
-    let moving = mover(dir, "a.sock", slow);
+    let hold = Hold::before_handover(&dir.join("a.sock"));
+    let moving = mover(dir, "a.sock", request(&to.join(","), &token));
     until_progress(dir, "a.sock", |now| now["round"] != 0);
     let known: Token = token.parse().unwrap();
     let forged = Token::generate(known.target, &[]).unwrap();
@@ -248,6 +247,7 @@ fn strangers_at_any_address_are_refused_by_code_and_the_guest_moves_unharmed() {
             assert!(is_told, "{refused:?}");
         }
     });
+    drop(hold);
     receipt_of(moving, true);
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);

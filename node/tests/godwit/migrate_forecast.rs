@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
 use crate::moving::{
-    CHECK, SMALL_CHECK, assert_healthy, page_bytes, receive, report, request, run, until_progress,
-    with_disk,
+    SMALL_CHECK, assert_healthy, assert_memory_intact, page_bytes, receive, report, request, run,
+    run_idle, until_progress, with_disk,
 };
 use crate::support::{Ended, PATIENCE, godwit};
 
@@ -144,34 +144,26 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
 fn a_token_that_was_used_for_a_forecast_is_good_for_that_guest_only() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
-    let mut other = run(dir, "b.sock", "1", SMALL_CHECK);
+    let mut source = run_idle(dir, "a.sock", 4);
+    let mut other = run_idle(dir, "b.sock", 4);
     let (mut target, to, token) = receive(dir, "token", "");
-    migrate(dir, &to, &token, "--forecast=1").assert_success();
-    for more in ["", "--forecast=1"] {
-        let refused = crate::moving::migrate(dir, "b.sock", &to, &token, more);
-        assert_eq!(refused.code, Some(23), "{}", refused.stderr);
-    }
-    assert_healthy(&mut other);
-    assert_healthy(&mut source);
-    migrate(dir, &to, &token, "").document();
-    assert_eq!(source.end().code, Some(0));
-    assert_healthy(&mut target);
-}
-
-#[test]
-fn a_forecast_by_a_table_says_the_same() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path();
-    let _source = run(dir, "a.sock", "1", CHECK);
-    let (_target, to, token) = receive(dir, "token", "");
-    let words = format!("migrate --from a.sock --to {to} --token {token}");
-    let told = godwit(dir, &format!("{words} --forecast=1"));
+    // Without `--json`, it is a table.
+    let forecast = format!("migrate --from a.sock --to {to} --token {token} --forecast=1");
+    let told = godwit(dir, &forecast);
     told.assert_success();
     for title in ["result ", "converges ", "total ", "downtime ", "link "] {
         let mut lines = told.stdout.iter();
         assert!(lines.any(|line| line.starts_with(title)), "{told:#?}");
     }
+    for more in ["", "--forecast=1"] {
+        let refused = crate::moving::migrate(dir, "b.sock", &to, &token, more);
+        assert_eq!(refused.code, Some(23), "{}", refused.stderr);
+    }
+    assert_memory_intact(&mut other);
+    assert_memory_intact(&mut source);
+    migrate(dir, &to, &token, "").assert_success();
+    assert_eq!(source.end().code, Some(0));
+    assert_memory_intact(&mut target);
 }
 
 #[test]

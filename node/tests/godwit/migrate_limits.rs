@@ -9,7 +9,8 @@ use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{observed, until};
 
 use crate::moving::{
-    SMALL_CHECK, assert_healthy, migrate, receive, receive_by, report, run, start,
+    SMALL_CHECK, assert_healthy, assert_memory_intact, migrate, receive, receive_by, report, run,
+    run_idle, start,
 };
 use crate::support::{GODWIT, Running, godwit, say_skipped};
 
@@ -183,13 +184,7 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
     };
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(
-        dir,
-        "a.sock",
-        "1",
-        "heartbeat=20 every=50 check=80M,rate:500 regs",
-    );
-    report(&mut source, "check id=", "filled");
+    let mut source = run_idle(dir, "a.sock", 80);
     let limited = || {
         let mut shell = Command::new("sh");
         shell.args(["-c", "echo $$ > \"$0\" && exec \"$@\""]);
@@ -201,7 +196,7 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
     moved.assert_failure(ErrorCode::Memory);
     assert!(moved.stderr.contains("--overcommit"), "{}", moved.stderr);
     target.end().assert_failure(ErrorCode::Memory);
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 
     // It takes its chance, and the kernel kills it when memory has run out.
     let (target, to, token) = receive_by(dir, "token2", "--overcommit", limited());
@@ -211,11 +206,11 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
         assert!(moved.stderr.contains(told), "{}", moved.stderr);
     }
     assert_eq!(target.end().code, None, "killed");
-    assert_healthy(&mut source);
+    assert_memory_intact(&mut source);
 
     let (mut target, to, token) = receive(dir, "token3", "");
-    assert_eq!(migrate(dir, "a.sock", &to, &token, "").code, Some(0));
-    assert_healthy(&mut target);
+    migrate(dir, "a.sock", &to, &token, "").assert_success();
+    assert_memory_intact(&mut target);
 }
 
 #[test]

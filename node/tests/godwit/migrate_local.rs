@@ -7,7 +7,8 @@ use godwit_guest::guest_process::client::Client;
 use godwit_proto::codes::ErrorCode;
 
 use crate::moving::{
-    CHECK, assert_healthy, assert_refused, migrate, move_on, page_bytes, receive, report, run,
+    CHECK, MEMORY_CHECK, SMALL_CHECK, assert_all_memory_intact, assert_healthy,
+    assert_memory_intact, assert_refused, migrate, move_on, page_bytes, receive, report, run,
     with_disk,
 };
 use crate::support::{Ended, field, say_skipped};
@@ -58,7 +59,7 @@ fn a_disk_goes_along_and_no_write_is_lost_or_repeated() {
 fn memory_is_handed_over_only_to_a_local_move() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut guest = run(dir, "a.sock", "1", CHECK);
+    let mut guest = run(dir, "a.sock", "1", SMALL_CHECK);
     let client = Client::connect(&dir.join("a.sock")).unwrap();
     assert_refused(client.take_over(), ErrorCode::WrongState);
     assert_healthy(&mut guest);
@@ -113,14 +114,14 @@ fn a_tap_goes_along_and_carries_what_was_sent_meanwhile() {
 fn a_target_that_dies_with_the_memory_in_hand_leaves_the_guest_unharmed() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     let (target, to, token) = receive(dir, "token", "--chaos --inject target:restore-state=kill");
     let moved = migrate_locally(dir, "a.sock", &to, &token);
     assert_ne!(moved.code, Some(0), "{:?}", moved.stdout);
     assert_eq!(target.end().code, None, "killed");
-    assert_healthy(&mut source);
+    assert_all_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "again", "");
     assert_eq!(migrate_locally(dir, "a.sock", &to, &token).code, Some(0));
-    assert_healthy(&mut target);
+    assert_memory_intact(&mut target);
 }

@@ -13,8 +13,9 @@ use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{
-    CHECK, assert_disk_intact, assert_healthy, assert_refused, migrate, move_on, mover, receipt_of,
-    receive, report, request, run, until_progress, with_disk,
+    CHECK, MEMORY_CHECK, assert_all_memory_intact, assert_disk_intact, assert_healthy,
+    assert_memory_intact, assert_refused, migrate, move_on, mover, receipt_of, receive, report,
+    request, run, until_progress, with_disk,
 };
 use crate::relay::Relay;
 use crate::support::{Running, field, say_skipped};
@@ -274,8 +275,8 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let relay = Relay::start(&to);
     let moving = mover(
@@ -293,8 +294,7 @@ fn a_link_that_is_cut_in_post_copy_is_made_again_and_no_page_is_lost() {
     let receipt = receipt_of(moving, true);
     assert_eq!(receipt["recoveries"], 1, "{receipt}");
     assert_eq!(source.end().code, Some(0));
-    assert_healthy(&mut target);
-    assert_healthy(&mut target);
+    assert_all_memory_intact(&mut target);
 }
 
 #[test]
@@ -304,8 +304,8 @@ fn a_source_that_dies_in_post_copy_takes_the_guest_with_it_and_that_is_said() {
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--recovery-window 1");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 4 << 20));
     await_post_copy(dir, "a.sock");
@@ -328,8 +328,8 @@ fn a_link_that_stays_cut_leaves_nobody_waiting_and_no_guest_on_either_side() {
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     // Both ends keep to what the source was told.
     let (mut target, to, token) = receive(dir, "token", "");
     let relay = Relay::start(&to);
@@ -405,8 +405,8 @@ fn a_guest_that_ends_while_its_memory_follows_is_not_held_up_and_its_source_goes
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "2", CHECK);
-    assert_healthy(&mut source);
+    let mut source = run(dir, "a.sock", "2", MEMORY_CHECK);
+    assert_memory_intact(&mut source);
     let (mut target, to, token) = receive(dir, "token", "--socket b.sock");
     let moving = mover(dir, "a.sock", slow_post_copy(&to, &token, 2 << 20));
     await_post_copy(dir, "a.sock");

@@ -11,7 +11,7 @@ use godwit_guest::guest_process::retained_memory;
 use godwit_testkit::{Load, claim, until};
 use serde_json::Value;
 
-use crate::moving::{assert_healthy, migrate, page_bytes, receive, run, wait_for};
+use crate::moving::{SMALL_CHECK, assert_healthy, migrate, page_bytes, receive, run, wait_for};
 use crate::reach::shell_succeeds;
 use crate::support::{GODWIT, Running, godwit, words};
 
@@ -152,7 +152,7 @@ fn memory_that_is_not_kept_as_asked_is_told_to_who_asked() {
     claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let run = format!("run --socket a.sock --memory 64M --cmdline '{CALM}'");
+    let run = format!("run --socket a.sock --memory 64M --cmdline '{SMALL_CHECK}'");
     for (turn, more) in ["--json", ""].into_iter().enumerate() {
         // A keeper has no place for its socket: the file system is full, or not there where none can be mounted.
         let mut source = Command::new("unshare");

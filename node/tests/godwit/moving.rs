@@ -17,6 +17,9 @@ pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verif
 /// The same with little memory, for tests in which the length of a migration does not matter.
 pub(crate) const SMALL_CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:20000 regs";
 
+/// As much memory as [`CHECK`] without a vCPU that spins, for tests that wait for a link or a timeout.
+pub(crate) const MEMORY_CHECK: &str = "heartbeat=20 every=50 check=48M,rate:500,verify:30000";
+
 /// The number `key` of the next line that begins with `start` and has it.
 pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
     loop {
@@ -137,6 +140,11 @@ pub(crate) fn assert_memory_intact(guest: &mut Running) {
     let end = report(guest, "check id=", "checked") + 5_000;
     while report(guest, "check id=", "checked") < end {}
     assert_eq!(report(guest, "check id=", "wrong"), 0);
+}
+
+/// As [`assert_memory_intact`], for more pages than [`MEMORY_CHECK`] has.
+pub(crate) fn assert_all_memory_intact(guest: &mut Running) {
+    (0..3).for_each(|_| assert_memory_intact(guest));
 }
 
 /// The guest goes on, and its next three reports have no lost, repeated or failed write.

@@ -22,9 +22,8 @@ impl Cluster {
     }
 
     fn await_ca(&self, what: &str, is_reached: impl Fn(&Value) -> bool) {
-        self.until(what, |cluster| {
-            is_reached(&cluster.run(0, "cluster ca status"))
-        });
+        let status = self.api(0).with_retries(PATIENCE).ca_status().raw();
+        self.until(what, |_| is_reached(&status.wait().unwrap()));
     }
 
     /// What node a responds to a peer with these credentials.

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::json;
 
 use super::sites::Site;
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 use crate::reach::in_own_namespaces;
 use crate::run_image;
 
@@ -36,7 +36,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
     let file = own(1).join(made["id"].as_str().unwrap());
     assert_eq!(fs::read(&file).unwrap(), [7; 1024]);
     assert_eq!(fs::metadata(own(1)).unwrap().mode() & 0o777, 0o700);
-    cluster.create_with("db", CHECKS_MEMORY, "--disk two");
+    cluster.create_with("db", HEARTBEAT, "--disk two");
     assert_eq!(cluster.until_running(0, "db"), 1);
 
     // The disk of a guest is not the kernel of another, and the directory no second pool.

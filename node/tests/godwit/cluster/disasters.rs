@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::volume_safety::WRITES;
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 use crate::support::{assert_contains, cli};
 
 impl Cluster {
@@ -34,9 +34,9 @@ impl Cluster {
 #[test]
 fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     let mut cluster = Cluster::with_short_leases(5);
-    cluster.create_with("kept", CHECKS_MEMORY, "--node a");
-    cluster.create_with("ha", CHECKS_MEMORY, "--failover restart --node c");
-    cluster.create_with("zombie", CHECKS_MEMORY, "--node d");
+    cluster.create_with("kept", HEARTBEAT, "--node a");
+    cluster.create_with("ha", HEARTBEAT, "--failover restart --node c");
+    cluster.create_with("zombie", HEARTBEAT, "--node d");
     let kept = cluster.process_ids(0);
     cluster.kill(1);
     cluster.offline_fails(1, "recover --lost c,d,e --yes", "but they respond: ");
@@ -64,7 +64,7 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
     cluster.until("both survivors are ready", |cluster| {
         cluster.status(1)["nodes"] == serde_json::json!({"ready": 2})
     });
-    cluster.run(1, "volume show late");
+    cluster.volume(1, "late");
     assert!(cluster.until_running(1, "ha") < 2);
     assert!(
         cluster.process_ids(0).contains(&kept[0]),

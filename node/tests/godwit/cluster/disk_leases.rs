@@ -7,7 +7,7 @@ use godwit_proto::process::GuestState;
 use godwit_testkit::stays_true;
 use rustix::process::{Signal, kill_process};
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 
 impl Cluster {
     /// A guest with a volume of 16 MiB in a pool that all nodes share. Returns the pool.
@@ -22,7 +22,7 @@ impl Cluster {
 #[test]
 fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
     let mut cluster = Cluster::with_short_leases(3);
-    let pool = cluster.create_on_shared_disk("db", CHECKS_MEMORY);
+    let pool = cluster.create_on_shared_disk("db", HEARTBEAT);
     let home = cluster.until_running(0, "db");
     assert_eq!(std::fs::read_dir(pool.join("leases")).unwrap().count(), 1);
     for other in [(home + 1) % 3, (home + 2) % 3] {
@@ -40,7 +40,7 @@ fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
 #[test]
 fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_there_is_over() {
     let mut cluster = Cluster::with_short_leases(3);
-    cluster.create_on_shared_disk("db", CHECKS_MEMORY);
+    cluster.create_on_shared_disk("db", HEARTBEAT);
     let first = cluster.until_running(0, "db");
     let second = (first + 1) % 3;
     cluster.migrate(first, "db", second);

@@ -1,17 +1,17 @@
 //! Drains as their users see them: the plan, what is held up, and the way back.
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 use crate::support::assert_contains;
 
 #[test]
 fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     let cluster = Cluster::of(3);
     for name in ["one", "two", "three"] {
-        cluster.create_with(name, CHECKS_MEMORY, "--node a");
+        cluster.create_with(name, HEARTBEAT, "--node a");
     }
     cluster.run(0, "node set a --label disk=fast");
     let pinned = "--node a --node-selector disk=fast";
-    cluster.create_with("pinned", CHECKS_MEMORY, pinned);
+    cluster.create_with("pinned", HEARTBEAT, pinned);
 
     let plan = cluster.run(1, "node drain a --plan");
     let steps = plan["steps"].as_array().unwrap();
@@ -22,11 +22,11 @@ fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     assert!(refused.contains("with disk=fast"), "{refused}");
     for step in steps {
         let name = step["guest"]["name"].as_str().unwrap();
-        let guest = cluster.run(2, &format!("vm show {name}"));
+        let guest = cluster.vm(2, name);
         assert_eq!(guest["node"], step["target"], "{guest:#}");
         assert_eq!(guest["state"], "running");
     }
-    let stays = cluster.run(2, "vm show pinned");
+    let stays = cluster.vm(2, "pinned");
     assert_eq!(stays["node"]["name"], "a");
     assert_eq!(stays["state"], "running");
 

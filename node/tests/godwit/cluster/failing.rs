@@ -74,7 +74,7 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
     assert_eq!(said.code, Some(11), "{}", said.stderr);
     assert!(said.stderr.contains("web failed on "), "{}", said.stderr);
     cluster.until("every node tried it", |cluster| {
-        let guest = cluster.vm(0, "web");
+        let guest = cluster.try_vm(0, "web");
         (guest["failed_on"].as_array()?.len() == 3).then_some(())
     });
 
@@ -82,7 +82,7 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
     std::fs::write(&written, godwit_vmm::payload::ELF).unwrap();
     std::fs::rename(&written, &kernel).unwrap();
     cluster.until_running(0, "web");
-    let guest = cluster.run(0, "vm show web");
+    let guest = cluster.vm(0, "web");
     assert_eq!(guest["failed_on"], serde_json::json!([]), "{guest:#}");
 }
 
@@ -173,7 +173,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
         .spawn()
         .unwrap();
     cluster.until("it moves", |cluster| {
-        let guest = cluster.vm(home, "web");
+        let guest = cluster.try_vm(home, "web");
         guest["moving"].is_object()
     });
     cluster.kill(ask);

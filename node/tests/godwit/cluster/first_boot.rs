@@ -104,7 +104,7 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     }
 
     // The test guest has no TCP, so this namespace takes over its address.
-    let vm = cluster.run(0, "vm show web");
+    let vm = cluster.vm(0, "web");
     let address = vm["networks"][0]["address"].as_str().unwrap();
     shell(&format!("ip address add {address}/32 dev lo"));
     for (words, cause) in [("db", "not running"), ("web --wait 1", "cannot connect")] {

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use godwit_proto::api::Cordon;
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::process::GuestState;
 use godwit_testkit::stays_true;
@@ -12,6 +13,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Cluster, NAMES};
 use crate::reach::{in_own_namespaces, shell};
+use crate::support::PATIENCE;
 
 impl Cluster {
     /// Puts a node's files on a file system of 16 MiB, which is gone with this test.
@@ -77,10 +79,11 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     let filler = cluster.nodes[home].dir.join("filler");
     fill(&filler);
     // Others decide, also if it led.
+    let api = cluster.api(ask).with_retries(PATIENCE);
     let fault = (0..1000).find_map(|_| {
-        for change in ["uncordon", "cordon"] {
-            cluster.run(ask, &format!("node {change} {other}"));
-        }
+        let reason = "to fill the log".into();
+        api.uncordon_node(other).wait().unwrap();
+        api.cordon_node(other, &Cordon { reason }).wait().unwrap();
         cluster.fault(home)
     });
     let fault = fault.expect("the log fills the disk");
@@ -92,7 +95,7 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
 
     // For more than two leases.
     stays_true(Duration::from_secs(7), "the VM runs where it was", || {
-        cluster.run(ask, &format!("node uncordon {}", NAMES[ask]));
+        api.uncordon_node(NAMES[ask]).wait().unwrap();
         cluster.processes(home) == [GuestState::Running] && cluster.runs_on(ask, "ha") == Some(home)
     });
     let refused = cluster.ask(home, &format!("node uncordon {other}"));

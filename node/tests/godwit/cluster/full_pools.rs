@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::Cluster;
 use super::full_disks::fill;
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{assert_contains, items};
+use crate::support::assert_contains;
 
 /// A node's default pool, on a tmpfs.
 pub(super) struct SmallPool(PathBuf);
@@ -56,9 +56,8 @@ impl Cluster {
     /// Waits until a VM is shown as stalled for this reason, and returns it.
     pub(super) fn stalled(&self, name: &str, reason: &str) -> Value {
         self.until(&format!("{name} is stalled"), |cluster| {
-            let vms = cluster.run(0, "vm list");
-            let vm = items(&vms).iter().find(|vm| vm["name"] == name)?;
-            (vm["state"] == "paused" && vm["stall"]["reason"] == reason).then(|| vm.clone())
+            let vm = cluster.vm(0, name);
+            (vm["state"] == "paused" && vm["stall"]["reason"] == reason).then_some(vm)
         })
     }
 

@@ -80,7 +80,7 @@ impl Cluster {
     /// Waits until a VM runs under a later epoch than `epoch`.
     fn await_restart(&self, vm: &str, epoch: u64) {
         self.until(&format!("{vm} runs again"), |cluster| {
-            let vm = cluster.answered(0, &format!("vm show {vm}")).document;
+            let vm = cluster.try_vm(0, vm);
             vm["state"] == "running" && vm["epoch"].as_u64() > Some(epoch)
         });
     }
@@ -109,7 +109,7 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
     cluster.run(0, "vm stop stopped");
     cluster.create_with("finished", "for=1 end=poweroff", "");
     cluster.until("it has powered itself off", |cluster| {
-        let vm = cluster.answered(0, "vm show finished").document;
+        let vm = cluster.vm(0, "finished");
         vm["state"] == "stopped"
     });
     cluster.create_obedient("obedient");
@@ -125,10 +125,7 @@ fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
         cluster.await_restart(vm, epoch);
     }
     for vm in ["stopped", "finished"] {
-        assert_eq!(
-            cluster.run(0, &format!("vm show {vm}"))["intent"],
-            "stopped"
-        );
+        assert_eq!(cluster.vm(0, vm)["intent"], "stopped");
     }
     assert!(cluster.events_of("obedient").contains("with its host"));
     assert!(cluster.events_of("stubborn").contains("forced off"));
@@ -228,7 +225,7 @@ fn a_vm_with_a_standby_switches_over_when_its_host_shuts_down() {
         }
         // Only a false suspicion on an overloaded machine may have cost the standby in between.
         cluster.start(host);
-        cluster.run(host, "vm show db");
+        cluster.vm(host, "db");
         let events = cluster.events_of("db");
         let suspicions =
             events.matches("lost its standby").count() + events.matches("lost contact").count();

@@ -11,7 +11,7 @@ use crate::reach::{in_own_namespaces, make_bridge, shell};
 use crate::support::{assert_contains, field};
 
 /// Writes to its first disk, and to every other one that it gets, also after a restart.
-const ADOPTS: &str = "heartbeat=50 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
+const ADOPTS: &str = "heartbeat=200 every=100 hot-plug=adopt:on blk=rate:20,size:256K,flush:2";
 const MIB: u64 = 1 << 20;
 
 /// VM `g`, as one node reports it.
@@ -37,7 +37,7 @@ impl<'a> Vm<'a> {
     }
 
     fn show(self) -> Value {
-        self.run("vm show g")
+        self.cluster.vm(self.via, "g")
     }
 
     /// Waits until it runs, with all its memory.

@@ -11,7 +11,7 @@ const WORKING_SET_BYTES: u64 = 8 << 20;
 
 fn await_huge_pages(cluster: &Cluster, node: &str, after: &str) {
     cluster.until(&format!("huge pages after {after}"), |cluster| {
-        let vm = cluster.run(0, "vm show web");
+        let vm = cluster.vm(0, "web");
         let is_settled =
             vm["node"]["name"] == node && vm["moving"].is_null() && vm["memory_from"].is_null();
         (is_settled && vm["usage"]["huge_page_bytes"].as_u64()? >= WORKING_SET_BYTES).then_some(())

@@ -88,7 +88,7 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
         cluster.runs_on(leader, "web") == Some(cut_off)
     });
     cluster.write_through(cut_off, "relayed");
-    let vm = cluster.run(leader, "vm show web");
+    let vm = cluster.vm(leader, "web");
     assert!(vm["state"] == "running" && vm["epoch"] == 1, "{vm:#}");
 
     cluster.lab.set_links([].into());
@@ -134,8 +134,7 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
     ];
     renumber(&mut cluster, &all);
     // The replica servers have outlived their daemons, with the old addresses.
-    let scrub =
-        |cluster: &Cluster| cluster.run(0, "volume show v")["replication"]["scrubs"].clone();
+    let scrub = |cluster: &Cluster| cluster.volume(0, "v")["replication"]["scrubs"].clone();
     cluster.run(0, "volume scrub v");
     cluster.until("the replicas reach each other", |cluster| {
         scrub(cluster) == 1

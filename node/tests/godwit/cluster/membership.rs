@@ -233,7 +233,7 @@ fn a_node_speaks_for_nobody_but_itself() {
     let liar = (0..3).find(|node| ![leader, home].contains(node)).unwrap();
     let stolen = Stolen::new(&cluster, liar, leader);
     let victim = cluster.credentials_of(home);
-    let guest = cluster.run(0, "vm show web");
+    let guest = cluster.vm(0, "web");
     let id = guest["id"].as_str().unwrap();
 
     let mut heartbeat = RecordWriter::new();

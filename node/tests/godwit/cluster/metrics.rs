@@ -3,7 +3,7 @@
 use godwit_client::{Client, Endpoint};
 use godwit_vmm::memory::HugePageSupport;
 
-use super::Cluster;
+use super::{CHECKS_MEMORY, Cluster};
 
 impl Cluster {
     /// A client of a node's API that sends each request once.
@@ -21,8 +21,8 @@ impl Cluster {
 
 #[test]
 fn a_node_tells_what_its_guests_take_and_no_other_does() {
-    let cluster = Cluster::of(3);
-    cluster.create(0, "busy", "never");
+    let cluster = Cluster::of(2);
+    cluster.create_with("busy", CHECKS_MEMORY, "");
     let home = cluster.until_running(0, "busy");
     let time = r#"godwit_guest_processor_seconds_total{guest="busy"}"#;
     let memory = r#"godwit_guest_resident_bytes{guest="busy"}"#;
@@ -42,7 +42,7 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     cluster.until("its writes are measured", |cluster| {
         cluster.metric(home, dirty).filter(|rate| *rate > 1e6)
     });
-    let elsewhere = (home + 1) % 3;
+    let elsewhere = 1 - home;
     for name in [time, memory, dirty] {
         assert_eq!(cluster.metric(elsewhere, name), None);
     }

@@ -96,6 +96,8 @@ use self::waiting::LAST_SEEN;
 use crate::support::{GODWIT, assert_contains, cli, items, words};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+/// What a guest does if the test only needs it to run.
+const HEARTBEAT: &str = "heartbeat=100";
 /// What a guest does that has nothing but memory.
 const CHECKS_MEMORY: &str = "heartbeat=100 check=8M,rate:2000,verify:5000";
 /// Wakes a guest with rate-limited workloads 100 times per second instead of 1,000. Workloads still reach their rates.
@@ -296,10 +298,10 @@ impl Cluster {
         }
     }
 
-    /// Creates a VM that runs [`CHECKS_MEMORY`], through a node.
+    /// Creates a VM that runs [`HEARTBEAT`], through a node.
     fn create(&self, index: usize, name: &str, failover: &str) {
         let options = format!("--failover {failover}");
-        self.run(index, &create_command(name, CHECKS_MEMORY, &options));
+        self.run(index, &create_command(name, HEARTBEAT, &options));
     }
 
     /// Creates a VM through the first node, with more options of `vm create`.
@@ -345,17 +347,6 @@ impl Cluster {
         names.map(str::to_owned).collect()
     }
 
-    /// A VM as `vm show` at a node has it, or null if that fails. For waits, so the node need not have a quorum.
-    fn vm(&self, index: usize, name: &str) -> Value {
-        self.ask(index, &format!("vm show {name}")).document
-    }
-
-    /// A node as `node show` at node `via` has it.
-    #[track_caller]
-    fn node(&self, via: usize, index: usize) -> Value {
-        self.run(via, &format!("node show {}", NAMES[index]))
-    }
-
     /// Migrates a VM to the node `target`, through node `via`.
     #[track_caller]
     fn migrate(&self, via: usize, name: &str, target: usize) {
@@ -366,7 +357,7 @@ impl Cluster {
     /// The epoch of a VM that has one.
     #[track_caller]
     fn epoch(&self, vm: &str) -> u64 {
-        let vm = self.run(0, &format!("vm show {vm}"));
+        let vm = self.vm(0, vm);
         vm["epoch"].as_u64().unwrap_or_else(|| panic!("{vm:#}"))
     }
 

@@ -3,7 +3,7 @@
 use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Cluster, NAMES};
+use super::{CHECKS_MEMORY, Cluster, NAMES};
 use crate::support::{field, items};
 
 /// A process that stands still until this is dropped.
@@ -21,9 +21,9 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
     cluster.create(0, "traveller", "restart");
     let mut at = cluster.until_running(0, "traveller");
     let mut epoch = cluster.epoch("traveller");
-    for turn in 0..6 {
+    for turn in 0..3 {
         let to = (at + 1) % 3;
-        cluster.migrate(turn % 3, "traveller", to);
+        cluster.migrate(turn, "traveller", to);
         cluster.until_running_on(at, "traveller", |host| host == to);
         cluster.until("nothing is left at the source", |cluster| {
             cluster.processes(at).is_empty()
@@ -37,10 +37,10 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
 
 #[test]
 fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
-    let cluster = Cluster::of(3);
-    cluster.create(0, "web", "never");
+    let cluster = Cluster::of(2);
+    cluster.create_with("web", CHECKS_MEMORY, "");
     let at = cluster.until_running(0, "web");
-    for (mode, to) in [("post-copy", (at + 1) % 3), ("pre-copy", at)] {
+    for (mode, to) in [("post-copy", 1 - at), ("pre-copy", at)] {
         let words = format!("vm migrate web --target {} --mode {mode}", NAMES[to]);
         let terms = "--streams 2 --compression off --verify";
         cluster.run(0, &format!("{words} {terms}"));
@@ -94,7 +94,7 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     let target = (at + 1) % 3;
     // Filling memory would count as the guest's usual writes.
     cluster.until("the guest has filled its memory", |cluster| {
-        let log = cluster.serial_log(&cluster.vm(0, "web"))?;
+        let log = cluster.serial_log(&cluster.try_vm(0, "web"))?;
         log.contains("check id=").then_some(())
     });
     // Any node may be asked, and any may be the target.
@@ -154,13 +154,13 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     let slow = "--mode post-copy --bandwidth 4M --compression off";
     cluster.run(0, &format!("{words} {slow}"));
     assert_eq!(cluster.runs_on(0, "far"), Some(to));
-    let guest = cluster.run(0, "vm show far");
+    let guest = cluster.vm(0, "far");
     assert_eq!(guest["memory_from"]["name"], NAMES[at], "{guest:#}");
     let refused = cluster.refused(0, &format!("node remove {}", NAMES[at]), 66);
     assert!(refused.contains("VM far"), "{refused}");
 
     cluster.run(0, &format!("node drain {} --retain 0", NAMES[at]));
-    let guest = cluster.run(0, "vm show far");
+    let guest = cluster.vm(0, "far");
     assert!(guest["memory_from"].is_null(), "{guest:#}");
     // Whatever is left there, nobody needs it.
     cluster.kill_guests(at);

@@ -15,7 +15,7 @@ fn a_new_cluster_avoids_a_routed_subnet_and_another_one_can_be_chosen() {
         until_all_have(&cluster, "default");
         let cmdline = format!("net=ip:{prefix}.2/24");
         cluster.create_with("web", &cmdline, "--net default,mac=52:54:67:77:00:02");
-        let vm = cluster.run(0, "vm show web");
+        let vm = cluster.vm(0, "web");
         assert_eq!(vm["networks"][0]["address"], format!("{prefix}.2"));
         reach_at("0.0.0.0:0", &format!("{prefix}.2:7"), prefix);
         cluster.run(0, "vm stop --force web");

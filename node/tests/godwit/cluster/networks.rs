@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use godwit_guest::guest_process::spawn::GuestProcess;
-use godwit_proto::api::Node;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{GuestSpec, NetSpec};
 use godwit_testkit::stays_true;
@@ -60,7 +59,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     let _service = std::net::TcpListener::bind("0.0.0.0:8080").unwrap();
     cluster.run(0, &format!("{create} {published}"));
     cluster.until("the host's port is reported", |cluster| {
-        let shown = cluster.run(0, "vm show web");
+        let shown = cluster.vm(0, "web");
         shown["usage"]["port_conflicts"] == serde_json::json!(["8080/tcp"])
     });
     let other = "vm create other --no-start --net";
@@ -79,7 +78,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     }
     cluster.run(0, "network delete second");
     let first = cluster.until_running(0, "web");
-    let guest = cluster.answered(0, "vm show web").document;
+    let guest = cluster.vm(0, "web");
     assert_eq!(guest["networks"][0]["address"], "10.86.0.2");
     reach_at("10.86.0.1:0", "10.86.0.2:7", "where it was started");
     // The kernel would go on with what it decided for packets from before.
@@ -166,9 +165,7 @@ fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
 }
 
 pub(super) fn has_network(cluster: &Cluster, node: usize, network: &str) -> bool {
-    cluster.until_quorum(0);
-    let show = cluster.api(0).show::<Node>(NAMES[node]);
-    let node = show.raw().wait().unwrap_or_default();
+    let node = cluster.node(0, node);
     let networks = node["networks"].as_array();
     networks.is_some_and(|all| all.iter().any(|one| one["name"] == network))
 }
@@ -206,7 +203,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
     let first = cluster.until_running(0, "web");
-    let guest = cluster.answered(0, "vm show web").document;
+    let guest = cluster.vm(0, "web");
     let mac = guest["networks"][0]["mac"].as_str().unwrap().to_owned();
     reach("where it was started");
     let [tap] = ports().try_into().unwrap();
@@ -234,7 +231,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     let ask = (second + 1) % 3;
     let third = cluster.until_running_on(ask, "web", |node| node != second);
     reach("where it was started again");
-    let guest = cluster.answered(ask, "vm show web").document;
+    let guest = cluster.vm(ask, "web");
     assert_eq!(guest["networks"][0]["mac"], mac.as_str());
     assert_eq!(ports().len(), 1);
     // It would be given time to power itself off.
@@ -253,7 +250,7 @@ fn a_guest_that_moved_to_another_host_is_known_there_to_the_network_between() {
     create_lan(&cluster);
     create_guest(&cluster, "web", "");
     let mut at = cluster.until_running(0, "web");
-    let guest = cluster.answered(0, "vm show web").document;
+    let guest = cluster.vm(0, "web");
     let mac = guest["networks"][0]["mac"].as_str().unwrap();
     reach("where it was started");
     for turn in 0..3 {
@@ -324,7 +321,7 @@ fn a_guest_is_placed_only_where_its_bridge_is() {
     });
     cluster.run(0, &create);
     cluster.until_running(0, "web");
-    let guest = cluster.answered(0, "vm show web").document;
+    let guest = cluster.vm(0, "web");
     assert_eq!(guest["networks"][1]["mac"], "02:00:00:00:00:09");
     assert_eq!(ports(), 2);
     shell("ip link delete br7");

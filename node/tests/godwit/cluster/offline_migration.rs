@@ -4,8 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
-use godwit_proto::api::{Migration, Volume};
-use serde_json::Value;
+use godwit_proto::api::Migration;
 
 use super::Cluster;
 use super::full_pools::SmallPool;
@@ -69,7 +68,7 @@ impl StoppedVm {
             .map(|file| file.metadata().unwrap().blocks())
             .sum();
         assert!(blocks * 512 < 12 << 20, "holes were filled");
-        assert_eq!(cluster.run(0, "vm show db")["state"], "stopped");
+        assert_eq!(cluster.vm(0, "db")["state"], "stopped");
         assert!(cluster.sockets(0).is_empty() && cluster.sockets(1).is_empty());
     }
 }
@@ -82,10 +81,6 @@ fn begin_slowly(cluster: &Cluster) -> String {
         cluster.sent_bytes(0, &id) > Some(0)
     });
     id
-}
-
-fn show_volume(cluster: &Cluster, name: &str) -> Value {
-    cluster.api(0).show::<Volume>(name).raw().wait().unwrap()
 }
 
 fn failure_code(cluster: &Cluster, id: &str) -> u64 {
@@ -124,7 +119,7 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
     let plan = cluster.run(0, "node drain b --plan");
     assert_eq!(plan["steps"][0]["offline"], true, "{plan:#}");
     cluster.run(0, "node drain b");
-    assert_eq!(show_volume(&cluster, "data")["node"]["name"], "a");
+    assert_eq!(cluster.volume(0, "data")["node"]["name"], "a");
     vm.assert_only_on(&cluster, 0);
     cluster.run(0, "vm start db");
 }
@@ -143,9 +138,7 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
     let error = cluster.refused(0, "vm migrate db", 13);
     assert!(error.contains("is missing"), "{error}");
     fs::rename(away, file).unwrap();
-    cluster.until("the node finds the file", |cluster| {
-        show_volume(cluster, "data")["replication"]["state"] == "in-sync"
-    });
+    cluster.until_in_sync("data");
 
     let id = begin_slowly(&cluster);
     pool.resize(4);

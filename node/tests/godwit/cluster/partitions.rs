@@ -115,7 +115,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
         site.mend();
     }
     reach("in the end");
-    let guest = cluster.answered(0, "vm show web").document;
+    let guest = cluster.vm(0, "web");
     assert_eq!(guest["epoch"], 1, "it was taken away: {guest:#}");
     assert_eq!(cluster.processes(home), [GuestState::Running]);
 }
@@ -145,7 +145,7 @@ fn on_its_way(cluster: &Cluster) -> (usize, usize) {
 }
 
 fn is_moving(cluster: &Cluster, ask: usize) -> bool {
-    let guest = cluster.run(ask, "vm show web");
+    let guest = cluster.vm(ask, "web");
     assert_eq!(guest["state"], "running", "{guest:#}");
     !guest["moving"].is_null()
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use godwit_proto::api::Pool;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 
 impl Cluster {
     /// Creates a pool of a `kind` in a new directory, waits until all nodes reach it, and returns that directory.
@@ -37,8 +37,8 @@ fn files(dir: &Path) -> usize {
 
 #[test]
 fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
-    let cluster = Cluster::of(3);
-    let pool = cluster.create_on_shared_disk("db", CHECKS_MEMORY);
+    let cluster = Cluster::of(2);
+    let pool = cluster.create_on_shared_disk("db", HEARTBEAT);
     cluster.until_running(0, "db");
     cluster.run(0, "vm stop db --force");
 
@@ -53,7 +53,7 @@ fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
 
     std::fs::remove_dir(&pool).unwrap();
     std::fs::rename(&away, &pool).unwrap();
-    cluster.reached_by("shared", 3);
+    cluster.reached_by("shared", 2);
     cluster.run(0, "vm start db");
     cluster.until_running(0, "db");
 
@@ -100,7 +100,7 @@ fn an_image_becomes_a_volume_and_goes_with_it_once_its_pool_is_there() {
     let file = pool.join(made["id"].as_str().unwrap());
     let bytes = std::fs::read(&file).unwrap();
     assert!(bytes.len() == 5120 && bytes[..5000] == [7; 5000]);
-    cluster.create_with("db", CHECKS_MEMORY, "--disk root");
+    cluster.create_with("db", HEARTBEAT, "--disk root");
     cluster.until_running(0, "db");
     cluster.refused(0, "volume delete root", 66);
     cluster.run(0, "vm stop db --force");

@@ -23,7 +23,7 @@ fn a_vm_whose_source_died_is_shown_as_stalled_and_restarts_by_its_policy() {
     }
     let epochs = vms.map(|(name, _)| {
         cluster.until("it was handed over", |cluster| {
-            let vm = cluster.vm(0, name);
+            let vm = cluster.try_vm(0, name);
             (vm["memory_from"]["name"] == "c").then(|| vm["epoch"].as_u64())
         })
     });
@@ -31,7 +31,7 @@ fn a_vm_whose_source_died_is_shown_as_stalled_and_restarts_by_its_policy() {
     cluster.kill_guests(2);
     let restarted = |cluster: &Cluster, index: usize| {
         cluster.until("it has restarted", |cluster| {
-            let vm = cluster.vm(0, vms[index].0);
+            let vm = cluster.try_vm(0, vms[index].0);
             let is_new = vm["state"] == "running" && vm["epoch"].as_u64() > epochs[index];
             is_new.then(|| assert!(vm["memory_from"].is_null(), "{vm:#}"))
         });

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-use super::{CHECKS_MEMORY, Cluster};
+use super::{Cluster, HEARTBEAT};
 use crate::private::{core_limit, open_to_others};
 use crate::support::{cli, free_address};
 
@@ -49,7 +49,7 @@ fn nobody_else_reads_what_a_node_and_its_guests_write() {
     let cluster = Cluster::of(1);
     let pool = cluster.create_pool("disks", "shared");
     cluster.run(0, "volume create root --pool disks --size 1M");
-    cluster.create_with("db", CHECKS_MEMORY, "--disk root");
+    cluster.create_with("db", HEARTBEAT, "--disk root");
     cluster.until_running(0, "db");
     let data = &cluster.nodes[0].dir;
     let mut open = open_to_others(data);

@@ -42,7 +42,7 @@ fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     });
     cluster.create(0, "slow", "never");
     cluster.until_running(0, "slow");
-    let guest = cluster.run(0, "vm show slow");
+    let guest = cluster.vm(0, "slow");
     assert_eq!(guest["processor"], "software");
 
     // One that needs more than the software processor has is told what is missing.

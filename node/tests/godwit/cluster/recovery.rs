@@ -38,7 +38,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
     cluster.until("the VM outlives another lease", |_| {
         renewals().filter(|now| *now > before + 3)
     });
-    let vm = cluster.run(other, "vm show db");
+    let vm = cluster.vm(other, "db");
     assert!(
         vm["state"] == "unknown" && vm["node"]["name"] == NAMES[home],
         "{vm:#}"
@@ -66,7 +66,7 @@ fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
     await_log(&cluster, 0, 0, "cannot adopt the VM process");
     cluster.start(0);
     let vm = cluster.until("the daemon measures the VM", |cluster| {
-        Some(cluster.run(0, "vm show web")).filter(|vm| vm["usage"].is_object())
+        Some(cluster.vm(0, "web")).filter(|vm| vm["usage"].is_object())
     });
     assert_eq!(vm["epoch"], 1);
     assert_eq!(cluster.process_ids(0), processes);

@@ -12,8 +12,7 @@ fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     let run = |line: &str| cluster.run(0, line);
     let (volume, content) = cluster.import_volume();
     run("volume create w --size 4M --node a --replicas 2");
-    let is_in_sync = || run("volume show w")["replication"]["state"] == "in-sync";
-    cluster.until("w is in sync", |_| is_in_sync());
+    cluster.until_in_sync("w");
 
     let plan = |line: &str| {
         let volumes = run(line)["volumes"].take();
@@ -38,7 +37,7 @@ fn a_node_with_the_last_replica_leaves_only_after_a_drain_has_moved_it() {
     }
 
     run("node drain a --move-replicas");
-    assert!(is_in_sync());
+    assert_eq!(run("volume show w")["replication"]["state"], "in-sync");
     assert!(run("node drain a --plan")["volumes"].is_null());
     let holder = index_of(&run("volume show v")["node"]["name"]).unwrap();
     assert_ne!(holder, 0);

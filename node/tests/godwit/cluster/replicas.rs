@@ -15,7 +15,7 @@ use crate::support::{field, names, succeed};
 
 impl Cluster {
     fn replication(&self, node: usize) -> Value {
-        self.run(node, "volume show v")["replication"].clone()
+        self.volume(node, "v")["replication"].clone()
     }
 
     /// Waits until `v` has exactly `count` replicas, all in sync, and returns their nodes.

@@ -31,7 +31,7 @@ fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
     cluster.fails(0, "volume resize v --size 2M", "at least");
     cluster.fails(0, "volume resize v --size 200T", "at most");
     cluster.run(0, "volume resize v --size 6M");
-    assert_eq!(cluster.run(0, "volume show v")["size_bytes"], 6 << 20);
+    assert_eq!(cluster.volume(0, "v")["size_bytes"], 6 << 20);
     cluster.await_grown(&file, &content, 6);
     assert_eq!(fs::metadata(&file).unwrap().ino(), inode);
 
@@ -40,7 +40,7 @@ fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
         cluster.fails(0, "volume resize v --size 8M", reason);
         assert_eq!(fs::metadata(&file).unwrap().len(), length);
     }
-    assert_eq!(cluster.run(0, "volume show v")["size_bytes"], 6 << 20);
+    assert_eq!(cluster.volume(0, "v")["size_bytes"], 6 << 20);
 
     let shared = cluster.create_pool("nfs", "shared");
     let blank = cluster.run(0, "volume create w --pool nfs --size 1M");

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use godwit_proto::api::ReplaceLabels;
 
 use super::volume_safety::WRITES;
-use super::{CHECKS_MEMORY, Cluster, NAMES};
+use super::{Cluster, HEARTBEAT, NAMES};
 use crate::support::{PATIENCE, items};
 
 const ROLL: &str = "cluster roll --settle 0";
@@ -53,7 +53,7 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
     cluster.until_in_sync("w");
     for name in ["b", "c"] {
         let there = format!("--node {name}");
-        cluster.create_with(&format!("on-{name}"), CHECKS_MEMORY, &there);
+        cluster.create_with(&format!("on-{name}"), HEARTBEAT, &there);
     }
     let dir = tempfile::tempdir().unwrap();
     let commands = "--run 'echo {node} >>patched' --run 'touch {node} && exit 255 # reboot'";
@@ -70,7 +70,7 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
         thread::sleep(Duration::from_secs(1));
         assert_eq!(cluster.node(other, node)["guests"], 0);
         assert_eq!(
-            cluster.run(other, "volume show v")["replication"]["state"],
+            cluster.volume(other, "v")["replication"]["state"],
             "in-sync"
         );
         cluster.lab.kill_node(node);
@@ -101,7 +101,7 @@ fn a_roll_reboots_every_node_and_restarts_no_vm() {
 #[test]
 fn a_roll_stops_at_a_failure_and_resumes_there() {
     let cluster = Cluster::of(3);
-    cluster.create_with("g", CHECKS_MEMORY, "--node b");
+    cluster.create_with("g", HEARTBEAT, "--node b");
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
     let first = format!("echo {{node}} >>{}", log.display());
@@ -184,7 +184,7 @@ fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
     };
     set_domain(&mut cluster, 3);
     set_domain(&mut cluster, 4);
-    cluster.create_with("g", CHECKS_MEMORY, "--node d");
+    cluster.create_with("g", HEARTBEAT, "--node d");
     let dir = tempfile::tempdir().unwrap();
     // Succeeds only if both commands run concurrently.
     let meet = "touch {node}; until test -e d -a -e e; do sleep 0.1; done";

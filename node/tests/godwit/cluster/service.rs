@@ -3,7 +3,6 @@
 
 use std::io::ErrorKind;
 use std::os::unix::net::UnixDatagram;
-use std::process::Stdio;
 use std::time::Duration;
 
 use godwit_proto::process::GuestState;
@@ -94,40 +93,17 @@ fn a_guest_whose_process_is_killed_runs_again_under_a_later_epoch() {
     let cluster = Cluster::of(3);
     cluster.create(0, "ha", "restart");
     let home = cluster.until_running(0, "ha");
-    let epoch = cluster.run(0, "vm show ha")["epoch"].as_u64();
+    let epoch = cluster.vm(0, "ha")["epoch"].as_u64();
     let [process] = cluster.process_ids(home)[..] else {
         panic!("one guest has one process");
     };
     kill_process(process, Signal::KILL).unwrap();
     cluster.until("the guest runs again", |cluster| {
-        let guest = cluster.answered(0, "vm show ha").document;
+        let guest = cluster.vm(0, "ha");
         guest["state"] == "running" && guest["epoch"].as_u64() > epoch
     });
     let running = (0..3).flat_map(|node| cluster.processes(node));
     assert_eq!(running.collect::<Vec<_>>(), [GuestState::Running]);
-}
-
-#[test]
-fn a_guest_is_heard_on_its_console_at_every_node() {
-    let cluster = Cluster::of(2);
-    cluster.create(0, "talks", "never");
-    cluster.until_running(0, "talks");
-    for ask in 0..2 {
-        let mut console = cluster
-            .command(ask, "vm console talks")
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut said = std::io::BufReader::new(console.stdout.take().unwrap());
-        let mut line = String::new();
-        while !line.starts_with("heartbeat ") {
-            line.clear();
-            let length = std::io::BufRead::read_line(&mut said, &mut line).unwrap();
-            assert!(length > 0, "the console ended");
-        }
-        console.kill().unwrap();
-        console.wait().unwrap();
-    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::support::{field, items};
 
 /// Writes so quickly to 16 regions that a copy without copy-before-write would mix moments.
 pub(super) const FAST_WRITES: &str =
-    "heartbeat=20 every=200 blk=rate:2000,size:16M,stride:64K,flush:64";
+    "heartbeat=200 every=200 blk=rate:2000,size:16M,stride:64K,flush:64";
 const BLOCKS: u64 = 256;
 
 impl Cluster {
@@ -40,7 +40,7 @@ impl Cluster {
 
     /// The ID of the first volume of a VM.
     pub(super) fn disk_of(&self, vm: &str) -> String {
-        self.run(0, &format!("vm show {vm}"))["disks"][0]["volume"]["id"]
+        self.vm(0, vm)["disks"][0]["volume"]["id"]
             .as_str()
             .unwrap()
             .into()
@@ -141,7 +141,7 @@ fn the_old_disk_of_a_rollback_can_be_restored_until_its_space_is_needed() {
 
     cluster.run(0, "vm rollback g before --yes");
     let retained = |cluster: &Cluster| {
-        cluster.run(0, "volume show v")["retained"][0]["name"]
+        cluster.volume(0, "v")["retained"][0]["name"]
             .as_str()
             .map(String::from)
     };

@@ -18,7 +18,7 @@ use rustix::process::{Signal, kill_process};
 use super::Cluster;
 use super::volume_safety::assert_no_write_lost;
 
-const STAMPS: &str = "heartbeat=20 every=200 blk=rate:400,size:1M,flush:16";
+const STAMPS: &str = "heartbeat=200 every=200 blk=rate:400,size:1M,flush:16";
 const BLOCK_BYTES: u64 = 4096;
 const BLOCKS: usize = 256;
 /// First word of a block that the guest wrote (`vmm/payload/src/logic/block.rs`).
@@ -215,7 +215,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     goes_on(&cluster, 1);
     cluster.start(home);
     goes_on(&cluster, 1);
-    let guest = cluster.answered(home, "vm show db").document;
+    let guest = cluster.vm(home, "db");
     let epoch = guest["epoch"].as_u64();
     assert!(epoch.is_some(), "{guest}");
 
@@ -228,7 +228,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     }
     let other = (home + 1) % 3;
     cluster.until("somebody else was to run it", |cluster| {
-        let guest = cluster.vm(other, "db");
+        let guest = cluster.try_vm(other, "db");
         // Between its failed starts elsewhere the VM has no epoch, and a slow poll can miss every start.
         guest["id"].is_string() && guest["epoch"].as_u64() != epoch
     });

@@ -75,7 +75,7 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let receipt = cluster.run(2, &format!("migration receipt {name}"));
     assert_eq!(shown["blackout_ms"], receipt["blackout"]["total_ms"]);
     assert!(shown["sent_bytes"].as_u64() > Some(16 << 20), "{shown:#}");
-    let guest = cluster.run(2, "vm show web");
+    let guest = cluster.vm(2, "web");
     let reasons = guest["placed"]["reasons"][0].as_str().unwrap();
     assert!(reasons.contains("from node a"), "{guest:#}");
 }

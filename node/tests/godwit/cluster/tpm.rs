@@ -66,12 +66,12 @@ fn a_sealed_secret_survives_a_migration_a_failover_and_a_restore() {
     assert_eq!(unsealed(&cluster, home), (secret, boot));
 
     cluster.until("its volumes are replicated", |cluster| {
-        let guest = cluster.run(0, "vm show g");
+        let guest = cluster.vm(0, "g");
         let mut disks = guest["disks"].as_array()?.iter();
         disks
             .all(|disk| {
                 let id = disk["volume"]["id"].as_str().unwrap();
-                let volume = cluster.run(0, &format!("volume show {id}"));
+                let volume = cluster.volume(0, id);
                 let replicas = volume["replication"]["replicas"].as_array();
                 replicas.is_some_and(|all| {
                     all.iter().filter(|one| one["state"] == "in-sync").count() == 3

@@ -19,7 +19,7 @@ impl Cluster {
 
     fn await_converted_and_migrate(&self) {
         self.until("the volume is converted", |cluster| {
-            let volume = cluster.run(0, "volume show v");
+            let volume = cluster.volume(0, "v");
             volume["replication"].is_object()
         });
         self.run(0, "vm migrate g --to b");

@@ -40,7 +40,7 @@ impl Cluster {
 
     /// Checks that a VM that has moved to a new process runs there without a reboot, and that its memory is intact.
     pub(super) fn is_unharmed(&self, ask: usize, name: &str) {
-        let guest = self.run(ask, &format!("vm show {name}"));
+        let guest = self.vm(ask, name);
         assert_eq!(guest["state"], "running", "{guest:#}");
         let found = self.until("the guest has checked its memory", |cluster| {
             let log = cluster.serial_log(&guest)?;
@@ -61,7 +61,7 @@ fn a_cluster_is_upgraded_node_by_node_while_guests_move_long_form() {
     };
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
     let mut cluster = Cluster::formed(Leases::Short, sites.collect());
-    cluster.create(0, "web", "restart");
+    cluster.create_with("web", CHECKS_MEMORY, "--failover restart");
     let was_current = cluster.has_current_level(0);
     for (upgraded, its_name) in NAMES.iter().enumerate().take(NODES) {
         cluster.upgrade(upgraded);
@@ -187,7 +187,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     let labels = serde_json::json!({"image": "base", "publish-udp-7007": "7"});
     let is_intact = |cluster: &Cluster| {
         for node in 0..NODES {
-            assert_eq!(cluster.run(node, "vm show web")["labels"], labels);
+            assert_eq!(cluster.vm(node, "web")["labels"], labels);
             let selected = cluster.run(node, "vm list --label image=base");
             assert_eq!(selected["items"][0]["name"], "web");
         }

@@ -9,11 +9,10 @@ use godwit_proto::replica_file::SAVED_BLOCKS_INFIX;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 
-use super::Cluster;
+use super::{Cluster, HEARTBEAT};
 use crate::support::field;
 
-pub(super) const WRITES: &str = "heartbeat=20 every=200 blk=rate:100,size:1M,flush:1";
-const IDLE: &str = "heartbeat=20";
+pub(super) const WRITES: &str = "heartbeat=200 every=200 blk=rate:100,size:1M,flush:1";
 /// A migration that switches after its first round.
 const MIGRATE: &str =
     "vm migrate g --to b --detach --mode pre-copy --compression off --downtime-limit 60000";
@@ -132,9 +131,9 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
     let cluster = Cluster::of(1);
     let (imported, _) = cluster.import_volume();
     let blank = cluster.run(0, "volume create w --size 1M");
-    cluster.create_with("used", IDLE, "--disk w");
+    cluster.create_with("used", HEARTBEAT, "--disk w");
     cluster.run(0, "vm stop used --force");
-    cluster.create_with("new", IDLE, "--disk v --no-start");
+    cluster.create_with("new", HEARTBEAT, "--disk v --no-start");
     for (vm, volume) in [("used", blank["id"].as_str().unwrap()), ("new", &imported)] {
         let file = cluster.default_pool(0).join(volume);
         let aside = cluster.lab.dir().join(vm);
@@ -154,7 +153,7 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
 fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
     let cluster = Cluster::of(2);
     let (volume, _) = cluster.import_volume();
-    cluster.run_with_volume(IDLE);
+    cluster.run_with_volume(HEARTBEAT);
     fs::write(cluster.default_pool(1).join(&volume), "left over").unwrap();
     cluster.run(0, "vm migrate g --to b");
     let aside = cluster.until("doctor reports the file", |cluster| {

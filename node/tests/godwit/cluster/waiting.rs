@@ -2,14 +2,14 @@
 
 use std::cell::RefCell;
 
-use godwit_proto::api::{Guest, GuestState, Network, Node, NodeState, Volume};
+use godwit_proto::api::{Guest, GuestState, Network, Node, NodeState, Resource, Volume};
 use godwit_proto::codes::ErrorCode;
 use godwit_testkit::{Observation, observed, until};
 use serde_json::Value;
 
 use super::volume_safety::assert_no_write_lost;
 use super::{Cluster, NAMES};
-use crate::support::field;
+use crate::support::{PATIENCE, field};
 
 thread_local! {
     /// What this thread last got from a cluster, which a wait shows when it fails.
@@ -37,6 +37,39 @@ impl Cluster {
         status.unwrap_or_default()
     }
 
+    /// What `vm show` would print at node `via`.
+    #[track_caller]
+    pub(super) fn vm(&self, via: usize, name: &str) -> Value {
+        self.show::<Guest>(via, name)
+    }
+
+    /// As [`Self::vm`], but asks only once, and returns null if that fails.
+    pub(super) fn try_vm(&self, via: usize, name: &str) -> Value {
+        let vm = self.api(via).show::<Guest>(name).raw().wait();
+        LAST_SEEN.set(format!("{vm:?}"));
+        vm.unwrap_or_default()
+    }
+
+    /// What `volume show` would print at node `via`.
+    #[track_caller]
+    pub(super) fn volume(&self, via: usize, name: &str) -> Value {
+        self.show::<Volume>(via, name)
+    }
+
+    /// What `node show` would print at node `via`.
+    #[track_caller]
+    pub(super) fn node(&self, via: usize, node: usize) -> Value {
+        self.show::<Node>(via, NAMES[node])
+    }
+
+    #[track_caller]
+    fn show<T: Resource>(&self, via: usize, name: &str) -> Value {
+        let show = self.api(via).with_retries(PATIENCE).show::<T>(name);
+        let object = show.raw().wait().unwrap();
+        LAST_SEEN.set(object.to_string());
+        object
+    }
+
     /// Waits until the cluster has the feature level of this build.
     #[track_caller]
     pub(super) fn until_current_level(&self) {
@@ -48,10 +81,8 @@ impl Cluster {
     /// Waits until all replicas of a volume are in sync.
     #[track_caller]
     pub(super) fn until_in_sync(&self, name: &str) {
-        let show = self.api(0).show::<Volume>(name).raw();
-        until("the volume is in sync", || {
-            let volume = show.wait().unwrap_or_default();
-            observed(volume["replication"]["state"] == "in-sync", volume)
+        self.until("the volume is in sync", |cluster| {
+            cluster.volume(0, name)["replication"]["state"] == "in-sync"
         });
     }
 
@@ -59,7 +90,7 @@ impl Cluster {
     #[track_caller]
     pub(super) fn until_resident(&self, name: &str, bytes: u64) {
         self.until("the VM has filled its memory", |cluster| {
-            cluster.vm(0, name)["usage"]["resident_bytes"].as_u64() >= Some(bytes)
+            cluster.try_vm(0, name)["usage"]["resident_bytes"].as_u64() >= Some(bytes)
         });
     }
 
