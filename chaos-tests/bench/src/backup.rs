@@ -139,24 +139,19 @@ fn full(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             setup.restic(&["restore", "latest", "--target", "restored"])?
                 + timed(Command::new("sync").arg("-f").arg(setup.lab.dir()))?.as_secs_f64(),
         ];
-        rates
-            .iter_mut()
-            .zip(seconds)
-            .for_each(|(rates, seconds)| rates.push(mib as f64 / seconds));
+        for (rates, seconds) in rates.iter_mut().zip(seconds) {
+            rates.push(mib as f64 / seconds);
+        }
         setup.run("vm delete restored --volumes")?;
         ["restic", "restored"]
             .iter()
             .try_for_each(|name| fs::remove_dir_all(setup.lab.dir().join(name)))
             .map_err(failed("remove restic's files"))?;
     }
+    let what = format!("full backup of {mib} MiB");
     Ok(vec![
-        Row::new(
-            format!("full backup of {mib} MiB"),
-            "MiB/s",
-            &rates[0],
-            Aim::AtLeastOfPeer(1.5),
-        )
-        .beside("restic backup", &rates[1]),
+        Row::new(what, "MiB/s", &rates[0], Aim::AtLeastOfPeer(1.5))
+            .beside("restic backup", &rates[1]),
         Row::new("restore", "MiB/s", &rates[2], Aim::AtLeastOfPeer(1.0))
             .beside("restic restore, then sync", &rates[3]),
     ])
@@ -165,15 +160,9 @@ fn full(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 /// The VM keeps rewriting a block in each of 1% of its disk's MiBs.
 fn incremental(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mib = data_mib(bench);
-    let setup = Setup::new(
-        bench,
-        mib,
-        &format!("{mib}M"),
-        &format!(
-            "heartbeat=1000 tick=10000 blk=rate:100,stride:1M,size:{}M",
-            mib / 100
-        ),
-    )?;
+    let changed = mib / 100;
+    let cmdline = format!("heartbeat=1000 tick=10000 blk=rate:100,stride:1M,size:{changed}M");
+    let setup = Setup::new(bench, mib, &format!("{mib}M"), &cmdline)?;
     setup.run("vm start vm")?;
     let cases: [(&str, &[&str]); 3] = [
         ("", &[]),
@@ -193,25 +182,16 @@ fn incremental(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         }
     }
     let rows = cases.iter().zip(&times).map(|((case, _), times)| {
-        Row::new(
-            format!("backup after 1% changed{case}"),
-            "s",
-            times,
-            Aim::AtMostOfPeer(0.05),
-        )
-        .beside("a full backup", &full)
+        let what = format!("backup after 1% changed{case}");
+        Row::new(what, "s", times, Aim::AtMostOfPeer(0.05)).beside("a full backup", &full)
     });
     Ok(rows.collect())
 }
 
 fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let measure = |(pattern, name): (&str, &str)| {
-        let setup = Setup::new(
-            bench,
-            1024,
-            "1G",
-            &format!("{IDLE} blk-bench={pattern},depth:8,warm-up:1500,for:10000"),
-        )?;
+        let cmdline = format!("{IDLE} blk-bench={pattern},depth:8,warm-up:1500,for:10000");
+        let setup = Setup::new(bench, 1024, "1G", &cmdline)?;
         let server = S3Server::start(&setup.lab.dir().join("s3"))?;
         let proxy = throttle(server.address()).map_err(failed("start the proxy"))?;
         setup.run(&format!(
@@ -232,13 +212,9 @@ fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             setup.run("vm stop vm --force")?;
             thread::sleep(Duration::from_secs(if round % 2 == 1 { 11 } else { 0 }));
         }
-        Ok(Row::new(
-            format!("{name} during a backup at 1 MB/s"),
-            "MB/s",
-            &rates[1],
-            Aim::AtLeastOfPeer(0.7),
-        )
-        .beside("without a backup", &rates[0]))
+        let what = format!("{name} during a backup at 1 MB/s");
+        Ok(Row::new(what, "MB/s", &rates[1], Aim::AtLeastOfPeer(0.7))
+            .beside("without a backup", &rates[0]))
     };
     [
         ("op:randwrite,block:4096", "random 4 KiB writes"),

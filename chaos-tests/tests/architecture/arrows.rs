@@ -6,111 +6,67 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use crate::code::{code_only, words};
+use crate::sources::each;
 use crate::{Violations, assert_none, tree};
 
-/// Each crate by its folder, and the crates that it may use; without a list, all crates above it here.
-const ARROWS: &[(&str, Option<&[&str]>)] = &[
-    ("proto", Some(&[])),
-    ("chaos-tests/testkit", Some(&[])),
-    ("vmm/boot-files", Some(&[])),
-    ("vmm/cpuid", Some(&["proto"])),
-    ("vmm/holes", Some(&[])),
-    ("vmm/memory", Some(&["proto"])),
-    ("vmm/vcpu-interface", Some(&["proto"])),
-    (
-        "vmm/emulator",
-        Some(&["proto", "cpuid", "memory", "vcpu-interface"]),
-    ),
+/// Each crate by its folder, and the crates that it may use, separated by spaces; without a list, all crates above it here.
+const ARROWS: &[(&str, Option<&str>)] = &[
+    ("proto", Some("")),
+    ("chaos-tests/testkit", Some("")),
+    ("vmm/boot-files", Some("")),
+    ("vmm/cpuid", Some("proto")),
+    ("vmm/holes", Some("")),
+    ("vmm/memory", Some("proto")),
+    ("vmm/vcpu-interface", Some("proto")),
+    ("vmm/emulator", Some("proto cpuid memory vcpu-interface")),
     ("vmm", None),
-    ("migration/page-codec", Some(&["proto"])),
-    ("migration", Some(&["proto", "page-codec"])),
-    ("control-plane", Some(&["proto"])),
-    ("control-plane/raft", Some(&["proto", "control-plane"])),
-    (
-        "control-plane/simulation",
-        Some(&["proto", "control-plane"]),
-    ),
-    ("node/system", Some(&["proto"])),
-    ("node/client", Some(&["proto", "system"])),
-    ("node/rbd", Some(&["proto"])),
-    ("node/backup-crypto", Some(&[])),
-    ("node/tls", Some(&[])),
-    ("node/backup", Some(&["backup-crypto", "tls"])),
-    ("node/import", Some(&[])),
-    ("node/image", Some(&["proto", "boot-files", "system"])),
-    (
-        "node/storage",
-        Some(&["proto", "control-plane", "system", "image", "rbd"]),
-    ),
-    ("node/network", Some(&["proto", "system"])),
-    ("node/peers", Some(&["proto", "migration", "system"])),
+    ("migration/page-codec", Some("proto")),
+    ("migration", Some("proto page-codec")),
+    ("control-plane", Some("proto")),
+    ("control-plane/raft", Some("proto control-plane")),
+    ("control-plane/simulation", Some("proto control-plane")),
+    ("node/system", Some("proto")),
+    ("node/client", Some("proto system")),
+    ("node/rbd", Some("proto")),
+    ("node/backup-crypto", Some("")),
+    ("node/tls", Some("")),
+    ("node/backup", Some("backup-crypto tls")),
+    ("node/import", Some("")),
+    ("node/image", Some("proto boot-files system")),
+    ("node/storage", Some("proto control-plane system image rbd")),
+    ("node/network", Some("proto system")),
+    ("node/peers", Some("proto migration system")),
     (
         "node/mirror",
-        Some(&["proto", "holes", "migration", "control-plane", "system"]),
+        Some("proto holes migration control-plane system"),
     ),
     (
         "node/guest",
-        Some(&[
-            "proto",
-            "mirror",
-            "vmm",
-            "migration",
-            "control-plane",
-            "system",
-        ]),
+        Some("proto mirror vmm migration control-plane system"),
     ),
     (
         "node/api",
-        Some(&[
-            "proto",
-            "migration",
-            "control-plane",
-            "system",
-            "network",
-            "peers",
-            "backup",
-        ]),
+        Some("proto migration control-plane system network peers backup"),
     ),
     ("node/daemon", None),
-    (
-        "node/dashboard",
-        Some(&["proto", "system", "image", "client", "api", "tls"]),
-    ),
-    (
-        "node/connect",
-        Some(&["proto", "system", "client", "peers"]),
-    ),
+    ("node/dashboard", Some("proto system image client api tls")),
+    ("node/connect", Some("proto system client peers")),
     (
         "node/apply",
-        Some(&[
-            "proto",
-            "control-plane",
-            "system",
-            "client",
-            "image",
-            "network",
-        ]),
+        Some("proto control-plane system client image network"),
     ),
-    ("node/lab", Some(&["proto", "system", "client"])),
+    ("node/lab", Some("proto system client")),
     (
         "node/chaos",
-        Some(&[
-            "proto",
-            "control-plane",
-            "system",
-            "client",
-            "guest",
-            "lab",
-            "mirror",
-        ]),
+        Some("proto control-plane system client guest lab mirror"),
     ),
     ("node/doctor", None),
     // After the libraries: a crate that uses it is rebuilt at every commit.
-    ("node/commit", Some(&[])),
+    ("node/commit", Some("")),
     ("node", None),
     (
         "deploy/opentofu",
-        Some(&["proto", "control-plane", "client", "connect", "apply"]),
+        Some("proto control-plane client connect apply"),
     ),
     ("chaos-tests", None),
     ("chaos-tests/bench", None),
@@ -139,11 +95,13 @@ fn name_in(folder: &'static str) -> &'static str {
 /// Whether the crate at `index` of [`ARROWS`] may use the crate `name`.
 fn may_use(index: usize, name: &str) -> bool {
     match ARROWS[index].1 {
-        Some(allowed) => name == "testkit" || allowed.contains(&name),
-        None => ARROWS[..index]
-            .iter()
-            .any(|(folder, _)| name_in(folder) == name),
+        Some(allowed) => name == "testkit" || allowed.split_whitespace().any(|one| one == name),
+        None => names().take(index).any(|lower| lower == name),
     }
+}
+
+fn names() -> impl Iterator<Item = &'static str> {
+    ARROWS.iter().map(|(folder, _)| name_in(folder))
 }
 
 /// The index of the crate that a source belongs to.
@@ -165,10 +123,7 @@ fn check_manifests(metadata: &Value) -> Violations {
     for package in members(metadata) {
         let name = package["name"].as_str().unwrap();
         let short = name.strip_prefix("godwit-").unwrap_or(name);
-        let Some(index) = ARROWS
-            .iter()
-            .position(|(folder, _)| name_in(folder) == short)
-        else {
+        let Some(index) = names().position(|known| known == short) else {
             violations.push(format!("crate {name} is not in the list of crates"));
             continue;
         };
@@ -182,8 +137,7 @@ fn check_manifests(metadata: &Value) -> Violations {
             }
         }
     }
-    let names = ARROWS.iter().map(|(folder, _)| name_in(folder));
-    let missing = names.filter(|name| !seen.contains(name));
+    let missing = names().filter(|name| !seen.contains(name));
     violations.extend(missing.map(|name| format!("crate godwit-{name} is missing")));
     violations
 }
@@ -200,7 +154,7 @@ fn check_names(path: &str, text: &str) -> Violations {
         .collect();
     named
         .into_iter()
-        .filter(|name| ARROWS.iter().any(|(folder, _)| name_in(folder) == name))
+        .filter(|name| names().any(|known| known == name))
         .filter(|name| name != name_in(ARROWS[index].0) && !may_use(index, name))
         .map(|name| format!("{path}: names godwit-{name}"))
         .collect()
@@ -209,19 +163,10 @@ fn check_names(path: &str, text: &str) -> Violations {
 /// What is linked into each crate in the end.
 fn check_closure(metadata: &Value) -> Violations {
     let name_of: BTreeMap<_, _> = packages(metadata)
-        .map(|package| {
-            (
-                package["id"].as_str().unwrap(),
-                package["name"].as_str().unwrap(),
-            )
-        })
+        .map(|package| (text(&package["id"]), text(&package["name"])))
         .collect();
-    let uses: BTreeMap<_, Vec<_>> = metadata["resolve"]["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|node| (node["id"].as_str().unwrap(), linked(node)))
-        .collect();
+    let nodes = list(&metadata["resolve"]["nodes"]);
+    let uses = BTreeMap::from_iter(nodes.map(|node| (text(&node["id"]), linked(node))));
     let mut violations = Vec::new();
     for (folder, without) in WITHOUT {
         let package = format!("godwit-{folder}");
@@ -245,19 +190,22 @@ fn check_closure(metadata: &Value) -> Violations {
 
 /// The packages that a package is linked with: not those of its tests or build script.
 fn linked(node: &Value) -> Vec<&str> {
-    let is_linked = |dependency: &&Value| {
-        let kinds = dependency["dep_kinds"].as_array().unwrap();
-        kinds.iter().any(|kind| kind["kind"].is_null())
-    };
-    let dependencies = node["deps"].as_array().unwrap().iter();
-    dependencies
-        .filter(is_linked)
-        .map(|dependency| dependency["pkg"].as_str().unwrap())
+    list(&node["deps"])
+        .filter(|dependency| list(&dependency["dep_kinds"]).any(|kind| kind["kind"].is_null()))
+        .map(|dependency| text(&dependency["pkg"]))
         .collect()
 }
 
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap()
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().unwrap().iter()
+}
+
 fn packages(metadata: &Value) -> impl Iterator<Item = &Value> {
-    metadata["packages"].as_array().unwrap().iter()
+    list(&metadata["packages"])
 }
 
 fn members(metadata: &Value) -> impl Iterator<Item = &Value> {
@@ -272,12 +220,7 @@ fn no_manifest_goes_against_the_arrows() {
 
 #[test]
 fn no_source_goes_against_the_arrows() {
-    let sources = tree::sources(&["rs"]);
-    let violations: Violations = sources
-        .iter()
-        .flat_map(|source| check_names(&source.path, &source.text))
-        .collect();
-    assert_none(&violations);
+    assert_none(&each(check_names, &tree::sources(&["rs"])));
 }
 
 /// The Raft library stays behind the module that stands for it.
@@ -291,11 +234,7 @@ fn check_raft(path: &str, text: &str) -> Violations {
 
 #[test]
 fn one_module_knows_the_raft_library() {
-    let sources = tree::sources(&["rs"]);
-    let violations = sources
-        .iter()
-        .flat_map(|source| check_raft(&source.path, &source.text));
-    assert_none(&violations.collect::<Violations>());
+    assert_none(&each(check_raft, &tree::sources(&["rs"])));
     let text = "use openraft::Raft;";
     assert_eq!(check_raft("node/daemon/src/lib.rs", text).len(), 1);
     assert_none(&check_raft("control-plane/raft/src/log.rs", text));
@@ -307,33 +246,20 @@ fn no_crate_is_linked_with_what_it_must_do_without() {
 }
 
 fn workspace(dependencies: &[(String, Vec<&str>)]) -> Value {
-    let packages: Vec<_> = dependencies
-        .iter()
-        .map(|(name, uses)| {
-            let uses: Vec<_> = uses.iter().map(|name| json!({"name": name})).collect();
-            json!({"name": name, "id": name, "dependencies": uses})
-        })
-        .collect();
-    let members: Vec<_> = dependencies.iter().map(|(name, _)| name).collect();
-    let nodes: Vec<_> = dependencies
-        .iter()
-        .map(|(name, uses)| {
-            let deps: Vec<_> = uses
-                .iter()
-                .map(|name| json!({"pkg": name, "dep_kinds": [{"kind": null}]}))
-                .collect();
-            json!({"id": name, "deps": deps})
-        })
-        .collect();
+    let (mut packages, mut members, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, uses) in dependencies {
+        let link = |name| json!({"name": name, "pkg": name, "dep_kinds": [{"kind": null}]});
+        let uses = Vec::from_iter(uses.iter().map(link));
+        packages.push(json!({"name": name, "id": name, "dependencies": uses}));
+        members.push(name);
+        nodes.push(json!({"id": name, "deps": uses}));
+    }
     json!({"packages": packages, "workspace_members": members, "resolve": {"nodes": nodes}})
 }
 
 /// A workspace with all crates, none of which uses another.
 fn good() -> Vec<(String, Vec<&'static str>)> {
-    let names = ARROWS.iter().map(|(folder, _)| name_in(folder));
-    names
-        .map(|name| (format!("godwit-{name}"), Vec::new()))
-        .collect()
+    Vec::from_iter(names().map(|name| (format!("godwit-{name}"), Vec::new())))
 }
 
 /// As [`good`], and `name` uses `used`.

@@ -21,11 +21,8 @@ fn links(text: &str) -> Vec<(usize, String)> {
         }
         // Code between backticks is every second part.
         let prose: String = text.split('`').step_by(2).collect::<Vec<_>>().join("_");
-        for (_, rest) in prose
-            .match_indices("](")
-            .map(|(at, mark)| prose.split_at(at + mark.len()))
-        {
-            if let Some((target, _)) = rest.split_once(')') {
+        for (at, mark) in prose.match_indices("](") {
+            if let Some((target, _)) = prose[at + mark.len()..].split_once(')') {
                 links.push((line + 1, target.to_owned()));
             }
         }
@@ -61,10 +58,7 @@ fn resolve(folder: &str, relative: &str) -> Option<String> {
 }
 
 fn check_links(documents: &[Source], paths: &BTreeSet<String>) -> Violations {
-    let text_of: BTreeMap<_, _> = documents
-        .iter()
-        .map(|d| (d.path.as_str(), d.text.as_str()))
-        .collect();
+    let text_of = BTreeMap::from_iter(documents.iter().map(|d| (&d.path, &d.text)));
     let exists = |path: &str| {
         let folder = format!("{path}/");
         paths.contains(path) || path.is_empty() || paths.iter().any(|p| p.starts_with(&folder))
@@ -87,7 +81,7 @@ fn check_links(documents: &[Source], paths: &BTreeSet<String>) -> Violations {
             let found = path.filter(|path| exists(path)).is_some_and(|path| {
                 anchor.is_empty()
                     || text_of
-                        .get(path.as_str())
+                        .get(&path)
                         .is_some_and(|t| anchors(t).contains(anchor))
             });
             if !found {
@@ -130,10 +124,8 @@ fn check_decisions(pages: &[Source]) -> Violations {
 
 #[test]
 fn every_link_leads_somewhere() {
-    assert_none(&check_links(
-        &tree::sources(&["md"]),
-        &tree::paths().into_iter().collect(),
-    ));
+    let paths = tree::paths().into_iter().collect();
+    assert_none(&check_links(&tree::sources(&["md"]), &paths));
 }
 
 #[test]
@@ -148,7 +140,7 @@ fn every_decision_has_a_number_a_title_and_a_text() {
     assert_none(&check_decisions(&pages));
 }
 
-fn document(path: &str, text: &str) -> Source {
+pub(crate) fn document(path: &str, text: &str) -> Source {
     Source {
         path: path.into(),
         text: text.into(),
@@ -157,10 +149,14 @@ fn document(path: &str, text: &str) -> Source {
 
 #[test]
 fn a_link_that_leads_nowhere_is_found() {
-    let target = document("docs/b.md", "# The *one* thing\n");
     let paths: BTreeSet<_> = ["docs/a.md", "docs/b.md", "vmm/src/lib.rs"]
         .map(String::from)
         .into();
+    let check = |link: &str| {
+        let source = document("docs/a.md", &format!("## Me\nsee [x]({link})"));
+        let target = document("docs/b.md", "# The *one* thing\n");
+        check_links(&[source, target], &paths)
+    };
     for good in [
         "b.md",
         "../vmm",
@@ -169,11 +165,7 @@ fn a_link_that_leads_nowhere_is_found() {
         "https://example.org/x",
         "#me",
     ] {
-        let documents = [
-            document("docs/a.md", &format!("## Me\nsee [x]({good})")),
-            document("docs/b.md", &target.text),
-        ];
-        assert_none(&check_links(&documents, &paths));
+        assert_none(&check(good));
     }
     for bad in [
         "c.md",
@@ -183,14 +175,7 @@ fn a_link_that_leads_nowhere_is_found() {
         "/docs/b.md",
         "#you",
     ] {
-        let documents = [
-            document("docs/a.md", &format!("## Me\nsee [x]({bad})")),
-            document("docs/b.md", &target.text),
-        ];
-        assert_eq!(
-            check_links(&documents, &paths),
-            [format!("docs/a.md:2: {bad} leads nowhere")]
-        );
+        assert_eq!(check(bad), [format!("docs/a.md:2: {bad} leads nowhere")]);
     }
     assert!(links("`[x](no)`\n```\n[x](no)\n```\n").is_empty());
 }

@@ -39,10 +39,7 @@ const IMPURE: [&str; 8] = [
 ];
 
 fn check_top<'a>(entries: impl IntoIterator<Item = &'a str>) -> Violations {
-    let entries: Vec<_> = entries
-        .into_iter()
-        .filter(|name| !name.starts_with('.'))
-        .collect();
+    let entries = Vec::from_iter(entries.into_iter().filter(|name| !name.starts_with('.')));
     let strange = entries.iter().filter(|name| !TOP.contains(name));
     let missing = TOP
         .iter()
@@ -86,10 +83,8 @@ fn the_top_level_is_exactly_the_house() {
 
 #[test]
 fn the_readme_and_ci_test_in_the_same_way() {
-    assert_none(&check_test_command(
-        &tree::read("README.md"),
-        &tree::read(".ci/run"),
-    ));
+    let [readme, ci] = ["README.md", ".ci/run"].map(tree::read);
+    assert_none(&check_test_command(&readme, &ci));
 }
 
 #[test]
@@ -104,12 +99,9 @@ fn pure_crates_ban_clocks_threads_and_randomness() {
 #[test]
 fn a_strange_or_missing_entry_is_found() {
     assert_none(&check_top(TOP.into_iter().chain([".ci", ".gitignore"])));
+    let without_docs = TOP.into_iter().filter(|name| *name != "docs");
     assert_eq!(
-        check_top(
-            TOP.into_iter()
-                .filter(|name| *name != "docs")
-                .chain(["scripts"])
-        ),
+        check_top(without_docs.chain(["scripts"])),
         [
             "scripts does not belong at the top level",
             "docs is missing at the top level"
@@ -121,24 +113,17 @@ fn a_strange_or_missing_entry_is_found() {
 fn another_test_command_is_found() {
     let right = format!("Run:\n\n    {TEST_COMMAND}\n");
     assert_none(&check_test_command(&right, &right));
-    assert_eq!(
-        check_test_command("cargo test --workspace --lib", &right).len(),
-        1
-    );
+    let longer = "cargo test --workspace --lib";
+    assert_eq!(check_test_command(longer, &right).len(), 1);
     assert_eq!(check_test_command(&right, "cargo test").len(), 1);
 }
 
 #[test]
 fn a_config_that_bans_too_little_is_found() {
-    let all: Vec<_> = IMPURE
-        .iter()
-        .map(|name| format!("{{ path = \"{name}\" }}"))
-        .collect();
+    let all = IMPURE.map(|name| format!("{{ path = \"{name}\" }}"));
     let good = format!("allow-unwrap-in-tests = true\n{}", all.join("\n"));
     assert_none(&check_purity("a", &good));
-    assert_eq!(
-        check_purity("a", &good.replace("thread::sleep", "thread::yield_now")).len(),
-        1
-    );
+    let may_sleep = good.replace("thread::sleep", "thread::yield_now");
+    assert_eq!(check_purity("a", &may_sleep).len(), 1);
     assert_eq!(check_purity("a", &all.join("\n")).len(), 1);
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::code::{code_only, test_lines, test_modules, words};
+use crate::documents::document as file;
 use crate::tree::Source;
 use crate::{Violations, assert_none, tree};
 
@@ -181,7 +182,7 @@ fn test_files(sources: &[Source]) -> BTreeSet<String> {
     paths.filter(|path| is_test(path)).collect()
 }
 
-fn each(check: fn(&str, &str) -> Violations, sources: &[Source]) -> Violations {
+pub(crate) fn each(check: fn(&str, &str) -> Violations, sources: &[Source]) -> Violations {
     sources
         .iter()
         .flat_map(|source| check(&source.path, &source.text))
@@ -240,31 +241,20 @@ fn nobody_s_machine_and_no_package_host_is_named() {
 fn unsafe_elsewhere_or_without_a_proof_is_found() {
     let bare = "fn f() {\n    unsafe { g() }\n}\n";
     let proven = "fn f() {\n    // SAFETY: g is harmless.\n    unsafe { g() }\n}\n";
-    assert_eq!(
-        check_unsafe("node/src/a.rs", proven),
-        ["node/src/a.rs:3: unsafe"]
-    );
-    assert_eq!(
-        check_unsafe("vmm/src/kvm/a.rs", bare),
-        ["vmm/src/kvm/a.rs:2: unsafe without a proof"]
-    );
-    assert_none(&check_unsafe("vmm/src/kvm/a.rs", proven));
-    assert_eq!(
-        check_unsafe("vmm/src/memory/a.rs", "unsafe impl Send for A {}").len(),
-        1
-    );
-    assert_eq!(
-        check_unsafe("vmm/src/memory/a.rs", "unsafe fn f() {}").len(),
-        1
-    );
-    assert_none(&check_unsafe(
-        "vmm/src/memory/a.rs",
-        "/// # Safety\n/// Call once.\nunsafe fn f() {}",
-    ));
-    assert_none(&check_unsafe(
-        "vmm/src/bus.rs",
-        "#![forbid(unsafe_code)] // unsafe",
-    ));
+    let elsewhere = check_unsafe("node/src/a.rs", proven);
+    assert_eq!(elsewhere, ["node/src/a.rs:3: unsafe"]);
+    let unproven = check_unsafe("vmm/src/kvm/a.rs", bare);
+    assert_eq!(unproven, ["vmm/src/kvm/a.rs:2: unsafe without a proof"]);
+    let documented = "/// # Safety\n/// Call once.\nunsafe fn f() {}";
+    for (path, text, count) in [
+        ("vmm/src/kvm/a.rs", proven, 0),
+        ("vmm/src/memory/a.rs", "unsafe impl Send for A {}", 1),
+        ("vmm/src/memory/a.rs", "unsafe fn f() {}", 1),
+        ("vmm/src/memory/a.rs", documented, 0),
+        ("vmm/src/bus.rs", "#![forbid(unsafe_code)] // unsafe", 0),
+    ] {
+        assert_eq!(check_unsafe(path, text).len(), count, "{text}");
+    }
 }
 
 #[test]
@@ -279,18 +269,13 @@ fn unfinished_code_is_found_outside_tests_only() {
     for line in ["todo!()", "unimplemented!(\"x\")", "dbg!(1)", "a.unwrap()"] {
         let text = format!("fn f() {{\n    {line}\n}}\n");
         assert_eq!(check_finished("a.rs", &text).len(), 1, "{line}");
-        assert_none(&check_finished(
-            "a.rs",
-            &format!("#[cfg(test)]\nmod tests {{\n{text}}}\n"),
-        ));
+        let module = format!("#[cfg(test)]\nmod tests {{\n{text}}}\n");
+        assert_none(&check_finished("a.rs", &module));
         assert_none(&check_finished("a.rs", &format!("#[test]\n{text}")));
         assert_none(&check_finished("a.rs", &format!("// {line}\n")));
     }
     assert_none(&check_finished("a.rs", "a.unwrap_or(0)"));
-    let file = |path: &str, text: &str| Source {
-        path: path.into(),
-        text: text.into(),
-    };
+
     let tests = test_files(&[
         file("a/src/b/mod.rs", "#[cfg(test)]\nmod mock;\nmod real;"),
         file("a/src/b/mock.rs", ""),

@@ -327,13 +327,12 @@ impl Run {
         if !journal.has_violations() {
             self.workload.check_disks(&mut self.target, self.timeout)?;
         }
-        self.comparisons += self
-            .workload
-            .check_replicas(&mut self.target, self.timeout)?;
+        let timeout = self.timeout;
+        self.comparisons += self.workload.check_replicas(&mut self.target, timeout)?;
         self.damage.check_saved_blocks(&self.workload);
         self.check_orphans()?;
         self.workload
-            .check_spares(&mut self.target, self.timeout, true)?;
+            .check_spares(&mut self.target, timeout, true)?;
         drop(monitor);
         if !journal.has_violations() {
             let deleted = self.workload.delete_all(&mut self.target, self.timeout);
@@ -508,13 +507,8 @@ impl Run {
             let vms = api.list::<Guest>().wait()?.items;
             let volumes = api.list::<Volume>().wait()?.items;
             // A retained copy is no orphan as long as the cluster can delete its file.
-            for copy in api
-                .list::<RetainedCopy>()
-                .wait()?
-                .items
-                .iter()
-                .filter(|copy| !copy.deleting)
-            {
+            let copies = api.list::<RetainedCopy>().wait()?.items;
+            for copy in copies.iter().filter(|copy| !copy.deleting) {
                 api.delete::<RetainedCopy>(&copy.id).wait()?;
             }
             let mut found = orphans::find(&target.lab, &vms, &volumes);

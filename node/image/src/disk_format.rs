@@ -206,29 +206,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("disk.img");
         let sector = 1 << 20;
+        let (to_raw, from_vhd) = ("qemu-img convert -O raw", "qemu-img convert -f vpc -O raw");
         for (at, bytes, name, command) in [
-            (
-                0,
-                &b"QFI\xfb\0\0\0\x03"[..],
-                "qcow2",
-                "qemu-img convert -O raw",
-            ),
-            (0, b"QED\0", "QED", "qemu-img convert"),
-            (0, b"KDMV\x01\0\0\0", "VMDK", "qemu-img convert"),
-            (0, b"COWD", "VMDK", "qemu-img convert"),
-            (
-                0,
-                b"# Disk DescriptorFile\nversion=1",
-                "VMDK",
-                "qemu-img convert",
-            ),
-            (0, b"conectix", "VHD", "qemu-img convert -f vpc -O raw"),
-            (
-                sector - 512,
-                b"conectix",
-                "VHD",
-                "qemu-img convert -f vpc -O raw",
-            ),
+            (0, &b"QFI\xfb\0\0\0\x03"[..], "qcow2", to_raw),
+            (0, b"QED\0", "QED", to_raw),
+            (0, b"KDMV\x01\0\0\0", "VMDK", to_raw),
+            (0, b"COWD", "VMDK", to_raw),
+            (0, b"# Disk DescriptorFile\nversion=1", "VMDK", to_raw),
+            (0, b"conectix", "VHD", from_vhd),
+            (sector - 512, b"conectix", "VHD", from_vhd),
             (0, b"vhdxfile", "VHDX", "qemu-img convert"),
             (64, b"\x7f\x10\xda\xbe", "VDI", "qemu-img convert"),
             (0, b"WithoutFreeSpace", "Parallels", "qemu-img convert"),

@@ -57,10 +57,8 @@ impl S3Server {
     }
 
     fn spawn(dir: &Path) -> io::Result<Self> {
-        let ports = PORT_OPTIONS
-            .iter()
-            .map(|_| ReservedPort::new())
-            .collect::<io::Result<Vec<_>>>()?;
+        let ports = PORT_OPTIONS.iter().map(|_| ReservedPort::new());
+        let ports = ports.collect::<io::Result<Vec<_>>>()?;
         fs::create_dir(dir)?;
         let [(_, access), (_, secret)] = Self::CREDENTIALS;
         fs::write(
@@ -95,12 +93,9 @@ impl S3Server {
             "-s3.localSocket=s3.sock",
             "-filer.localSocket=filer.sock",
         ]);
-        command.args(
-            PORT_OPTIONS
-                .iter()
-                .zip(&ports)
-                .map(|(option, port)| format!("-{option}={}", port.address().port())),
-        );
+        for (option, port) in PORT_OPTIONS.iter().zip(&ports) {
+            command.arg(format!("-{option}={}", port.address().port()));
+        }
         let child = command
             .current_dir(dir)
             .stdout(Stdio::null())
@@ -118,26 +113,21 @@ impl S3Server {
             std::thread::sleep(Duration::from_millis(50));
         }
         let port = |index: usize| self.ports[index].address().port();
-        let mut shell = Command::new("timeout");
-        shell
+        let mut shell = Command::new("timeout")
             .args(["60", "weed", "shell"])
             .arg(format!("-master=127.0.0.1:{}.{}", port(1), port(3)))
-            .arg(format!("-filer=127.0.0.1:{}.{}", port(6), port(7)));
-        let mut shell = shell
+            .arg(format!("-filer=127.0.0.1:{}.{}", port(6), port(7)))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        shell
-            .stdin
-            .take()
-            .map(|mut input| writeln!(input, "s3.bucket.create -name {}", Self::BUCKET))
-            .transpose()?;
-        shell
-            .wait()?
-            .success()
-            .then_some(self)
-            .ok_or_else(|| io::Error::other("cannot create the bucket"))
+        if let Some(mut input) = shell.stdin.take() {
+            writeln!(input, "s3.bucket.create -name {}", Self::BUCKET)?;
+        }
+        match shell.wait()?.success() {
+            true => Ok(self),
+            false => Err(io::Error::other("cannot create the bucket")),
+        }
     }
 
     /// Where it serves S3, without TLS.

@@ -51,36 +51,21 @@ impl Measured {
         Self { workload, receipts }
     }
 
-    /// The spread of `value` over the trips that have it.
-    fn spread(&self, value: impl Fn(&Receipt) -> Option<f64>) -> Option<Spread> {
-        Spread::of(self.receipts.iter().filter_map(value))
-    }
-
     fn rows(&self) -> [(&'static str, &'static str, Option<Spread>); 6] {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
+        // The spread of `value` over the trips that have it.
+        let row = |name, unit, value: &dyn Fn(&Receipt) -> Option<f64>| {
+            let values = self.receipts.iter().filter_map(value);
+            (name, unit, Spread::of(values))
+        };
+        let rate = |bytes, receipt: &Receipt| Some(mib(bytes) / copying(receipt)?.as_secs_f64());
         [
-            (
-                "blackout",
-                "ms",
-                self.spread(|r| Some(ms(r.blackout?.total))),
-            ),
-            ("total", "ms", self.spread(|r| Some(ms(r.total)))),
-            ("sent", "MiB", self.spread(|r| Some(mib(r.bytes.total())))),
-            (
-                "wire",
-                "MiB/s",
-                self.spread(|r| Some(mib(r.bytes.total()) / copying(r)?.as_secs_f64())),
-            ),
-            (
-                "memory",
-                "MiB/s",
-                self.spread(|r| Some(mib(r.memory_bytes) / copying(r)?.as_secs_f64())),
-            ),
-            (
-                "rounds",
-                "",
-                self.spread(|r| Some(f64::from(r.rounds_total))),
-            ),
+            row("blackout", "ms", &|r| Some(ms(r.blackout?.total))),
+            row("total", "ms", &|r| Some(ms(r.total))),
+            row("sent", "MiB", &|r| Some(mib(r.bytes.total()))),
+            row("wire", "MiB/s", &|r| rate(r.bytes.total(), r)),
+            row("memory", "MiB/s", &|r| rate(r.memory_bytes, r)),
+            row("rounds", "", &|r| Some(f64::from(r.rounds_total))),
         ]
     }
 
@@ -117,11 +102,7 @@ impl fmt::Display for Measured {
         writeln!(f, "{:<10} {:>10} {:>10} {:>10}", "", "median", "min", "max")?;
         for (name, unit, spread) in self.rows() {
             if let Some(spread) = spread {
-                let Spread {
-                    median,
-                    least,
-                    most,
-                } = spread;
+                let (median, least, most) = (spread.median, spread.least, spread.most);
                 // The row's name is also its JSON key, which stays.
                 let name = if name == "blackout" { "downtime" } else { name };
                 writeln!(
@@ -166,21 +147,12 @@ mod tests {
 
     #[test]
     fn the_middle_and_the_ends_of_values_are_found_in_any_order() {
-        let spread = |values: &[f64]| Spread::of(values.iter().copied());
+        let spread = |values: &[f64]| {
+            Spread::of(values.iter().copied()).map(|it| [it.least, it.median, it.most])
+        };
         assert_eq!(spread(&[]), None);
-        let one = Spread {
-            median: 3.0,
-            least: 3.0,
-            most: 3.0,
-        };
-        assert_eq!(spread(&[3.0]), Some(one));
-        let odd = Spread {
-            median: 2.0,
-            least: 1.0,
-            most: 9.0,
-        };
-        assert_eq!(spread(&[9.0, 1.0, 2.0]), Some(odd));
-        let even = Spread { median: 2.5, ..odd };
-        assert_eq!(spread(&[9.0, 1.0, 2.0, 3.0]), Some(even));
+        assert_eq!(spread(&[3.0]), Some([3.0; 3]));
+        assert_eq!(spread(&[9.0, 1.0, 2.0]), Some([1.0, 2.0, 9.0]));
+        assert_eq!(spread(&[9.0, 1.0, 2.0, 3.0]), Some([1.0, 2.5, 9.0]));
     }
 }

@@ -48,44 +48,25 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let what = |doing: &str| format!("leader of {count} agents, {doing}");
     let each = |samples: &Samples| samples.median().unwrap_or(0.0) - alone.memory;
     let per_node = Samples::from_iter([each(&memory) * 1024.0 / count as f64]);
+    let cpu = |doing: &str, share| Row::new(what(doing), "% of a core", share, Aim::AtMost(100.0));
+    let notified = "VM create request to agent notification, p50";
+    let killed = |figure: &str| what(&format!("killed: {figure}"));
+    let (expiries, least) = (
+        killed("expired leases"),
+        killed("least time left of a lease"),
+    );
     Ok(vec![
-        Row::new(
-            what("heartbeats only"),
-            "% of a core",
-            &idle,
-            Aim::AtMost(100.0),
-        )
-        .note(format!(
+        cpu("heartbeats only", &idle).note(format!(
             "{rate:.0} heartbeats/s; {:.1} % without them",
             alone.share
         )),
-        Row::new(
-            what(&format!("placing {GUESTS_PER_SECOND} VMs/s")),
-            "% of a core",
-            &placed.share,
-            Aim::AtMost(100.0),
-        )
-        .note(format!("{lost} agents without a lease at the end")),
-        Row::new(
-            "VM create request to agent notification, p50",
-            "ms",
-            &placed.told,
-            Aim::Nothing,
-        ),
+        cpu(&format!("placing {GUESTS_PER_SECOND} VMs/s"), &placed.share)
+            .note(format!("{lost} agents without a lease at the end")),
+        Row::new(notified, "ms", &placed.told, Aim::Nothing),
         Row::new(what("memory"), "MiB resident", &memory, Aim::Nothing),
         Row::new("leader memory per agent", "KiB", &per_node, Aim::Nothing),
-        Row::new(
-            what("killed: expired leases"),
-            "leases",
-            &expired,
-            Aim::AtMost(0.0),
-        ),
-        Row::new(
-            what("killed: least time left of a lease"),
-            "s",
-            &margin,
-            Aim::Nothing,
-        ),
+        Row::new(expiries, "leases", &expired, Aim::AtMost(0.0)),
+        Row::new(least, "s", &margin, Aim::Nothing),
     ])
 }
 

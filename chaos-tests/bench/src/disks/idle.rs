@@ -42,17 +42,12 @@ pub(super) fn cost(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Some(program) => turn(bench, program, count)?,
         None => Figures::default(),
     };
-    let rows = FIGURES
-        .into_iter()
-        .enumerate()
-        .map(|(index, (figure, unit, aim))| {
-            Row::new(
-                format!("{count} idle HA VMs: {figure}"),
-                unit,
-                &ours[index],
-                aim,
-            )
-            .beside("--baseline", &theirs[index])
+    let samples = ours.iter().zip(&theirs);
+    let rows = samples
+        .zip(FIGURES)
+        .map(|((ours, theirs), (figure, unit, aim))| {
+            let what = format!("{count} idle HA VMs: {figure}");
+            Row::new(what, unit, ours, aim).beside("--baseline", theirs)
         });
     Ok(rows.collect())
 }

@@ -58,24 +58,19 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
     let what = "dirty rate at 4 x 1 Gb/s, hybrid";
     let medians = godwit.median().zip(base.median());
     let times = Samples::from_iter(medians.map(|(busy, idle)| busy / idle));
-    let mut by_idle = Row::new(
-        format!("{what}, downtime / idle downtime"),
-        "x",
-        &times,
-        Aim::AtMost(1.5),
-    )
-    .note(format!("idle: {:.2} ms", base.median().unwrap_or(0.0)));
+    let ratio = format!("{what}, downtime / idle downtime");
+    let mut by_idle = Row::new(ratio, "x", &times, Aim::AtMost(1.5))
+        .note(format!("idle: {:.2} ms", base.median().unwrap_or(0.0)));
     by_idle.repeats[0] = godwit.count();
-    Ok(vec![
-        by_idle,
+    let total = format!("{what}, total time");
+    Ok(vec![by_idle,
         Row::new(format!("{what}, downtime"), "ms", &godwit, Aim::Nothing)
             .beside(peer_name(), &qemu)
             .note(format!(
                 "Godwit's migration report shows {:.2} ms",
                 own.median().unwrap_or(0.0)
             )),
-        Row::new(
-            format!("{what}, total time"),
+        Row::new(total,
             "s",
             &totals[0],
             Aim::AtMostOfPeer(1.0),

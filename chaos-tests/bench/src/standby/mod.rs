@@ -94,15 +94,11 @@ fn pause(bench: &Bench) -> Rows {
             theirs.push(colo::pause_ms(bench, peer)?);
         }
     }
+    let what = "mean pause per checkpoint";
     Ok(vec![
-        Row::new(
-            "mean pause per checkpoint",
-            "ms",
-            &ours,
-            Aim::AtMostOfPeer(0.2),
-        )
-        .beside("QEMU COLO", &theirs)
-        .note("COLO's VM has no disk or NIC"),
+        Row::new(what, "ms", &ours, Aim::AtMostOfPeer(0.2))
+            .beside("QEMU COLO", &theirs)
+            .note("COLO's VM has no disk or NIC"),
     ])
 }
 
@@ -124,28 +120,20 @@ fn round_trip(bench: &Bench) -> Rows {
 
 /// The second workload gets the time that the first, its page faults and the pauses leave. The host's clock times both.
 fn speed(bench: &Bench) -> Rows {
-    let [dirtied, work] = compare(
-        bench,
-        "dirty=128M,rate:12207,entropy:50 dirty=64K every=500",
-        |vm| {
-            let rate = |id: u32| {
-                let begin = format!("dirty id={id} cpu=0 pages=");
-                let (before, started) = (number(&vm.next_line(&begin)?, "pages")?, Instant::now());
-                sleep(WINDOW * id);
-                let after = number(&vm.next_line(&begin)?, "pages")?;
-                Ok::<_, BenchError>((after - before) / started.elapsed().as_secs_f64() / 1e6)
-            };
-            Ok([rate(0)? * 4096.0, rate(1)?])
-        },
-    )?;
+    let cmdline = "dirty=128M,rate:12207,entropy:50 dirty=64K every=500";
+    let [dirtied, work] = compare(bench, cmdline, |vm| {
+        let rate = |id: u32| {
+            let begin = format!("dirty id={id} cpu=0 pages=");
+            let (before, started) = (number(&vm.next_line(&begin)?, "pages")?, Instant::now());
+            sleep(WINDOW * id);
+            let after = number(&vm.next_line(&begin)?, "pages")?;
+            Ok::<_, BenchError>((after - before) / started.elapsed().as_secs_f64() / 1e6)
+        };
+        Ok([rate(0)? * 4096.0, rate(1)?])
+    })?;
+    let what = "guest speed while dirtying 50 MB/s";
     Ok(vec![
-        Row::new(
-            "guest speed while dirtying 50 MB/s",
-            "M writes/s",
-            &work[0],
-            Aim::AtLeastOfPeer(0.8),
-        )
-        .beside(BASELINE, &work[1]),
+        Row::new(what, "M writes/s", &work[0], Aim::AtLeastOfPeer(0.8)).beside(BASELINE, &work[1]),
         Row::new("dirty rate reached", "MB/s", &dirtied[0], Aim::Nothing)
             .beside(BASELINE, &dirtied[1]),
     ])
@@ -161,14 +149,9 @@ fn flush(bench: &Bench) -> Rows {
             false => Err(invalid("the VM was not ready by the end of the warm-up")),
         }
     })?;
+    let what = "4 KiB writes with a flush, two replicas";
     Ok(vec![
-        Row::new(
-            "4 KiB writes with a flush, two replicas",
-            "1/s",
-            &ours,
-            Aim::AtLeastOfPeer(0.8),
-        )
-        .beside(BASELINE, &theirs),
+        Row::new(what, "1/s", &ours, Aim::AtLeastOfPeer(0.8)).beside(BASELINE, &theirs),
     ])
 }
 
@@ -183,13 +166,9 @@ fn idle(bench: &Bench) -> Rows {
         ];
         Ok(used.map(|amount| amount / started.elapsed().as_secs_f64()))
     })?;
+    let what = "idle VM: added CPU time of all nodes";
     Ok(vec![
-        added(
-            "idle VM: added CPU time of all nodes",
-            "% of a core",
-            &cpu,
-            3.0,
-        ),
+        added(what, "% of a core", &cpu, 3.0),
         added("idle VM: added traffic", "Mb/s", &traffic, 1.0),
     ])
 }

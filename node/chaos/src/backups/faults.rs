@@ -101,12 +101,8 @@ impl DamagedFile {
             fs::write(&all[0], [0; 128])?;
         }
         all.sort_by_cached_key(|path| path.metadata().and_then(|found| found.modified()).ok());
-        let path = all
-            .iter()
-            .rev()
-            .cycle()
-            .nth(index)
-            .ok_or(io::ErrorKind::NotFound)?;
+        let mut newest_first = all.iter().rev().cycle();
+        let path = newest_first.nth(index).ok_or(io::ErrorKind::NotFound)?;
         let (mut bytes, new) = (fs::read(path)?, repository.with_extension("damaged"));
         let place = bytes.len() * ((index + 500) % 1000) / 1000;
         match harm {
@@ -125,15 +121,11 @@ impl DamagedFile {
                 .map(|()| Err(io::Error::from(rustix::io::Errno::LOOP).kind()))?,
             _ => fs::read(&new).and_then(|bytes| exchange(&new, path).map(|()| Ok(bytes)))?,
         };
-        let name = path
-            .strip_prefix(repository)
-            .unwrap_or(path)
-            .display()
-            .to_string();
+        let relative = path.strip_prefix(repository).unwrap_or(path);
         Ok(Self {
             kind,
             harm,
-            name,
+            name: relative.display().to_string(),
             content,
         })
     }
@@ -176,13 +168,7 @@ pub(super) fn set_away(repository: &Path, is_away: bool) -> io::Result<()> {
         let _ = fs::remove_dir_all(&other);
         fs::create_dir(&other)?;
     }
-    Ok(renameat_with(
-        CWD,
-        repository,
-        CWD,
-        &other,
-        RenameFlags::EXCHANGE,
-    )?)
+    renameat_with(CWD, repository, CWD, &other, RenameFlags::EXCHANGE).map_err(Into::into)
 }
 
 #[cfg(test)]

@@ -153,13 +153,8 @@ impl Report {
             unit,
         };
         let failovers = |index: usize| {
-            Percentiles::of(
-                workload
-                    .failovers_ms
-                    .iter()
-                    .map(|times| times[index])
-                    .collect(),
-            )
+            let times = workload.failovers_ms.iter().map(|times| times[index]);
+            Percentiles::of(times.collect())
         };
         Self {
             ok: violations.is_empty() && error.is_none(),
@@ -191,16 +186,11 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{:<31}{:>10}  EVIDENCE", "CHECK", "VIOLATIONS")?;
-        for Checked {
-            check,
-            violations,
-            samples,
-            unit,
-        } in &self.checks
-        {
-            match (violations, samples) {
-                (0, 0) => writeln!(f, "{:<31}{:>10}  not tested", check.claim(), "-")?,
-                _ => writeln!(f, "{:<31}{violations:>10}  {samples} {unit}", check.claim())?,
+        for one in &self.checks {
+            let (claim, unit) = (one.check.claim(), one.unit);
+            match (one.violations, one.samples) {
+                (0, 0) => writeln!(f, "{claim:<31}{:>10}  not tested", "-")?,
+                (found, samples) => writeln!(f, "{claim:<31}{found:>10}  {samples} {unit}")?,
             }
         }
         writeln!(
@@ -219,21 +209,14 @@ impl fmt::Display for Report {
         ];
         let failovers = failovers.into_iter().filter(|(_, row)| row.is_some());
         for (name, row) in rows.into_iter().chain(failovers) {
-            match row {
-                Some(Percentiles {
-                    count,
-                    p50,
-                    p90,
-                    p99,
-                    max,
-                }) => {
-                    writeln!(
-                        f,
-                        "{name:<20}{count:>8}{p50:>10.1}{p90:>10.1}{p99:>10.1}{max:>10.1}"
-                    )?;
-                }
-                None => writeln!(f, "{name:<20}{:>8}", 0)?,
+            write!(f, "{name:<20}{:>8}", row.map_or(0, |row| row.count))?;
+            for value in row
+                .iter()
+                .flat_map(|row| [row.p50, row.p90, row.p99, row.max])
+            {
+                write!(f, "{value:>10.1}")?;
             }
+            writeln!(f)?;
         }
         if !self.operation_kinds.is_empty() {
             writeln!(f, "\nOPERATION          ATTEMPTED   STARTED SUCCEEDED")?;
@@ -336,11 +319,8 @@ mod tests {
     fn a_violation_is_in_every_format_and_cannot_inject_markup() {
         let journal = Arc::new(Journal::new(false));
         journal.violation(Check::Memory, "<script>\"\u{1b}wrong".into());
-        let report = Report::new(
-            &Workload::new(&journal),
-            &[(Check::Memory, 1, "pages")],
-            None,
-        );
+        let checks = [(Check::Memory, 1, "pages")];
+        let report = Report::new(&Workload::new(&journal), &checks, None);
         assert!(!report.ok && report.to_string().contains("FAILED"));
         assert!(report.junit().contains("failures=\"1\""));
         for markup in [report.html(), report.junit()] {

@@ -5,12 +5,7 @@ use super::*;
 #[test]
 fn repeat_expands_to_a_bounded_number_of_steps() {
     let parse = |count| format!("wait 1s\nrepeat {count}\nheal\ncheck\nend").parse::<Scenario>();
-    let lines: Vec<_> = parse(2)
-        .unwrap()
-        .steps
-        .iter()
-        .map(|step| step.line)
-        .collect();
+    let lines = Vec::from_iter(parse(2).unwrap().steps.iter().map(|step| step.line));
     assert_eq!(lines, [1, 3, 4, 3, 4]);
     assert_eq!(parse(50_000).unwrap_err().line, 5);
 }

@@ -33,10 +33,7 @@ fn a_guest_gets_its_name_and_dhcp_without_any_option() {
         read(&mut volume, "meta-data").unwrap(),
         "instance-id: \"6f1c\"\nlocal-hostname: \"web\"\nhostname: \"web\"\n"
     );
-    assert_eq!(
-        read(&mut volume, "user-data").unwrap(),
-        "#cloud-config\n{}\n"
-    );
+    assert_eq!(file(&seed, "user-data").unwrap(), "#cloud-config\n{}\n");
     // cloud-init enables DHCP on the first NIC by itself.
     assert_eq!(read(&mut volume, "network-config"), None);
 }
@@ -147,37 +144,25 @@ fn file(seed: &Seed, name: &str) -> Option<String> {
 
 #[test]
 fn the_default_user_is_added_to_a_users_list_or_a_warning_names_the_cause() {
+    let config = |text: &str| format!("#cloud-config\n{text}\n");
+    let in_group = config("users:\n- name: joan\n  groups: default");
+    let template = format!("## template: jinja\n{}", config("users: [{{ a }}]"));
+    let archive = "#cloud-config-archive\n- content: 'users: joan'\n";
     for (data, is_added, cause) in [
-        (
-            "#cloud-config\nusers:\n- name: joan\n  groups: default\n",
-            true,
-            "is added",
-        ),
-        ("#cloud-config\nusers: []\n", true, "is added"),
-        ("#cloud-config\nusers: joan\n", false, "as a list"),
-        ("#cloud-config\nusers: {joan: true}\n", false, "as a list"),
-        (
-            "#cloud-config\nssh_authorized_keys:\n",
-            false,
-            "must be a list",
-        ),
-        ("#cloud-config\nusers: [joan, default]\n", false, ""),
-        ("#cloud-config\nusers: joan, default\n", false, ""),
-        ("#cloud-config\nuser: joan\nusers: [eve]\n", false, ""),
-        ("#cloud-config\nchpasswd:\n  users: []\n", false, ""),
-        (
-            "## template: jinja\n#cloud-config\nusers: [{{ a }}]\n",
-            true,
-            "not inspected",
-        ),
-        (
-            "#cloud-config-archive\n- content: 'users: joan'\n",
-            true,
-            "as a list",
-        ),
-        ("#!/bin/sh\n", false, ""),
+        (in_group, true, "is added"),
+        (config("users: []"), true, "is added"),
+        (config("users: joan"), false, "as a list"),
+        (config("users: {joan: true}"), false, "as a list"),
+        (config("ssh_authorized_keys:"), false, "must be a list"),
+        (config("users: [joan, default]"), false, ""),
+        (config("users: joan, default"), false, ""),
+        (config("user: joan\nusers: [eve]"), false, ""),
+        (config("chpasswd:\n  users: []"), false, ""),
+        (template, true, "not inspected"),
+        (archive.into(), true, "as a list"),
+        ("#!/bin/sh\n".into(), false, ""),
     ] {
-        let message = file(&with_key(None, data), "user-data").unwrap();
+        let message = file(&with_key(None, &data), "user-data").unwrap();
         let own = message.rsplit("\n\n").nth(1).unwrap().replace('\n', "");
         let own = data_encoding::BASE64.decode(own.as_bytes()).unwrap();
         assert_eq!(own.ends_with(b"users: [default]\n"), is_added, "{data}");
@@ -230,22 +215,17 @@ fn the_default_network_survives_a_new_mac_and_a_custom_one_is_left_alone() {
 
 #[test]
 fn nuageinit_gets_one_document_with_the_login_among_its_users() {
+    let nuageinit = |data| with_key(Some(Provisioner::Nuageinit), data);
+    let indented = "#cloud-config\nusers:\n    - default\n    - name: joan\n";
+    let with_shell = "#cloud-config\nusers:\n- name: freebsd\n  shell: csh\nfqdn: a\n";
     for (data, position, count) in [
         ("", 0, 1),
         ("#cloud-config\nusers:\n- default\n- name: freebsd\n", 0, 3),
         ("#cloud-config\r\npackages:\r\n  - vim", 0, 1),
-        (
-            "#cloud-config\nusers:\n    - default\n    - name: joan\n",
-            0,
-            3,
-        ),
-        (
-            "#cloud-config\nusers:\n- name: freebsd\n  shell: csh\nfqdn: a\n",
-            1,
-            2,
-        ),
+        (indented, 0, 3),
+        (with_shell, 1, 2),
     ] {
-        let mut seed = with_key(Some(Provisioner::Nuageinit), data);
+        let mut seed = nuageinit(data);
         seed.password = Some("secret".into());
         let text = file(&seed, "user-data").unwrap();
         assert!(
@@ -265,17 +245,14 @@ fn nuageinit_gets_one_document_with_the_login_among_its_users() {
         assert!(value("passwd").text().unwrap().starts_with("$6$"));
         assert_eq!(seed.check().unwrap(), [""; 0]);
     }
-    let seed = with_key(
-        Some(Provisioner::Nuageinit),
-        "#cloud-config\nusers:\n- name: joan\n",
-    );
+    let seed = nuageinit("#cloud-config\nusers:\n- name: joan\n");
     assert!(seed.check().unwrap()[0].contains("with sudo"));
     for data in [
         "#!/bin/sh\n",
         "#cloud-config\nusers: [joan]\n",
         "#cloud-config\n{a: b}\n",
     ] {
-        let seed = with_key(Some(Provisioner::Nuageinit), data);
+        let seed = nuageinit(data);
         assert_eq!(file(&seed, "user-data").unwrap(), data);
         assert!(seed.check().unwrap()[0].contains("are ignored"));
     }

@@ -1,52 +1,33 @@
 //! Images that other programs make.
 
-use godwit_image::inspect::{ImageFormat, Packing};
+use godwit_image::inspect::ImageFormat::{self, FixedVhd, Qcow2, Raw, Vdi, Vhd, Vhdx, Vmdk};
+use godwit_image::inspect::Packing;
 
 use crate::{Images, SIZE};
 
 /// `qemu-img convert` with these options, and what `inspect` says of the image.
 const FORMATS: [(&str, &str, ImageFormat); 17] = [
-    ("plain.qcow2", "-O qcow2", ImageFormat::Qcow2),
-    ("zlib.qcow2", "-c -O qcow2", ImageFormat::Qcow2),
-    ("v2.qcow2", "-c -O qcow2 -o compat=0.10", ImageFormat::Qcow2),
-    (
-        "small.qcow2",
-        "-O qcow2 -o cluster_size=512",
-        ImageFormat::Qcow2,
-    ),
-    (
-        "large.qcow2",
-        "-c -O qcow2 -o cluster_size=2M",
-        ImageFormat::Qcow2,
-    ),
-    (
-        "full.qcow2",
-        "-O qcow2 -o preallocation=metadata",
-        ImageFormat::Qcow2,
-    ),
-    (
-        "zstd.qcow2",
-        "-c -O qcow2 -o compression_type=zstd",
-        ImageFormat::Qcow2,
-    ),
-    ("l2.qcow2", "-O qcow2 -o extended_l2=on", ImageFormat::Qcow2),
-    ("sparse.vmdk", "-O vmdk", ImageFormat::Vmdk),
-    (
-        "stream.vmdk",
-        "-O vmdk -o subformat=streamOptimized",
-        ImageFormat::Vmdk,
-    ),
-    ("dynamic.vhd", "-O vpc -o force_size=on", ImageFormat::Vhd),
-    ("chs.vhd", "-O vpc", ImageFormat::Vhd),
+    ("plain.qcow2", "-O qcow2", Qcow2),
+    ("zlib.qcow2", "-c -O qcow2", Qcow2),
+    ("v2.qcow2", "-c -O qcow2 -o compat=0.10", Qcow2),
+    ("small.qcow2", "-O qcow2 -o cluster_size=512", Qcow2),
+    ("large.qcow2", "-c -O qcow2 -o cluster_size=2M", Qcow2),
+    ("full.qcow2", "-O qcow2 -o preallocation=metadata", Qcow2),
+    ("zstd.qcow2", "-c -O qcow2 -o compression_type=zstd", Qcow2),
+    ("l2.qcow2", "-O qcow2 -o extended_l2=on", Qcow2),
+    ("sparse.vmdk", "-O vmdk", Vmdk),
+    ("stream.vmdk", "-O vmdk -o subformat=streamOptimized", Vmdk),
+    ("dynamic.vhd", "-O vpc -o force_size=on", Vhd),
+    ("chs.vhd", "-O vpc", Vhd),
     (
         "fixed.vhd",
         "-O vpc -o subformat=fixed,force_size=on",
-        ImageFormat::FixedVhd,
+        FixedVhd,
     ),
-    ("disk.vhdx", "-O vhdx", ImageFormat::Vhdx),
-    ("disk.vdi", "-O vdi", ImageFormat::Vdi),
-    ("static.vdi", "-O vdi -o static=on", ImageFormat::Vdi),
-    ("again.raw", "-O raw", ImageFormat::Raw),
+    ("disk.vhdx", "-O vhdx", Vhdx),
+    ("disk.vdi", "-O vdi", Vdi),
+    ("static.vdi", "-O vdi -o static=on", Vdi),
+    ("again.raw", "-O raw", Raw),
 ];
 
 #[test]
@@ -85,7 +66,7 @@ fn packed_images_give_the_same_disk() {
             }
             let info = images.inspect(&name).unwrap();
             assert_eq!(info.packed, [packing], "{name}");
-            let is_qcow2 = info.format == ImageFormat::Qcow2;
+            let is_qcow2 = info.format == Qcow2;
             assert_eq!(is_qcow2, disk == "disk.qcow2", "{name}: {info:?}");
             if is_qcow2 || end == "tar" {
                 assert_eq!(info.virtual_size, Some(SIZE), "{name}");
@@ -106,10 +87,7 @@ fn a_disk_in_an_archive_is_found() {
     if images.qemu_img("convert -O vmdk -o subformat=streamOptimized disk.raw box-disk1.vmdk") {
         images.run("tar", &["-cf", "box.ova", "box.ovf", "box-disk1.vmdk"]);
         let info = images.inspect("box.ova").unwrap();
-        assert_eq!(
-            (info.format, info.virtual_size),
-            (ImageFormat::Vmdk, Some(SIZE))
-        );
+        assert_eq!((info.format, info.virtual_size), (Vmdk, Some(SIZE)));
         images.check("box.ova");
         images.run("tar", &["-cf", "two.ova", "box-disk1.vmdk", "disk.raw"]);
         let error = images.convert("two.ova").unwrap_err().to_string();

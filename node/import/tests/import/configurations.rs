@@ -19,17 +19,19 @@ fn losses(vm: &Vm, major: bool) -> Vec<&str> {
     losses.map(|loss| &*loss.item).collect()
 }
 
+fn uuid(vm: &Vm) -> &str {
+    vm.uuid.as_deref().unwrap()
+}
+
+fn machine(vm: &Vm) -> (u32, u64, Firmware) {
+    (vm.vcpus, vm.memory_bytes, vm.firmware)
+}
+
 #[test]
 fn an_ordinary_libvirt_domain_has_no_major_loss() {
     let vm = parse(WEB).unwrap();
-    assert_eq!(
-        (vm.vcpus, vm.memory_bytes, vm.firmware),
-        (2, 2 << 30, Firmware::Bios)
-    );
-    assert_eq!(
-        vm.uuid.as_deref(),
-        Some("6f1c2a9e-3b4d-4c5e-8f70-123456789abc")
-    );
+    assert_eq!(machine(&vm), (2, 2 << 30, Firmware::Bios));
+    assert_eq!(uuid(&vm), "6f1c2a9e-3b4d-4c5e-8f70-123456789abc");
     assert_eq!(nics(&vm), [("net0", "br0", "52:54:00:12:34:56")]);
     assert_eq!(vm.disks[0].format, Some(DiskFormat::Qcow2));
     assert!(vm.guest_agent && vm.watchdog);
@@ -58,10 +60,7 @@ fn a_domain_that_was_dumped_while_running_is_a_major_loss() {
 fn libvirt_passthrough_devices_are_named() {
     let vm = parse(PASSTHROUGH).unwrap();
     assert_eq!(vm.valid_name().as_deref(), Some("win-10"));
-    assert_eq!(
-        (vm.vcpus, vm.memory_bytes, vm.firmware),
-        (4, 4 << 30, Firmware::Uefi)
-    );
+    assert_eq!(machine(&vm), (4, 4 << 30, Firmware::Uefi));
     assert_eq!(disks(&vm), ["vda", "sda", "hda"]);
     assert!(vm.disks[2].cdrom && vm.disks[2].read_only);
     assert_eq!(losses(&vm, true), ["filesystem", "hostdev", "hostdev"]);
@@ -93,21 +92,11 @@ fn unknown_and_unusable_libvirt_elements_are_listed() {
 fn a_proxmox_vm_is_its_current_configuration() {
     let vm = parse(PROXMOX).unwrap();
     assert_eq!(vm.valid_name().as_deref(), Some("db-example-org"));
-    assert_eq!(
-        (vm.vcpus, vm.memory_bytes, vm.firmware),
-        (4, 4 << 30, Firmware::Uefi)
-    );
-    assert_eq!(
-        vm.uuid.as_deref(),
-        Some("0b5d7c1e-8a42-4f6b-9c3d-2e1f0a9b8c7d")
-    );
+    assert_eq!(machine(&vm), (4, 4 << 30, Firmware::Uefi));
+    assert_eq!(uuid(&vm), "0b5d7c1e-8a42-4f6b-9c3d-2e1f0a9b8c7d");
     assert_eq!(disks(&vm), ["virtio1", "scsi0", "ide2"]);
-    let formats: Vec<_> = vm
-        .disks
-        .iter()
-        .map(|disk| disk.format.unwrap().name())
-        .collect();
-    assert_eq!(formats, ["raw", "qcow2", "raw"]);
+    let formats = vm.disks.iter().map(|disk| disk.format.unwrap().name());
+    assert_eq!(Vec::from_iter(formats), ["raw", "qcow2", "raw"]);
     assert_eq!(
         nics(&vm),
         [
@@ -137,10 +126,7 @@ fn a_proxmox_vm_is_its_current_configuration() {
 fn ovf_descriptors_of_vmware_and_virtualbox_are_read() {
     let vm = parse(VMWARE).unwrap();
     assert_eq!(vm.valid_name().as_deref(), Some("app-server"));
-    assert_eq!(
-        (vm.vcpus, vm.memory_bytes, vm.firmware),
-        (2, 1 << 30, Firmware::Uefi)
-    );
+    assert_eq!(machine(&vm), (2, 1 << 30, Firmware::Uefi));
     assert_eq!(disks(&vm), ["vmdisk1", "vmdisk2"]);
     assert_eq!(vm.disks[1].location, Location::Blank(2 << 20));
     assert_eq!(nics(&vm), [("net0", "VM Network", "00:50:56:ab:cd:ef")]);
@@ -148,10 +134,7 @@ fn ovf_descriptors_of_vmware_and_virtualbox_are_read() {
 
     let vm = parse(VIRTUALBOX).unwrap();
     assert_eq!((vm.memory_bytes, vm.firmware), (768 << 20, Firmware::Uefi));
-    assert_eq!(
-        vm.uuid.as_deref(),
-        Some("3c9e5a70-12d4-4b86-a0f1-77e2c4d8b915")
-    );
+    assert_eq!(uuid(&vm), "3c9e5a70-12d4-4b86-a0f1-77e2c4d8b915");
     assert_eq!(nics(&vm), [("net0", "NAT", "08:00:27:a1:b2:c3")]);
     assert_eq!(losses(&vm, true), ["SharedFolder"]);
     let (name, gzip) = ("my box-disk001.vmdk".into(), false);
@@ -218,46 +201,32 @@ fn entities_are_rejected() {
 
 #[test]
 fn invalid_configurations_are_rejected_with_the_reason() {
-    for (text, expected) in [
-        (String::new(), "is not a libvirt domain"),
-        ("<network/>".into(), "is not a libvirt domain"),
-        (
-            format!("{WEB}{}", " ".repeat(4 << 20)),
-            "is not a libvirt domain",
-        ),
-        ("<domain>".repeat(200_000), "XML is invalid"),
-        (WEB[..500].into(), "XML is invalid"),
-        (WEB.replace("i686", "aarch64"), "aarch64"),
-        (WEB.replace(">hvm<", ">exe<"), "container"),
-        (WEB.replace("<vcpu>2", "<vcpu>0"), "vCPUs is zero"),
-        (
-            WEB.replace("<memory>2097152", "<memory>-1"),
-            "not a valid memory size",
-        ),
-        (
-            WEB.replace("<memory>2097152", "<memory unit='T'>99999999999"),
-            "too large",
-        ),
-        (
-            WEB.replace("52:54:00:12:34:56", "52:54:00:12:34:ä"),
-            "not a valid MAC",
-        ),
-        (WEB.replace("\"qcow2\"", "\"qed\""), "unsupported format"),
-        (
-            PASSTHROUGH.replace("\"sda\"", "\"vda\""),
-            "two devices are named",
-        ),
-        ("<Envelope><Content/></Envelope>".into(), "OVF 0.9"),
-        ("memory: 1\ncores 2".into(), "line 2 is not"),
-        ("memory: 512\nrootfs: local:1".into(), "LXC container"),
-        (
-            VMWARE.replace("</Envelope>", "<VirtualSystem/></Envelope>"),
-            "2 virtual systems",
-        ),
-        (VMWARE.replace("2^20", "2^99"), "not a valid unit"),
-        (VMWARE.replace("ovf:id=\"file1\"", ""), "does not define it"),
+    let rejects = |text: &str, expected| assert_fails(parse(text), expected);
+    let oversized = format!("{WEB}{}", " ".repeat(4 << 20));
+    for text in ["", "<network/>", &oversized] {
+        rejects(text, "is not a libvirt domain");
+    }
+    rejects(&"<domain>".repeat(200_000), "XML is invalid");
+    rejects(&WEB[..500], "XML is invalid");
+    rejects("<Envelope><Content/></Envelope>", "OVF 0.9");
+    rejects("memory: 1\ncores 2", "line 2 is not");
+    rejects("memory: 512\nrootfs: local:1", "LXC container");
+    let (memory, end) = ("<memory>2097152", "</Envelope>");
+    let two_systems = "<VirtualSystem/></Envelope>";
+    for (text, old, new, expected) in [
+        (WEB, "i686", "aarch64", "aarch64"),
+        (WEB, ">hvm<", ">exe<", "container"),
+        (WEB, "<vcpu>2", "<vcpu>0", "vCPUs is zero"),
+        (WEB, memory, "<memory>-1", "not a valid memory size"),
+        (WEB, memory, "<memory unit='T'>99999999999", "too large"),
+        (WEB, "00:12:34:56", "00:12:34:ä", "not a valid MAC"),
+        (WEB, "\"qcow2\"", "\"qed\"", "unsupported format"),
+        (PASSTHROUGH, "\"sda\"", "\"vda\"", "two devices are named"),
+        (VMWARE, end, two_systems, "2 virtual systems"),
+        (VMWARE, "2^20", "2^99", "not a valid unit"),
+        (VMWARE, "ovf:id=\"file1\"", "", "does not define it"),
     ] {
-        assert_fails(parse(text), expected);
+        rejects(&text.replace(old, new), expected);
     }
 }
 
@@ -278,31 +247,21 @@ fn both_sizes_of_ovmf_variable_stores_are_converted() {
 
 #[test]
 fn a_setting_that_is_not_used_is_named() {
-    let (domain, system) = (
-        |more: &str| WEB.replace("</domain>", &format!("{more}</domain>")),
-        "</VirtualSystem>",
-    );
+    let domain = |more: &str| WEB.replace("</domain>", &format!("{more}</domain>"));
+    let proxmox = |more: &str| format!("memory: 512\n{more}");
+    let system = "</VirtualSystem>";
+    let two_sections = VMWARE.replace(system, &format!("<VirtualHardwareSection/>{system}"));
+    let no_freeze = proxmox("agent: 1,freeze-fs-on-backup=0");
     for (text, item) in [
         (domain("<vcpu>4</vcpu>"), "vcpu"),
         (domain("<surplus/>"), "surplus"),
-        (
-            VMWARE.replace(system, &format!("<VirtualHardwareSection/>{system}")),
-            "VirtualHardwareSection",
-        ),
-        (
-            "memory: 512\nvirtio0: local:a,backup=0".into(),
-            "virtio0/backup",
-        ),
-        (
-            "memory: 512\nagent: 1,freeze-fs-on-backup=0".into(),
-            "agent/freeze-fs-on-backup",
-        ),
+        (two_sections, "VirtualHardwareSection"),
+        (proxmox("virtio0: local:a,backup=0"), "virtio0/backup"),
+        (no_freeze, "agent/freeze-fs-on-backup"),
         ("memory: 1\nmemory: 2".into(), "memory"),
-        ("memory: 512\nacpi: 0".into(), "acpi"),
+        (proxmox("acpi: 0"), "acpi"),
     ] {
-        assert!(
-            losses(&parse(text).unwrap(), false).contains(&item),
-            "{item}"
-        );
+        let vm = parse(text).unwrap();
+        assert!(losses(&vm, false).contains(&item), "{item}");
     }
 }

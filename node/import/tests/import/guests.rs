@@ -69,25 +69,16 @@ fn libvirt_interface_names_follow_the_pci_topology() {
 #[test]
 fn other_interface_names_follow_the_hypervisors_slots() {
     let slot = "<vmw:Config vmw:key='slotInfo.pciSlotNumber' vmw:value='224'/><rasd:Connection>";
-    for (text, expected) in [
-        (PROXMOX.into(), Exact("ens18".into())),
-        (
-            format!("machine: pc-q35-8.1\n{PROXMOX}"),
-            Likely("enp6s18".into()),
-        ),
-        (VMWARE.into(), Likely("ens160".into())),
-        (
-            VMWARE.replace("lsilogic", "VirtualSCSI"),
-            Likely("ens192".into()),
-        ),
-        (
-            VMWARE.replace("<rasd:Connection>", slot),
-            Exact("ens224".into()),
-        ),
-        (VIRTUALBOX.into(), Exact("enp0s8".into())),
-    ] {
-        assert_eq!(interfaces(parse(text).unwrap())[0], expected);
-    }
+    let first = |text: &str| interfaces(parse(text).unwrap()).remove(0);
+    let q35 = format!("machine: pc-q35-8.1\n{PROXMOX}");
+    let paravirtual = VMWARE.replace("lsilogic", "VirtualSCSI");
+    let with_slot = VMWARE.replace("<rasd:Connection>", slot);
+    assert_eq!(first(PROXMOX), Exact("ens18".into()));
+    assert_eq!(first(&q35), Likely("enp6s18".into()));
+    assert_eq!(first(VMWARE), Likely("ens160".into()));
+    assert_eq!(first(&paravirtual), Likely("ens192".into()));
+    assert_eq!(first(&with_slot), Exact("ens224".into()));
+    assert_eq!(first(VIRTUALBOX), Exact("enp0s8".into()));
 }
 
 #[test]
@@ -152,19 +143,14 @@ fn ovf_items_are_merged_sorted_and_resolved() {
 
 #[test]
 fn windows_and_its_devices_are_recognized() {
-    for (text, expected) in [
-        (PASSTHROUGH.replace("os id=", "os other="), true),
-        (
-            PASSTHROUGH.replace("microsoft.com/win", "debian.org/debian"),
-            false,
-        ),
-        (
-            VMWARE.replace("\"96\" vmw:osType=\"debian11_64Guest\"", "'103'"),
-            true,
-        ),
-        (VMWARE.replace("debian11", "darwin"), false),
+    let debian = "\"96\" vmw:osType=\"debian11_64Guest\"";
+    for (text, old, new, expected) in [
+        (PASSTHROUGH, "os id=", "os other=", true),
+        (PASSTHROUGH, "microsoft.com/win", "debian.org/debian", false),
+        (VMWARE, debian, "'103'", true),
+        (VMWARE, "debian11", "darwin", false),
     ] {
-        assert_eq!(parse(text).unwrap().windows, expected);
+        assert_eq!(parse(text.replace(old, new)).unwrap().windows, expected);
     }
     let vm = parse(PASSTHROUGH).unwrap();
     assert!(vm.windows && vm.hyperv && vm.tpm && vm.local_rtc == Some(true));

@@ -212,20 +212,21 @@ impl Host {
 
 /// A shell command that runs `program` with `variables`.
 fn command(variables: &[(&str, OsString)], program: &Path) -> Result<String, CodedError> {
-    let word =
-        |text: &std::ffi::OsStr, forbidden: &str| {
-            // No quoting keeps Jinja from reading a brace.
-            let is_safe =
-                |text: &&str| !text.contains(|c: char| c.is_control() || forbidden.contains(c));
-            text.to_str()
+    let word = |text: &std::ffi::OsStr, forbidden: &str| {
+        // No quoting keeps Jinja from reading a brace.
+        let is_safe =
+            |text: &&str| !text.contains(|c: char| c.is_control() || forbidden.contains(c));
+        text.to_str()
             .filter(is_safe)
             .map(shell::word)
             .ok_or_else(|| {
-                usage(format!("cannot pass {text:?} to Ansible"), format!(
-                        "use UTF-8 text without control characters and without any of: {forbidden}"
-                    ))
+                let fix = "use UTF-8 text without control characters and without any of";
+                usage(
+                    format!("cannot pass {text:?} to Ansible"),
+                    format!("{fix}: {forbidden}"),
+                )
             })
-        };
+    };
     // ssh runs the command with `exec`, after which a shell accepts no assignments.
     let mut words = vec!["env".to_owned()];
     for (name, value) in variables {

@@ -160,19 +160,14 @@ impl Command {
                 wait,
             } => {
                 let vm = session.find::<Guest>(vm, Purpose::Use)?;
-                let call = session.client.create_backup(
-                    &vm,
-                    &CreateBackup {
-                        target: target.find(session)?,
-                        full: *full,
-                    },
-                );
+                let request = CreateBackup {
+                    target: target.find(session)?,
+                    full: *full,
+                };
+                let call = session.client.create_backup(&vm, &request);
                 job::run(session, call, *wait, |result| {
-                    let (id, read, stored) = (
-                        short(result.backup.as_deref().unwrap_or_default()),
-                        bytes(result.read_bytes),
-                        bytes(result.stored_bytes),
-                    );
+                    let id = short(result.backup.as_deref().unwrap_or_default());
+                    let (read, stored) = (bytes(result.read_bytes), bytes(result.stored_bytes));
                     format!(
                         "created backup {id} of VM {vm}: read {read}, stored {stored}, {}",
                         quality(result)
@@ -197,21 +192,14 @@ impl Command {
                 let target = target.find(session)?;
                 let list = session.client.list_backups(&target).wait()?;
                 warn_of_withheld(session, &list);
-                let id = select::by_prefix(
-                    list.items
-                        .iter()
-                        .map(|backup| &backup.id)
-                        .chain(&list.damaged),
-                    backup,
-                )?;
+                let ids = list.items.iter().map(|backup| &backup.id);
+                let id = select::by_prefix(ids.chain(&list.damaged), backup)?;
                 let found = list.items.iter().find(|backup| backup.id == *id);
                 let what =
                     found.map_or_else(|| format!("damaged backup {}", short(id)), select::describe);
                 confirm.ask(&format!("Delete {what}?"))?;
-                session.done(
-                    &session.client.delete_backup(&target, id).wait()?,
-                    &format!("deleted {what}"),
-                )
+                let deleted = session.client.delete_backup(&target, id).wait()?;
+                session.done(&deleted, &format!("deleted {what}"))
             }
             Self::Prune {
                 target,
@@ -232,9 +220,8 @@ impl Restore {
         let target = self.target.find(session)?;
         let list = backups(session, &target)?;
         let vm = session.stored_name(&self.vm)?;
-        let backup = self
-            .which
-            .find(&list.items, Some(&vm), |text| session.warn(&[text]))?;
+        let warn = |text: String| session.warn(&[text]);
+        let backup = self.which.find(&list.items, Some(&vm), warn)?;
         let request = RestoreBackup {
             backup: backup.id.clone(),
             name: self.name.clone(),
@@ -245,54 +232,38 @@ impl Restore {
             isolated: self.isolated,
         };
         let name = beside(&vm, self.name.as_ref().unwrap_or(&vm));
-        job::run(
-            session,
-            session.client.restore_backup(&target, &request),
-            self.wait,
-            |_| {
-                format!(
-                    "created VM {name} from {}; start it with `godwit vm start {name}`",
-                    select::describe(backup)
-                )
-            },
-        )
+        let call = session.client.restore_backup(&target, &request);
+        job::run(session, call, self.wait, |_| {
+            let backup = select::describe(backup);
+            format!("created VM {name} from {backup}; start it with `godwit vm start {name}`")
+        })
     }
 }
 
 impl Verify {
     fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let stored = self
-            .vm
-            .as_deref()
-            .map(|vm| session.stored_name(vm))
-            .transpose()?;
+        let stored = self.vm.as_deref().map(|vm| session.stored_name(vm));
+        let stored = stored.transpose()?;
         let (target, vm) = (self.target.find(session)?, stored.as_deref());
         // If the target is broken, the job must fail, which the cluster reports as a problem.
         let list = match self.which.is_given() || self.boot.is_wanted() {
             true => backups(session, &target)?,
             false => BackupList::default(),
         };
-        let only = self
-            .which
-            .is_given()
-            .then(|| {
-                self.which
-                    .find(&list.items, vm, |text| session.warn(&[text]))
-            })
-            .transpose()?;
-        let call = session.client.verify_backups(
-            &target,
-            &VerifyBackups {
-                vm: self.vm.clone(),
-                backup: only.map(|backup| backup.id.clone()),
-            },
-        );
+        let find = || {
+            self.which
+                .find(&list.items, vm, |text| session.warn(&[text]))
+        };
+        let only = self.which.is_given().then(find).transpose()?;
+        let request = VerifyBackups {
+            vm: self.vm.clone(),
+            backup: only.map(|backup| backup.id.clone()),
+        };
+        let call = session.client.verify_backups(&target, &request);
         if !self.boot.is_wanted() {
             return job::run(session, call, self.wait, |result| {
-                format!(
-                    "the verified backups are intact; read {}",
-                    bytes(result.read_bytes)
-                )
+                let read = bytes(result.read_bytes);
+                format!("the verified backups are intact; read {read}")
             });
         }
         let verified = job::complete(session, call)?;

@@ -43,20 +43,14 @@ impl Which {
         vm: Option<&str>,
         warn: impl FnOnce(String),
     ) -> Result<&'a Backup, CodedError> {
-        let own = Vec::from_iter(
-            all.iter()
-                .filter(|backup| vm.is_none_or(|vm| backup.vm == vm))
-                .filter(|backup| {
-                    self.vm_id
-                        .as_ref()
-                        .is_none_or(|id| backup.source.vm_id == *id)
-                }),
-        );
-        let id = self
-            .backup
-            .as_ref()
-            .map(|prefix| by_prefix(own.iter().map(|backup| &backup.id), prefix))
-            .transpose()?;
+        let (vm_id, prefix) = (self.vm_id.as_ref(), self.backup.as_ref());
+        let own: Vec<_> = all
+            .iter()
+            .filter(|backup| vm.is_none_or(|vm| backup.vm == vm))
+            .filter(|backup| vm_id.is_none_or(|id| backup.source.vm_id == *id))
+            .collect();
+        let ids = own.iter().map(|backup| &backup.id);
+        let id = prefix.map(|prefix| by_prefix(ids, prefix)).transpose()?;
         let matches = |backup: &&&Backup| {
             id.is_none_or(|id| backup.id == *id)
                 && self.at.is_none_or(|at| timestamp(backup.time) <= at)
@@ -106,16 +100,13 @@ fn check_one_vm(backups: &[&Backup], warn: impl FnOnce(String)) -> Result<(), Co
         } else {
             "this"
         };
-        let cluster = backup.source.cluster.as_ref().map_or_else(
-            || "an unknown cluster".into(),
-            |cluster| {
-                format!(
-                    "{whose} cluster ({}, {})",
-                    cluster.name.escape_debug(),
-                    cluster.id.escape_debug()
-                )
-            },
-        );
+        let cluster = match &backup.source.cluster {
+            None => "an unknown cluster".into(),
+            Some(cluster) => {
+                let (name, id) = (cluster.name.escape_debug(), cluster.id.escape_debug());
+                format!("{whose} cluster ({name}, {id})")
+            }
+        };
         format!(
             "VM {} of {cluster}, last backup {} from {}",
             id.escape_debug(),

@@ -76,22 +76,17 @@ impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
         match self {
             Self::Create { name, repository } => {
-                let Location {
-                    url,
-                    endpoint,
-                    region,
-                    credentials,
-                    ..
-                } = repository.location()?;
+                let location = repository.location()?;
+                let credentials = location.credentials;
                 let session_token = credentials.clone().and_then(|keys| keys.session_token);
                 let (access_key, secret_key) = credentials
                     .map(|keys| (keys.access_key, keys.secret_key))
                     .unzip();
                 let request = CreateBackupTarget {
                     name: name.clone(),
-                    location: url,
-                    endpoint,
-                    region,
+                    location: location.url,
+                    endpoint: location.endpoint,
+                    region: location.region,
                     password: repository.password()?,
                     access_key,
                     secret_key,
@@ -152,19 +147,14 @@ fn variable(name: &str) -> Option<String> {
 
 /// The S3 credentials in the environment; `None` for anonymous access.
 fn credentials() -> Result<Option<S3Credentials>, CodedError> {
-    match [
-        "AWS_ACCESS_KEY_ID",
-        "AWS_SECRET_ACCESS_KEY",
-        "AWS_SESSION_TOKEN",
-    ]
-    .map(variable)
-    {
-        [Some(access_key), Some(secret_key), session_token] => Ok(Some(S3Credentials {
+    let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(variable);
+    match (keys, variable("AWS_SESSION_TOKEN")) {
+        ([Some(access_key), Some(secret_key)], session_token) => Ok(Some(S3Credentials {
             access_key,
             secret_key,
             session_token,
         })),
-        [None, None, None] => Ok(None),
+        ([None, None], None) => Ok(None),
         _ => Err(incomplete_credentials()),
     }
 }
@@ -180,29 +170,19 @@ impl RepositoryArgs {
     pub(in super::super) fn location(&self) -> Result<Location, CodedError> {
         let url = &self.location;
         if url.starts_with("s3://") {
+            let region = self.region.clone().or_else(|| variable("AWS_REGION"));
+            let endpoint = self.endpoint.clone();
             return Ok(Location {
                 url: url.clone(),
-                endpoint: self
-                    .endpoint
-                    .clone()
-                    .or_else(|| variable("AWS_ENDPOINT_URL")),
-                region: self
-                    .region
-                    .clone()
-                    .or_else(|| variable("AWS_REGION"))
-                    .or_else(|| variable("AWS_DEFAULT_REGION")),
+                endpoint: endpoint.or_else(|| variable("AWS_ENDPOINT_URL")),
+                region: region.or_else(|| variable("AWS_DEFAULT_REGION")),
                 credentials: credentials()?,
                 retries: Retries::default(),
             });
         }
         // restic's locations, such as `sftp:host:/path`, must not become local directories.
-        if url
-            .split('/')
-            .next()
-            .is_some_and(|first| first.contains(':'))
-            || self.endpoint.is_some()
-            || self.region.is_some()
-        {
+        let first = url.split('/').next().unwrap_or_default();
+        if first.contains(':') || self.endpoint.is_some() || self.region.is_some() {
             return Err(usage(
                 format!("unsupported backup location {url:?}"),
                 "use a directory, or s3://BUCKET/PATH with --endpoint for servers other than AWS",
@@ -235,13 +215,11 @@ impl Choice {
                 CodedError::new(ErrorCode::NotFound, "the cluster has no backup target")
                     .with_fix("create one with `godwit backup target create`"),
             ),
-            all => Err(usage(
-                format!(
-                    "there are several backup targets: {}",
-                    Vec::from_iter(all.iter().map(|target| &*target.name)).join(", ")
-                ),
-                "choose one with --target",
-            )),
+            all => {
+                let names = Vec::from_iter(all.iter().map(|target| &*target.name)).join(", ");
+                let text = format!("there are several backup targets: {names}");
+                Err(usage(text, "choose one with --target"))
+            }
         }
     }
 }

@@ -309,11 +309,7 @@ impl Common {
             hook: self.hook.clone(),
         };
         let (mut report, executed) = local::run(&options, plan)?;
-        if let Some(logs) = report
-            .logs
-            .clone()
-            .filter(|_| !report.violations.is_empty())
-        {
+        if let (Some(logs), false) = (report.logs.clone(), report.violations.is_empty()) {
             let save = |name: &str, scenario: &Scenario| {
                 let path = Path::new(&logs).join(name);
                 let saved = fs::write(&path, scenario.to_string());
@@ -342,12 +338,8 @@ impl Common {
             interrupted = tried
                 .error
                 .is_some_and(|error| error.code() == ErrorCode::Cancelled);
-            Some(
-                tried
-                    .violations
-                    .iter()
-                    .any(|found| Some(found.check) == check),
-            )
+            let mut found = tried.violations.iter();
+            Some(found.any(|found| Some(found.check) == check))
         })
     }
 
@@ -382,13 +374,10 @@ fn renderer(path: &Path) -> Result<fn(&Report) -> String, CodedError> {
         Some("html") => Ok(Report::html),
         Some("xml") => Ok(Report::junit),
         Some("json") => Ok(|report| Format::Json.document(report) + "\n"),
-        _ => {
-            let text = format!("--report {}: unknown format", path.display());
-            Err(usage(
-                text,
-                "use a file name ending in .html, .json or .xml",
-            ))
-        }
+        _ => Err(usage(
+            format!("--report {}: unknown format", path.display()),
+            "use a file name ending in .html, .json or .xml",
+        )),
     }
 }
 
@@ -397,19 +386,14 @@ fn read(path: &Path) -> Result<Scenario, CodedError> {
     let read = File::open(path)
         .and_then(|file| file.take(MAX_SCENARIO_BYTES + 1).read_to_string(&mut text));
     if read.map_err(|error| file_error("cannot read", path, &error))? as u64 > MAX_SCENARIO_BYTES {
-        return Err(file_error(
-            "cannot read",
-            path,
-            &"the scenario exceeds the 16 MiB limit",
-        ));
+        let why = "the scenario exceeds the 16 MiB limit";
+        return Err(file_error("cannot read", path, &why));
     }
     let parsed = text.parse();
     parsed.map_err(|error| file_error("invalid scenario", path, &error))
 }
 
 fn file_error(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CodedError {
-    CodedError::new(
-        ErrorCode::Usage,
-        format!("{what} {}: {error}", path.display()),
-    )
+    let text = format!("{what} {}: {error}", path.display());
+    CodedError::new(ErrorCode::Usage, text)
 }

@@ -112,13 +112,8 @@ fn store(
     content: &[u8],
 ) -> Result<Committed, Error> {
     let (writer, size_bytes) = (Writer::begin(repository)?, content.len() as u64);
-    let chunks = writer
-        .write_disk(
-            writer.plan(size_bytes, None, |_| true, true),
-            &mut InMemory(content),
-            &|_| {},
-        )?
-        .chunks;
+    let plan = writer.plan(size_bytes, None, |_| true, true);
+    let disk = writer.write_disk(plan, &mut InMemory(content), &|_| {})?;
     // No VM can have this name.
     writer.commit(
         &format!("{cluster}.cluster"),
@@ -127,15 +122,14 @@ fn store(
         &[StoredFile {
             name: FILE.into(),
             size_bytes,
-            chunks,
+            chunks: disk.chunks,
         }],
     )
 }
 
 fn load(repository: &Repository, snapshot: &Snapshot) -> Result<ClusterBackup, Error> {
-    let (reader, damaged) = (Reader::open(repository, snapshot.id)?, || {
-        Error::Damaged(FILE.into())
-    });
+    let reader = Reader::open(repository, snapshot.id)?;
+    let damaged = || Error::Damaged(FILE.into());
     let file = Some(reader.file(FILE)?)
         .filter(|file| file.size_bytes <= MAX_BYTES)
         .ok_or_else(damaged)?;
@@ -183,16 +177,11 @@ impl Backup {
     pub(crate) fn execute(&self) -> ExitCode {
         self.reach.for_this_host().run(|session| {
             let (location, password) = (self.repository.location()?, self.repository.password()?);
-            let dump = session
-                .client
-                .with_timeout(DUMP_TIMEOUT)
-                .dump_cluster()
-                .wait()?;
+            let patient = session.client.with_timeout(DUMP_TIMEOUT);
+            let dump = patient.dump_cluster().wait()?;
             let data = DataDir::existing(&self.data_dir)?;
-            let (backup, (credentials, _)) = (
-                ClusterBackup::new(&data, dump)?,
-                Credentials::load(&data.identity()).map_err(|error| error.coded())?,
-            );
+            let backup = ClusterBackup::new(&data, dump)?;
+            let (credentials, _) = Credentials::load(&data.identity()).map_err(|it| it.coded())?;
             let repository = match Repository::unlock(&location, &password) {
                 Err(Error::NoRepository(_)) if self.init => {
                     Repository::open_or_create(&location, &password).map(|(new, _)| new)
@@ -203,10 +192,8 @@ impl Backup {
                 }
                 opened => opened,
             };
-            let (repository, cluster) = (
-                repository.map_err(|error| coded(&error))?,
-                backup.cluster_name()?,
-            );
+            let repository = repository.map_err(|error| coded(&error))?;
+            let cluster = backup.cluster_name()?;
             let targets = session.client.list::<BackupTarget>().wait()?.items;
             let shared = targets
                 .iter()
@@ -217,12 +204,12 @@ impl Backup {
                     target.name
                 )
             })));
-            let committed = store(
-                &repository,
-                (&cluster, credentials.cluster()),
-                json!(backup).to_string().as_bytes(),
-            )
-            .map_err(|error| coded(&error))?;
+            let (owner, content) = (
+                (&*cluster, credentials.cluster()),
+                json!(backup).to_string(),
+            );
+            let committed =
+                store(&repository, owner, content.as_bytes()).map_err(|error| coded(&error))?;
             session.warn(committed.warning.as_slice());
             let id = committed.snapshot.id;
             session.done(
@@ -257,11 +244,9 @@ impl Restore {
             is_wanted(found) && all.last().is_none_or(|last| last.time < found.time)
         });
         let latest = all.last().ok_or_else(|| {
-            CodedError::new(
-                ErrorCode::NotFound,
-                "the repository has no such cluster backup",
-            )
-            .with_fix("restore the VMs into a new cluster with `godwit backup restore`")
+            let text = "the repository has no such cluster backup";
+            CodedError::new(ErrorCode::NotFound, text)
+                .with_fix("restore the VMs into a new cluster with `godwit backup restore`")
         })?;
         let clusters = BTreeMap::from_iter(
             all.iter()
@@ -278,10 +263,8 @@ impl Restore {
             return Err(usage(text, "choose one with --cluster"));
         }
         let backup = load(&repository, latest).map_err(|error| coded(&error))?;
-        let (name, time) = (
-            backup.cluster_name()?,
-            latest.time.strftime("%Y-%m-%d %H:%M:%S UTC"),
-        );
+        let name = backup.cluster_name()?;
+        let time = latest.time.strftime("%Y-%m-%d %H:%M:%S UTC");
         self.confirm.ask(&format!(
             "Are all nodes of cluster {name} and their VMs off, and should it return to its state of {time}?"
         ))?;

@@ -86,10 +86,7 @@ fn facts(status: &ClusterStatus) -> String {
             format!("{} in progress", status.migrations),
         )
         .add_if(!status.guests.is_empty(), "failover", node_loss(status));
-    let facts = match &status.fault {
-        Some(fault) => facts.add("FAULT", fault),
-        None => facts,
-    };
+    let facts = facts.add_some("FAULT", status.fault.as_ref());
     let standing = match status.standing {
         Standing::Invited => "not admitted yet",
         Standing::Member => return facts.to_string(),
@@ -117,12 +114,8 @@ fn volumes(states: &Counts, resync_percent: Option<u8>) -> String {
 
 fn problems(status: &ClusterStatus) -> String {
     let line = |one: &Problem| {
-        format!(
-            "{}: {}. {}",
-            sign(&one.severity).to_uppercase(),
-            one.title,
-            one.message
-        )
+        let severity = sign(&one.severity).to_uppercase();
+        format!("{severity}: {}. {}", one.title, one.message)
     };
     match status.problems.as_deref() {
         None => "unknown: this node's version does not list them; see -o json".into(),

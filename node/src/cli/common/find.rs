@@ -160,29 +160,24 @@ mod tests {
     #[test]
     fn the_beginning_of_an_id_is_enough_if_it_is_the_only_one() {
         let found = |typed| choose::<Guest>(&items(), typed, None);
-        assert_eq!(
-            found("001122333"),
-            Ok("001122333".into()),
-            "none begins like that"
-        );
-        assert_eq!(found("0011223"), Ok("web-1".into()));
-        assert_eq!(found("00112233-44"), Ok("web-1".into()));
-        assert_eq!(
-            found("ABCDEF0"),
-            Ok(items()[2].id.clone()),
-            "two have the name"
-        );
+        for (typed, expected) in [
+            // None begins like that.
+            ("001122333", "001122333"),
+            ("0011223", "web-1"),
+            ("00112233-44", "web-1"),
+            // Two have the name.
+            ("ABCDEF0", "abcdef01-4455-6677-8899-aabbccddeeff"),
+            // Five digits are too few.
+            ("00112", "00112"),
+        ] {
+            assert_eq!(found(typed), Ok(expected.into()), "{typed}");
+        }
         let error = found("001122").unwrap_err();
         assert_eq!(error.code(), ErrorCode::Usage);
         let text = error.to_string();
         assert!(
             text.contains("web-1 (0011") && text.contains("web-2 ("),
             "{text}"
-        );
-        assert_eq!(
-            found("00112"),
-            Ok("00112".into()),
-            "five digits are too few"
         );
     }
 

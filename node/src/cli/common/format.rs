@@ -106,65 +106,20 @@ mod tests {
 
     #[test]
     fn text_is_the_same_text_in_yaml_whatever_it_looks_like() {
-        for text in [
-            "no",
-            "NO",
-            "y",
-            "off",
-            "true",
-            "null",
-            "~",
-            "",
-            " ",
-            "1e3",
-            "0x1f",
-            "007",
-            "1_000",
-            "1:30",
-            ".5",
-            "-",
-            "-.inf",
-            ".nan",
-            "2026-11-20",
-            "=",
-            "<<",
-            "=cmd()",
-            "=cmd|' /C calc'!A0",
-            "@a",
-            "&a",
-            "*a",
-            "!a",
-            "%a",
-            "`a`",
-            "a: b",
-            "a #b",
-            "#",
-            "- a",
-            "? a",
-            "[a]",
-            "{a}",
-            "a,b",
-            "'",
-            "\"",
-            "\\n",
-            "a\nb",
-            "a\nb\n",
-            "\na",
-            "a\n\n",
-            " a",
-            "a ",
-            "a\tb",
-            "\t",
-            "a\r\nb",
-            "---",
-            "...",
-            "\u{1b}[2J",
-            "\u{7f}",
-            "\u{85}",
-            "\u{2028}",
-            "\u{feff}a",
-            "é 📚",
-        ] {
+        let words = ["no", "NO", "y", "off", "true", "null", "~", "", "é 📚"];
+        let numbers = [
+            "1e3", "0x1f", "007", "1_000", "1:30", ".5", "-", "-.inf", ".nan",
+        ];
+        let syntax = [
+            "=", "<<", "@a", "&a", "*a", "!a", "%a", "`a`", "a: b", "a #b", "#", "- a", "? a",
+            "[a]", "{a}", "a,b", "'", "\"", "\\n", "---", "...",
+        ];
+        let blanks = [
+            " ", "a\nb", "a\nb\n", "\na", "a\n\n", " a", "a ", "a\tb", "\t", "a\r\nb",
+        ];
+        let controls = ["\u{1b}[2J", "\u{7f}", "\u{85}", "\u{2028}", "\u{feff}a"];
+        let others = ["2026-11-20", "=cmd()", "=cmd|' /C calc'!A0"];
+        for text in [&words[..], &numbers, &syntax, &blanks, &controls, &others].concat() {
             let yaml = Format::Yaml.document(&json!({"text": text, "list": [text], text: 1}));
             let mut found = scalars(&yaml);
             found.sort();
@@ -182,29 +137,13 @@ mod tests {
 
     #[test]
     fn text_that_old_and_new_readers_of_yaml_take_for_something_else_is_in_quotes() {
-        for text in [
-            "no",
-            "on",
-            "Y",
-            "null",
-            "1e3",
-            "012",
-            "0o7",
-            "1:30",
-            "2026-11-20",
-            "=",
-            "<<",
-            "",
-        ] {
+        let words = ["no", "on", "Y", "null", "=", "<<", ""];
+        let numbers = ["1e3", "012", "0o7", "1:30", "2026-11-20"];
+        for text in words.into_iter().chain(numbers) {
             let found = scalars(&Format::Yaml.document(&json!([text])));
             assert_eq!(found, [(text.to_owned(), true)]);
         }
-        let found = scalars(&Format::Yaml.document(&json!([
-            true,
-            null,
-            1.5,
-            18_446_744_073_709_551_615_u64
-        ])));
+        let found = scalars(&Format::Yaml.document(&json!([true, null, 1.5, u64::MAX])));
         let plain = ["true", "null", "1.5", "18446744073709551615"];
         assert_eq!(found, plain.map(|text| (text.to_owned(), false)));
     }

@@ -14,7 +14,7 @@ pub(crate) use godwit_connect::default_socket;
 use godwit_connect::{Connection, Settings};
 use godwit_control_plane::feature_level::unsupported_daemon;
 use godwit_daemon::host::not_running;
-use godwit_proto::api::{Resource, Written};
+use godwit_proto::api::{Resource, Usage, Written};
 use godwit_proto::cluster::{FeatureLevel, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Transport;
@@ -282,6 +282,11 @@ impl Session {
     /// Sends a write that completes a command. Prints its response for programs, or `line` for people.
     pub(crate) fn submit<T>(&self, call: Call<Written<T>>, line: &str) -> Result<(), CodedError> {
         self.done(&self.change(call)?, line)
+    }
+
+    /// What the nodes report now. A stale read gets nothing, because it must not wait for them.
+    pub(crate) fn live_usage(&self) -> Option<Usage> {
+        (!self.stale).then(|| self.client.usage().wait().ok())?
     }
 
     /// Prints a message.

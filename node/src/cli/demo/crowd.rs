@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use godwit_client::Client;
 use godwit_proto::api::{
     Configure, CreateGuest, Guest, MoveState, Overcommit, Rebalance, RebalanceMove,
 };
@@ -38,20 +37,23 @@ pub(super) fn crowd(cluster: &mut Cluster, report: &mut Report) -> Result<(), Co
                 cpu_permille: 16_000,
                 ..usual.overcommit
             };
-            configure(
-                &client,
-                Some(RebalanceMode::Auto),
-                Some(WINDOW_S),
-                overcommit,
-            )?;
+            let configure = |rebalance, rebalance_window_seconds, overcommit| {
+                let request = Configure {
+                    rebalance,
+                    rebalance_window_seconds,
+                    overcommit: Some(overcommit),
+                    ..Configure::default()
+                };
+                client.change_settings(&request).wait()
+            };
+            configure(Some(RebalanceMode::Auto), Some(WINDOW_S), overcommit)?;
             let outcome = run_busy_vms(cluster, node, report)?;
-            configure(
-                &client,
-                usual.rebalance,
-                usual.rebalance_window_seconds,
-                usual.overcommit,
-            )?;
-            delete_busy_vms(cluster)?;
+            let window = usual.rebalance_window_seconds;
+            configure(usual.rebalance, window, usual.overcommit)?;
+            for name in VMS {
+                cluster.force_off(&client, name, "a busy VM has stopped")?;
+                client.delete::<Guest>(name).wait()?;
+            }
             outcome.map_or_else(
                 || "no migration would help: the other CPUs are busy too".into(),
                 |one| describe(&one),
@@ -60,23 +62,6 @@ pub(super) fn crowd(cluster: &mut Cluster, report: &mut Report) -> Result<(), Co
     };
     cluster.lab.allow_all_cpus();
     report.done(&step, &detail);
-    Ok(())
-}
-
-fn configure(
-    client: &Client,
-    rebalance: Option<RebalanceMode>,
-    rebalance_window_seconds: Option<u32>,
-    overcommit: Overcommit,
-) -> Result<(), CodedError> {
-    client
-        .change_settings(&Configure {
-            rebalance,
-            rebalance_window_seconds,
-            overcommit: Some(overcommit),
-            ..Configure::default()
-        })
-        .wait()?;
     Ok(())
 }
 
@@ -99,12 +84,8 @@ fn run_busy_vms(
     let (began, mut is_reported) = (Instant::now(), false);
     loop {
         cluster.lab.sleep(Duration::from_millis(250))?;
-        let mut moves = client
-            .list::<Rebalance>()
-            .wait()?
-            .items
-            .into_iter()
-            .flat_map(|found| found.moves);
+        let rebalances = client.list::<Rebalance>().wait()?.items;
+        let mut moves = rebalances.into_iter().flat_map(|found| found.moves);
         let found = moves
             .find(|one| one.state == MoveState::Migrated && VMS.contains(&one.guest.name.as_str()));
         if let Some(one) = &found
@@ -115,23 +96,11 @@ fn run_busy_vms(
                 one.guest.name, one.detail
             ));
         }
-        if began.elapsed() >= PATIENCE
-            || found
-                .as_ref()
-                .is_some_and(|one| one.actual_gain_permille.is_some())
-        {
+        let gain = found.as_ref().and_then(|one| one.actual_gain_permille);
+        if began.elapsed() >= PATIENCE || gain.is_some() {
             return Ok(found);
         }
     }
-}
-
-fn delete_busy_vms(cluster: &Cluster) -> Result<(), CodedError> {
-    let client = cluster.client(0);
-    for name in VMS {
-        cluster.force_off(&client, name, "a busy VM has stopped")?;
-        client.delete::<Guest>(name).wait()?;
-    }
-    Ok(())
 }
 
 fn describe(one: &RebalanceMove) -> String {

@@ -360,14 +360,9 @@ fn require_completed(migration: &Migration) -> Result<(), CodedError> {
     if migration.phase == MigrationPhase::Completed {
         return Ok(());
     }
-    let reason = migration
-        .failure
-        .as_ref()
-        .map_or("", |failure| &failure.message);
-    Err(CodedError::new(
-        ErrorCode::Other,
-        format!("the migration failed: {reason}"),
-    ))
+    let reason = migration.failure.as_ref().map_or("", |it| &it.message);
+    let text = format!("the migration failed: {reason}");
+    Err(CodedError::new(ErrorCode::Other, text))
 }
 
 /// A number of VMs, such as `1 VM` or `2 VMs`.

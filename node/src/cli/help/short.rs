@@ -1,5 +1,6 @@
 //! Renders `-h` for a terminal of the default size.
 
+use clap::builder::StyledStr;
 use clap::{Arg, Command};
 
 use super::{common_options, groups};
@@ -93,18 +94,16 @@ fn subcommands(command: &Command, path: &str) -> Vec<String> {
 }
 
 fn about(command: &Command) -> String {
-    command
-        .get_about()
-        .map(ToString::to_string)
-        .unwrap_or_default()
+    plain(command.get_about())
+}
+
+fn plain(text: Option<&StyledStr>) -> String {
+    text.map(ToString::to_string).unwrap_or_default()
 }
 
 /// The first example of the long help that has arguments and fits in a line.
 fn example(command: &Command, name: &str) -> Vec<String> {
-    let text = command
-        .get_after_help()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let text = plain(command.get_after_help());
     let start = format!("  {name} ");
     let found = text
         .lines()
@@ -128,10 +127,7 @@ fn label(argument: &Arg) -> String {
 
 /// The first sentence of an argument's help, its choices and its default.
 fn summary(argument: &Arg) -> String {
-    let help = argument
-        .get_help()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let help = plain(argument.get_help());
     let (text, default) = help.split_at(help.find(" [default: ").unwrap_or(help.len()));
     let mut text = first_sentence(text).replace(" (name or ID)", "");
     if argument.get_action().takes_values() {

@@ -65,20 +65,15 @@ impl<'a> Used<'a> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let mut rows: Vec<_> = UNUSED
-            .into_iter()
-            .filter(|row| row[0] == self.name)
-            .collect();
+        let mut rows = Vec::from_iter(UNUSED.into_iter().filter(|row| row[0] == self.name));
         // A migration's timeout limits the migration, and not the wait for it.
         if self.name != "vm migrate" {
             rows.push(["", "timeout", "with", "detach"]);
         }
         let mut warnings = Vec::new();
         for [_, options, relation, others] in rows {
-            let cause = match (
-                relation,
-                others.split(' ').find(|other| self.is_given(other)),
-            ) {
+            let other = others.split(' ').find(|other| self.is_given(other));
+            let cause = match (relation, other) {
                 ("with", Some(other)) => other.to_owned(),
                 ("without", None) => others.replace(' ', " or --"),
                 _ => continue,
@@ -119,18 +114,12 @@ impl<'a> Used<'a> {
 
     /// A bare number that is too small to be meant as bytes.
     fn size_without_unit(&self, option: &Arg) -> Option<&'a str> {
-        option
-            .get_value_names()?
-            .first()
-            .filter(|form| form.starts_with("SIZE"))?;
-        let text = self
-            .matches
-            .get_raw(option.get_id().as_str())?
-            .next()?
-            .to_str()?;
-        (1..1 << 20)
-            .contains(&text.parse::<u64>().ok()?)
-            .then_some(text)
+        let forms = option.get_value_names()?;
+        forms.first().filter(|form| form.starts_with("SIZE"))?;
+        let mut values = self.matches.get_raw(option.get_id().as_str())?;
+        let text = values.next()?.to_str()?;
+        let size: u64 = text.parse().ok()?;
+        (1..1 << 20).contains(&size).then_some(text)
     }
 
     fn repeated_key(&self, option: &Arg) -> Option<String> {
@@ -161,10 +150,8 @@ impl<'a> Used<'a> {
 
     /// The ID of an option, if it is on the command line.
     fn given(&self, long: &str) -> Option<&'a str> {
-        let option = self
-            .command
-            .get_arguments()
-            .find(|option| option.get_long() == Some(long))?;
+        let mut options = self.command.get_arguments();
+        let option = options.find(|option| option.get_long() == Some(long))?;
         Some(option.get_id().as_str())
             .filter(|id| self.matches.value_source(id) == Some(ValueSource::CommandLine))
     }
@@ -175,11 +162,8 @@ impl<'a> Used<'a> {
 
     fn values(&self, long: &str) -> Vec<&'a str> {
         let values = self.given(long).and_then(|id| self.matches.get_raw(id));
-        values
-            .into_iter()
-            .flatten()
-            .filter_map(std::ffi::OsStr::to_str)
-            .collect()
+        let values = values.into_iter().flatten();
+        values.filter_map(std::ffi::OsStr::to_str).collect()
     }
 }
 
@@ -207,12 +191,8 @@ mod tests {
                 .try_fold(&program, |command, word| command.find_subcommand(word))
                 .unwrap();
             for long in options.split(' ').chain(others.split(' ')) {
-                assert!(
-                    command
-                        .get_arguments()
-                        .any(|option| option.get_long() == Some(long)),
-                    "{name} --{long}"
-                );
+                let mut known = command.get_arguments().map(Arg::get_long);
+                assert!(known.any(|one| one == Some(long)), "{name} --{long}");
             }
         }
         for (line, expected) in [

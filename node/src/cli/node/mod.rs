@@ -207,17 +207,11 @@ fn set(
             labels: merged(now.labels, labels, no_labels),
             revision: Some(now.revision),
         };
-        match session
-            .client
-            .replace_node_labels(node, &request)
-            .raw()
-            .wait()
-        {
+        let call = session.client.replace_node_labels(node, &request);
+        match call.raw().wait() {
             // Another property of the node has changed meanwhile.
             Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => tries += 1,
-            changed => {
-                return session.done(&changed?, &format!("updated node {node}"));
-            }
+            changed => return session.done(&changed?, &format!("updated node {node}")),
         }
     }
 }
@@ -271,9 +265,7 @@ impl Listed for Node {
 
     fn rows(nodes: &[Self], session: &Session) -> Vec<Vec<String>> {
         // Versions are not in the cluster state, and a stale read must not wait for other nodes.
-        let usage = (!session.stale)
-            .then(|| session.client.usage().wait().ok())
-            .flatten();
+        let usage = session.live_usage();
         let row = |node: &Self| {
             let reported = usage.as_ref().and_then(|usage| usage.nodes.get(&node.id));
             let mut row = node.row();
@@ -349,13 +341,11 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         )
     });
     let usage = node.usage.as_ref();
+    let state = confirmed(node.state.name(), node.unconfirmed_since);
     let facts = Facts::default()
         .add("name", &node.name)
         .add("id", &node.id)
-        .add(
-            "state",
-            confirmed(node.state.name(), node.unconfirmed_since),
-        )
+        .add("state", state)
         .add("faults", faults(node))
         .add_some("lease", lease)
         .add("placement", placement(node))
@@ -371,32 +361,23 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             .add("joined", node.created.to_string())
             .to_string();
     }
+    let (guests, cpus) = (node.guests, node.cpus);
+    let vms = match node.serves {
+        0 => guests.to_string(),
+        serves => format!("{guests}, plus {serves} migrated away with memory still on this node"),
+    };
+    let cpu = match &node.cpu_level {
+        Some(level) => format!("{}, {level}", node.cpu_vendor),
+        None => node.cpu_vendor.clone(),
+    };
     let facts = facts
-        .add(
-            "vms",
-            match node.serves {
-                0 => node.guests.to_string(),
-                serves => format!(
-                    "{}, plus {serves} migrated away with memory still on this node",
-                    node.guests
-                ),
-            },
-        )
-        .add(
-            "vcpus",
-            format!("{} on {} CPUs", node.used_vcpus, node.cpus),
-        )
+        .add("vms", vms)
+        .add("vcpus", format!("{} on {cpus} CPUs", node.used_vcpus))
         .add("memory", memory(node))
         .add_some("failover", node.failover.as_ref().map(assessment))
         .add_some("usage", usage.map(uses))
         .add_some("jail", usage.map(jail))
-        .add(
-            "cpu",
-            match &node.cpu_level {
-                Some(level) => format!("{}, {level}", node.cpu_vendor),
-                None => node.cpu_vendor.clone(),
-            },
-        )
+        .add("cpu", cpu)
         .add("accel", node.processor.name())
         .add("domain", &node.failure_domain)
         .add("pools", names(&node.pools, ", "))

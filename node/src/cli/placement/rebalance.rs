@@ -95,14 +95,9 @@ impl RebalanceArgs {
                 return session.done(&rebalance, &format!("{} is running", rebalance.name));
             }
             let rebalance = follow(session, &started.id)?;
-            session.done(
-                &rebalance,
-                &format!(
-                    "{} is complete; VMs migrated: {}",
-                    rebalance.name,
-                    rebalance.moves.len()
-                ),
-            )
+            let (name, count) = (&rebalance.name, rebalance.moves.len());
+            let line = format!("{name} is complete; VMs migrated: {count}");
+            session.done(&rebalance, &line)
         })
     }
 
@@ -112,12 +107,8 @@ impl RebalanceArgs {
             StrategyArg::Spread => Strategy::Spread,
             StrategyArg::Pack => Strategy::Pack,
         });
-        let plan = session
-            .client
-            .plan_rebalance(strategy)
-            .force(self.force)
-            .document()
-            .wait()?;
+        let call = session.client.plan_rebalance(strategy);
+        let plan = call.force(self.force).document().wait()?;
         if self.plan || plan.moves.is_empty() {
             return session.done(&plan, &describe(&plan)).map(|()| None);
         }
@@ -139,14 +130,8 @@ pub(crate) fn make_room(
 ) -> Result<(), CodedError> {
     let plan = session.client.plan_room(guest, node).wait()?;
     if !plan.moves.is_empty() {
-        follow(
-            session,
-            &session
-                .client
-                .create(&StartRebalance::from(&plan))
-                .wait()?
-                .id,
-        )?;
+        let started = session.client.create(&StartRebalance::from(&plan)).wait()?;
+        follow(session, &started.id)?;
     }
     Ok(())
 }
@@ -217,12 +202,8 @@ fn describe(plan: &RebalancePlan) -> String {
             one.target.name.clone(),
             cpus(one.expected_gain_permille),
             bytes(one.bytes),
-            forecast.map_or_else(String::new, |forecast| {
-                format!("{:.1} s", forecast.total_ms / 1e3)
-            }),
-            forecast.map_or_else(String::new, |forecast| {
-                format!("{:.0} ms", forecast.blackout_ms.ceil())
-            }),
+            forecast.map_or_else(String::new, |it| format!("{:.1} s", it.total_ms / 1e3)),
+            forecast.map_or_else(String::new, |it| format!("{:.0} ms", it.blackout_ms.ceil())),
             one.detail.clone(),
         ]);
     }
@@ -251,13 +232,10 @@ fn history(rebalances: &[Rebalance]) -> String {
         "REASON",
     ]);
     for rebalance in rebalances {
+        let mark = if rebalance.automatic { " (auto)" } else { "" };
         for one in &rebalance.moves {
             table.row(vec![
-                format!(
-                    "{}{}",
-                    rebalance.name,
-                    if rebalance.automatic { " (auto)" } else { "" }
-                ),
+                format!("{}{mark}", rebalance.name),
                 age(rebalance.created),
                 one.guest.name.clone(),
                 one.source.name.clone(),

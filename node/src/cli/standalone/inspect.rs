@@ -93,20 +93,14 @@ fn spec_text(spec: &GuestSpec) -> String {
         ),
         format!("serial   {}", end(&spec.serial)),
     ];
-    lines.extend(
-        spec.console
-            .as_ref()
-            .map(|console| format!("console  {}", end(console))),
-    );
-    let disks = spec
-        .disks
-        .iter()
-        .map(|disk| format!("disk     {} {}", disk.id, disk.path));
-    lines.extend(disks);
-    lines.extend(
-        spec.nets
-            .iter()
-            .map(|net| format!("net      {} {}", net.id, net.tap)),
-    );
+    if let Some(console) = &spec.console {
+        lines.push(format!("console  {}", end(console)));
+    }
+    for disk in &spec.disks {
+        lines.push(format!("disk     {} {}", disk.id, disk.path));
+    }
+    for net in &spec.nets {
+        lines.push(format!("net      {} {}", net.id, net.tap));
+    }
     lines.join("\n")
 }

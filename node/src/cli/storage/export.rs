@@ -46,21 +46,16 @@ impl Export {
         let volume = session.lookup::<Volume>(&self.volume, Purpose::Use)?;
         let path = self.file.display();
         if self.file.symlink_metadata().is_ok() || self.file == Path::new("-") {
-            return Err(CodedError::new(
-                ErrorCode::AlreadyExists,
-                format!("{path} is not a new file"),
-            )
-            .with_fix("choose another name, or remove the file"));
+            let text = format!("{path} is not a new file");
+            return Err(CodedError::new(ErrorCode::AlreadyExists, text)
+                .with_fix("choose another name, or remove the file"));
         }
         let failed = |error: io::Error| {
             CodedError::new(ErrorCode::Disk, format!("cannot write {path}: {error}"))
                 .with_fix("check the directory, its permissions and its free space")
         };
-        let dir = self
-            .file
-            .parent()
-            .filter(|dir| !dir.as_os_str().is_empty())
-            .unwrap_or(Path::new("."));
+        let dir = self.file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new("."));
         // Only a complete image gets the name.
         let partial = tempfile::Builder::new()
             .prefix(".export-")
@@ -69,19 +64,14 @@ impl Export {
         let hidden = partial.path().to_owned();
         let _cleanup = LastWords::new(move || drop(std::fs::remove_file(hidden)));
         let file = partial.as_file().try_clone().map_err(failed)?;
-        let has_qcow2_name = self
-            .file
-            .extension()
-            .is_some_and(|end| end.eq_ignore_ascii_case("qcow2"));
-        let (format, writer) = match self
-            .format
-            .map_or(has_qcow2_name, |format| format == Format::Qcow2)
-        {
-            true => (
+        let extension = self.file.extension().unwrap_or_default();
+        let has_qcow2_name = extension.eq_ignore_ascii_case("qcow2");
+        let (format, writer) = match (self.format, has_qcow2_name) {
+            (Some(Format::Qcow2), _) | (None, true) => (
                 "qcow2",
                 DiskWriter::qcow2(file, volume.size_bytes).map_err(failed)?,
             ),
-            false => ("raw", DiskWriter::raw(file)),
+            (Some(Format::Raw), _) | (None, false) => ("raw", DiskWriter::raw(file)),
         };
         let size = read_volume(session, &volume, writer, failed)?;
         partial
@@ -91,14 +81,9 @@ impl Export {
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
         let document = json!({"volume": volume.id, "file": path.to_string(), "format": format, "size_bytes": size});
-        session.done(
-            &document,
-            &format!(
-                "exported volume {} to {path} ({format}, {})",
-                volume.name,
-                bytes(size)
-            ),
-        )
+        let (name, size) = (&volume.name, bytes(size));
+        let line = format!("exported volume {name} to {path} ({format}, {size})");
+        session.done(&document, &line)
     }
 }
 

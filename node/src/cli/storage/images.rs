@@ -301,8 +301,7 @@ impl Opened {
                 return Err(usage(text, fix));
             }
             // The formats of images have to be read from several places.
-            let mut file =
-                tempfile::tempfile_in(scratch_dir()).map_err(|error| unwritable(&error))?;
+            let mut file = scratch_file()?;
             std::io::copy(&mut std::io::stdin().lock(), &mut file)
                 .map_err(|error| unwritable(&error))?;
             let copy = file.try_clone().map_err(|error| unwritable(&error))?;
@@ -337,7 +336,7 @@ impl Opened {
             self.file.rewind().map_err(|error| unwritable(&error))?;
             return Ok((self.file, size));
         }
-        let mut disk = tempfile::tempfile_in(scratch_dir()).map_err(|error| unwritable(&error))?;
+        let mut disk = scratch_file()?;
         let limits = Limits {
             disk_bytes: LARGEST,
             scratch: scratch_dir(),
@@ -352,6 +351,10 @@ impl Opened {
         disk.rewind().map_err(|error| unwritable(&error))?;
         Ok((disk, size))
     }
+}
+
+fn scratch_file() -> Result<File, CodedError> {
+    tempfile::tempfile_in(scratch_dir()).map_err(|error| unwritable(&error))
 }
 
 fn unwritable(error: &std::io::Error) -> CodedError {

@@ -80,7 +80,7 @@ impl Managed for Pool {
     type Commands = Command;
 
     fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
-        let (name, path, size, direct_io, kind, rbd_pool, ceph) = match command {
+        match command {
             Command::Create {
                 name,
                 path,
@@ -89,7 +89,34 @@ impl Managed for Pool {
                 kind,
                 rbd_pool,
                 ceph,
-            } => (name, path, size, direct_io, kind, rbd_pool, ceph),
+            } => {
+                let request = CreatePoolWithOptions {
+                    name: name.clone(),
+                    kind: match kind {
+                        Some(KindArg::Shared) => PoolKind::Shared,
+                        Some(KindArg::Rbd) => PoolKind::Rbd,
+                        Some(KindArg::Local) | None => PoolKind::Local,
+                    },
+                    path: match path {
+                        Some(path) => absolute(path)?,
+                        None if rbd_pool.is_some() || size.is_some() => String::new(),
+                        None => cluster::Pool::IN_DATA_DIR.into(),
+                    },
+                    rbd_pool: rbd_pool.clone(),
+                    ceph: ceph.read()?,
+                    size_bytes: size.map(|size| size.0),
+                    direct_io: *direct_io,
+                };
+                let created = session.change(session.client.create(&request))?;
+                if size.is_some() {
+                    await_files(&session.client, name)?;
+                }
+                await_nodes::<Pool>(&session.client, name, |pool| pool.nodes.len());
+                if rbd_pool.is_some() {
+                    warn_of_missing_nodes(session, name);
+                }
+                session.done(&created, &format!("created pool {name}"))
+            }
             Command::Set {
                 pool,
                 size,
@@ -100,35 +127,9 @@ impl Managed for Pool {
                     size_bytes: size.map(|size| size.0),
                     direct_io: *direct_io,
                 };
-                return set(session, pool, &options, ceph);
+                set(session, pool, &options, ceph)
             }
-        };
-        let request = CreatePoolWithOptions {
-            name: name.clone(),
-            kind: match kind {
-                Some(KindArg::Shared) => PoolKind::Shared,
-                Some(KindArg::Rbd) => PoolKind::Rbd,
-                Some(KindArg::Local) | None => PoolKind::Local,
-            },
-            path: match path {
-                Some(path) => absolute(path)?,
-                None if rbd_pool.is_some() || size.is_some() => String::new(),
-                None => cluster::Pool::IN_DATA_DIR.into(),
-            },
-            rbd_pool: rbd_pool.clone(),
-            ceph: ceph.read()?,
-            size_bytes: size.map(|size| size.0),
-            direct_io: *direct_io,
-        };
-        let created = session.change(session.client.create(&request))?;
-        if size.is_some() {
-            await_files(&session.client, name)?;
         }
-        await_nodes::<Pool>(&session.client, name, |pool| pool.nodes.len());
-        if rbd_pool.is_some() {
-            warn_of_missing_nodes(session, name);
-        }
-        session.done(&created, &format!("created pool {name}"))
     }
 }
 
@@ -168,12 +169,8 @@ impl Listed for Pool {
             }
             let is_direct = pool.direct_io || pool.kind != PoolKind::Local;
             let io = if is_direct { "direct" } else { "buffered" };
-            [
-                pool.row(),
-                space.columns(pool).into(),
-                vec![block_sharing(pool), io.into()],
-            ]
-            .concat()
+            let last = vec![block_sharing(pool), io.into()];
+            [pool.row(), space.columns(pool).into(), last].concat()
         };
         pools.iter().map(row).collect()
     }

@@ -7,7 +7,7 @@ use godwit_system::size::bytes;
 
 use crate::cli::common::session::Session;
 use crate::cli::common::table::Facts;
-use crate::cli::common::text::{age, assessment, confirmed, sign};
+use crate::cli::common::text::{age, assessment, confirmed, names, sign};
 
 /// The state of a volume in one line, such as `1/2 resyncing (40%)`.
 pub(crate) fn summary(found: &Replication) -> String {
@@ -92,10 +92,7 @@ pub(crate) fn facts(volume: &Volume) -> String {
         .add("node", volume.node.as_ref().map_or("", |node| &node.name))
         .add("vm", volume.attached.as_ref().map_or("", |vm| &vm.name))
         .add("state", if volume.deleting { "being deleted" } else { "" })
-        .add(
-            "warning",
-            volume.in_doubt.as_ref().map_or("", |doubt| &doubt.message),
-        );
+        .add_some("warning", volume.in_doubt.as_ref().map(|it| &it.message));
     if let Some(found) = &volume.replication {
         let replicas: Vec<_> = found.replicas.iter().map(describe).collect();
         let scrub = found.scrubbed.map(|at| {
@@ -114,20 +111,15 @@ pub(crate) fn facts(volume: &Volume) -> String {
             .add_some("damage", damage);
     }
     facts
-        .add(
-            "retained copies",
-            crate::cli::common::text::names(&volume.retained, "\n"),
-        )
+        .add("retained copies", names(&volume.retained, "\n"))
         .add("created", volume.created.to_string())
         .to_string()
 }
 
 /// Which files have the current data after `volume delete --keep-image`. Empty unless there are several.
 pub(crate) fn kept_copies(volume: &Volume) -> String {
-    let several = volume
-        .replication
-        .iter()
-        .filter(|found| found.replicas.len() > 1);
+    let replication = volume.replication.iter();
+    let several = replication.filter(|found| found.replicas.len() > 1);
     let copies = several.flat_map(|found| &found.replicas).map(|replica| {
         let state = match replica.state {
             ReplicaState::InSync => "current",
@@ -139,7 +131,7 @@ pub(crate) fn kept_copies(volume: &Volume) -> String {
             replica.node.name, replica.pool.name
         )
     });
-    copies.collect::<Vec<_>>().concat()
+    copies.collect()
 }
 
 /// Whether a VM would survive the loss of its node.
@@ -157,10 +149,8 @@ pub(crate) fn protection(guest: &Guest) -> String {
 
 /// Reports that failover does not work until the first copy of a VM's disks is complete.
 pub(crate) fn report_pending_protection(session: &Session, guest: &Guest) {
-    let mut volumes = guest
-        .disks
-        .iter()
-        .filter_map(|disk| disk.replication.as_ref());
+    let disks = guest.disks.iter();
+    let mut volumes = disks.filter_map(|disk| disk.replication.as_ref());
     if guest.failover != Failover::Never && volumes.any(|found| found.in_sync_nodes() < 2) {
         let name = &guest.name;
         session.say(&format!(

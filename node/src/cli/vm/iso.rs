@@ -71,14 +71,8 @@ impl Insert {
             bus: self.bus,
             ..NewDisk::new(&volume.id)
         };
-        disk::attach(
-            session,
-            &guest.id,
-            &request,
-            Some(&volume),
-            false,
-            self.wait,
-        )
+        let made = Some(&volume);
+        disk::attach(session, &guest.id, &request, made, false, self.wait)
     }
 
     /// The ID of the image that is meant, or `None` for a file.
@@ -90,7 +84,7 @@ impl Insert {
         }
         let is_file = Path::new(&self.iso).is_file();
         let purpose = if is_file { Purpose::End } else { Purpose::Use };
-        match session.get::<Image>(&session.find::<Image>(&self.iso, purpose)?) {
+        match session.lookup::<Image>(&self.iso, purpose) {
             Ok(image) => Ok(Some(image.id)),
             Err(error) if error.code() != ErrorCode::NotFound => Err(error),
             Err(_) if is_file => Ok(None),
@@ -106,12 +100,7 @@ impl Insert {
         guest: &Guest,
         image: String,
     ) -> Result<Volume, CodedError> {
-        new_volumes::make_later(
-            session,
-            guest,
-            Disk::CDROM,
-            self.pool.as_deref(),
-            (Some(image), 0),
-        )
+        let pool = self.pool.as_deref();
+        new_volumes::make_later(session, guest, Disk::CDROM, pool, (Some(image), 0))
     }
 }

@@ -262,11 +262,8 @@ fn start(
     if make_room {
         crate::cli::placement::rebalance::make_room(session, guest, node.as_deref())?;
     }
-    let start = session
-        .client
-        .start_guest(guest, &StartGuest { node })
-        .force(force);
-    session.written(start)
+    let start = session.client.start_guest(guest, &StartGuest { node });
+    session.written(start.force(force))
 }
 
 fn list(
@@ -294,10 +291,7 @@ impl Listed for Guest {
 
     fn row(&self) -> Vec<String> {
         let nics = self.networks.iter();
-        let addresses: Vec<_> = nics
-            .clone()
-            .filter_map(|nic| nic.address.as_deref())
-            .collect();
+        let addresses = Vec::from_iter(nics.clone().filter_map(|nic| nic.address.as_deref()));
         let macs: Vec<_> = nics.map(|nic| nic.mac.as_str()).collect();
         vec![
             self.name.clone(),
@@ -314,16 +308,11 @@ impl Listed for Guest {
 
     fn rows(guests: &[Self], session: &Session) -> Vec<Vec<String>> {
         // Only the nodes know, and a read of old data must not wait for them.
-        let usage = (!session.stale)
-            .then(|| session.client.usage().wait().ok())
-            .flatten();
+        let usage = session.live_usage();
         let row = |guest: &Self| {
             let mut row = guest.row();
-            if usage
-                .as_ref()
-                .and_then(|usage| usage.guests.get(&guest.id))
-                .is_some_and(|usage| usage.outdated)
-            {
+            let reported = usage.as_ref().and_then(|usage| usage.guests.get(&guest.id));
+            if reported.is_some_and(|usage| usage.outdated) {
                 row[1].push_str(", old version");
             }
             row
@@ -352,15 +341,10 @@ fn state(guest: &Guest) -> String {
         None => guest.state.name(),
     };
     let state = confirmed(state, guest.unconfirmed_since);
+    let target = guest.moving.as_ref().map(|moving| &moving.target);
     match guest.intent {
         Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
-        _ if guest
-            .moving
-            .as_ref()
-            .is_some_and(|moving| Some(&moving.target) == guest.node.as_ref()) =>
-        {
-            format!("{state}, upgrading")
-        }
+        _ if target.is_some() && target == guest.node.as_ref() => format!("{state}, upgrading"),
         _ if guest.moving.is_some() => format!("{state}, migrating"),
         _ => format!("{state}{}", hardware::status(guest)),
     }
@@ -412,10 +396,8 @@ fn facts(guest: &Guest, agent: &str) -> String {
         let filters = filters
             .map(|(is_on, name)| if is_on { name } else { "" })
             .concat();
-        let name = card
-            .interface_name
-            .as_ref()
-            .map_or_else(String::new, |name| format!(", {name}"));
+        let name = card.interface_name.as_ref();
+        let name = name.map_or_else(String::new, |name| format!(", {name}"));
         format!(
             "{}: network {}, {address}{name}{}{filters}",
             card.id,
@@ -435,6 +417,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
     };
     let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());
     let cpu = sign(&guest.cpu);
+    let processor = guest.processor.filter(|kind| *kind != Processor::Kvm);
     let queues = guest.queues.filter(|count| *count > 1);
     let is_outdated = usage.is_some_and(|usage| usage.outdated);
     let facts = settings::add_others(Facts::default().add("name", &guest.name), guest)
@@ -446,18 +429,11 @@ fn facts(guest: &Guest, agent: &str) -> String {
         .add("node", place(guest))
         .add("vcpus", guest.vcpus.to_string())
         .add_if(cpu != "cluster", "cpu", cpu)
-        .add_if(
-            guest.processor != Some(Processor::Kvm),
-            "accel",
-            guest.processor.map_or("", Processor::name),
-        )
+        .add_some("accel", processor.map(Processor::name))
         .add("memory", bytes(guest.memory_bytes))
         .add_some("usage", guest.usage.as_ref().map(uses))
         .add("in guest", hardware::guest_memory(guest))
-        .add(
-            "pending",
-            pending.map_or_else(String::new, |change| hardware::pending(change, "\n")),
-        )
+        .add_some("pending", pending.map(|it| hardware::pending(it, "\n")))
         .add("hardware", hardware::describe(&guest.hardware))
         .add("machine", crate::cli::common::pc_args::describe(guest.pc))
         .add("uuid", guest.hardware.uuid.as_deref().unwrap_or(""))
@@ -615,12 +591,8 @@ fn wait_for(
             }
         }
         if began.elapsed() >= patience {
-            let message = format!(
-                "after {} s VM {} is still {}",
-                patience.as_secs(),
-                guest.name,
-                state(&guest)
-            );
+            let (seconds, name) = (patience.as_secs(), &guest.name);
+            let message = format!("after {seconds} s VM {name} is still {}", state(&guest));
             let error = CodedError::new(ErrorCode::Busy, message);
             return Err(error.with_fix("the operation continues; see `godwit vm show`"));
         }

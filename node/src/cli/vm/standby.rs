@@ -25,12 +25,8 @@ pub(super) fn failover(guest: &Guest) -> String {
 
 /// The state of a standby is as old as the VM's protection.
 fn unconfirmed_since(guest: &Guest) -> Option<godwit_proto::api::Time> {
-    guest
-        .protection
-        .as_ref()?
-        .summary
-        .as_ref()?
-        .unconfirmed_since
+    let protection = guest.protection.as_ref()?;
+    protection.summary.as_ref()?.unconfirmed_since
 }
 
 /// The lines of `vm show`.
@@ -46,13 +42,8 @@ pub(super) fn describe(guest: &Guest) -> String {
         }
         _ => format!("none: {}", standby.reason.as_deref().unwrap_or("unknown")),
     }];
-    lines.extend(
-        guest
-            .usage
-            .as_ref()
-            .and_then(|usage| usage.standby)
-            .map(cost),
-    );
+    let usage = guest.usage.as_ref().and_then(|usage| usage.standby);
+    lines.extend(usage.map(cost));
     if standby.takeovers > 0 {
         lines.push(format!("takeovers: {}", standby.takeovers));
     }
@@ -67,23 +58,17 @@ pub(super) fn describe(guest: &Guest) -> String {
 
 fn cost(usage: StandbyUsage) -> String {
     let ms = |us: u64| us as f64 / 1e3;
-    let parts = [
-        usage
-            .added_latency_us
-            .map(|us| format!("added latency {:.1} ms", ms(us))),
-        Some(format!(
-            "bandwidth {}/s",
-            bytes(usage.sent_bytes_per_second)
-        )),
-        usage.pause_us.map(|us| {
-            format!(
-                "{} checkpoints/s, pause {:.2} ms",
-                usage.checkpoints_per_second,
-                ms(us)
-            )
-        }),
-    ];
-    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    let latency = usage.added_latency_us.map(ms);
+    let mut parts = Vec::from_iter(latency.map(|ms| format!("added latency {ms:.1} ms")));
+    parts.push(format!(
+        "bandwidth {}/s",
+        bytes(usage.sent_bytes_per_second)
+    ));
+    if let Some(pause) = usage.pause_us.map(ms) {
+        let rate = usage.checkpoints_per_second;
+        parts.push(format!("{rate} checkpoints/s, pause {pause:.2} ms"));
+    }
+    parts.join(", ")
 }
 
 /// What a standby would cost, from the encoded size of the pages that change in a second, and the link's bytes per second.

@@ -246,18 +246,13 @@ impl Extract {
         };
         let shown = path.display().to_string();
         if path.symlink_metadata().is_ok() || path == Path::new("-") {
-            return Err(CodedError::new(
-                ErrorCode::AlreadyExists,
-                format!("{shown} is not a new file or directory"),
-            )
-            .with_fix("give a new name as the destination, after the path"));
+            let text = format!("{shown} is not a new file or directory");
+            return Err(CodedError::new(ErrorCode::AlreadyExists, text)
+                .with_fix("give a new name as the destination, after the path"));
         }
         let failed = |error: io::Error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!("cannot extract to {shown}: {error}"),
-            )
-            .with_fix(match error.kind() {
+            let text = format!("cannot extract to {shown}: {error}");
+            CodedError::new(ErrorCode::Disk, text).with_fix(match error.kind() {
                 io::ErrorKind::InvalidData => RESTORE_INSTEAD,
                 _ => "check the directory, its permissions and its free space",
             })
@@ -275,29 +270,23 @@ impl Extract {
                 std::fs::rename(staging, &aborted).and_then(|()| std::fs::remove_dir_all(&aborted));
         });
         let (mut files, mut size) = (0_u64, 0_u64);
-        receive(
-            session,
-            &target,
-            backup,
-            &query,
-            self.ignore_journal,
-            |item| match item {
-                Item::Data(offset, data) => destination.write(offset, data).map_err(failed),
-                Item::Entry(entry) => {
-                    match entry.kind {
-                        FileKind::File => {
-                            (files, size) = (files + 1, size.saturating_add(entry.size_bytes));
-                        }
-                        FileKind::Special => session.warn(&[format!(
-                            "skipping {}: it is a device, socket or pipe",
-                            escape(entry.name.as_bytes())
-                        )]),
-                        FileKind::Directory | FileKind::Link => {}
+        let take = |item: Item<'_>| match item {
+            Item::Data(offset, data) => destination.write(offset, data).map_err(failed),
+            Item::Entry(entry) => {
+                match entry.kind {
+                    FileKind::File => {
+                        (files, size) = (files + 1, size.saturating_add(entry.size_bytes));
                     }
-                    destination.add(entry).map_err(failed)
+                    FileKind::Special => session.warn(&[format!(
+                        "skipping {}: it is a device, socket or pipe",
+                        escape(entry.name.as_bytes())
+                    )]),
+                    FileKind::Directory | FileKind::Link => {}
                 }
-            },
-        )?;
+                destination.add(entry).map_err(failed)
+            }
+        };
+        receive(session, &target, backup, &query, self.ignore_journal, take)?;
         destination.finish().map_err(failed)?;
         let noun = if files == 1 { "file" } else { "files" };
         session.done(

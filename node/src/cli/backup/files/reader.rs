@@ -41,9 +41,8 @@ pub(in crate::cli) fn read_files(mut socket: &File) -> ExitCode {
             ),
             Error::Unreadable(_) | Error::Output(_) => (ErrorCode::Disk, RESTORE_INSTEAD.into()),
         };
-        Failure::from(
-            &CodedError::new(code, super::escape(error.to_string().as_bytes())).with_fix(fix),
-        )
+        let text = super::escape(error.to_string().as_bytes());
+Failure::from(&CodedError::new(code, text).with_fix(fix))
     });
     let result = serde_json::json!(failure).to_string();
     socket
@@ -55,21 +54,16 @@ fn read(socket: &File) -> Result<(), Error> {
     let mut line = String::new();
     BufReader::new(socket).read_line(&mut line)?;
     let search: FileSearch = serde_json::from_str(&line).map_err(io::Error::from)?;
-    let disks = Vec::from_iter(search.disks.iter().zip(0..).map(|(disk, index)| {
-        (
-            disk.file.trim_end_matches(".raw"),
-            Disk {
-                socket,
-                index,
-                size: disk.size_bytes,
-            },
-        )
+    let disks = Vec::from_iter(search.disks.iter().zip(0..).map(|(disk, index)| Disk {
+        socket,
+        index,
+        size: disk.size_bytes,
     }));
-    let disks = Vec::from_iter(
-        disks
-            .iter()
-            .map(|(name, disk)| (*name, disk as &dyn ReadAt)),
-    );
+    let names = search
+        .disks
+        .iter()
+        .map(|it| it.file.trim_end_matches(".raw"));
+    let disks = Vec::from_iter(names.zip(disks.iter().map(|disk| disk as &dyn ReadAt)));
     let query = &search.query;
     let request = Request {
         path: &query.path,
@@ -134,12 +128,6 @@ fn send(search: &FileSearch, event: Event<'_>) -> io::Result<()> {
 }
 
 fn send_part(offset: u64, data: &[u8]) -> io::Result<()> {
-    io::stdout().write_all(
-        &[
-            &offset.to_le_bytes()[..],
-            &(data.len() as u32).to_le_bytes(),
-            data,
-        ]
-        .concat(),
-    )
+    let length = (data.len() as u32).to_le_bytes();
+    io::stdout().write_all(&[&offset.to_le_bytes()[..], &length, data].concat())
 }

@@ -145,13 +145,11 @@ impl Roll {
             // Old data could hide that a node has VMs.
             session.stale = false;
             let driver = u128::from_le_bytes(random::id()?) as u32;
-            match self.abort {
-                true => abort(
-                    session,
-                    &Progress::new(session.client.clone(), driver, self.timeout()),
-                ),
-                false => self.roll(session, driver),
+            if !self.abort {
+                return self.roll(session, driver);
             }
+            let progress = Progress::new(session.client.clone(), driver, self.timeout());
+            abort(session, &progress)
         })
     }
 
@@ -239,10 +237,8 @@ impl Roll {
     }
 
     fn request(&self, plan: &Plan, commands: &Commands, driver: u32) -> StartRoll {
-        let batches = plan
-            .batches
-            .iter()
-            .map(|batch| batch.nodes.iter().map(|node| node.id.clone()).collect());
+        let batches = plan.batches.iter();
+        let batches = batches.map(|batch| batch.nodes.iter().map(|node| node.id.clone()).collect());
         StartRoll {
             upgrade: false,
             batches: batches.collect(),

@@ -83,12 +83,8 @@ pub(super) fn text(plan: &Plan<'_>) -> String {
         (Firmware::Uefi, true) => "UEFI, with the source's variables",
         (Firmware::Uefi, false) => "UEFI",
     };
-    let disks: Vec<_> = plan
-        .disks
-        .iter()
-        .zip(&plan.hardware.disks)
-        .map(|(planned, (bus, _))| disk_line(planned, *bus))
-        .collect();
+    let disks = plan.disks.iter().zip(&plan.hardware.disks);
+    let disks = Vec::from_iter(disks.map(|(planned, (bus, _))| disk_line(planned, *bus)));
     let nics = plan.vm.nics.iter().map(|nic| {
         let attached = attached(plan, &nic.id);
         let network = attached.map_or("no network", |attached| attached.network.as_str());

@@ -135,23 +135,15 @@ impl Hardware {
                 .has_keys
                 .unwrap_or(vm.secure_boot == SecureBoot::Enrolled);
         let wants_local = given.rtc.map(|base| base == RtcBase::Local);
-        let local = keep(
-            "RTC in local time",
-            wants_local,
-            vm.local_rtc.unwrap_or(is_windows),
-            false,
-        );
+        let was_local = vm.local_rtc.unwrap_or(is_windows);
+        let local = keep("RTC in local time", wants_local, was_local, false);
+        let had_hyperv = vm.hyperv || is_windows;
         self.pc = Pc {
             machine,
             rtc: local.and(Some(RtcBase::Local)),
             tpm: keep("TPM", given.tpm, vm.tpm, true),
             secure_boot: keep("Secure Boot", given.secure_boot, secure_boot, true),
-            hyperv: keep(
-                "Hyper-V enlightenments",
-                given.hyperv,
-                vm.hyperv || is_windows,
-                false,
-            ),
+            hyperv: keep("Hyper-V enlightenments", given.hyperv, had_hyperv, false),
         };
         if secure_boot && self.options().secure_boot {
             let detail = "Secure Boot stays on, but the guest's kernel can change the keys";
@@ -257,15 +249,13 @@ impl Hardware {
     }
 
     fn report_bus(&mut self, disk: &Disk, bus: DiskBus) {
-        let (old, new) = (
-            disk.bus,
-            match bus {
-                DiskBus::Virtio => Bus::Virtio,
-                DiskBus::Scsi => Bus::VirtioScsi,
-                DiskBus::Nvme => Bus::Nvme,
-                DiskBus::Sata => Bus::Sata,
-            },
-        );
+        let old = disk.bus;
+        let new = match bus {
+            DiskBus::Virtio => Bus::Virtio,
+            DiskBus::Scsi => Bus::VirtioScsi,
+            DiskBus::Nvme => Bus::Nvme,
+            DiskBus::Sata => Bus::Sata,
+        };
         let consequence = match (self.is_windows, new) {
             _ if old == new => return,
             (true, Bus::Nvme) => {
