@@ -2,12 +2,12 @@
 
 use godwit_control_plane::agent::Action;
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, BootTest, Command, Guest, GuestTemplate, Job, JobResult,
-    ObservedState, Owner, Ownership, PlannedVolume, RunIntent, Task,
+    BackupCommand, BootTest, Command, Guest, GuestTemplate, Job, JobResult, ObservedState, Owner,
+    Ownership, RunIntent, Task,
 };
 use godwit_proto::id::GuestId;
 
-use super::commands::{self, create_test_vm, finish_job, new_guest, start};
+use super::commands::{self, TARGET, create_test_vm, finish_job, new_guest, planned_volume, start};
 use super::jobs::failure;
 use super::world::World;
 
@@ -17,21 +17,11 @@ fn stop(vm: &Guest) -> Option<Command> {
 
 impl World {
     pub(super) fn boot_test_wish(&mut self, original: GuestId, id: [u8; 16]) -> Option<Task> {
-        let node = self
-            .random
-            .one_of(&Vec::from_iter(self.hosts.iter().map(|host| host.id)));
+        let node = self.a_node();
         let original = self.truth.guest(original)?;
-        let volumes = original
-            .template
-            .volumes
-            .iter()
-            .filter_map(|disk| self.truth.volume(disk.volume));
-        let disks = volumes.map(|volume| PlannedVolume {
-            pool: volume.pool,
-            size_bytes: 1 << 30,
-            data_bytes: 0,
-            replicas: 1,
-        });
+        let disks = original.template.volumes.iter();
+        let volumes = disks.filter_map(|disk| self.truth.volume(disk.volume));
+        let disks = volumes.map(|volume| planned_volume(volume.pool)).collect();
         let template = GuestTemplate {
             networks: Vec::new(),
             slots: Default::default(),
@@ -39,11 +29,11 @@ impl World {
         };
         let new = new_guest(id, format!("verify-{}", self.requests), template);
         Some(Task::BootTest(Box::new(BootTest {
-            target: self.truth.objects::<BackupTarget>().next()?.id,
+            target: TARGET,
             backup: "1".into(),
             vm: original.meta.name.clone(),
             new,
-            disks: disks.collect(),
+            disks,
             node,
             expect: "login:".into(),
             timeout_seconds: 60,
@@ -56,12 +46,8 @@ impl World {
         job: &Job,
         test: &BootTest,
     ) -> Option<Command> {
-        let is_own = self.hosts[host]
-            .daemon
-            .as_ref()?
-            .attempts
-            .contains_key(&job.id);
-        if !is_own || self.random.one_in(30) {
+        let attempts = &self.hosts[host].daemon.as_ref()?.attempts;
+        if !attempts.contains_key(&job.id) || self.random.one_in(30) {
             return Some(failure(job));
         }
         Some(match self.hosts[host].view.0.guest(test.new.id) {

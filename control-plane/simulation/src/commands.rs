@@ -1,12 +1,14 @@
 //! The commands that both simulations propose, with the options that neither of them varies.
 
+use godwit_control_plane::state::State;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{
-    BackupCommand, Command, FailoverPolicy, GuestCommand, GuestControl, GuestTemplate,
-    ImageContent, Job, JobResult, Labels, NewGuest, NodeCommand, TargetAccess, Task,
+    AbortCause, BackupCommand, Command, FailoverPolicy, GuestCommand, GuestControl, GuestTemplate,
+    ImageContent, Job, JobResult, Labels, MigrationCommand, NewGuest, NodeCommand, PlannedVolume,
+    TargetAccess, Task,
 };
-use godwit_proto::codes::CodedError;
-use godwit_proto::id::{GuestId, JobId, NodeId, TargetId};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId, PoolId, TargetId};
 
 pub(super) const TARGET: TargetId = TargetId::from_bytes([1; 16]);
 
@@ -74,6 +76,19 @@ pub(super) fn control(guest: GuestId, control: GuestControl) -> Command {
     })
 }
 
+pub(super) fn abort(migration: MigrationId, cause: AbortCause) -> Command {
+    Command::Migration(MigrationCommand::Abort {
+        migration,
+        cause,
+        error: CodedError::new(ErrorCode::Cancelled, "cancelled"),
+    })
+}
+
+/// Every other drain shuts down the VMs that it cannot migrate.
+pub(super) fn stop_blocked_s(state: &State) -> Option<u32> {
+    (state.has_level_4() && state.revision().get().is_multiple_of(2)).then_some(5)
+}
+
 pub(super) const fn uncordon(node: NodeId) -> Command {
     Command::Node(NodeCommand::Uncordon { node, plan: None })
 }
@@ -83,6 +98,15 @@ pub(super) fn create_job(id: [u8; 16], task: Task) -> Command {
         JobId::from_bytes(id),
         Box::new(task),
     ))
+}
+
+pub(super) const fn planned_volume(pool: PoolId) -> PlannedVolume {
+    PlannedVolume {
+        pool,
+        size_bytes: 1 << 30,
+        data_bytes: 0,
+        replicas: 1,
+    }
 }
 
 pub(super) const fn create_test_vm(job: &Job, sizes: Vec<u64>) -> Command {

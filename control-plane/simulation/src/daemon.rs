@@ -83,11 +83,10 @@ impl World {
             attempts: BTreeMap::new(),
             changes: BTreeMap::new(),
         });
-        let keys: Vec<_> = found.processes.keys().copied().collect();
         for process in found.processes.values_mut() {
             process.unread = true;
         }
-        for key in keys {
+        for key in self.keys(host) {
             let delay = self.between(1, 600);
             self.timer(host, key, delay, Timer::Adopted);
         }
@@ -107,12 +106,10 @@ impl World {
         if let Some(ledger) = daemon.writing.filter(|_| written) {
             found.disk.ledger = ledger;
         }
-        let ended = found
-            .processes
-            .iter()
-            .filter(|(_, process)| process.ended.is_some());
-        for key in ended.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.end_unseen(host, key);
+        for key in self.keys(host) {
+            if self.process(host, key).is_none() {
+                self.end_unseen(host, key);
+            }
         }
     }
 
@@ -208,10 +205,7 @@ impl World {
     /// Advances the state that a host decides on to that of its desired state, and then by up to `more` entries.
     pub(super) fn advance_view(&mut self, host: usize, more: usize) {
         let host = &mut self.hosts[host];
-        let desired = host
-            .daemon
-            .as_ref()
-            .and_then(|daemon| daemon.agent.desired());
+        let desired = host.daemon.as_ref().and_then(|it| it.agent.desired());
         let wanted = desired.map(|desired| desired.revision).unwrap_or_default();
         let (view, applied) = &mut host.view;
         let at_least = *applied + more;
@@ -297,13 +291,11 @@ impl World {
     }
 
     fn send_to_leader(&mut self, host: usize, message: Message) {
-        let leader = self.hosts[host]
-            .daemon
-            .as_ref()
-            .and_then(|daemon| match daemon.role {
-                Role::Leader(_) => Some(host),
-                _ => daemon.leader,
-            });
+        let daemon = self.hosts[host].daemon.as_ref();
+        let leader = daemon.and_then(|daemon| match daemon.role {
+            Role::Leader(_) => Some(host),
+            _ => daemon.leader,
+        });
         if let Some(leader) = leader {
             self.send(host, leader, message);
         }
@@ -324,11 +316,7 @@ impl World {
         }
         let seen = daemon.agent.heartbeat(0).seen;
         let mut answer = answer.clone();
-        if let Some(desired) = answer
-            .desired
-            .as_mut()
-            .filter(|_| broken == Broken::StaleCopy)
-        {
+        if let (Some(desired), Broken::StaleCopy) = (&mut answer.desired, broken) {
             revive_any(desired, &found);
         }
         let learned = daemon.agent.answered(asked, &answer);

@@ -94,13 +94,9 @@ impl World {
             Some(DiskCommand::Write(record)) => {
                 let delay = self.between(0, 100);
                 let in_time = now + delay < read_at + IO_BOUND;
-                let write = Event::WriteSector {
-                    host,
-                    key,
-                    record,
-                    lands: in_time && !self.random.one_in(50),
-                    told: in_time && !self.random.one_in(50),
-                };
+                let lands = in_time && !self.random.one_in(50);
+                let told = in_time && !self.random.one_in(50);
+                let write = Event::WriteSector(host, key, lands.then_some(record), told);
                 self.after(delay, write);
             }
             None => {
@@ -136,15 +132,12 @@ impl World {
         &mut self,
         host: usize,
         key: Key,
-        record: DiskLease,
-        lands: bool,
+        record: Option<DiskLease>,
         told: bool,
     ) {
-        let is_out = self.is_out(host);
-        if lands && !is_out {
-            self.sectors.insert(key.0, record);
-        }
-        let event = match lands && told && !is_out {
+        let landed = record.filter(|_| !self.is_out(host));
+        self.sectors.extend(landed.map(|record| (key.0, record)));
+        let event = match landed.is_some() && told {
             true => DiskEvent::Written,
             false => DiskEvent::Failed,
         };

@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use godwit_control_plane::scheduler::{Demand, Purpose, Scheduler};
 use godwit_proto::cluster::{
-    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestOptions, Labels,
-    MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NodeCommand, Owner,
-    RebalanceCommand, RebalanceMove, RunIntent, Scheduling,
+    AbortCause, ClusterCommand, Command, FailoverPolicy, Guest, GuestCommand, GuestControl,
+    GuestOptions, Labels, MigrationCommand, MigrationReason, MoveOutcome, MoveReason, Node,
+    NodeCommand, Owner, RebalanceCommand, RebalanceMove, RunIntent, Scheduling,
 };
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, OperationId, RebalanceId, RequestId};
 use godwit_proto::migrate::Terms;
 
-use super::commands::{control, start, stop, uncordon};
+use super::commands::{abort, control, start, stop, stop_blocked_s, uncordon};
 use super::host::Key;
 use super::process::Timer;
 use super::world::{Event, Message, World};
@@ -124,11 +123,8 @@ impl World {
     }
 
     fn tidy(&mut self) {
-        let cordoned = |node: &godwit_proto::cluster::Node| {
-            matches!(node.scheduling, Scheduling::Cordoned { .. })
-        };
-        let nodes = self.truth.nodes().filter(|node| cordoned(node));
-        let nodes: Vec<NodeId> = nodes.map(|node| node.id).collect();
+        let is_cordoned = |node: &&Node| matches!(node.scheduling, Scheduling::Cordoned { .. });
+        let nodes = Vec::from_iter(self.truth.nodes().filter(is_cordoned).map(|node| node.id));
         let leader = (0..self.setup.voters).find(|voter| self.leader(*voter).is_some());
         for node in nodes {
             let leader = leader.unwrap_or(0);
@@ -153,9 +149,7 @@ impl World {
                 |guest| matches!(guest.ownership.owner, Owner::Node { node, .. } if node == id),
             )
         };
-        let mut targets = state
-            .nodes()
-            .filter(|node| !matches!(node.scheduling, Scheduling::Draining { .. }));
+        let mut targets = state.nodes().filter(|node| !is_draining(node));
         if !targets.all(|node| is_in_use(node.id)) {
             return None;
         }
@@ -189,14 +183,8 @@ impl World {
     }
 
     fn a_process(&mut self) -> Option<(usize, Key)> {
-        let all: Vec<(usize, Key)> = (0..self.hosts.len())
-            .flat_map(|host| {
-                self.hosts[host]
-                    .processes
-                    .keys()
-                    .map(move |key| (host, *key))
-            })
-            .collect();
+        let of_host = |host| self.keys(host).into_iter().map(move |key| (host, key));
+        let all = Vec::from_iter((0..self.hosts.len()).flat_map(of_host));
         (!all.is_empty()).then(|| self.random.one_of(&all))
     }
 
@@ -261,8 +249,7 @@ impl World {
             _ => {
                 // Stops the whole machine.
                 self.stop_daemon(victim, length);
-                let keys: Vec<Key> = self.hosts[victim].processes.keys().copied().collect();
-                for key in keys {
+                for key in self.keys(victim) {
                     self.stop(victim, key, length);
                 }
                 self.count("hosts stopped");
@@ -302,8 +289,7 @@ impl World {
     /// A host loses power: its daemon and its processes die.
     pub(super) fn cut_power(&mut self, host: usize) {
         self.kill_daemon(host);
-        let keys: Vec<Key> = self.hosts[host].processes.keys().copied().collect();
-        for key in keys {
+        for key in self.keys(host) {
             self.crash(host, key);
         }
         self.count("power cuts");
@@ -315,8 +301,7 @@ impl World {
         if let Some(daemon) = &mut self.hosts[host].daemon {
             daemon.agent.set_shutting_down(true);
         }
-        let keys: Vec<Key> = self.hosts[host].processes.keys().copied().collect();
-        for key in keys {
+        for key in self.keys(host) {
             let delay = self.between(10, 1_500);
             self.timer(host, key, delay, Timer::Interrupted);
         }
@@ -393,54 +378,37 @@ impl World {
             2 => {
                 let node = self.a_node();
                 let operation = OperationId::from_bytes(self.id());
-                let draining = self
-                    .truth
-                    .nodes()
-                    .filter(|node| matches!(node.scheduling, Scheduling::Draining { .. }));
                 // Only one drain at a time, because guests need other nodes to go to.
-                (draining.count() == 0).then_some(Command::Node(NodeCommand::Drain {
-                    node,
-                    operation,
-                    plan: None,
-                    use_reserve: false,
-                    stopped_vms: self.truth.supports_offline_migration(),
-                    move_replicas: false,
-                    stop_blocked_s: (self.truth.has_level_4()
-                        && self.truth.revision().get().is_multiple_of(2))
-                    .then_some(5),
-                }))
+                (!self.truth.nodes().any(is_draining)).then_some(Command::Node(
+                    NodeCommand::Drain {
+                        node,
+                        operation,
+                        plan: None,
+                        use_reserve: false,
+                        stopped_vms: self.truth.supports_offline_migration(),
+                        move_replicas: false,
+                        stop_blocked_s: stop_blocked_s(&self.truth),
+                    },
+                ))
             }
             3 => {
-                let busy = self
-                    .truth
-                    .nodes()
-                    .find(|node| node.scheduling != Scheduling::Enabled);
+                let mut nodes = self.truth.nodes();
+                let busy = nodes.find(|node| node.scheduling != Scheduling::Enabled);
                 busy.map(|node| uncordon(node.id))
             }
             // This command needs feature level 3.
             4 if self.setup.upgrades() => {
                 let node = NodeId::from_bytes(self.id());
-                Some(Command::Cluster(
-                    godwit_proto::cluster::ClusterCommand::Revoke { node },
-                ))
+                Some(Command::Cluster(ClusterCommand::Revoke { node }))
             }
-            4 => {
-                let settings = self.truth.settings();
-                Some(Command::Cluster(
-                    godwit_proto::cluster::ClusterCommand::Configure {
-                        settings: settings.unchanged(),
-                        expected,
-                    },
-                ))
-            }
+            4 => Some(Command::Cluster(ClusterCommand::Configure {
+                settings: self.truth.settings().unchanged(),
+                expected,
+            })),
             12 => {
                 let mut migrations = self.truth.migrations();
                 let migration = migrations.find(|found| !found.phase.is_finished())?.id;
-                Some(Command::Migration(MigrationCommand::Abort {
-                    migration,
-                    cause: AbortCause::NotOpened,
-                    error: CodedError::new(ErrorCode::Cancelled, "cancelled"),
-                }))
+                Some(abort(migration, AbortCause::NotOpened))
             }
             13 | 14 => Some(Command::Migration(MigrationCommand::PrepareInPlace {
                 migration: MigrationId::from_bytes(self.id()),
@@ -504,7 +472,7 @@ impl World {
         }))
     }
 
-    fn a_node(&mut self) -> NodeId {
+    pub(super) fn a_node(&mut self) -> NodeId {
         let host = self.a_host();
         self.hosts[host].id
     }
@@ -514,6 +482,10 @@ impl World {
         let demand = Demand::new(&self.truth, inventory, guest, purpose);
         Scheduler::new().choose(inventory, &demand)
     }
+}
+
+const fn is_draining(node: &Node) -> bool {
+    matches!(node.scheduling, Scheduling::Draining { .. })
 }
 
 impl Setup {

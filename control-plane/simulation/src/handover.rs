@@ -13,7 +13,7 @@ use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use super::Broken;
 use super::host::Key;
 use super::process::Timer;
-use super::world::{Message, Signal, World};
+use super::world::{Event, Message, Signal, World};
 
 /// How long the target may take to become ready.
 const SWITCH: Duration = Duration::from_secs(1);
@@ -57,11 +57,8 @@ impl World {
     ) {
         let target = token.split(' ').next().and_then(|host| host.parse().ok());
         let target = target.expect("tokens here begin with the host");
-        if self
-            .truth
-            .migration(migration)
-            .is_some_and(|found| found.reason == MigrationReason::Rebalance)
-        {
+        let found = self.truth.migration(migration);
+        if found.is_some_and(|found| found.reason == MigrationReason::Rebalance) {
             self.count("migrations of rebalances");
         }
         let Some(process) = self.process(host, key) else {
@@ -101,13 +98,12 @@ impl World {
         guest: GuestId,
         migration: MigrationId,
     ) -> Option<Key> {
-        let processes = self.hosts[host].processes.iter();
-        let sends = |(key, process): (&Key, &super::process::Process)| {
-            let sending = process.sending.as_ref();
-            (key.0 == guest && sending.is_some_and(|sending| sending.migration == migration))
-                .then_some(*key)
-        };
-        processes.filter_map(sends).next()
+        self.hosts[host]
+            .processes
+            .iter()
+            .find_map(|(key, process)| {
+                (key.0 == guest && process.sending.as_ref()?.migration == migration).then_some(*key)
+            })
     }
 
     pub(super) fn cancel(&mut self, host: usize, guest: GuestId, migration: MigrationId) {
@@ -156,10 +152,8 @@ impl World {
                     && let Stage::Relinquished { serving, lost } = &mut sending.stage
                 {
                     *serving = false;
-                    *lost = Some(CodedError::new(
-                        ErrorCode::Unconfirmed,
-                        "the target is silent",
-                    ));
+                    let error = CodedError::new(ErrorCode::Unconfirmed, "the target is silent");
+                    *lost = Some(error);
                     self.count("handovers of unknown fate");
                 }
             }
@@ -228,14 +222,8 @@ impl World {
             return;
         };
         if let Some(until) = process.stopped_until {
-            let message = Message::ToProcess(key, signal);
-            let event = super::world::Event::Deliver {
-                from: from_host,
-                to: host,
-                message,
-            };
-            self.at(until, event);
-            return;
+            let (from, to, message) = (from_host, host, Message::ToProcess(key, signal));
+            return self.at(until, Event::Deliver { from, to, message });
         }
         match signal {
             Signal::Switch { migration, from } => {
@@ -259,10 +247,8 @@ impl World {
                 if ready {
                     self.handed_over(host, key, Some(memory), (from_host, from));
                 }
-                let taken = self
-                    .process(host, key)
-                    .is_some_and(|p| p.receiving.is_none());
-                if taken {
+                let process = self.process(host, key);
+                if process.is_some_and(|it| it.receiving.is_none()) {
                     let taken = Message::ToProcess(from, Signal::Taken { migration });
                     self.send(host, from_host, taken);
                 }
@@ -276,7 +262,7 @@ impl World {
                     // Random faults hit this period too rarely.
                     if self.setup.broken == Broken::NoAdoptionWait {
                         self.kill_daemon(host);
-                        self.after(delay / 8, super::world::Event::StartDaemon { host });
+                        self.after(delay / 8, Event::StartDaemon { host });
                     }
                 }
             }
@@ -312,7 +298,7 @@ impl World {
                 self.count("handovers to workers");
             }
         }
-        self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
+        self.note_process(host, key, "is handed over");
         self.tell(host, key, RunEvent::HandedOver);
         if self.sectors.contains_key(&key.0) {
             self.open_disk(host, key, Some(self.disk_owner(from_host, from)));
@@ -336,7 +322,7 @@ impl World {
         if let Some(process) = self.process(target.0, target.1) {
             process.vm.memory = memory;
         }
-        self.note(|| format!("host {host}: {} at {} is given up", key.0, key.1));
+        self.note_process(host, key, "is given up");
         if let Some(process) = self.process(host, key) {
             process.runner.relinquish();
         }
@@ -357,7 +343,7 @@ impl World {
             sending.taken && matches!(sending.stage, Stage::Relinquished { serving: true, .. })
         });
         let needs = needs.map(|sending| (sending.target, sending.to));
-        self.note(|| format!("host {host}: {} at {} crashes", key.0, key.1));
+        self.note_process(host, key, "crashes");
         let error = CodedError::new(ErrorCode::GuestCrashed, "killed");
         self.end(host, key, Some(&End::Failed(error)));
         if let Some((target, to)) = needs {

@@ -145,15 +145,7 @@ impl World {
         }
         if self.random.one_in(2) {
             let delay = self.between(100, 8_000);
-            self.after(
-                delay,
-                Event::Request {
-                    host,
-                    key,
-                    birth,
-                    request,
-                },
-            );
+            self.after(delay, Event::Request(host, key, birth, request));
         }
         Err(RequestError::TimedOut)
     }
@@ -217,12 +209,7 @@ impl World {
         }
         let status = hardware.status();
         if !matches!(request, Request::Inspect) {
-            self.note(|| {
-                format!(
-                    "host {host}: {} at {}: {request:?}: {status:?}",
-                    key.0, key.1
-                )
-            });
+            self.note_process(host, key, format_args!("{request:?}: {status:?}"));
             self.check_hardware();
         }
         Ok(status)
@@ -230,26 +217,20 @@ impl World {
 
     /// Gives the target of a handover the state of the source's devices.
     pub(super) fn transfer_hardware(&mut self, source: (usize, Key), target: (usize, Key)) {
-        let Some(hardware) = self
-            .process(source.0, source.1)
-            .map(|it| it.hardware.clone())
-        else {
+        let Some(process) = self.process(source.0, source.1) else {
             return;
         };
+        let hardware = process.hardware.clone();
+        let removals = &hardware.requested.remove;
         let is_broken = self.setup.broken == Broken::EarlyRemoval;
         if let Some(process) = self.process(target.0, target.1) {
             let mut built = std::mem::replace(&mut process.hardware, hardware.clone());
             built
                 .devices
-                .retain(|id, _| !is_broken || !hardware.requested.remove.contains(id));
+                .retain(|id, _| !is_broken || !removals.contains(id));
             self.check_same_hardware(source.1, &hardware, &built);
         }
-        if hardware
-            .requested
-            .remove
-            .iter()
-            .any(|id| hardware.devices.contains_key(id))
-        {
+        if removals.iter().any(|id| hardware.devices.contains_key(id)) {
             self.count("handovers with a pending removal");
         }
     }

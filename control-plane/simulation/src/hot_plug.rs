@@ -72,10 +72,8 @@ impl World {
     pub(super) fn count_control(&mut self, command: &Command) {
         let what = match command {
             Command::Guest(GuestCommand::FailOver { guest, .. })
-                if self
-                    .truth
-                    .guest(*guest)
-                    .is_some_and(|vm| vm.controls.change.is_some()) =>
+                if let Some(vm) = self.truth.guest(*guest)
+                    && vm.controls.change.is_some() =>
             {
                 "failovers with a pending change"
             }
@@ -181,10 +179,8 @@ impl World {
     ) -> Result<bool, RequestError> {
         let (key, mut target) = ((guest.id, guest.epoch), change.target.clone());
         if self.setup.broken == Broken::UnadmittedGrowth {
-            let pending = self
-                .truth
-                .guest(guest.id)
-                .and_then(|vm| vm.controls.change.as_ref());
+            let vm = self.truth.guest(guest.id);
+            let pending = vm.and_then(|vm| vm.controls.change.as_ref());
             target.vcpus = pending.map_or(target.vcpus, |change| change.wanted.vcpus);
         }
         let status = self.request(host, key, Request::Approach(guest.generation, target))?;

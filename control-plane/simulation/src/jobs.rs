@@ -4,14 +4,13 @@
 use godwit_control_plane::agent::Action;
 use godwit_control_plane::state::JobPlace;
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, Command, Job, JobPhase, JobResult, JobSource, Owner, RunIntent,
-    Task,
+    BackupCommand, Command, Job, JobPhase, JobResult, JobSource, Owner, RunIntent, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId};
 
 use super::Broken;
-use super::commands::{create_job, fail_job, finish_job, finish_template, stop};
+use super::commands::{TARGET, create_job, fail_job, finish_job, finish_template, stop};
 use super::world::World;
 
 /// How far a daemon has come with a job.
@@ -32,18 +31,11 @@ pub(super) enum Attempt {
 impl World {
     /// A user's request for a job, or to delete a snapshot.
     pub(super) fn job_wish(&mut self, id: [u8; 16]) -> Option<Command> {
-        let with_disks = self
-            .truth
-            .guests()
-            .filter(|guest| !guest.template.volumes.is_empty());
-        let guest = self
-            .random
-            .one_of(&Vec::from_iter(with_disks.map(|guest| guest.id).take(3)));
-        let snapshot = self
-            .truth
-            .snapshots_of(guest)
-            .next()
-            .map(|snapshot| snapshot.id);
+        let guests = self.truth.guests();
+        let with_disks = guests.filter(|guest| !guest.template.volumes.is_empty());
+        let candidates = Vec::from_iter(with_disks.map(|guest| guest.id).take(3));
+        let guest = self.random.one_of(&candidates);
+        let snapshot = self.truth.snapshots_of(guest).next().map(|it| it.id);
         let task = match (self.random.below(10), snapshot) {
             (8, _) => Task::Template {
                 guest,
@@ -53,7 +45,7 @@ impl World {
             (9, _) => self.boot_test_wish(guest, id)?,
             (0..3, _) => Task::Backup {
                 guest,
-                target: self.truth.objects::<BackupTarget>().next()?.id,
+                target: TARGET,
                 schedule: None,
                 full: false,
             },
@@ -80,11 +72,8 @@ impl World {
         self.remove_leftover_test_vms(host);
         let (view, me) = (&self.hosts[host].view.0, self.hosts[host].id);
         let jobs = Vec::from_iter(view.unfinished_jobs().map(|job| {
-            (
-                job.clone(),
-                view.place_of(job),
-                job.node.is_some_and(|node| view.holds_lease(node)),
-            )
+            let has_lease = job.node.is_some_and(|node| view.holds_lease(node));
+            (job.clone(), view.place_of(job), has_lease)
         }));
         for (job, place, has_lease) in jobs {
             let command = match job.phase {
@@ -121,36 +110,20 @@ impl World {
             return self.advance_boot_test(host, job, test);
         }
         let guest = job.task.guest()?;
-        let step = self.hosts[host]
-            .daemon
-            .as_ref()?
-            .attempts
-            .get(&job.id)
-            .copied();
-        match step {
+        let attempts = &self.hosts[host].daemon.as_ref()?.attempts;
+        match attempts.get(&job.id).copied() {
             Some(Attempt::Requested) => {
-                if job
-                    .source
-                    .as_deref()
-                    .is_some_and(|source| !self.can_read(host, guest, source))
-                {
+                let source = job.source.as_deref();
+                if source.is_some_and(|source| !self.can_read(host, guest, source)) {
                     return Some(failure(job));
                 }
                 let (runners, capture) = self.note_capture(job, guest);
-                self.set_attempt(
-                    host,
-                    job.id,
-                    Attempt::Reading {
-                        attempt: job.attempt,
-                        runners,
-                        capture,
-                    },
-                );
-                None
-            }
-            Some(Attempt::Reading { attempt, .. })
-                if attempt == job.attempt && !self.random.one_in(12) =>
-            {
+                let reading = Attempt::Reading {
+                    attempt: job.attempt,
+                    runners,
+                    capture,
+                };
+                self.set_attempt(host, job.id, reading);
                 None
             }
             Some(Attempt::Reading {
@@ -158,6 +131,7 @@ impl World {
                 runners,
                 capture,
             }) if attempt == job.attempt => {
+                self.random.one_in(12).then_some(())?;
                 // A backup becomes visible after a linearizable read, the other copies only by the log.
                 let is_backup = matches!(job.task, Task::Backup { .. });
                 if is_backup

@@ -343,10 +343,8 @@ impl World {
             self.note(|| format!("refused: {:?} {response:?}", entry.command));
             return;
         };
-        self.note(|| {
-            let revision = self_revision(&before);
-            format!("{revision}: {:?} by {}", entry.command, entry.header.actor)
-        });
+        let (revision, actor) = (before.revision().next(), &entry.header.actor);
+        self.note(|| format!("r{revision}: {:?} by {actor}", entry.command));
         let wrong = invariants::check_step(&before, &self.truth);
         // The check of the state rebuilds an index, so it does not run for every entry.
         let wrong = match self.truth.revision().get().is_multiple_of(16) {
@@ -389,10 +387,7 @@ impl World {
             self.send(host, other, Message::Ping { term, began });
         }
         for (id, holders) in missing {
-            for voter in self
-                .other_voters(host)
-                .filter(|voter| !holders.contains(voter))
-            {
+            for voter in self.other_voters(host).filter(|it| !holders.contains(it)) {
                 self.send(host, voter, Message::Append { term, id });
             }
         }
@@ -457,10 +452,6 @@ impl World {
         }
         self.propose(host, command, None);
     }
-}
-
-fn self_revision(state: &godwit_control_plane::state::State) -> String {
-    format!("r{}", state.revision().next())
 }
 
 /// How far back [`pretend_quorum`] reaches: longer than any lease.

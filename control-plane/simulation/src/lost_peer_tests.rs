@@ -98,42 +98,26 @@ fn after(death: Death, guest: GuestId, seed: u64) -> World {
         }
         Death::TargetDaemon => {
             world.kill_daemon(target);
-            world.reach(guest, |world, _| {
-                world.events.values().any(|event| {
-                    matches!(
-                        event,
-                        Event::Process {
-                            timer: Timer::Served,
-                            ..
-                        }
-                    )
-                })
-            });
+            let is_served = |event: &Event| matches!(event, Event::Process(.., Timer::Served));
+            world.reach(guest, |world, _| world.events.values().any(is_served));
         }
         Death::TargetAfterResume => {
             world.kill_daemon(target);
             reach_stage(&mut world, true);
             world.advance(Duration::from_millis(500));
-            assert!(
-                world
-                    .process(target, (guest, handoff.successor))
-                    .unwrap()
-                    .runs()
-            );
+            let process = world.process(target, (guest, handoff.successor));
+            assert!(process.unwrap().runs());
             world.cut_power(target);
         }
     }
     // The real recovery window is much longer than the simulated one, and so is a slow post-copy.
-    world
-        .queue
-        .retain(|Reverse((_, number))| match &world.events[number] {
-            Event::Process { timer, .. } => !matches!(
-                (timer, death),
-                (Timer::RecoveryOver | Timer::PatienceOver, _)
-                    | (Timer::Served, Death::TargetDaemon)
-            ),
-            _ => true,
-        });
+    let is_postponed = |event: &Event| match event {
+        Event::Process(.., Timer::RecoveryOver | Timer::PatienceOver) => true,
+        Event::Process(.., Timer::Served) => matches!(death, Death::TargetDaemon),
+        _ => false,
+    };
+    let (queue, events) = (&mut world.queue, &world.events);
+    queue.retain(|Reverse((_, number))| !is_postponed(&events[number]));
     world.advance(Duration::from_secs(30));
     world
 }
@@ -179,14 +163,10 @@ fn a_source_is_not_empty_while_it_serves_a_lost_target() {
         let guest = HA_VMS[1];
         let mut world = after(Death::TargetDaemon, guest, seed);
         let migration = world.truth.migrations().next().unwrap().clone();
-        assert!(
-            migration.memory_follows || !migration.phase.is_finished(),
-            "seed {seed}"
-        );
+        let needs_source = migration.memory_follows || !migration.phase.is_finished();
+        assert!(needs_source, "seed {seed}");
         let source = world.host_of(migration.source);
-        assert!(
-            world.process(source, (guest, migration.epoch)).is_some(),
-            "seed {seed}"
-        );
+        let process = world.process(source, (guest, migration.epoch));
+        assert!(process.is_some(), "seed {seed}");
     }
 }

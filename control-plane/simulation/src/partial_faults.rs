@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    self, Command, FailoverPolicy, HaPausePhase, HealthCommand, PoolFault,
+    self, Command, FailoverPolicy, Guest, HaPausePhase, HealthCommand, PoolFault,
 };
 use godwit_proto::id::PoolId;
 
 use super::faults::Fault;
 use super::tests::{chosen_seeds, variable};
-use super::world::World;
+use super::world::{Failure, World};
 use super::{FAULTS, Setup};
 
 const fn seconds(count: u64) -> Duration {
@@ -63,12 +63,6 @@ impl World {
     }
 }
 
-fn each_seed(default_count: u64, setup: impl Fn(u64) -> Setup, mut run: impl FnMut(World, u64)) {
-    for seed in chosen_seeds(default_count) {
-        run(World::new(setup(seed)), seed);
-    }
-}
-
 /// A cluster that does not upgrade meanwhile.
 fn upgraded(seed: u64) -> Setup {
     let mut setups = (seed * 8..).map(Setup::of_seed);
@@ -77,52 +71,42 @@ fn upgraded(seed: u64) -> Setup {
 
 #[test]
 fn a_switch_outage_fails_no_vm_over() {
-    each_seed(6, Setup::of_seed, |mut world, seed| {
+    for seed in chosen_seeds(6) {
+        let mut world = World::new(Setup::of_seed(seed));
         world.pass(seconds(8));
         let length = world.between(1_000, if seed % 4 == 0 { 120_000 } else { 10_000 });
         world.reboot_switch(length);
-        assert_eq!(
-            (world.count_of("failovers"), &world.wrong),
-            (0, &None),
-            "seed {seed}, {length:?}"
-        );
+        let outcome = (world.count_of("failovers"), &world.wrong);
+        assert_eq!(outcome, (0, &None), "seed {seed}, {length:?}");
         assert_eq!(world.unhealed(), [""; 0], "seed {seed}, {length:?}");
-    });
+    }
 }
 
 #[test]
 fn during_an_ha_pause_a_switch_outage_pauses_no_vm() {
-    each_seed(2, upgraded, |mut world, seed| {
+    for seed in chosen_seeds(2) {
+        let mut world = World::new(upgraded(seed));
         world.pass(seconds(8));
         world.user(Command::Health(HealthCommand::PauseHa(180)));
         world.pass(seconds(5));
-        assert_eq!(
-            world.truth.ha_pause().map(|pause| pause.phase),
-            Some(HaPausePhase::Active),
-            "seed {seed}"
-        );
-        assert!(
-            world
-                .truth
-                .guests()
-                .any(|guest| guest.failover != FailoverPolicy::Never)
-        );
+        let phase = world.truth.ha_pause().map(|pause| pause.phase);
+        assert_eq!(phase, Some(HaPausePhase::Active), "seed {seed}");
+        let has_failover = |guest: &Guest| guest.failover != FailoverPolicy::Never;
+        assert!(world.truth.guests().any(has_failover));
         let before = world.count_of("pauses for want of a proof");
         let length = world.between(1_000, 120_000);
         world.reboot_switch(length);
         let pauses = world.count_of("pauses for want of a proof") - before;
-        assert_eq!(
-            (pauses, world.count_of("failovers"), &world.wrong),
-            (0, 0, &None),
-            "seed {seed}, {length:?}"
-        );
-    });
+        let outcome = (pauses, world.count_of("failovers"), &world.wrong);
+        assert_eq!(outcome, (0, 0, &None), "seed {seed}, {length:?}");
+    }
 }
 
 #[test]
 fn ha_pauses_and_evacuations_amid_all_other_faults_run_no_vm_twice() {
     let mut evacuations = 0;
-    each_seed(5, upgraded, |mut world, seed| {
+    for seed in chosen_seeds(5) {
+        let mut world = World::new(upgraded(seed));
         world.schedule_faults();
         while world.now < FAULTS && world.wrong.is_none() {
             let wait = world.between(200, 8_000);
@@ -141,12 +125,9 @@ fn ha_pauses_and_evacuations_amid_all_other_faults_run_no_vm_twice() {
         evacuations += migrations
             .filter(|one| one.reason == cluster::MigrationReason::HostFault)
             .count();
-        if let Err(failure) = world.run() {
-            panic!(
-                "{}; GODWIT_SIM_FIRST={seed} GODWIT_SIM_SEEDS=1 repeats it",
-                failure.what
-            );
+        if let Err(Failure { what, .. }) = world.run() {
+            panic!("{what}; GODWIT_SIM_FIRST={seed} GODWIT_SIM_SEEDS=1 repeats it");
         }
-    });
+    }
     assert!(evacuations > 0 || variable("GODWIT_SIM_SEEDS").is_some());
 }

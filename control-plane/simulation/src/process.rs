@@ -198,9 +198,7 @@ impl World {
                 guest,
                 epoch,
                 leased,
-            } => {
-                self.tell(host, (guest, epoch), RunEvent::Leased(leased));
-            }
+            } => self.tell(host, (guest, epoch), RunEvent::Leased(leased)),
             Action::Revive { guest, from, epoch } => self.revive(host, (guest, from), epoch),
             Action::BeginSend {
                 migration,
@@ -237,14 +235,12 @@ impl World {
             self.count("launches with explicit slots");
         }
         // A launch that is outdated may lack later hardware changes.
-        let guest = self
-            .truth
-            .guest(launch.guest)
-            .filter(|guest| match guest.ownership.owner {
-                Owner::Node { epoch, .. } => epoch == launch.epoch,
-                Owner::Moving(handoff) => handoff.successor == launch.epoch,
-                Owner::Nobody => false,
-            });
+        let guest = self.truth.guest(launch.guest);
+        let guest = guest.filter(|guest| match guest.ownership.owner {
+            Owner::Node { epoch, .. } => epoch == launch.epoch,
+            Owner::Moving(handoff) => handoff.successor == launch.epoch,
+            Owner::Nobody => false,
+        });
         if guest.is_some_and(|guest| guest.template.slots != *slots) {
             self.fail(format!("VM {} starts with other PCI slots", launch.name));
         }
@@ -304,17 +300,13 @@ impl World {
 
     pub(super) fn timer(&mut self, host: usize, key: Key, delay: Duration, timer: Timer) {
         if let Some(process) = self.hosts[host].processes.get(&key) {
-            let birth = process.birth;
-            self.after(
-                delay,
-                Event::Process {
-                    host,
-                    key,
-                    birth,
-                    timer,
-                },
-            );
+            self.after(delay, Event::Process(host, key, process.birth, timer));
         }
+    }
+
+    /// The keys of a host's processes, including those that have ended.
+    pub(super) fn keys(&self, host: usize) -> Vec<Key> {
+        self.hosts[host].processes.keys().copied().collect()
     }
 
     /// The process with this key, if it has not ended.
@@ -451,12 +443,7 @@ impl World {
         }
         process.stopped_until = Some(until);
         let birth = process.birth;
-        self.note(|| {
-            format!(
-                "host {host}: {} at {} is stopped for {length:?}",
-                key.0, key.1
-            )
-        });
+        self.note_process(host, key, format_args!("is stopped for {length:?}"));
         self.look(host, key);
         self.at(until, Event::Continue { host, key, birth });
     }
@@ -468,7 +455,7 @@ impl World {
         };
         process.stopped_until = None;
         let inbox = std::mem::take(&mut process.inbox);
-        self.note(|| format!("host {host}: {} at {} goes on", key.0, key.1));
+        self.note_process(host, key, "goes on");
         if self.setup.broken != Broken::LateClock {
             self.tell(host, key, RunEvent::Tick);
         }
@@ -487,17 +474,16 @@ impl World {
         let runs = process.runs();
         match (process.ran, runs) {
             (false, true) => {
-                let memory = process.memory;
-                let fresh = std::mem::take(&mut process.fresh);
+                let has_old_memory = !std::mem::take(&mut process.fresh) && process.memory != hands;
                 process.ran = true;
-                self.check_runs(host, key, fresh, memory, hands);
+                self.check_runs(host, key, has_old_memory);
                 self.note_runner(key);
             }
             (true, false) => {
                 process.ran = false;
                 process.memory = hands + 1;
                 self.disks.insert(key.0, hands + 1);
-                self.note(|| format!("host {host}: {} at {} stands still", key.0, key.1));
+                self.note_process(host, key, "stands still");
             }
             _ => {}
         }

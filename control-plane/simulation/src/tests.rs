@@ -221,6 +221,14 @@ impl World {
     }
 }
 
+fn five_nodes(seed: u64, voters: usize) -> Setup {
+    Setup {
+        nodes: 5,
+        voters,
+        ..Setup::of_seed(seed)
+    }
+}
+
 fn run(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
     let mut world = World::new(setup);
     world.schedule_faults();
@@ -337,11 +345,8 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
         "boot tests",
         "removals of test VMs",
     ] {
-        assert!(
-            count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 4),
-            "{what}: {:?}",
-            seen.get(what)
-        );
+        let times = seen.get(what).copied().unwrap_or(0);
+        assert!(count < SEEDS / 4 || times >= 4, "{what}: {times} times");
     }
 }
 
@@ -401,55 +406,35 @@ fn assert_found(broken: Broken, expected: &[&str]) {
 
 #[test]
 fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
-    for broken in [
-        Broken::NoWaiting,
-        Broken::FromArrival,
-        Broken::ForwardedLapse,
-        Broken::Drift,
-        Broken::NoLedger,
-        Broken::LateClock,
-        Broken::NoRelinquish,
-        Broken::StaleCopy,
-        Broken::NoQuorum,
-        Broken::NoDisk,
-        Broken::NoAdoptionWait,
-        Broken::NoLevelGate,
-        Broken::NoSourceCheck,
-    ] {
-        let expected: &[&str] = match broken {
-            // A target that has forgotten its process also claims that it never ran the VM.
-            Broken::NoLedger => &["begun once", "memory fits the disks"],
-            Broken::NoSourceCheck => &["one moment"],
-            Broken::NoAdoptionWait => &["pages kept"],
-            Broken::NoLevelGate => &["readable log"],
-            // A stale copy may also continue while the current one still runs.
-            Broken::StaleCopy | Broken::NoRelinquish => &["memory fits the disks", "one runner"],
-            // The other runner may have stopped by the time that the process continues.
-            Broken::LateClock => &["one runner", "memory fits the disks"],
-            Broken::FromArrival | Broken::NoQuorum => &[
-                "one runner",
-                "memory fits the disks",
-                "not taken while it runs",
-            ],
-            _ => &["one runner", "not taken while it runs"],
-        };
-        assert_found(broken, expected);
-    }
+    let [runner, memory, taken] = [
+        "one runner",
+        "memory fits the disks",
+        "not taken while it runs",
+    ];
+    assert_found(Broken::NoWaiting, &[runner, taken]);
+    assert_found(Broken::FromArrival, &[runner, memory, taken]);
+    assert_found(Broken::ForwardedLapse, &[runner, taken]);
+    assert_found(Broken::Drift, &[runner, taken]);
+    // A target that has forgotten its process also claims that it never ran the VM.
+    assert_found(Broken::NoLedger, &["begun once", memory]);
+    // The other runner may have stopped by the time that the process continues.
+    assert_found(Broken::LateClock, &[runner, memory]);
+    // A stale copy may also continue while the current one still runs.
+    assert_found(Broken::NoRelinquish, &[memory, runner]);
+    assert_found(Broken::StaleCopy, &[memory, runner]);
+    assert_found(Broken::NoQuorum, &[runner, memory, taken]);
+    assert_found(Broken::NoDisk, &[runner, taken]);
+    assert_found(Broken::NoAdoptionWait, &["pages kept"]);
+    assert_found(Broken::NoLevelGate, &["readable log"]);
+    assert_found(Broken::NoSourceCheck, &["one moment"]);
 }
 
 #[test]
 fn each_rule_of_hardware_changes_that_is_broken_on_purpose_is_found() {
-    for (broken, expected) in [
-        (
-            Broken::NoSeal,
-            &["within the template", "same hardware"][..],
-        ),
-        (Broken::UnadmittedGrowth, &["within the template"]),
-        (Broken::EarlyRemoval, &["same hardware"]),
-        (Broken::SingleReport, &["healed"]),
-    ] {
-        assert_found(broken, expected);
-    }
+    assert_found(Broken::NoSeal, &["within the template", "same hardware"]);
+    assert_found(Broken::UnadmittedGrowth, &["within the template"]);
+    assert_found(Broken::EarlyRemoval, &["same hardware"]);
+    assert_found(Broken::SingleReport, &["healed"]);
 }
 
 #[test]
@@ -483,12 +468,7 @@ fn a_seed_gives_the_same_run_again() {
 #[test]
 fn without_a_quorum_only_guests_that_have_no_other_proof_stand_still_and_none_is_lost() {
     for seed in 0..5 {
-        let setup = Setup {
-            nodes: 5,
-            voters: 3,
-            ..Setup::of_seed(seed)
-        };
-        let mut world = World::new(setup);
+        let mut world = World::new(five_nodes(seed, 3));
         world.until(Duration::from_secs(20));
         let owners = |world: &World| -> Vec<Owner> {
             let guests = world.truth.guests();
@@ -518,11 +498,7 @@ fn without_a_quorum_only_guests_that_have_no_other_proof_stand_still_and_none_is
 #[test]
 fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_dies() {
     for seed in 0..9 {
-        let mut world = World::new(Setup {
-            nodes: 5,
-            voters: 5,
-            ..Setup::of_seed(seed)
-        });
+        let mut world = World::new(five_nodes(seed, 5));
         let second = Duration::from_secs(1);
         world.until(20 * second);
         let guest = world.truth.guest_named("g2").unwrap().id;
@@ -563,11 +539,7 @@ fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_d
 fn a_vm_on_rbd_has_no_disk_lease_and_fails_over_in_a_partition() {
     // Odd seeds start below the feature level of RBD pools.
     for seed in (0..10).step_by(2) {
-        let setup = Setup {
-            nodes: 5,
-            voters: 5,
-            ..Setup::of_seed(seed)
-        };
+        let setup = five_nodes(seed, 5);
         let mut world = World::with_storage(setup, true);
         world.until(Duration::from_secs(20));
         let guest = world.truth.guest_named("g2").unwrap().id;
@@ -590,10 +562,7 @@ fn a_vm_on_rbd_has_no_disk_lease_and_fails_over_in_a_partition() {
 
         let mut world = World::with_storage(setup, true);
         world.schedule_faults();
-        assert_eq!(
-            world.run().err().map(|failure| failure.what),
-            None,
-            "seed {seed}"
-        );
+        let wrong = world.run().err().map(|failure| failure.what);
+        assert_eq!(wrong, None, "seed {seed}");
     }
 }

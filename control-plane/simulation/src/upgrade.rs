@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use godwit_control_plane::feature_level::{Reports, requirement};
 use godwit_proto::cluster::{ClusterCommand, Command, Entry, FeatureLevel};
-use godwit_proto::id::NodeId;
 use godwit_proto::record::{HAS_REQUIRED_FIELDS, RecordReader};
 
 use super::world::World;
@@ -48,15 +47,11 @@ impl World {
         }
         let mut reports = Reports::default();
         for (other, found) in self.hosts.iter().enumerate() {
-            let is_cut = self.cut.contains(&(host.min(other), host.max(other)));
-            if found.daemon.is_some() && !is_cut {
+            if found.daemon.is_some() && !self.is_cut(host, other) {
                 reports.insert(found.id, self.supported_level(other));
             }
         }
-        let voters: BTreeSet<NodeId> = self.hosts[..self.setup.voters]
-            .iter()
-            .map(|voter| voter.id)
-            .collect();
+        let voters = BTreeSet::from_iter(self.hosts[..self.setup.voters].iter().map(|it| it.id));
         if let Some(raise) = reports.raise(&self.hosts[host].replica, &voters) {
             self.count("attempts to raise the level");
             self.propose(host, Command::RaiseLevel(raise), None);

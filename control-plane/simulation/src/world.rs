@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
-use std::fmt::Write as _;
+use std::fmt::Display;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -68,16 +68,14 @@ pub(super) enum Signal {
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
+    /// A message arrives.
     Deliver {
         from: usize,
         to: usize,
         message: Message,
     },
     /// The daemon polls.
-    Poll {
-        host: usize,
-        boot: u64,
-    },
+    Poll { host: usize, boot: u64 },
     /// A log entry is on a voter's disk.
     Synced {
         host: usize,
@@ -91,50 +89,23 @@ pub(super) enum Event {
         boot: u64,
         ledger: Ledger,
     },
-    /// A timer of a guest process fires.
-    Process {
-        host: usize,
-        key: Key,
-        birth: u64,
-        timer: Timer,
-    },
+    /// A timer fires in the guest process with this host, key and birth.
+    Process(usize, Key, u64, Timer),
     /// A stopped process continues.
-    Continue {
-        host: usize,
-        key: Key,
-        birth: u64,
-    },
-    StartDaemon {
-        host: usize,
-    },
+    Continue { host: usize, key: Key, birth: u64 },
+    /// A daemon starts, unless it runs.
+    StartDaemon { host: usize },
     /// A guest process reads the sector of its guest's lease.
-    ReadSector {
-        host: usize,
-        key: Key,
-        birth: u64,
-    },
-    /// A write to that sector lands, or is lost.
-    WriteSector {
-        host: usize,
-        key: Key,
-        record: DiskLease,
-        lands: bool,
-        told: bool,
-    },
-    /// A request arrives that the daemon no longer waits for.
-    Request {
-        host: usize,
-        key: Key,
-        birth: u64,
-        request: Request,
-    },
+    ReadSector { host: usize, key: Key, birth: u64 },
+    /// A write to that sector ends. It has its record unless that is lost, and whether the process is told.
+    WriteSector(usize, Key, Option<DiskLease>, bool),
+    /// A request that the daemon no longer waits for arrives at the process with this host, key and birth.
+    Request(usize, Key, u64, Request),
     /// A guest process is killed.
-    Kill {
-        host: usize,
-        key: Key,
-    },
+    Kill { host: usize, key: Key },
     /// VMs with a standby take a step.
     StepVms,
+    /// A fault begins or ends.
     Fault(Fault),
 }
 
@@ -235,6 +206,10 @@ impl World {
         self.trace.push_back(line);
     }
 
+    pub(super) fn note_process(&mut self, host: usize, key: Key, what: impl Display) {
+        self.note(|| format!("host {host}: {} at {} {what}", key.0, key.1));
+    }
+
     pub(super) fn fail(&mut self, what: String) {
         if self.wrong.is_none() {
             self.note(|| format!("WRONG {what}"));
@@ -291,10 +266,7 @@ impl World {
 
     /// The trace, with names instead of ids.
     fn shown(&self) -> String {
-        let mut shown = String::new();
-        for line in &self.trace {
-            let _ = writeln!(shown, "{line}");
-        }
+        let mut shown = String::from_iter(self.trace.iter().flat_map(|line| [line.as_str(), "\n"]));
         for (number, host) in self.hosts.iter().enumerate() {
             shown = shown.replace(&format!("{:?}", host.id), &format!("n{number}"));
             shown = shown.replace(&host.id.to_string(), &format!("n{number}"));
@@ -320,29 +292,17 @@ impl World {
             Event::Poll { host, boot }
             | Event::Synced { host, boot, .. }
             | Event::Recorded { host, boot, .. } => self.for_daemon(event, host, Some(boot)),
-            Event::Process {
-                host,
-                key,
-                birth,
-                timer,
-            } => self.process_timer(host, key, birth, timer),
+            Event::Process(host, key, birth, timer) => self.process_timer(host, key, birth, timer),
             Event::Continue { host, key, birth } => self.go_on(host, key, birth),
             Event::StartDaemon { host } => self.start_daemon(host),
-            Event::Request {
-                host,
-                key,
-                birth,
-                request,
-            } => self.serve_late(host, key, birth, &request),
+            Event::Request(host, key, birth, request) => {
+                self.serve_late(host, key, birth, &request);
+            }
             Event::Kill { host, key } => self.crash(host, key),
             Event::ReadSector { host, key, birth } => self.read_sector(host, key, birth),
-            Event::WriteSector {
-                host,
-                key,
-                record,
-                lands,
-                told,
-            } => self.write_sector(host, key, record, lands, told),
+            Event::WriteSector(host, key, record, told) => {
+                self.write_sector(host, key, record, told);
+            }
             Event::StepVms => self.step_vms(),
             Event::Fault(fault) => self.strike(fault),
         }

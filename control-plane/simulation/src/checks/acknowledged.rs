@@ -6,14 +6,12 @@ impl World {
     pub(crate) fn check_acknowledged(&mut self) {
         let mut state = self.truth.clone();
         for (entry, applied) in std::mem::take(&mut self.acknowledged) {
-            match state.try_apply(&entry) {
-                Ok(again) if again == applied => {}
-                other => {
-                    self.fail(format!(
-                        "nothing acknowledged is lost: {:?} was {applied:?} and is {other:?}",
-                        entry.command
-                    ));
-                }
+            let again = state.try_apply(&entry);
+            if again.as_ref().ok() != Some(&applied) {
+                self.fail(format!(
+                    "nothing acknowledged is lost: {:?} was {applied:?} and is {again:?}",
+                    entry.command
+                ));
             }
         }
         // The replica of each host must lead to the same state.

@@ -28,24 +28,16 @@ impl World {
             wrong.push(format!("{} goes on: {blockers:?}", operation.meta.name));
         }
         if let Some(rebalance) = state.active_rebalance() {
-            wrong.push(format!(
-                "{} is unfinished: {:?}",
-                rebalance.meta.name, rebalance.moves
-            ));
+            let (name, moves) = (&rebalance.meta.name, &rebalance.moves);
+            wrong.push(format!("{name} is unfinished: {moves:?}"));
         }
-        wrong.extend(
-            state
-                .unfinished_jobs()
-                .map(|job| format!("job {} is {:?}", job.meta.name, job.phase)),
-        );
-        let test_vms = state.guests().map(|guest| &guest.meta.name);
-        let test_volumes = state
-            .volumes()
-            .filter(|volume| !volume.erasing)
-            .map(|volume| &volume.meta.name);
-        let leftovers = test_vms
-            .chain(test_volumes)
-            .filter(|name| name.starts_with("verify-"));
+        for job in state.unfinished_jobs() {
+            wrong.push(format!("job {} is {:?}", job.meta.name, job.phase));
+        }
+        let volumes = state.volumes().filter(|volume| !volume.erasing);
+        let vms = state.guests().map(|guest| &guest.meta.name);
+        let names = vms.chain(volumes.map(|volume| &volume.meta.name));
+        let leftovers = names.filter(|name| name.starts_with("verify-"));
         wrong.extend(leftovers.map(|name| format!("a boot test has left {name}")));
         let mut wanted = Vec::new();
         for guest in state.guests() {
@@ -62,13 +54,12 @@ impl World {
                     if guest.controls.is_rebooting || guest.controls.is_changing() {
                         wrong.push(format!("guest {name} stays busy: {:?}", guest.controls));
                     }
-                    let process = self.hosts[self.host_of(node)]
-                        .processes
-                        .get(&(guest.id, epoch));
+                    let (host, key) = (self.host_of(node), (guest.id, epoch));
+                    let process = self.hosts[host].processes.get(&key);
                     if process.is_some_and(|it| !self.matches_template(guest, &it.hardware)) {
                         wrong.push(format!("guest {name} differs from its template"));
                     }
-                    wanted.push((self.host_of(node), (guest.id, epoch)));
+                    wanted.push((host, key));
                 }
                 (RunIntent::Stopped, Owner::Nobody) => {}
                 (intent, owner) => wrong.push(format!("guest {name}: {intent:?}, {owner:?}")),

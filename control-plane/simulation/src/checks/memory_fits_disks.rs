@@ -5,15 +5,8 @@ use crate::host::Key;
 use crate::world::World;
 
 impl World {
-    pub(crate) fn check_memory(
-        &mut self,
-        host: usize,
-        key: Key,
-        fresh: bool,
-        memory: u64,
-        hands: u64,
-    ) {
-        if !fresh && memory != hands {
+    pub(crate) fn check_memory(&mut self, host: usize, key: Key, is_old: bool) {
+        if is_old {
             self.fail(format!(
                 "memory fits the disks: guest {} goes on with old memory on host {host} at epoch {}",
                 key.0, key.1

@@ -13,14 +13,12 @@ impl World {
         ) = command
         {
             self.count("failovers");
-            let runs = self.hosts.iter().flat_map(|host| &host.processes);
-            let runs = runs.filter(|(key, process)| {
-                key.0 == *guest && process.runs_visibly() && process.disk.is_none()
-            });
-            if let Some((key, _)) = runs.map(|(key, _)| (*key, ())).next() {
+            let mut all = self.hosts.iter().flat_map(|host| &host.processes);
+            let runner =
+                all.find(|(key, it)| key.0 == *guest && it.runs_visibly() && it.disk.is_none());
+            if let Some((&(_, epoch), _)) = runner {
                 self.fail(format!(
-                    "not taken while it runs: guest {guest} runs at epoch {}",
-                    key.1
+                    "not taken while it runs: guest {guest} runs at epoch {epoch}"
                 ));
             }
         }

@@ -42,15 +42,10 @@ impl World {
     pub(crate) fn note_capture(&mut self, job: &Job, guest: GuestId) -> (usize, u32) {
         self.checks.copies.captures += 1;
         let all = self.hosts.iter().flat_map(|host| &host.processes);
-        let running = Vec::from_iter(
-            all.filter(|(_, process)| process.runs())
-                .map(|(key, _)| *key),
-        );
+        let running = Vec::from_iter(all.filter_map(|(key, it)| it.runs().then_some(*key)));
         running.iter().for_each(|key| self.note_runner(*key));
-        if let Some(source) = job
-            .source
-            .as_deref()
-            .filter(|_| self.truth.is_source_intact(job))
+        if let Some(source) = job.source.as_deref()
+            && self.truth.is_source_intact(job)
             && running
                 .iter()
                 .any(|key| key.0 == guest && !(source.is_running && key.1 == source.epoch))
@@ -64,21 +59,14 @@ impl World {
 
     /// Called when a job has read everything. A backup is visible from now on.
     pub(crate) fn note_read(&mut self, job: &Job, guest: GuestId, runners: usize, capture: u32) {
-        let (is_undisturbed, found) = (
-            self.runners(guest) == runners,
-            self.truth.guest(guest).unwrap(),
-        );
-        self.checks.copies.read.insert(
-            (job.id, job.attempt),
-            (is_undisturbed, found.ownership.highest),
-        );
+        let is_undisturbed = self.runners(guest) == runners;
+        let found = self.truth.guest(guest).unwrap();
+        let read = (is_undisturbed, found.ownership.highest);
+        self.checks.copies.read.insert((job.id, job.attempt), read);
         let (Task::Backup { .. }, Some(source)) = (&job.task, job.source.as_deref()) else {
             return;
         };
-        let tracking = found
-            .backups
-            .as_ref()
-            .and_then(|backups| backups.tracking.clone());
+        let tracking = found.backups.as_ref().and_then(|it| it.tracking.clone());
         if !is_undisturbed {
             self.fail(format!(
                 "one moment: a backup of {guest} was read while another process ran"
@@ -89,12 +77,9 @@ impl World {
         if let Some(parent) = self.checks.copies.parents.get(&guest).copied()
             && let Some(writers) = parent.writers_since(&tracking)
         {
-            let mut since = self
-                .checks
-                .copies
-                .last_seen
-                .iter()
-                .filter(|(key, seen)| key.0 == guest && **seen >= parent.capture);
+            let last_seen = self.checks.copies.last_seen.iter();
+            let mut since =
+                last_seen.filter(|(key, seen)| key.0 == guest && **seen >= parent.capture);
             if let Some(((_, epoch), _)) =
                 since.find(|(key, _)| writers.iter().all(|(_, epoch, _)| *epoch != key.1))
             {
@@ -109,10 +94,8 @@ impl World {
             });
         }
         if source.is_running {
-            self.checks
-                .copies
-                .parents
-                .insert(guest, BackupPoint::new(&tracking, source, capture));
+            let point = BackupPoint::new(&tracking, source, capture);
+            self.checks.copies.parents.insert(guest, point);
         }
     }
 

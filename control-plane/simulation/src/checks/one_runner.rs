@@ -6,15 +6,8 @@ use crate::world::World;
 
 impl World {
     /// Called when a guest's vCPUs start to run.
-    pub(crate) fn check_runs(
-        &mut self,
-        host: usize,
-        key: Key,
-        fresh: bool,
-        memory: u64,
-        hands: u64,
-    ) {
-        self.note(|| format!("host {host}: {} at {} runs", key.0, key.1));
+    pub(crate) fn check_runs(&mut self, host: usize, key: Key, has_old_memory: bool) {
+        self.note_process(host, key, "runs");
         self.count("runs");
         if self.hosts[host].processes[&key].vm.is_superseded {
             return;
@@ -34,7 +27,7 @@ impl World {
         }
         // With standbys, the content of memory and disks is compared instead.
         if !self.setup.has_standbys {
-            self.check_memory(host, key, fresh, memory, hands);
+            self.check_memory(host, key, has_old_memory);
         }
     }
 }

@@ -1,13 +1,14 @@
 //! What must hold at all times, judged by an independent record of what each disk should contain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 
 use godwit_control_plane::invariants;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, Command, GuestCommand, Job, JobPhase, MigrationReason, ObjectRef,
     OperationRecord, OperationType as Type, ReplicaChange, RunIntent, Task, VmSnapshot, Volume,
-    VolumeAttachment, WriterReport,
+    VolumeAttachment, VolumeReplica, WriterReport,
 };
 use godwit_proto::id::{GuestId, JobId, SnapshotId, VolumeId};
 
@@ -61,10 +62,8 @@ pub(super) struct Checks {
 
 impl Checks {
     fn expected(&self, owner: ObjectRef, disk: &VolumeAttachment) -> Content {
-        self.expected
-            .get(&owner)
-            .and_then(|disks| disks.get(&disk.id).copied())
-            .unwrap_or_default()
+        let content = self.expected.get(&owner).and_then(|it| it.get(&disk.id));
+        content.copied().unwrap_or_default()
     }
 
     pub(super) fn expected_mut(
@@ -72,11 +71,8 @@ impl Checks {
         owner: ObjectRef,
         disk: &VolumeAttachment,
     ) -> &mut Content {
-        self.expected
-            .entry(owner)
-            .or_default()
-            .entry(disk.id.clone())
-            .or_default()
+        let disks = self.expected.entry(owner).or_default();
+        disks.entry(disk.id.clone()).or_default()
     }
 
     fn inherit(&mut self, from: ObjectRef, to: ObjectRef) {
@@ -85,12 +81,8 @@ impl Checks {
     }
 
     pub(super) fn note_capture(&mut self, job: &Job) {
-        if let Some(source) = job
-            .task
-            .snapshot()
-            .map(ObjectRef::Snapshot)
-            .or(job.task.guest().map(ObjectRef::Guest))
-        {
+        let snapshot = job.task.snapshot().map(ObjectRef::Snapshot);
+        if let Some(source) = snapshot.or(job.task.guest().map(ObjectRef::Guest)) {
             self.inherit(source, ObjectRef::Job(job.id));
         }
     }
@@ -107,10 +99,8 @@ pub(super) fn disks(
         .objects::<VmSnapshot>()
         .map(|one| (ObjectRef::Snapshot(one.id), &one.template));
     vms.chain(snapshots).flat_map(move |(owner, template)| {
-        template
-            .volumes
-            .iter()
-            .map(move |disk| (owner, disk, state.volume(disk.volume).unwrap()))
+        let disks = template.volumes.iter();
+        disks.map(move |disk| (owner, disk, state.volume(disk.volume).unwrap()))
     })
 }
 
@@ -124,34 +114,27 @@ pub(super) fn redundancy(state: &State, volume: &Volume) -> usize {
 }
 
 impl World {
-    pub(super) fn require(
-        &mut self,
-        holds: bool,
-        violation: Violation,
-        detail: impl FnOnce() -> String,
-    ) {
+    pub(super) fn require(&mut self, holds: bool, violation: Violation, detail: &dyn Debug) {
         if !holds && !self.checks.violations.contains_key(&violation) {
             self.note(|| format!("VIOLATION: {violation:?}"));
-            self.checks
-                .violations
-                .insert(violation, format!("at {} s: {}", self.now, detail()));
+            let text = format!("at {} s: {detail:?}", self.now);
+            self.checks.violations.insert(violation, text);
         }
     }
 
     /// A volume with a replica that counts as in sync without having its content.
     pub(super) fn outdated_replica(&self) -> Option<&Volume> {
         disks(&self.state).find_map(|(owner, disk, volume)| {
-            let expected = Some(self.checks.expected(owner, disk));
-            let mut living = replication(volume)
-                .in_sync()
-                .filter(|one| !self.is_dead(one.node));
-            living
-                .any(|one| {
-                    self.file(volume, one)
-                        .is_none_or(|file| file.content != expected)
-                })
-                .then_some(volume)
+            let expected = self.checks.expected(owner, disk);
+            let mut in_sync = replication(volume).in_sync();
+            let is_outdated =
+                in_sync.any(|one| !self.is_dead(one.node) && !self.has(volume, one, expected));
+            is_outdated.then_some(volume)
         })
+    }
+
+    fn has(&self, volume: &Volume, replica: &VolumeReplica, content: Content) -> bool {
+        self.file(volume, replica).and_then(|file| file.content) == Some(content)
     }
 
     pub(super) fn check_erasure(&mut self, volume: &Volume, erased: &File, is_set_aside: bool) {
@@ -160,25 +143,17 @@ impl World {
             return;
         };
         let expected = Some(self.checks.expected(owner, disk));
-        let left = Vec::from_iter(
-            replication(volume)
-                .replicas
-                .iter()
-                .filter_map(|one| self.file(volume, one).copied()),
-        );
+        let replicas = replication(volume).replicas.iter();
+        let left = Vec::from_iter(replicas.filter_map(|one| self.file(volume, one).copied()));
         let has_copy =
             erased.content != expected || left.iter().any(|file| file.content == expected);
-        self.require(has_copy || is_set_aside, Violation::LastCopyErased, || {
-            format!("{volume:?}")
-        });
+        self.require(has_copy || is_set_aside, Violation::LastCopyErased, volume);
         let is_intact = |file: &File| file.content.is_some() && !file.is_rotten;
         if is_intact(erased)
             && (is_set_aside || !left.iter().any(is_intact))
             && self.checks.disputed.remove(&volume.id)
         {
-            self.require(is_set_aside, Violation::IntactBlockDestroyed, || {
-                format!("{volume:?}")
-            });
+            self.require(is_set_aside, Violation::IntactBlockDestroyed, volume);
         }
     }
 
@@ -222,29 +197,19 @@ impl World {
                 let volume = state.volume(disk.volume).unwrap();
                 let now = redundancy(&state, volume);
                 let before = self.checks.redundancy.insert(disk.id.clone(), now);
-                self.require(
-                    may_lower || before <= Some(now),
-                    Violation::RedundancyLowered,
-                    || format!("{command:?} left {volume:?}"),
-                );
+                let holds = may_lower || before <= Some(now);
+                self.require(holds, Violation::RedundancyLowered, &(command, volume));
             }
-            if state
-                .migration_of(vm)
-                .is_some_and(|found| found.reason != MigrationReason::Asked)
-            {
-                for job in state
-                    .jobs_of(vm.id)
-                    .filter(|job| job.phase == JobPhase::Running)
-                {
+            let migration = state.migration_of(vm);
+            if migration.is_some_and(|found| found.reason != MigrationReason::Asked) {
+                let jobs = state.jobs_of(vm.id);
+                for job in jobs.filter(|job| job.phase == JobPhase::Running) {
                     let is_exposed = matches!(
                         (&job.task, job.is_written),
                         (Task::Snapshot { .. }, false) | (Task::Rollback { .. }, _)
                     );
-                    self.require(
-                        !is_exposed || self.checks.old_jobs.contains(&job.id),
-                        Violation::PlannerInterruptedJob,
-                        || format!("{job:?}"),
-                    );
+                    let holds = !is_exposed || self.checks.old_jobs.contains(&job.id);
+                    self.require(holds, Violation::PlannerInterruptedJob, job);
                 }
             }
         }
@@ -255,16 +220,13 @@ impl World {
         let of_vm = |id| (ObjectRef::Guest(id), &state.guest(id).unwrap().template);
         let (owner, template) = match &job.task {
             Task::Snapshot { .. } => {
-                let snapshot: &VmSnapshot = state
-                    .object(SnapshotId::from_bytes(*job.id.as_bytes()))
-                    .unwrap();
+                let id = SnapshotId::from_bytes(*job.id.as_bytes());
+                let snapshot: &VmSnapshot = state.object(id).unwrap();
                 for disk in snapshot.template.volumes.iter().filter(|_| !is_old) {
                     let copy = state.volume(disk.volume).unwrap();
                     let has_enough =
                         Some(&redundancy(state, copy)) >= self.checks.redundancy.get(&disk.id);
-                    self.require(has_enough, Violation::RedundancyLowered, || {
-                        format!("a snapshot has {copy:?}")
-                    });
+                    self.require(has_enough, Violation::RedundancyLowered, &(id, copy));
                 }
                 (ObjectRef::Snapshot(snapshot.id), &snapshot.template)
             }
@@ -272,21 +234,16 @@ impl World {
                 let reader = state
                     .jobs_of(*guest)
                     .find(|other| other.source.is_some() && !other.is_written);
-                self.require(
-                    reader.is_none() || is_old,
-                    Violation::UnsavedDisksReplaced,
-                    || format!("{reader:?}"),
-                );
+                let holds = reader.is_none() || is_old;
+                self.require(holds, Violation::UnsavedDisksReplaced, &reader);
                 if !start {
                     self.checks.should_run.remove(guest);
                 } else if is_old || !state.has_level_4() {
                     // At level 3, the rollback forgets a user's stop.
-                    self.checks.should_run.extend(
-                        state
-                            .guest(*guest)
-                            .filter(|vm| vm.intent == RunIntent::Running)
-                            .map(|vm| vm.id),
-                    );
+                    let vm = state
+                        .guest(*guest)
+                        .filter(|vm| vm.intent == RunIntent::Running);
+                    self.checks.should_run.extend(vm.map(|vm| vm.id));
                 }
                 self.checks.redundancy.retain(|id, _| {
                     state
@@ -303,17 +260,12 @@ impl World {
         };
         self.checks.inherit(ObjectRef::Job(job.id), owner);
         for disk in &template.volumes {
-            let (volume, expected) = (
-                state.volume(disk.volume).unwrap(),
-                Some(self.checks.expected(owner, disk)),
-            );
-            let is_right = replication(volume).in_sync().any(|one| {
-                self.file(volume, one)
-                    .is_some_and(|file| file.content == expected)
-            });
-            self.require(is_right, Violation::WrongContent, || {
-                format!("{} wrote {volume:?}", job.meta.name)
-            });
+            let volume = state.volume(disk.volume).unwrap();
+            let expected = self.checks.expected(owner, disk);
+            let is_right = replication(volume)
+                .in_sync()
+                .any(|one| self.has(volume, one, expected));
+            self.require(is_right, Violation::WrongContent, &(&job.meta.name, volume));
         }
     }
 
@@ -321,90 +273,56 @@ impl World {
     pub(super) fn check_state(&mut self) {
         let state = self.state.clone();
         let violations = invariants::check(&state);
-        self.require(violations.is_empty(), Violation::StateInvariant, || {
-            format!("{violations:?}")
-        });
-        for (subject, kind) in unfinished(&state)
-            .into_iter()
-            .filter(|_| state.has_level_4())
-        {
+        self.require(
+            violations.is_empty(),
+            Violation::StateInvariant,
+            &violations,
+        );
+        let work = unfinished(&state).into_iter();
+        for (subject, kind) in work.filter(|_| state.has_level_4()) {
             let is_reused = matches!(subject, ObjectRef::Guest(_) | ObjectRef::Volume(_));
             let records = Vec::from_iter(state.objects::<OperationRecord>().filter(|one| {
                 (one.subject, one.kind) == (subject, kind) && (one.ended.is_none() || !is_reused)
             }));
             let is_shown = matches!(records[..], [record] if state.progress(record).is_some());
-            self.require(is_shown, Violation::WrongRecords, || {
-                format!("{kind:?} of {subject:?} has {records:?}")
-            });
+            self.require(is_shown, Violation::WrongRecords, &(kind, subject, records));
         }
     }
 }
 
 /// The work in progress, without regard to the records.
 pub(super) fn unfinished(state: &State) -> Vec<(ObjectRef, Type)> {
-    let mut all = Vec::from_iter(
-        state
-            .unfinished_jobs()
-            .map(|job| (ObjectRef::Job(job.id), Type::from(&job.task))),
-    );
+    let mut all = Vec::new();
     let mut add =
         |is_unfinished: bool, subject, kind| all.extend(is_unfinished.then_some((subject, kind)));
-    for one in state.migrations() {
-        add(
-            !one.phase.is_finished(),
-            ObjectRef::Migration(one.id),
-            if one.is_in_place() {
-                Type::VmUpgrade
-            } else {
-                Type::Migration
-            },
-        );
+    for job in state.unfinished_jobs() {
+        add(true, ObjectRef::Job(job.id), Type::from(&job.task));
+    }
+    for one in state.migrations().filter(|one| !one.phase.is_finished()) {
+        let subject = ObjectRef::Migration(one.id);
+        add(one.is_in_place(), subject, Type::VmUpgrade);
+        add(!one.is_in_place(), subject, Type::Migration);
     }
     for drain in state.operations() {
-        add(
-            !drain.state.is_finished(),
-            ObjectRef::Operation(drain.id),
-            Type::Drain,
-        );
+        let subject = ObjectRef::Operation(drain.id);
+        add(!drain.state.is_finished(), subject, Type::Drain);
     }
     for vm in state.guests() {
-        add(
-            vm.controls.is_rebooting,
-            ObjectRef::Guest(vm.id),
-            Type::Reboot,
-        );
-        add(
-            vm.controls.is_changing(),
-            ObjectRef::Guest(vm.id),
-            Type::HardwareChange,
-        );
+        let subject = ObjectRef::Guest(vm.id);
+        add(vm.controls.is_rebooting, subject, Type::Reboot);
+        add(vm.controls.is_changing(), subject, Type::HardwareChange);
     }
     for volume in state.volumes().filter(|volume| !volume.erasing) {
-        add(
-            volume.growing().is_some(),
-            ObjectRef::Volume(volume.id),
-            Type::Resize,
-        );
-        add(
-            replication(volume).is_moving(),
-            ObjectRef::Volume(volume.id),
-            Type::VolumeMove,
-        );
-        add(
-            replication(volume).scrub.is_requested,
-            ObjectRef::Volume(volume.id),
-            Type::Scrub,
-        );
+        let (subject, found) = (ObjectRef::Volume(volume.id), replication(volume));
+        add(volume.growing().is_some(), subject, Type::Resize);
+        add(found.is_moving(), subject, Type::VolumeMove);
+        add(found.scrub.is_requested, subject, Type::Scrub);
     }
-    all.extend(
-        state
-            .active_roll()
-            .map(|one| (ObjectRef::Roll(one.id), one.kind())),
-    );
-    all.extend(
-        state
-            .active_rebalance()
-            .map(|one| (ObjectRef::Rebalance(one.id), Type::Rebalance)),
-    );
+    if let Some(roll) = state.active_roll() {
+        add(true, ObjectRef::Roll(roll.id), roll.kind());
+    }
+    if let Some(rebalance) = state.active_rebalance() {
+        add(true, ObjectRef::Rebalance(rebalance.id), Type::Rebalance);
+    }
     all
 }

@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{NodeId, Timestamp};
 
-use super::files::{Files, replica_command, replication};
+use super::files::{Files, replication};
 use super::setup::NODES;
 use super::world::{Proposer, World};
 
@@ -78,7 +78,7 @@ impl World {
         self.note(|| format!("replica {} of {} rots", replica.id, volume.id));
         self.file_mut(&volume, replica).is_rotten = true;
         if self.random.one_in(2) {
-            self.ask(replica_command(volume.id, ReplicaChange::Scrub));
+            self.ask_change(volume.id, ReplicaChange::Scrub);
         }
         Some(())
     }

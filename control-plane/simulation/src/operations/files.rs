@@ -121,37 +121,26 @@ impl World {
         let found = replication(volume);
         for old in &found.removed {
             if awake[index(old.node)] && (volume.erasing || self.state.is_primary_working(found)) {
-                let header = self.file(volume, old).and_then(|file| file.header);
-                if let Some(header) = header {
-                    self.erase(
-                        volume,
-                        old.node,
-                        old.pool,
-                        Evidence::Removed(volume, old, header),
-                    );
+                if let Some(header) = self.file(volume, old).and_then(|file| file.header) {
+                    let evidence = Evidence::Removed(volume, old, header);
+                    self.erase(volume, old.node, old.pool, evidence);
                 }
                 self.propose_change(volume, ReplicaChange::Erased(old.id));
             }
         }
         if volume.erasing {
-            let is_last = found
-                .removed
-                .iter()
-                .all(|old| !self.state.holds_lease(old.node));
+            let mut removed = found.removed.iter();
+            let is_last = removed.all(|old| !self.state.holds_lease(old.node));
             if let Some(node) = volume.node.filter(|node| awake[index(*node)] && is_last) {
                 self.erase(volume, node, volume.pool, Evidence::Deleted(volume));
-                self.propose(
-                    Proposer::Node,
-                    Command::Resource(ResourceCommand::DeleteVolume { id: volume.id }),
-                );
+                let deletion = ResourceCommand::DeleteVolume { id: volume.id };
+                self.propose(Proposer::Node, Command::Resource(deletion));
             }
             return;
         }
         for replica in &found.replicas {
-            let is_free = found
-                .removed
-                .iter()
-                .all(|old| (old.node, old.pool) != (replica.node, replica.pool));
+            let mut removed = found.removed.iter();
+            let is_free = removed.all(|old| (old.node, old.pool) != (replica.node, replica.pool));
             if awake[index(replica.node)]
                 && !found.is_plain()
                 && is_free
@@ -163,16 +152,10 @@ impl World {
     }
 
     pub(super) fn grow(&mut self, volume: &Volume) -> Option<()> {
-        let (growth, primary) = volume
-            .unsettled_growth()
-            .zip(replication(volume).primary())?;
+        let (growth, primary) = (volume.unsettled_growth()?, replication(volume).primary()?);
         let file = self.file(volume, primary);
-        let error = match growth_step(
-            volume,
-            false,
-            file.map(File::facts),
-            file.and_then(|file| file.header),
-        )? {
+        let header = file.and_then(|file| file.header);
+        let error = match growth_step(volume, false, file.map(File::facts), header)? {
             GrowthStep::Extend => {
                 self.file_mut(volume, primary).size_bytes = growth.size_bytes;
                 None
@@ -188,10 +171,8 @@ impl World {
             error,
             may_have_grown: false,
         };
-        self.propose(
-            Proposer::Node,
-            Command::Resource(ResourceCommand::EndGrowth(Box::new(report))),
-        );
+        let end = ResourceCommand::EndGrowth(Box::new(report));
+        self.propose(Proposer::Node, Command::Resource(end));
         Some(())
     }
 
@@ -245,18 +226,12 @@ impl World {
             }
         }
         let certificate = [self.host(replica.node).boots; 32];
-        if replica
-            .server
-            .as_ref()
-            .is_none_or(|server| server.certificate != certificate)
-        {
-            return Some(ReplicaChange::Available(
-                id,
-                Some(ReplicaServer {
-                    address: "127.0.0.1:1".into(),
-                    certificate,
-                }),
-            ));
+        let server = Some(ReplicaServer {
+            address: "127.0.0.1:1".into(),
+            certificate,
+        });
+        if replica.server != server {
+            return Some(ReplicaChange::Available(id, server));
         }
         found
             .unconfirmed

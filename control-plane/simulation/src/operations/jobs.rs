@@ -65,20 +65,14 @@ impl World {
             };
             if job.phase == JobPhase::Queued {
                 if state.place_of(job) == JobPlace::On(me) {
-                    self.host(me)
-                        .attempts
-                        .insert(job.id, new(job.attempt + 1, Step::Capture));
-                    self.propose(
-                        Proposer::Node,
-                        Command::Backup(BackupCommand::BeginJob(job.id, me)),
-                    );
+                    let attempt = new(job.attempt + 1, Step::Capture);
+                    self.host(me).attempts.insert(job.id, attempt);
+                    let begin = BackupCommand::BeginJob(job.id, me);
+                    self.propose(Proposer::Node, Command::Backup(begin));
                 }
             } else if job.node == Some(me) {
-                let known = self
-                    .host(me)
-                    .attempts
-                    .remove(&job.id)
-                    .filter(|found| found.number == job.attempt);
+                let known = self.host(me).attempts.remove(&job.id);
+                let known = known.filter(|found| found.number == job.attempt);
                 let mut attempt =
                     known.unwrap_or_else(|| new(job.attempt, failed("the daemon was restarted")));
                 let next = self.advance(state, job, me, &attempt.step);
@@ -97,28 +91,21 @@ impl World {
         let (id, attempt) = (job.id, job.attempt);
         let volumes = || job.volumes.iter().filter_map(|id| state.volume(*id));
         let sizes = volumes().map(|volume| volume.size_bytes).collect();
-        let vm = job
-            .task
-            .guest()
-            .or(job.task.new_guest().map(|new| new.id))
-            .and_then(|id| state.guest(id));
+        let new = job.task.new_guest().map(|new| new.id);
+        let vm = job.task.guest().or(new).and_then(|id| state.guest(id));
         let command = match step {
             Step::Capture | Step::Copy(_) if !state.is_source_intact(job) => {
                 return Some(failed("the VM has changed"));
             }
             Step::Capture => {
-                return Some(
-                    self.capture(state, job, me)
-                        .map_or_else(|| failed("cannot read the disks"), Step::Copy),
-                );
+                let files = self.capture(state, job, me);
+                return Some(files.map_or_else(|| failed("cannot read the disks"), Step::Copy));
             }
             Step::Copy(files) => {
                 self.copy_ends().then_some(())?;
                 for (index, volume) in volumes().enumerate() {
-                    let source = files
-                        .get(index)
-                        .copied()
-                        .unwrap_or(File::new(Some(Content::default()), 0));
+                    let blank = File::new(Some(Content::default()), 0);
+                    let source = files.get(index).unwrap_or(&blank);
                     *self.file_mut(volume, replication(volume).primary()?) = File {
                         is_rotten: source.is_rotten,
                         ..File::new(source.content, volume.size_bytes)
@@ -184,10 +171,8 @@ impl World {
         self.checks.note_capture(job);
         let files = state.volumes_read_by(&job.task).into_iter().map(|volume| {
             let pool = state.pool_for_reading(volume, me)?;
-            let replica = replication(volume)
-                .replicas
-                .iter()
-                .find(|one| (one.node, one.pool) == (me, pool))?;
+            let mut replicas = replication(volume).replicas.iter();
+            let replica = replicas.find(|one| (one.node, one.pool) == (me, pool))?;
             self.inspect(volume, replica).ok()?;
             self.file(volume, replica).copied()
         });
@@ -197,10 +182,8 @@ impl World {
     pub(super) fn remove_test_vms(&mut self, state: &State) {
         for (job, vm) in state.leftover_test_vms() {
             if vm.ownership.owner == Owner::Nobody {
-                self.propose(
-                    Proposer::Leader,
-                    Command::Backup(BackupCommand::DeleteTestVm(job)),
-                );
+                let deletion = BackupCommand::DeleteTestVm(job);
+                self.propose(Proposer::Leader, Command::Backup(deletion));
             } else if vm.intent == RunIntent::Running && !is_lost(state, vm) {
                 self.propose(Proposer::Leader, stop(vm.id));
             }

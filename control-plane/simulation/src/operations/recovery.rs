@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
 };
 
 use super::checks::{Violation, disks, redundancy, unfinished};
-use super::files::{replica_command, replication};
+use super::files::replication;
 use super::setup::{NODES, VMS};
 use super::world::World;
 
@@ -31,12 +31,8 @@ impl World {
                 pause = 0;
                 continue;
             }
-            if self.now > deadline
-                || self
-                    .unmet_goals()
-                    .iter()
-                    .all(|(goal, _)| Some(*goal) == ignored)
-            {
+            let is_ignored = |(goal, _): &(Violation, ObjectRef)| Some(*goal) == ignored;
+            if self.now > deadline || self.unmet_goals().iter().all(is_ignored) {
                 break;
             }
             if pause >= OPERATOR_TIMEOUT_S && self.end_maintenance() {
@@ -49,22 +45,16 @@ impl World {
         let state = self.state.clone();
         for (goal, object) in self.unmet_goals() {
             self.note(|| format!("{:?}", Vec::from_iter(state.volumes())));
-            self.require(Some(goal) == ignored, goal, || match object {
-                ObjectRef::Volume(id) => format!("{:?}", state.volume(id)),
-                ObjectRef::Guest(id) => format!(
-                    "{:?}",
-                    state
-                        .guest(id)
-                        .map(|vm| (id, vm.intent, vm.ownership, &vm.observed))
-                ),
-                _ => format!(
-                    "{object:?}: {:?}",
-                    state
-                        .open_records()
-                        .find(|one| one.subject == object)
-                        .map(|one| state.progress(one))
-                ),
-            });
+            let holds = Some(goal) == ignored;
+            match object {
+                ObjectRef::Volume(id) => self.require(holds, goal, &state.volume(id)),
+                ObjectRef::Guest(id) => self.require(holds, goal, &state.guest(id)),
+                _ => {
+                    let record = state.open_records().find(|one| one.subject == object);
+                    let progress = record.map(|one| state.progress(one));
+                    self.require(holds, goal, &(object, progress));
+                }
+            }
         }
         self.check_state();
     }
@@ -72,22 +62,17 @@ impl World {
     /// A blocked drain and a stopped roll wait for the operator by design, but must say why. Returns whether there was anything to do.
     fn end_maintenance(&mut self) -> bool {
         let before = self.state.revision();
-        let has_stopped = self
-            .state
-            .active_roll()
-            .is_some_and(|roll| roll.error.is_some());
+        let roll = self.state.active_roll();
+        let has_stopped = roll.is_some_and(|roll| roll.error.is_some());
         let is_blocked = |record: &&_| {
             self.state
                 .progress(record)
                 .is_some_and(|progress| !progress.waits_for.is_empty())
         };
-        for record in Vec::from_iter(
-            self.state
-                .open_records()
-                .filter(|one| one.kind == Type::Drain || one.kind == Type::Roll && has_stopped)
-                .filter(is_blocked)
-                .cloned(),
-        ) {
+        let records = self.state.open_records();
+        let records =
+            records.filter(|one| one.kind == Type::Drain || one.kind == Type::Roll && has_stopped);
+        for record in Vec::from_iter(records.filter(is_blocked).cloned()) {
             self.cancel(&record);
         }
         for node in NODES {
@@ -104,10 +89,7 @@ impl World {
                 if replica.problem.is_some()
                     && header.is_some_and(|header| header.replica < replica.id)
                 {
-                    self.ask(replica_command(
-                        volume.id,
-                        ReplicaChange::Discard(replica.id),
-                    ));
+                    self.ask_change(volume.id, ReplicaChange::Discard(replica.id));
                 }
             }
         }
@@ -150,19 +132,16 @@ impl World {
             };
             unmet.push((goal, ObjectRef::Guest(vm.id)));
         }
-        unmet.extend(
-            self.outdated_replica()
-                .map(|volume| (Violation::WriteLost, ObjectRef::Volume(volume.id))),
-        );
+        if let Some(volume) = self.outdated_replica() {
+            unmet.push((Violation::WriteLost, ObjectRef::Volume(volume.id)));
+        }
         for (.., volume) in disks(state) {
             let found = replication(volume);
             if redundancy(state, volume) < found.wanted.into()
                 || found.in_sync().any(|one| !self.is_up(one.node))
             {
-                unmet.push((
-                    Violation::ReplicasNeverRestored,
-                    ObjectRef::Volume(volume.id),
-                ));
+                let subject = ObjectRef::Volume(volume.id);
+                unmet.push((Violation::ReplicasNeverRestored, subject));
             }
         }
         unmet

@@ -2,7 +2,7 @@
 
 use godwit_proto::cluster::{FeatureLevel, ReplicaChange, Volume, WriterReport};
 
-use super::files::{replica_command, replication};
+use super::files::replication;
 use super::setup::NODES;
 use super::world::World;
 
@@ -25,10 +25,19 @@ fn volume(world: &World) -> Volume {
     world.state.volumes().next().unwrap().clone()
 }
 
+/// The current writer drops a replica.
+fn drop_replica(world: &mut World, replica: u64) {
+    let found = replication(&volume(world)).clone();
+    let report = WriterReport::Drop {
+        replica,
+        version: found.version,
+        reason: "timed out".into(),
+    };
+    change(world, ReplicaChange::Report(found.writer.term, report));
+}
+
 fn change(world: &mut World, change: ReplicaChange) {
-    world
-        .ask(replica_command(volume(world).id, change))
-        .unwrap();
+    world.ask_change(volume(world).id, change).unwrap();
 }
 
 /// The replicas 1 and 2 have disagreed, replica 3 was added, and 2 was then promoted.
@@ -56,34 +65,16 @@ fn a_dispute_lasts_while_a_copy_of_the_other_side_remains() {
 #[test]
 fn a_copy_inherits_the_dispute_of_a_source_that_drops_out() {
     let mut world = with_promoted_dispute();
-    let before = replication(&volume(&world)).clone();
-    assert!(!before.replica(3).unwrap().is_disputed);
-    let dropped = WriterReport::Drop {
-        replica: 1,
-        version: before.version,
-        reason: "timed out".into(),
-    };
-    change(
-        &mut world,
-        ReplicaChange::Report(before.writer.term, dropped),
-    );
+    assert!(!replication(&volume(&world)).replica(3).unwrap().is_disputed);
+    drop_replica(&mut world, 1);
     assert!(replication(&volume(&world)).replica(3).unwrap().is_disputed);
 }
 
 #[test]
 fn a_late_tie_protects_a_replica_that_was_just_dropped() {
     let mut world = with_volume();
-    let version = replication(&volume(&world)).version;
-    for report in [
-        WriterReport::Drop {
-            replica: 2,
-            version,
-            reason: "timed out".into(),
-        },
-        TIE,
-    ] {
-        change(&mut world, ReplicaChange::Report(1, report));
-    }
+    drop_replica(&mut world, 2);
+    change(&mut world, ReplicaChange::Report(1, TIE));
     assert!(replication(&volume(&world)).has_dispute());
 }
 
@@ -92,15 +83,11 @@ fn a_replica_that_was_rolled_back_stays_lost() {
     let mut world = with_volume();
     let before = volume(&world);
     let found = replication(&before);
-    let mut generation = world
-        .file(&before, &found.replicas[1])
-        .unwrap()
-        .generation();
+    let file = world.file(&before, &found.replicas[1]);
+    let mut generation = file.unwrap().generation();
     generation.in_sync += 2;
-    change(
-        &mut world,
-        ReplicaChange::Report(1, WriterReport::Generation(found.version, generation)),
-    );
+    let report = WriterReport::Generation(found.version, generation);
+    change(&mut world, ReplicaChange::Report(1, report));
     for _ in 0..2 {
         let now = volume(&world);
         let problem = world

@@ -5,17 +5,18 @@ use godwit_control_plane::workload::change_of;
 use godwit_proto::cluster::{
     AbortCause, BackupCommand, BootTest, Command, Guest, GuestCommand, GuestControl,
     MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NodeCommand, OperationRecord,
-    OperationType as Type, PlannedVolume, RebalanceCommand, RebalanceMove, ReplicaChange,
-    ResourceCommand, Task,
+    OperationType as Type, RebalanceCommand, RebalanceMove, ReplicaChange, ResourceCommand, Task,
 };
-use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, RebalanceId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, RebalanceId, VolumeId};
 use godwit_proto::migrate::Terms;
 
 use super::files::{replica_command, replication};
 use super::setup::{DISK_BYTES, NODES, POOLS, VMS};
-use super::vms::abort;
 use super::world::{Proposer, World};
-use crate::commands::{TARGET, control, create_job, new_guest, start, stop, uncordon};
+use crate::commands::{
+    TARGET, abort, control, create_job, new_guest, planned_volume, start, stop, stop_blocked_s,
+    uncordon,
+};
 
 const MAX_DISKS: usize = 3;
 /// Long enough for a lease to expire.
@@ -30,6 +31,10 @@ pub(super) fn modeled_types() -> impl Iterator<Item = Type> {
 impl World {
     pub(super) fn ask(&mut self, command: Command) -> Option<()> {
         self.commit(Proposer::User, command).ok()
+    }
+
+    pub(super) fn ask_change(&mut self, volume: VolumeId, change: ReplicaChange) -> Option<()> {
+        self.ask(replica_command(volume, change))
     }
 
     pub(super) fn pick<T>(&mut self, values: impl IntoIterator<Item = T>) -> Option<T> {
@@ -59,15 +64,7 @@ impl World {
         let (migration, target) = (MigrationId::from_bytes(id), TARGET);
         let job = |task| create_job(id, task);
         let new = new_guest(id, name.clone(), vm.template.clone());
-        let disks = vec![
-            PlannedVolume {
-                pool: POOLS[0],
-                size_bytes: DISK_BYTES,
-                data_bytes: 0,
-                replicas: 1
-            };
-            vm.template.volumes.len()
-        ];
+        let disks = vec![planned_volume(POOLS[0]); vm.template.volumes.len()];
         let command = match kind {
             Type::Migration => {
                 let terms = Terms {
@@ -164,7 +161,7 @@ impl World {
                 use_reserve: false,
                 stopped_vms: true,
                 move_replicas: option,
-                stop_blocked_s: self.stop_blocked_s(),
+                stop_blocked_s: stop_blocked_s(&self.state),
             }),
             Type::Rebalance => {
                 let moves = vec![RebalanceMove {
@@ -195,10 +192,8 @@ impl World {
             }
             Type::StandbySeeding | Type::CaReplacement => return None,
             Type::Roll | Type::Upgrade => {
-                return self.start_roll(
-                    &[node, other][..=usize::from(option)],
-                    kind == Type::Upgrade,
-                );
+                let nodes = &[node, other][..=usize::from(option)];
+                return self.start_roll(nodes, kind == Type::Upgrade);
             }
         };
         self.ask(command)
@@ -207,10 +202,8 @@ impl World {
     fn add_disk(&mut self, vm: &Guest, node: NodeId) -> Option<()> {
         let disk = self.create_disk(&[node])?;
         let id = disk.volume;
-        let added = self.ask(control(
-            vm.id,
-            change_of(vm, |wanted| wanted.volumes.push(disk)),
-        ));
+        let change = change_of(vm, |wanted| wanted.volumes.push(disk));
+        let added = self.ask(control(vm.id, change));
         if added.is_none() {
             self.ask(Command::Resource(ResourceCommand::EraseVolume { id }));
         }
@@ -218,10 +211,8 @@ impl World {
     }
 
     pub(super) fn start(&mut self, guest: GuestId) -> Option<()> {
-        [self.home(guest)]
-            .into_iter()
-            .chain(NODES)
-            .find_map(|node| self.ask(start(guest, node)))
+        let mut nodes = [self.home(guest)].into_iter().chain(NODES);
+        nodes.find_map(|node| self.ask(start(guest, node)))
     }
 
     pub(super) fn cancel(&mut self, record: &OperationRecord) -> Option<()> {
@@ -244,10 +235,8 @@ impl World {
         let disks = self.state.guest(guest)?.template.volumes.clone();
         let disk = self.random.below(disks.len() as u64) as usize;
         let volume = disks[disk].volume;
-        let open = self
-            .state
-            .open_records()
-            .filter(|one| !one.kind.is_routine());
+        let records = self.state.open_records();
+        let open = records.filter(|one| !one.kind.is_routine());
         let open = self.pick(Vec::from_iter(open.cloned()));
         match self.random.below(28) {
             0 => self.ask(stop(guest)),
@@ -256,12 +245,12 @@ impl World {
                 // Replicas go only where the VM can run, and only two nodes with a TPM may survive.
                 let has_tpm = self.state.guest(guest)?.template.hardware.pc.tpm;
                 let wanted = self.random.one_of(&[1, 2, 2, if has_tpm { 2 } else { 3 }]);
-                self.ask(replica_command(volume, ReplicaChange::SetWanted(wanted)))
+                self.ask_change(volume, ReplicaChange::SetWanted(wanted))
             }
             5 | 6 => {
                 let replica =
                     self.pick(replication(self.state.volume(volume)?).replicas.clone())?;
-                self.ask(replica_command(volume, ReplicaChange::Discard(replica.id)))
+                self.ask_change(volume, ReplicaChange::Discard(replica.id))
             }
             7 => self.cancel(&open?),
             8 => self.request(open?.kind, guest, disk),
@@ -293,10 +282,8 @@ impl World {
                 guest,
                 expected: None,
             }));
-            for disk in disks {
-                self.ask(Command::Resource(ResourceCommand::EraseVolume {
-                    id: disk.volume,
-                }));
+            for id in disks.iter().map(|disk| disk.volume) {
+                self.ask(Command::Resource(ResourceCommand::EraseVolume { id }));
             }
         }
     }

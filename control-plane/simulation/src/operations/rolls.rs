@@ -11,6 +11,7 @@ use godwit_proto::id::{NodeId, OperationId};
 
 use super::setup::{NODES, index};
 use super::world::{Proposer, World};
+use crate::commands::stop_blocked_s;
 
 const DRIVER: u32 = 1;
 const REBOOT_S: u64 = 5;
@@ -28,7 +29,7 @@ impl World {
             timeout_s: 60,
             settle_s: 1,
             force: self.is_unlucky(2),
-            stop_blocked_s: self.stop_blocked_s().filter(|_| !is_upgrade),
+            stop_blocked_s: stop_blocked_s(&self.state).filter(|_| !is_upgrade),
         };
         let change = RollChange::Start(options, nodes.iter().map(|node| vec![*node]).collect());
         let roll = OperationId::from_bytes(self.new_id());
@@ -40,47 +41,32 @@ impl World {
         Some(())
     }
 
-    /// Every other drain shuts down the VMs that it cannot migrate.
-    pub(super) fn stop_blocked_s(&self) -> Option<u32> {
-        (self.state.has_level_4() && self.state.revision().get().is_multiple_of(2)).then_some(5)
-    }
-
     pub(super) fn resume_roll(&mut self) -> Option<()> {
         let roll = self.state.active_roll()?;
-        let change = RollChange::Resume(
-            roll.options.clone(),
-            roll.nodes.iter().map(|node| vec![node.id]).collect(),
-        );
-        self.ask(Command::Roll(RollCommand {
-            roll: roll.id,
-            change,
-        }))
+        let batches = roll.nodes.iter().map(|node| vec![node.id]).collect();
+        let (roll, change) = (roll.id, RollChange::Resume(roll.options.clone(), batches));
+        self.ask(Command::Roll(RollCommand { roll, change }))
     }
 
     pub(super) fn lead_roll(&mut self, state: &State, memory: &mut Memory) {
         if state.active_roll().is_none() {
             return;
         }
-        let hosts = NODES
-            .into_iter()
-            .filter(|node| self.is_up(*node))
-            .map(|node| {
-                let host = &self.hosts[index(node)];
-                let outdated = state.guests_on(node).filter(|vm| {
-                    vm.ownership
-                        .runners()
-                        .any(|(_, epoch)| host.outdated_processes.contains(&(vm.id, epoch)))
-                });
-                (
-                    node,
-                    roll::Host {
-                        boot: Some(host.boots.into()),
-                        feature_level: state.feature_level().0,
-                        is_outdated: host.is_outdated,
-                        outdated_vms: outdated.map(|vm| vm.id).collect(),
-                    },
-                )
+        let hosts = self.nodes_up().map(|node| {
+            let host = &self.hosts[index(node)];
+            let outdated = state.guests_on(node).filter(|vm| {
+                vm.ownership
+                    .runners()
+                    .any(|(_, epoch)| host.outdated_processes.contains(&(vm.id, epoch)))
             });
+            let facts = roll::Host {
+                boot: Some(host.boots.into()),
+                feature_level: state.feature_level().0,
+                is_outdated: host.is_outdated,
+                outdated_vms: outdated.map(|vm| vm.id).collect(),
+            };
+            (node, facts)
+        });
         let group = Group {
             voters: NODES[..3].iter().map(|node| (*node, None)).collect(),
             ..Group::default()
@@ -122,13 +108,8 @@ impl World {
             }
             _ => return None,
         };
-        self.propose(
-            Proposer::User,
-            Command::Roll(RollCommand {
-                roll: roll.id,
-                change: RollChange::Driver(DRIVER, report),
-            }),
-        );
+        let (roll, change) = (roll.id, RollChange::Driver(DRIVER, report));
+        self.propose(Proposer::User, Command::Roll(RollCommand { roll, change }));
         Some(())
     }
 }

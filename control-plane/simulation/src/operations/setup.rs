@@ -14,7 +14,7 @@ use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, NodeId, PoolId, VolumeId};
 use godwit_proto::pc::MachineType;
 
-use super::files::{Content, File, replica_command};
+use super::files::{Content, File};
 use super::world::World;
 use crate::commands::{empty_cluster, put_target};
 
@@ -77,16 +77,11 @@ impl World {
                 ..model.clone()
             });
             report.cpu.pc.tpm = level >= FeatureLevel::OPERATIONS && node != NODE_WITHOUT_TPM;
-            commands.extend(
-                [
-                    NodeCommand::Join {
-                        report,
-                        lower_baseline: true,
-                    },
-                    NodeCommand::GrantLease { node },
-                ]
-                .map(Command::Node),
-            );
+            let join = NodeCommand::Join {
+                report,
+                lower_baseline: true,
+            };
+            commands.extend([join, NodeCommand::GrantLease { node }].map(Command::Node));
             // Clones then wait for their replicas, and snapshots follow in order.
             if level >= FeatureLevel::OPERATIONS && seed % 4 == 3 {
                 let status = PoolStatus {
@@ -140,12 +135,10 @@ impl World {
             replicas: nodes.len() as u8,
             image: None,
         }))?;
-        self.host(nodes[0]).files.insert(
-            (id, POOLS[0]),
-            File::new(Some(Content::default()), DISK_BYTES),
-        );
+        let file = File::new(Some(Content::default()), DISK_BYTES);
+        self.host(nodes[0]).files.insert((id, POOLS[0]), file);
         for node in &nodes[1..] {
-            self.ask(replica_command(id, ReplicaChange::Add(*node)))?;
+            self.ask_change(id, ReplicaChange::Add(*node))?;
         }
         Some(VolumeAttachment {
             id: name,

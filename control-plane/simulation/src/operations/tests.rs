@@ -56,6 +56,12 @@ impl World {
             .filter(move |one| one.meta.created.as_millis() >= start * 1000)
     }
 
+    /// The kinds of those that have succeeded.
+    fn successes_since(&self, start: u64) -> impl Iterator<Item = Type> {
+        let ended = self.records_since(start).filter(|one| one.ended.is_some());
+        ended.filter(|one| one.error.is_none()).map(|one| one.kind)
+    }
+
     fn failure(&self, case: &str) -> Option<String> {
         (!self.checks.violations.is_empty())
             .then(|| format!("{case}: {:?}", self.checks.violations))
@@ -83,18 +89,12 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
     } else {
         level
     };
-    let mut world = World::with_vm(
-        first_level,
-        seed,
-        if seed.is_multiple_of(5) { 3 } else { 2 },
-    );
+    let replicas = if seed.is_multiple_of(5) { 3 } else { 2 };
+    let mut world = World::with_vm(first_level, seed, replicas);
     let has_tpm = first_level >= FeatureLevel::OPERATIONS && seed % 8 < 4;
     // The replicas of the second VM have yet to be brought together.
-    world.create_vm(
-        VMS[1],
-        &[&[NODES[1], NODES[2]], &[NODES[1], NODES[3]]],
-        has_tpm,
-    );
+    let [_, second, third, fourth] = NODES;
+    world.create_vm(VMS[1], &[&[second, third], &[second, fourth]], has_tpm);
     world.slowness = world.random.one_of(&[2, 3, 6]);
     let (start, calm) = (world.now, world.random.one_of(&[10, 30, 100]));
     if first_level < level {
@@ -102,10 +102,8 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
     }
     let (mut past, mut has_rotted, mut hurry) = (world.hosts.clone(), false, 0_u32);
     for round in 0..ROUNDS {
-        let (node, seconds) = (
-            world.random.one_of(&NODES),
-            world.random.one_of(&[1, 2, 5, 20]),
-        );
+        let node = world.random.one_of(&NODES);
+        let seconds = world.random.one_of(&[1, 2, 5, 20]);
         let fault = match (world.random.below(calm * 2), Damage::of(seed)) {
             (0, _) => world.cut_power(node, seconds),
             (1, _) => world.leader.take().map(drop),
@@ -134,20 +132,14 @@ fn run(seed: u64, level: FeatureLevel) -> (World, u64) {
 
 #[track_caller]
 fn assert_none(failures: &[String]) {
-    assert!(
-        failures.is_empty(),
-        "{} failures:\n{}",
-        failures.len(),
-        failures.join("\n")
-    );
+    let (count, list) = (failures.len(), failures.join("\n"));
+    assert!(count == 0, "{count} failures:\n{list}");
 }
 
 #[test]
 fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
-    let (first, count) = (
-        variable("GODWIT_SIM_FIRST").unwrap_or(0),
-        variable("GODWIT_OPERATION_SEEDS").unwrap_or(SEEDS),
-    );
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    let count = variable("GODWIT_OPERATION_SEEDS").unwrap_or(SEEDS);
     let (mut failures, mut successes) = (Vec::new(), BTreeMap::<Type, u32>::new());
     for seed in first..first + 10 * count {
         // A rare kind may need a few more seeds.
@@ -158,11 +150,8 @@ fn random_operations_and_faults_lose_no_data_and_strand_no_vm() {
         failures.extend(world.failure(&format!(
             "GODWIT_SIM_FIRST={seed} GODWIT_OPERATION_SEEDS=1 GODWIT_SIM_TRACE=1"
         )));
-        for record in world
-            .records_since(start)
-            .filter(|one| one.ended.is_some() && one.error.is_none())
-        {
-            *successes.entry(record.kind).or_default() += 1;
+        for kind in world.successes_since(start) {
+            *successes.entry(kind).or_default() += 1;
         }
     }
     println!("{count} seeds; operations that succeeded: {successes:?}");
@@ -185,11 +174,8 @@ fn random_runs_find_each_defect_of_level_3() {
     ] {
         let mut seeds = (known..known + 3000).filter(|seed| Damage::of(*seed) == damage);
         let seed = seeds.find(|seed| {
-            run(*seed, FeatureLevel::COMMITTED)
-                .0
-                .checks
-                .violations
-                .contains_key(&violation)
+            let (world, _) = run(*seed, FeatureLevel::COMMITTED);
+            world.checks.violations.contains_key(&violation)
         });
         println!("{violation:?}: seed {seed:?}");
         let (fixed, _) = run(seed.expect("it was not found"), FeatureLevel::SUPPORTED);
@@ -201,10 +187,7 @@ fn random_runs_find_each_defect_of_level_3() {
 fn steps(base: &World, kind: Type) -> Vec<World> {
     let (mut world, mut steps) = (base.clone(), Vec::new());
     assert!(world.request(kind, VM, 0).is_some(), "{kind:?} is rejected");
-    while !world
-        .records_since(base.now)
-        .any(|one| one.kind == kind && one.ended.is_some() && one.error.is_none())
-    {
+    while !world.successes_since(base.now).any(|one| one == kind) {
         assert!(steps.len() < 200, "{kind:?} does not succeed");
         steps.push(world.clone());
         world.round();
@@ -219,17 +202,16 @@ fn every_operation_can_be_requested_during_every_other() {
     for first in modeled_types() {
         let mut steps = steps(&base, first);
         steps.retain(|world| world.state.open_records().any(|one| one.kind == first));
+        let is_chosen = |step: usize| is_long || step == 1.min(steps.len() - 1);
         for (step, begun) in steps
             .iter()
             .enumerate()
-            .filter(|(step, _)| is_long || *step == 1.min(steps.len() - 1))
+            .filter(|(step, _)| is_chosen(*step))
         {
             let mut has_rejected = false;
             for second in modeled_types() {
-                let (mut world, case) = (
-                    begun.clone(),
-                    format!("{second:?} at step {step} of {first:?}"),
-                );
+                let mut world = begun.clone();
+                let case = format!("{second:?} at step {step} of {first:?}");
                 world.note(|| case.clone());
                 // A rejection changes nothing, so one run covers all of them.
                 if world.request(second, VM, 0).is_none()
@@ -240,22 +222,13 @@ fn every_operation_can_be_requested_during_every_other() {
                 world.round();
                 let (mut bereft, node) = (world.clone(), world.home(VM));
                 world.recover_except(Some(Violation::ReplicasNeverRestored));
-                if [first, second].iter().any(|kind| {
-                    matches!(
-                        kind,
-                        Type::Drain | Type::Rebalance | Type::Roll | Type::Upgrade
-                    )
-                }) {
-                    let failed = world
-                        .records_since(base.now)
-                        .find(|one| {
-                            matches!(one.kind, Type::Snapshot | Type::Rollback)
-                                && one.error.is_some()
-                        })
-                        .cloned();
-                    world.require(failed.is_none(), Violation::PlannerInterruptedJob, || {
-                        format!("{failed:?}")
-                    });
+                let planned = [Type::Drain, Type::Rebalance, Type::Roll, Type::Upgrade];
+                if planned.contains(&first) || planned.contains(&second) {
+                    let has_failed = |one: &&OperationRecord| {
+                        matches!(one.kind, Type::Snapshot | Type::Rollback) && one.error.is_some()
+                    };
+                    let failed = world.records_since(base.now).find(has_failed).cloned();
+                    world.require(failed.is_none(), Violation::PlannerInterruptedJob, &failed);
                 }
                 failures.extend(world.failure(&case));
                 // A node with the only copy of a disk must return.
@@ -274,11 +247,8 @@ fn every_operation_survives_each_disturbance_at_each_step() {
     type Disturb = fn(&mut World, Type) -> Option<()>;
     let disturbances: [(&str, Disturb); 5] = [
         ("a cancellation", |world, kind| {
-            let record = world
-                .state
-                .open_records()
-                .find(|one| one.kind == kind)?
-                .clone();
+            let record = world.state.open_records().find(|one| one.kind == kind);
+            let record = record?.clone();
             world.cancel(&record).or(Some(()))
         }),
         ("a repetition", |world, kind| world.request(kind, VM, 0)),

@@ -6,13 +6,13 @@ use godwit_proto::cluster::{
     MigrationCommand, ObjectRef, ObservedState, Owner, RunIntent, Volume, VolumeReplica, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
+use godwit_proto::id::{Epoch, GuestId, NodeId};
 
 use super::checks::Violation;
 use super::files::replication;
 use super::setup::NODE_WITHOUT_TPM;
 use super::world::{Proposer, World};
-use crate::commands::control;
+use crate::commands::{abort, control};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Process {
@@ -23,23 +23,12 @@ pub(super) enum Process {
     HandedOver,
 }
 
-pub(super) fn abort(migration: MigrationId, cause: AbortCause) -> Command {
-    Command::Migration(MigrationCommand::Abort {
-        migration,
-        cause,
-        error: CodedError::new(ErrorCode::Cancelled, "interrupted"),
-    })
-}
-
 /// The replica that the process with `epoch` reads.
 fn replica_of(volume: &Volume, epoch: Epoch) -> Option<&VolumeReplica> {
     let found = replication(volume);
-    found.replica(
-        found
-            .writers()
-            .find(|writer| found.is_plain() || writer.epoch == Some(epoch))?
-            .replica,
-    )
+    let mut writers = found.writers();
+    let writer = writers.find(|writer| found.is_plain() || writer.epoch == Some(epoch))?;
+    found.replica(writer.replica)
 }
 
 impl World {
@@ -64,7 +53,7 @@ impl World {
         let mut commands = Vec::new();
         for guest in state.guests_on(me) {
             let can_run = me != NODE_WITHOUT_TPM || !guest.template.hardware.pc.tpm;
-            self.require(can_run, Violation::TpmMissing, || format!("{guest:?}"));
+            self.require(can_run, Violation::TpmMissing, guest);
             match guest.ownership.owner {
                 Owner::Nobody => {}
                 Owner::Node { epoch, .. } => commands.extend(self.own(state, guest, me, epoch)),
@@ -108,18 +97,10 @@ impl World {
                 ObservedState::Running
             }
             Some(Process::Running) => {
-                let wanted = &guest
-                    .controls
-                    .change
-                    .as_ref()
-                    .filter(|_| guest.controls.is_changing())?
-                    .wanted;
-                let devices = guest
-                    .template
-                    .volumes
-                    .iter()
-                    .map(|disk| disk.id.clone())
-                    .collect();
+                let change = guest.controls.change.as_ref();
+                let wanted = &change.filter(|_| guest.controls.is_changing())?.wanted;
+                let disks = guest.template.volumes.iter();
+                let devices = disks.map(|disk| disk.id.clone()).collect();
                 let report = HardwareReport {
                     node,
                     epoch,
@@ -152,12 +133,8 @@ impl World {
         epoch: Epoch,
     ) -> Option<Process> {
         let process = self.process(node, guest.id, epoch)?;
-        for disk in guest
-            .template
-            .volumes
-            .iter()
-            .filter(|_| process == Process::Running)
-        {
+        let disks = guest.template.volumes.iter();
+        for disk in disks.filter(|_| process == Process::Running) {
             let volume = state.volume(disk.volume)?;
             let own = replica_of(volume, epoch).filter(|own| own.node == node);
             let Some(file) = own.and_then(|own| self.connected(volume, own)) else {
@@ -171,9 +148,7 @@ impl World {
             let expected = self.checks.expected_mut(ObjectRef::Guest(guest.id), disk);
             let is_current = file.content == Some(*expected);
             expected[block] = write;
-            self.require(is_current, Violation::WriteLost, || {
-                format!("{node} read {file:?} of {volume:?}")
-            });
+            self.require(is_current, Violation::WriteLost, &(node, file, volume));
             self.change_members(volume, |file| {
                 file.content
                     .iter_mut()

@@ -83,6 +83,10 @@ impl World {
         self.hosts[index(node)].outage.is_none()
     }
 
+    pub(super) fn nodes_up(&self) -> impl Iterator<Item = NodeId> {
+        NODES.into_iter().filter(|node| self.is_up(*node))
+    }
+
     pub(super) const fn is_dead(&self, node: NodeId) -> bool {
         matches!(self.hosts[index(node)].outage, Some((_, u64::MAX)))
     }
@@ -128,17 +132,12 @@ impl World {
         drop(state);
         self.is_busy |= !self.proposals.is_empty();
         let now = self.now;
-        for Proposal {
-            proposer, command, ..
-        } in Vec::from_iter(self.proposals.extract_if(.., |one| one.due <= now))
-        {
-            if let (Err(error), Proposer::Job(node, job)) =
-                (self.commit(proposer, command), proposer)
+        for due in Vec::from_iter(self.proposals.extract_if(.., |one| one.due <= now)) {
+            if let Err(error) = self.commit(due.proposer, due.command)
+                && let Proposer::Job(node, job) = due.proposer
+                && let Some(attempt) = self.host(node).attempts.get_mut(&job)
             {
-                self.host(node)
-                    .attempts
-                    .entry(job)
-                    .and_modify(|attempt| attempt.rejected(error));
+                attempt.rejected(error);
             }
         }
         self.delete_copies();
@@ -157,27 +156,19 @@ impl World {
     fn lead(&mut self) {
         let now = Duration::from_secs(self.now);
         let (mut controller, mut jobs, mut rolls) = self.leader.take().unwrap_or_else(|| {
-            let up = Vec::from_iter(NODES.into_iter().filter(|node| self.is_up(*node)));
+            let up = Vec::from_iter(self.nodes_up());
             let node = self.random.one_of(&up);
             // Raft commits an earlier leader's entries before the new one's first, or never.
-            for old in Vec::from_iter(
-                self.proposals
-                    .extract_if(.., |one| one.proposer == Proposer::Leader),
-            ) {
+            let is_leaders = |one: &mut Proposal| one.proposer == Proposer::Leader;
+            for old in Vec::from_iter(self.proposals.extract_if(.., is_leaders)) {
                 if self.random.one_in(2) {
                     self.commit(old.proposer, old.command).ok();
                 }
             }
-            self.commit(
-                Proposer::Leader,
-                Command::Cluster(ClusterCommand::Lead { node }),
-            )
-            .unwrap();
-            (
-                Controller::elected(now, ClockBound::DEFAULT, &self.state),
-                JobWatch::default(),
-                roll::Memory::default(),
-            )
+            let lead = Command::Cluster(ClusterCommand::Lead { node });
+            self.commit(Proposer::Leader, lead).unwrap();
+            let controller = Controller::elected(now, ClockBound::DEFAULT, &self.state);
+            (controller, JobWatch::default(), roll::Memory::default())
         });
         let state = self.state.clone();
         controller.confirmed(now);

@@ -73,15 +73,10 @@ impl World {
 
     pub(super) fn run_writer(&mut self, volume: &Volume) -> Option<()> {
         let found = volume.mirrored().filter(|_| !volume.erasing)?;
-        let (primary, term) = (
-            found.primary().filter(|one| one.is_created)?,
-            found.writer.term,
-        );
+        let primary = found.primary().filter(|one| one.is_created)?;
+        let term = found.writer.term;
         if let Some(key) = volume.attached.zip(found.writer.epoch) {
-            self.host(primary.node)
-                .processes
-                .get(&key)
-                .filter(|process| **process == Process::Running)?;
+            (self.process(primary.node, key.0, key.1)? == Process::Running).then_some(())?;
         }
         let own = self.open(volume, primary)?;
         // The writer reports this before it has reached any other replica.
@@ -105,23 +100,16 @@ impl World {
                 self.report(volume, term, WriterReport::Opened(replica.id));
             }
         }
-        if let Some(next) = found
-            .successor
-            .filter(|next| next.epoch == found.writer.epoch)
+        if let Some(next) = found.successor
+            && next.epoch == found.writer.epoch
         {
-            self.store_term(
-                volume,
-                found.replica(next.replica).filter(|one| one.is_in_sync())?,
-                next.term,
-            );
+            let replica = found.replica(next.replica).filter(|one| one.is_in_sync())?;
+            self.store_term(volume, replica, next.term);
             self.report(volume, next.term, WriterReport::Opened(next.replica));
         }
         if self.now.is_multiple_of(LOG_GENERATION_EVERY_S) && found.generation != own.generation() {
-            self.report(
-                volume,
-                term,
-                WriterReport::Generation(found.version, own.generation()),
-            );
+            let report = WriterReport::Generation(found.version, own.generation());
+            self.report(volume, term, report);
         }
         if found.scrub.is_requested
             && (found.in_sync().count() > 1 || found.is_single())
@@ -175,11 +163,8 @@ impl World {
         primary: &VolumeReplica,
         peer: &VolumeReplica,
     ) -> Option<()> {
-        let (found, own, file) = (
-            replication(volume),
-            self.open(volume, primary)?,
-            self.open(volume, peer)?,
-        );
+        let found = replication(volume);
+        let (own, file) = (self.open(volume, primary)?, self.open(volume, peer)?);
         let (term, version) = (found.writer.term, found.version);
         peer.server.as_ref().filter(|_| !found.is_handover_open)?;
         if peer.sync == SyncState::Stale
@@ -203,26 +188,20 @@ impl World {
             self.admissions.insert((volume.id, peer.id), version);
             self.change_members(volume, |_| {});
         }
-        self.report(
-            volume,
-            term,
-            WriterReport::Admit {
-                replica: peer.id,
-                version,
-                bytes: 0,
-            },
-        );
+        let admit = WriterReport::Admit {
+            replica: peer.id,
+            version,
+            bytes: 0,
+        };
+        self.report(volume, term, admit);
         Some(())
     }
 
     fn scrub(&mut self, volume: &Volume, own: &File) {
         let found = replication(volume);
         // A scrub begins when no resync is running.
-        if found
-            .replicas
-            .iter()
-            .any(|one| !one.is_in_sync() && self.is_member(volume, one))
-        {
+        let mut replicas = found.replicas.iter();
+        if replicas.any(|one| !one.is_in_sync() && self.is_member(volume, one)) {
             return;
         }
         let [intact, rotten] = [false, true].map(|is_rotten| {
@@ -247,24 +226,23 @@ impl World {
             };
             match winner {
                 Some(is_rotten) => {
-                    self.require(!is_rotten, Violation::IntactBlockDestroyed, || {
-                        format!("by a scrub of {volume:?}")
-                    });
+                    self.require(
+                        !is_rotten,
+                        Violation::IntactBlockDestroyed,
+                        &("scrub", volume),
+                    );
                     self.change_members(volume, |file| file.is_rotten = is_rotten);
                     repaired_bytes = BLOCK_BYTES;
                 }
                 None => conflict_bytes = BLOCK_BYTES,
             }
         }
-        self.report(
-            volume,
-            found.writer.term,
-            WriterReport::Scrubbed {
-                count: found.scrub.count,
-                repaired_bytes,
-                conflict_bytes,
-                digests: None,
-            },
-        );
+        let report = WriterReport::Scrubbed {
+            count: found.scrub.count,
+            repaired_bytes,
+            conflict_bytes,
+            digests: None,
+        };
+        self.report(volume, found.writer.term, report);
     }
 }

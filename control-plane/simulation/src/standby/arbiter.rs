@@ -53,15 +53,8 @@ impl World {
         };
         if let Some(finding) = finding {
             let delay = took + self.retransmissions(host, from);
-            let (to, message) = (from, Message::Finding(key, finding));
-            self.after(
-                delay,
-                Event::Deliver {
-                    from: host,
-                    to,
-                    message,
-                },
-            );
+            let (from, to, message) = (host, from, Message::Finding(key, finding));
+            self.after(delay, Event::Deliver { from, to, message });
         }
     }
 

@@ -82,12 +82,8 @@ impl World {
             let replica = self.standbys.replicas.get(&(guest, self.host_of(node)));
             history.includes(replica.map(|it| it.content).unwrap_or_default(), seen)
         };
-        let valid = self
-            .replication(guest)
-            .1
-            .in_sync()
-            .map(|replica| has_all(replica.node));
-        if valid.min() != Some(true) {
+        let in_sync = self.replication(guest).1.in_sync();
+        if in_sync.map(|replica| has_all(replica.node)).min() != Some(true) {
             self.fail(format!(
                 "contradicted: a cold start of {guest} may lack the reply {seen:?}"
             ));
@@ -98,10 +94,7 @@ impl World {
     pub(super) fn check_disk_matches(&mut self, host: usize, key: Key) {
         let disk = self.replica(key.0, host).content;
         let vm = self.vm(host, key);
-        if let Some(memory) = vm
-            .memory
-            .filter(|memory| *memory != disk && !vm.is_superseded)
-        {
+        if let Some(memory) = vm.memory.filter(|it| *it != disk && !vm.is_superseded) {
             self.fail(format!(
                 "wrong disk: {key:?} has written {memory:?} and reads {disk:?}"
             ));

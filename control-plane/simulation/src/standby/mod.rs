@@ -86,11 +86,9 @@ impl World {
     /// Lets every process that is not frozen take a step.
     pub(crate) fn step_vms(&mut self) {
         for host in 0..self.hosts.len() {
-            for key in Vec::from_iter(self.hosts[host].processes.keys().copied()) {
-                if self
-                    .process(host, key)
-                    .is_none_or(|it| it.stopped_until.is_some())
-                {
+            for key in self.keys(host) {
+                let process = self.process(host, key);
+                if process.is_none_or(|it| it.stopped_until.is_some()) {
                     continue;
                 }
                 let before = self.vm(host, key).status(key.1);
@@ -147,13 +145,10 @@ impl World {
                 StandbyChange::Arm => self.count("standbys armed"),
                 StandbyChange::Drop(_) => self.count("standbys dropped"),
                 StandbyChange::TakeOver(_) => {
-                    for (key, process) in self.hosts.iter_mut().flat_map(|host| &mut host.processes)
-                    {
-                        process.vm.is_superseded |= process
-                            .vm
-                            .peer
-                            .is_some_and(|(_, peer)| peer == (*guest, command.epoch))
-                            && key.1 < command.epoch;
+                    let all = self.hosts.iter_mut().flat_map(|host| &mut host.processes);
+                    for (_, process) in all.filter(|(key, _)| key.1 < command.epoch) {
+                        let peer = process.vm.peer.map(|(_, peer)| peer);
+                        process.vm.is_superseded |= peer == Some((*guest, command.epoch));
                     }
                 }
                 _ => {}
@@ -180,11 +175,8 @@ impl World {
             && guest.failover != FailoverPolicy::Never
             && guest.intent == RunIntent::Running;
         (wants != standby.current.as_ref().is_some_and(|it| it.is_armed)).then(|| {
-            format!(
-                "VM {} has {standby:?}: {:?}",
-                guest.meta.name,
-                self.truth.standby_blocker(guest)
-            )
+            let blocker = self.truth.standby_blocker(guest);
+            format!("VM {} has {standby:?}: {blocker:?}", guest.meta.name)
         })
     }
 }

@@ -32,11 +32,7 @@ impl Case {
         world.healing = true;
         world.until(Duration::from_secs(8));
         while !world.unhealed().is_empty() {
-            assert!(
-                world.now < Duration::from_secs(60),
-                "{:?}",
-                world.unhealed()
-            );
+            assert!(world.now.as_secs() < 60, "{:?}", world.unhealed());
             world.until(world.now + Duration::from_secs(1));
         }
         let guest = world.truth.guests().next().unwrap();

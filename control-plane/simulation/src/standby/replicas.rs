@@ -61,11 +61,8 @@ impl World {
         if self.vm(host, key).volume.is_none() {
             self.inform_writers(key.0);
         }
-        let replicas = self
-            .vm(host, key)
-            .volume
-            .iter()
-            .flat_map(Replication::in_sync);
+        let volume = &self.vm(host, key).volume;
+        let replicas = volume.iter().flat_map(Replication::in_sync);
         let nodes = Vec::from_iter(replicas.map(|replica| replica.node));
         let mut is_flushed = !nodes.is_empty();
         for node in nodes {
@@ -131,10 +128,8 @@ impl World {
                 }
             }
             for change in changes {
-                self.take_up(
-                    host,
-                    Action::Propose(Command::Replica(ReplicaCommand { volume, change })),
-                );
+                let command = Command::Replica(ReplicaCommand { volume, change });
+                self.take_up(host, Action::Propose(command));
             }
         }
     }
@@ -148,11 +143,8 @@ impl World {
                 .is_some_and(|it| it.stopped_until.is_none() && !it.vm.is_standby())
         });
         let mut reports = Vec::new();
-        for peer in found
-            .replicas
-            .iter()
-            .filter(|peer| is_working && peer.is_created)
-        {
+        let peers = found.replicas.iter();
+        for peer in peers.filter(|peer| is_working && peer.is_created) {
             let (replica, server) = (peer.id, self.host_of(peer.node));
             let report = match (self.reaches(host, server), peer.is_in_sync()) {
                 (true, true) if peer.term < term => {

@@ -84,22 +84,16 @@ impl World {
     }
 
     pub(crate) fn say_goodbye(&mut self, host: usize, key: Key) {
-        if self
-            .process(host, key)
-            .is_some_and(|it| it.vm.sender.is_some())
-        {
+        let process = self.process(host, key);
+        if process.is_some_and(|it| it.vm.sender.is_some()) {
             self.send_frame(host, key, Frame::Goodbye);
         }
     }
 
     fn take_over(&mut self, host: usize, key: Key) {
         let vm = self.vm(host, key);
-        let checkpoint = vm
-            .follower
-            .as_ref()
-            .and_then(Follower::takeover)
-            .zip(vm.memory);
-        let Some((checkpoint, memory)) = checkpoint else {
+        let checkpoint = vm.follower.as_ref().and_then(Follower::takeover);
+        let Some((checkpoint, memory)) = checkpoint.zip(vm.memory) else {
             return self.fail(format!("{key:?} takes over without having asked"));
         };
         let next = self.continue_from(key, memory);
@@ -110,11 +104,7 @@ impl World {
             self.count("takeovers that undo writes");
         }
         // A takeover may fail before or after the rewind.
-        let order = self
-            .replication(key.0)
-            .1
-            .rewind
-            .map(|order| order.checkpoint);
+        let order = self.replication(key.0).1.rewind.map(|it| it.checkpoint);
         let fails = order != Some(checkpoint) || !self.healing && self.random.one_in(8);
         let skips = self.setup.broken == Broken::NoRewind || fails && self.random.one_in(2);
         if skips || !self.write(host, key, host, content) || fails {
@@ -168,10 +158,8 @@ impl World {
         let sender = process.vm.sender.as_mut()?;
         sender.rules.tick(clock);
         if !process.runner.is_running() {
-            sender.rules.end(Some(CodedError::new(
-                ErrorCode::NoLease,
-                "the lease has expired",
-            )));
+            let error = CodedError::new(ErrorCode::NoLease, "the lease has expired");
+            sender.rules.end(Some(error));
         }
         if sender.rules.has_ended() {
             if sender.rules.may_open() || broken == Broken::UncommittedDrop {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::Standby;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::faults::Fault;
@@ -86,19 +85,12 @@ fn false_suspicion(broken: Broken, attempt: u64) -> Option<String> {
     let (primary, host) = (world.host_of(standby.primary), world.host_of(standby.node));
     let end = world.now + Duration::from_secs(3);
     world.hosts[primary].stopped_until = Some(end);
-    let follower = world
-        .vm(host, (id, standby.epoch))
-        .follower
-        .as_mut()
-        .unwrap();
-    follower.lose_primary(CodedError::new(ErrorCode::LinkLost, "silent"));
+    let follower = world.vm(host, (id, standby.epoch)).follower.as_mut();
+    let error = CodedError::new(ErrorCode::LinkLost, "silent");
+    follower.unwrap().lose_primary(error);
     if attempt % 2 == 1 {
-        let sender = world
-            .vm(primary, (id, standby.primary_epoch))
-            .sender
-            .as_mut()
-            .unwrap();
-        sender.rules.end(None);
+        let vm = world.vm(primary, (id, standby.primary_epoch));
+        vm.sender.as_mut().unwrap().rules.end(None);
     }
     world.until(end);
     world.wrong
@@ -113,17 +105,12 @@ fn no_single_fault_boots_a_vm_with_a_standby() {
         world.until(Duration::from_secs(10));
         assert_eq!(world.unhealed(), [""; 0]);
         let guest = world.truth.guests().next().unwrap();
-        let Standby {
-            node,
-            epoch,
-            primary,
-            primary_epoch,
-            ..
-        } = **guest.controls.standby.current.as_ref().unwrap();
-        let (host, key) = match hits_primary {
-            true => (world.host_of(primary), (guest.id, primary_epoch)),
-            false => (world.host_of(node), (guest.id, epoch)),
+        let standby = guest.controls.standby.current.as_ref().unwrap();
+        let (node, epoch) = match hits_primary {
+            true => (standby.primary, standby.primary_epoch),
+            false => (standby.node, standby.epoch),
         };
+        let (host, key) = (world.host_of(node), (guest.id, epoch));
         let (boots, before) = (world.seen["boots"], world.standbys.history.seen[&key.0]);
         match fault {
             0 => world.crash(host, key),
@@ -133,16 +120,11 @@ fn no_single_fault_boots_a_vm_with_a_standby() {
         }
         world.until(world.now + outage);
         let case = format!("fault {fault}, primary: {hits_primary}");
-        assert!(
-            world.standbys.history.seen[&key.0].count > before.count + 10,
-            "{case}"
-        );
+        let after = world.standbys.history.seen[&key.0];
+        assert!(after.count > before.count + 10, "{case}");
         world.until(world.now + 2 * outage);
-        assert_eq!(
-            (&world.wrong, world.seen["boots"]),
-            (&None, boots),
-            "{case}"
-        );
+        assert_eq!(world.wrong, None, "{case}");
+        assert_eq!(world.seen["boots"], boots, "{case}");
         assert_eq!(world.unhealed(), [""; 0], "{case}");
         let takeovers = world.truth.guest(key.0).unwrap().controls.standby.takeovers;
         assert_eq!(takeovers, u64::from(hits_primary), "{case}");
