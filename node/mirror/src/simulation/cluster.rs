@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
     AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, GuestCommand, GuestControl,
     HardwareReport, Labels, MigrationCommand, MigrationReason, NodeCommand, NodeReport,
     ObservedState, Owner, PoolKind, RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaId,
-    ReplicaServer, Replication, ResourceCommand, VolumeAttachment, Window,
+    ReplicaServer, Replication, ResourceCommand, VolumeAttachment, VolumeReplica, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, VolumeId};
@@ -40,14 +40,12 @@ pub(super) const fn number(node: NodeId) -> u8 {
 
 /// A cluster with a stopped VM, whose volume is getting its second replica.
 pub(super) fn initial(failover: FailoverPolicy) -> Workload {
-    let mut log = Workload::new(
-        Size {
-            nodes: 0,
-            guests: 0,
-            services: 0,
-        },
-        3,
-    );
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    let mut log = Workload::new(size, 3);
     let (report, mut vm) = (log.node(0), log.guest());
     let mut apply = |command| {
         log.apply(command).unwrap();
@@ -87,10 +85,7 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
         replicas: 2,
         image: None,
     }));
-    apply(Command::Replica(ReplicaCommand {
-        volume: VOLUME,
-        change: ReplicaChange::Add(id(1)),
-    }));
+    apply(replica_command(ReplicaChange::Add(id(1))));
     (vm.id, vm.labels, vm.failover) = (VM, Labels::none(), failover);
     (vm.template.cpu, vm.template.node_selector) = (CpuChoice::Host, Labels::none());
     vm.template.networks.clear();
@@ -110,6 +105,11 @@ pub(super) fn committed(log: &Workload) -> &Replication {
 
 pub(super) fn committed_size(log: &Workload) -> u64 {
     log.state.volume(VOLUME).unwrap().size_bytes / SCALE
+}
+
+const fn replica_command(change: ReplicaChange) -> Command {
+    let volume = VOLUME;
+    Command::Replica(ReplicaCommand { volume, change })
 }
 
 pub(super) fn control(control: GuestControl) -> Command {
@@ -150,13 +150,7 @@ impl World {
             ReplicaChange::Promote(_) => "promotion",
             _ => "other entry",
         };
-        self.commit(
-            event,
-            Command::Replica(ReplicaCommand {
-                volume: VOLUME,
-                change,
-            }),
-        );
+        self.commit(event, replica_command(change));
     }
 
     pub(super) fn grow(&mut self) {
@@ -216,26 +210,19 @@ impl World {
         } else {
             "other entry"
         };
-        self.commit(
-            event,
-            Command::Migration(self.log.state.with_own_volumes(VM, prepare)),
-        );
+        let prepare = self.log.state.with_own_volumes(VM, prepare);
+        self.commit(event, Command::Migration(prepare));
     }
 
     pub(super) fn abort(&mut self, cause: AbortCause) {
         let state = &self.log.state;
-        if let Some(migration) = state
-            .migration_of(state.guest(VM).unwrap())
-            .map(|found| found.id)
-        {
-            self.commit(
-                "abort",
-                Command::Migration(MigrationCommand::Abort {
-                    migration,
-                    cause,
-                    error: CodedError::new(ErrorCode::Cancelled, "test"),
-                }),
-            );
+        if let Some(found) = state.migration_of(state.guest(VM).unwrap()) {
+            let abort = MigrationCommand::Abort {
+                migration: found.id,
+                cause,
+                error: CodedError::new(ErrorCode::Cancelled, "test"),
+            };
+            self.commit("abort", Command::Migration(abort));
         }
     }
 
@@ -287,11 +274,8 @@ impl World {
             self.apply(Command::Node(NodeCommand::GrantLease { node: id(node) }));
         }
         let (view, size) = (committed(&self.log).clone(), committed_size(&self.log));
-        for replica in view
-            .replicas
-            .iter()
-            .filter(|replica| replica.node == id(node))
-        {
+        let is_own = |replica: &&VolumeReplica| replica.node == id(node);
+        for replica in view.replicas.iter().filter(is_own) {
             let (_, disk) = self.disks.entry(replica.id).or_insert_with(|| {
                 let disk = Disk::for_replica(replica, size, self.random.number());
                 (node, Rc::new(RefCell::new(disk)))
@@ -311,25 +295,17 @@ impl World {
                     ..Process::default()
                 })
             });
-            if replica
-                .server
-                .as_ref()
-                .is_none_or(|server| server.certificate != certificate)
-            {
-                self.proposals.push(ReplicaChange::Available(
-                    replica.id,
-                    Some(ReplicaServer {
-                        address: "127.0.0.1:1".into(),
-                        certificate,
-                    }),
-                ));
+            let server = Some(ReplicaServer {
+                address: "127.0.0.1:1".into(),
+                certificate,
+            });
+            if replica.server != server {
+                self.proposals
+                    .push(ReplicaChange::Available(replica.id, server));
             }
         }
-        for replica in view
-            .removed
-            .iter()
-            .filter(|replica| replica.node == id(node) && self.log.state.is_primary_working(&view))
-        {
+        let may_erase = self.log.state.is_primary_working(&view);
+        for replica in view.removed.iter().filter(is_own).filter(|_| may_erase) {
             self.disks.remove(&replica.id);
             self.proposals.push(ReplicaChange::Erased(replica.id));
         }
@@ -353,15 +329,9 @@ impl World {
                 }
             }
             Owner::Moving(handoff) if number(handoff.target) == node => {
-                let (migration, epoch, is_open) = (
-                    handoff.migration,
-                    handoff.successor,
-                    handoff.window == Window::Open,
-                );
-                match self
-                    .vm_process(node, epoch, true)
-                    .map(|process| process.guest.is_some())
-                {
+                let (migration, epoch) = (handoff.migration, handoff.successor);
+                let process = self.vm_process(node, epoch, true);
+                match process.map(|process| process.guest.is_some()) {
                     Some(true) => self.apply(Command::Migration(MigrationCommand::Complete {
                         migration,
                         epoch,
@@ -370,18 +340,13 @@ impl World {
                     Some(false) => self.apply(Command::Migration(MigrationCommand::OpenWindow {
                         migration,
                     })),
-                    None => self.abort(if is_open {
-                        AbortCause::TargetGone
-                    } else {
-                        AbortCause::NotOpened
-                    }),
+                    None if handoff.window == Window::Open => self.abort(AbortCause::TargetGone),
+                    None => self.abort(AbortCause::NotOpened),
                 }
             }
             Owner::Moving(handoff) if number(handoff.source) == node => {
-                match self
-                    .vm_process(node, handoff.epoch, false)
-                    .map(|process| process.guest.is_some())
-                {
+                let process = self.vm_process(node, handoff.epoch, false);
+                match process.map(|process| process.guest.is_some()) {
                     None if handoff.window == Window::Open => self.abort(AbortCause::SourceGone),
                     None => self.abort(AbortCause::NotOpened),
                     Some(true) if self.random.one_in(60) => {

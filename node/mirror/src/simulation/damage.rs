@@ -8,7 +8,7 @@ use godwit_proto::cluster::{DigestCheck, ReplicaChange, ReplicaId, VolumeReplica
 use super::cluster::committed;
 use super::disk::{Disk, INITIAL_SIZE, Open};
 use super::process::Process;
-use super::{NODES, World};
+use super::{Connection, NODES, World};
 use crate::rules::digests::{EMPTY, NONE, contribution};
 use crate::rules::{Medium, Replica, Request, Response, Writer};
 
@@ -216,11 +216,7 @@ fn a_replica_from_the_past_never_overwrites_newer_data_in_either_role() {
         (0..NODES).for_each(|node| world.restore(node));
         (0..20_000).for_each(|_| world.step());
         world.recover();
-        assert_eq!(
-            world.disk(committed(&world.log).writer.replica).durable,
-            current,
-            "seed {seed}"
-        );
+        assert_eq!(world.disk(world.primary()).durable, current, "seed {seed}");
     }
 }
 
@@ -233,8 +229,7 @@ pub(super) fn restored_by_a_moment(seed: u64, restored: ReplicaId) -> World {
         world.step();
     }
     (world.write_interval, world.is_damaged) = (u64::MAX, true);
-    world.processes.clear();
-    world.connections.clear();
+    world.kill_processes();
     *world.disk(restored) = old;
     world
 }
@@ -268,8 +263,7 @@ fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
         world.write_interval = 1;
         // The evidence must outlast the first writer.
         for _ in 0..=seed % 3 {
-            world.processes.clear();
-            world.connections.clear();
+            world.kill_processes();
             let flushes = world.events["flush"];
             world.until("a flush", |world| world.events["flush"] > flushes);
         }
@@ -279,12 +273,11 @@ fn a_replica_that_returns_after_the_boot_with_lost_flushes_is_retained() {
         }
         checked += 1;
         world.restore(node);
-        let is_retained = (0..100_000).any(|_| {
-            world.step();
+        world.until("the retention", |world| {
             let replica = committed(&world.log).replica(2);
             replica.is_none_or(|replica| replica.is_disputed)
         });
-        assert!(is_retained && other.borrow().cached == newer, "seed {seed}");
+        assert!(other.borrow().cached == newer, "seed {seed}");
     }
     assert!(checked >= SEEDS / 4);
 }
@@ -317,26 +310,21 @@ fn a_final_flush_that_only_a_late_replica_has_is_retained() {
     for seed in 0..SEEDS * 2 {
         let mut world = World::with_replicas(seed, 2);
         let restored = 3 - world.primary();
-        let (old, newer) = (
-            world.disk(restored).clone(),
-            world.disks[&world.primary()].1.clone(),
-        );
+        let old = world.disk(restored).clone();
+        let newer = world.disks[&world.primary()].1.clone();
         (world.write_interval, world.is_damaged) = (1, true);
         // Ends with the first flush of new data, whose place begins the record.
+        let place = |disk: &Disk| disk.metadata.flushes.encode()[..16].to_vec();
         let (mut flushes, mut is_new) = (world.events["flush"], false);
         while !is_new {
             world.step();
-            is_new = world.events["flush"] > flushes
-                && newer.borrow().metadata.flushes.encode()[..16]
-                    != old.metadata.flushes.encode()[..16];
+            is_new = world.events["flush"] > flushes && place(&newer.borrow()) != place(&old);
             flushes = world.events["flush"];
         }
-        world.processes.clear();
-        world.connections.clear();
+        world.kill_processes();
         *world.disk(restored) = old;
         newer.borrow_mut().cut_power();
         // An earlier flush has completed, and the new one has reached no disk.
-        let place = |disk: &Disk| disk.metadata.flushes.encode()[..16].to_vec();
         if place(&newer.borrow()) == place(&world.disk(restored))
             && newer.borrow().durable == world.disk(restored).durable
         {
@@ -589,16 +577,12 @@ fn a_resync_does_not_overwrite_a_replica_from_a_region_that_fails_its_digest() {
         let other = world.disks[&id].1.clone();
         let intact = other.borrow().durable;
         world.rot(world.primary());
-        world
-            .connections
-            .iter_mut()
-            .for_each(super::Connection::close);
+        world.connections.iter_mut().for_each(Connection::close);
         other.borrow_mut().metadata.marks.0.fill(0xff);
-        let is_retained = (0..100_000).any(|_| {
-            world.step();
+        world.until("the retention", |world| {
             committed(&world.log).replica(id).unwrap().is_disputed
         });
-        assert!(is_retained && other.borrow().cached == intact);
+        assert!(other.borrow().cached == intact);
     }
 }
 

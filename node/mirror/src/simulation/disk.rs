@@ -152,12 +152,7 @@ impl Disk {
         (self.fault, self.is_hung) = (None, false);
         for (late, _lock) in std::mem::take(&mut self.stuck) {
             match late {
-                Some(Late::Change(Change::Write(offset, data))) => {
-                    self.cached[offset as usize..][..data.len()].copy_from_slice(&data);
-                }
-                Some(Late::Change(Change::Zero(range))) => {
-                    self.cached[range.start as usize..range.end as usize].fill(0);
-                }
+                Some(Late::Change(change)) => apply_to(&mut self.cached, &change),
                 Some(Late::Marks(offset, marks)) => self.write_marks(offset, &marks),
                 None => {}
             }
@@ -219,6 +214,14 @@ impl Disk {
             (needs_space || *kind != io::ErrorKind::StorageFull) && self.random.one_in(3)
         });
         fault.map_or(Ok(()), |kind| Err(kind.into()))
+    }
+}
+
+pub(super) fn apply_to(content: &mut Content, change: &Change) {
+    let part = &mut content[change.range().start as usize..change.range().end as usize];
+    match change {
+        Change::Write(_, data) => part.copy_from_slice(data),
+        Change::Zero(_) => part.fill(0),
     }
 }
 

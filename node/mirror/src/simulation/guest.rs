@@ -5,7 +5,7 @@ use std::ops::Range;
 use godwit_proto::id::Epoch;
 
 use super::World;
-use super::disk::{Content, Open};
+use super::disk::{Content, Open, apply_to};
 use super::history::Point;
 use super::process::Process;
 use crate::rules::{Change, Medium, Route, Writer};
@@ -139,13 +139,8 @@ impl World {
 
     fn write(&mut self, guest: &mut Guest, writer: &mut Writer<Open>) {
         let (start, is_zero) = (self.random.below(guest.size), self.random.one_in(8));
-        let range = start
-            ..(start
-                + 1
-                + self
-                    .random
-                    .below(if is_zero { 24 } else { Open::CHUNK_BYTES }))
-            .min(guest.size);
+        let limit = if is_zero { 24 } else { Open::CHUNK_BYTES };
+        let range = start..(start + 1 + self.random.below(limit)).min(guest.size);
         let change = match is_zero {
             true => Change::Zero(range),
             false => Change::Write(start, range.map(|_| self.random.number() as u8).collect()),
@@ -162,14 +157,11 @@ impl World {
         } else {
             "failed write"
         });
-        let range = start as usize..change.range().end as usize;
-        let content = &mut guest.content[range.clone()];
-        match change {
-            _ if result.is_err() => {
-                content.copy_from_slice(&guest.file.disk.borrow().cached[range]);
-            }
-            Change::Write(_, data) => content.copy_from_slice(&data),
-            Change::Zero(_) => content.fill(0),
+        if result.is_ok() {
+            apply_to(&mut guest.content, &change);
+        } else {
+            let range = start as usize..change.range().end as usize;
+            guest.content[range.clone()].copy_from_slice(&guest.file.disk.borrow().cached[range]);
         }
         guest.point.1 += 1;
         self.history.record(guest.point, guest.content);

@@ -21,8 +21,7 @@ fn restore_image(world: &mut World, restored: ReplicaId) {
         world.step();
         !world.history.has_flushed_writes(&old.durable)
     }));
-    world.processes.clear();
-    world.connections.clear();
+    world.kill_processes();
     world.write_interval = u64::MAX;
     (image.cached, image.durable) = (old.durable, old.durable);
     *disk.borrow_mut() = image;

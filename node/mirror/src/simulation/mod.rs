@@ -30,6 +30,7 @@ use std::time::Duration;
 use godwit_control_plane::workload::{Random, Workload};
 use godwit_proto::cluster::{
     AbortCause, FailoverPolicy, Owner, ReplicaChange, ReplicaId, Replication, SyncState,
+    VolumeReplica,
 };
 use godwit_proto::id::Epoch;
 
@@ -181,10 +182,8 @@ impl World {
 
     fn step(&mut self) {
         self.now += Duration::from_millis(self.random.below(3));
-        let (node, pick) = (
-            self.random.below(NODES.into()) as u8,
-            self.random.number() as usize,
-        );
+        let node = self.random.below(NODES.into()) as u8;
+        let pick = self.random.number() as usize;
         match self.random.below(100) {
             0 => self.lead(node),
             1..5 if self.is_connected(node) => self.supervise(node),
@@ -288,6 +287,11 @@ impl World {
         self.nodes[usize::from(node)].is_off = true;
     }
 
+    fn kill_processes(&mut self) {
+        self.processes.clear();
+        self.connections.clear();
+    }
+
     fn restore(&mut self, node: u8) {
         self.disks_on(node).for_each(|mut disk| disk.recover());
         let node = &mut self.nodes[usize::from(node)];
@@ -310,25 +314,19 @@ impl World {
                 .check(replica.id, self.disks[&replica.id].1.borrow().durable);
         }
         if self.random.one_in(20) {
-            let disks: Vec<_> = view
-                .replicas
-                .iter()
-                .filter_map(|replica| Some(self.disks.get(&replica.id)?.1.borrow()))
-                .collect();
+            let disk = |replica: &VolumeReplica| Some(self.disks.get(&replica.id)?.1.borrow());
             // A new replica is compared in full, whatever its marks are (REP-07).
-            let admitted: Vec<_> = view
+            let admitted = view
                 .replicas
                 .iter()
-                .filter(|replica| replica.sync != SyncState::New)
-                .filter_map(|replica| Some(self.disks.get(&replica.id)?.1.borrow()))
-                .collect();
-            admitted
-                .windows(2)
-                .for_each(|pair| pair[0].check_marks(&pair[1]));
-            for (_, own) in view.in_sync().filter_map(|one| self.disks.get(&one.id)) {
-                disks
-                    .iter()
-                    .for_each(|other| own.borrow().check_generation(other, view.generation));
+                .filter(|one| one.sync != SyncState::New);
+            for pair in Vec::from_iter(admitted.filter_map(disk)).windows(2) {
+                pair[0].check_marks(&pair[1]);
+            }
+            for own in view.in_sync().filter_map(disk) {
+                for other in view.replicas.iter().filter_map(disk) {
+                    own.check_generation(&other, view.generation);
+                }
             }
         }
         let current = self
@@ -378,10 +376,8 @@ impl World {
 fn no_sequence_of_faults_loses_a_flushed_write() {
     let setting =
         |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, runs) = (
-        setting("GODWIT_SIM_FIRST", 0),
-        setting("GODWIT_SIM_SEEDS", RUNS / 4),
-    );
+    let first = setting("GODWIT_SIM_FIRST", 0);
+    let runs = setting("GODWIT_SIM_SEEDS", RUNS / 4);
     let mut events = BTreeMap::<_, u64>::new();
     for seed in first..first + runs {
         let mut world = World::new(seed, runs == 1);

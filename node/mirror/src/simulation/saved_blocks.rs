@@ -2,19 +2,14 @@
 
 use super::cluster::committed;
 use super::damage::{fail_over, restored_by_a_moment};
-use super::disk::{Content, Disk};
+use super::disk::{Content, Disk, apply_to};
 use super::{Connection, NODES, World};
-use crate::rules::Change;
 
 /// The content before all resyncs.
 fn with_saved_blocks(disk: &Disk) -> Content {
     let mut content = disk.cached;
     for change in disk.saved.iter().rev() {
-        let part = &mut content[change.range().start as usize..change.range().end as usize];
-        match change {
-            Change::Write(_, data) => part.copy_from_slice(data),
-            Change::Zero(_) => part.fill(0),
-        }
+        apply_to(&mut content, change);
     }
     content
 }
