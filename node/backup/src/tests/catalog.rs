@@ -1,7 +1,6 @@
 //! A backup that is reported as complete cannot vanish unnoticed (BAK-33).
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use super::damage::{Faulty, back_up_small};
 use super::*;
@@ -9,31 +8,14 @@ use crate::deletion::EMPTIED;
 
 type Fault = fn(&dyn Store, &str) -> Result<(), Error>;
 
-/// A store with a `fault` right after each write to `folder`. The fault gets the file's name.
-struct Lossy {
-    inner: Arc<dyn Store>,
-    folder: &'static str,
-    fault: Fault,
-}
-
-impl Store for Lossy {
-    fn create(&self) -> Result<(), Error> {
-        self.inner.create()
-    }
-    fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        self.inner.put(path, bytes)?;
-        let name = path.strip_prefix(self.folder);
-        name.map_or(Ok(()), |name| (self.fault)(&*self.inner, name))
-    }
-    fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
-        self.inner.get(path, range)
-    }
-    fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
-        self.inner.list(folder)
-    }
-    fn remove(&self, path: &str) -> Result<(), Error> {
-        self.inner.remove(path)
-    }
+/// Has a `fault` right after each write to `folder`. The fault gets the file's name.
+fn lossy(repository: &Repository, folder: &'static str, fault: Fault) -> Repository {
+    let change: Box<Change> = Box::new(move |store, path, content| {
+        apply(store, path, content)?;
+        let name = content.and(path.strip_prefix(folder));
+        name.map_or(Ok(()), |name| fault(store, name))
+    });
+    intercepted(repository, change)
 }
 
 fn lose_snapshot(store: &dyn Store, name: &str) -> Result<(), Error> {
@@ -56,13 +38,7 @@ fn lose_locks(store: &dyn Store, _: &str) -> Result<(), Error> {
 }
 
 fn failed_backup(repository: &Repository, folder: &'static str, fault: Fault) -> Error {
-    let (mut lossy, inner) = (repository.clone(), repository.store.clone());
-    lossy.store = Arc::new(Lossy {
-        inner,
-        folder,
-        fault,
-    });
-    let result = try_back_up(&lossy, &disk(1), 0..0, true);
+    let result = try_back_up(&lossy(repository, folder, fault), &disk(1), 0..0, true);
     result.map(|(id, _)| id).unwrap_err()
 }
 
@@ -96,16 +72,12 @@ fn a_failed_backup_does_not_explain_the_loss_of_all_others() {
 
 #[test]
 fn a_snapshot_that_is_lost_while_a_verification_copies_it_is_reported() {
-    let (_dir, mut repository) = repository();
+    let (_dir, repository) = repository();
     back_up_small(&repository, 1);
     let lost = back_up_small(&repository, 2);
-    let inner = repository.store;
-    inner.remove(&Folder::Catalog.path(lost)).unwrap();
-    repository.store = Arc::new(Lossy {
-        inner,
-        folder: "catalog/",
-        fault: lose_snapshot,
-    });
+    let copy = Folder::Catalog.path(lost);
+    repository.store.remove(&copy).unwrap();
+    let repository = lossy(&repository, "catalog/", lose_snapshot);
     verify(&repository);
     assert_eq!(ids(&verify(&repository).absent), [lost]);
 }
@@ -302,7 +274,7 @@ fn a_prune_keeps_incomplete_copies_while_a_backup_is_lost() {
 
 #[test]
 fn a_prune_that_fails_removes_its_own_packs_but_none_that_arrived_meanwhile() {
-    let (_dir, mut repository) = repository();
+    let (_dir, repository) = repository();
     let mut disk = disk(2);
     let (old, _) = back_up(&repository, &disk, 0..0);
     disk[..MIB].fill(0);
@@ -310,13 +282,9 @@ fn a_prune_that_fails_removes_its_own_packs_but_none_that_arrived_meanwhile() {
     repository.forget(old).unwrap();
     let mut packs = repository.ids(Folder::Data).unwrap();
     packs.insert(Id::of(b"returned"));
-    repository.store = Arc::new(Lossy {
-        inner: repository.store,
-        folder: "data/",
-        fault: |store, name| {
-            store.put(&Folder::Data.path(Id::of(b"returned")), b"returned")?;
-            Err(Error::Missing(name.into()))
-        },
+    let repository = lossy(&repository, "data/", |store, name| {
+        store.put(&Folder::Data.path(Id::of(b"returned")), b"returned")?;
+        Err(Error::Missing(name.into()))
     });
     repository.prune(FORCED, &|_, _| {}).unwrap_err();
     assert_eq!(repository.ids(Folder::Data).unwrap(), packs);

@@ -1,7 +1,6 @@
 //! Every kind of file with every kind of damage.
 
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
 
 use super::*;
 use crate::index::Index;

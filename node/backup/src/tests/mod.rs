@@ -12,8 +12,8 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use tempfile::TempDir;
 
@@ -364,48 +364,51 @@ fn backups_share_a_repository_but_exclude_a_prune() {
     assert!(matches!(Writer::begin(&repository), Err(Error::Locked(_))));
 }
 
-/// A store whose writes and deletions fail once `left` is used up. Locks are exempt, so that none stays behind.
-struct Failing {
-    inner: std::sync::Arc<dyn Store>,
-    left: AtomicUsize,
-    kind: ErrorKind,
+/// Performs a write of this content on a store, or else a removal.
+type Change = dyn Fn(&dyn Store, &str, Option<&[u8]>) -> Result<(), Error> + Send + Sync;
+
+fn apply(store: &dyn Store, path: &str, content: Option<&[u8]>) -> Result<(), Error> {
+    content.map_or_else(|| store.remove(path), |bytes| store.put(path, bytes))
 }
 
-impl Failing {
-    fn wrap(repository: &Repository, left: usize, kind: ErrorKind) -> Repository {
-        let mut failing = repository.clone();
-        failing.store = std::sync::Arc::new(Self {
-            inner: repository.store.clone(),
-            left: left.into(),
-            kind,
-        });
-        failing
-    }
+struct Intercepted(Arc<dyn Store>, Box<Change>);
 
-    fn step(&self, path: &str) -> Result<(), Error> {
-        match path.starts_with("locks") || spend(&self.left, 1) {
-            true => Ok(()),
-            false => Err(io_error("write", path, self.kind)),
-        }
-    }
-}
-
-impl Store for Failing {
+impl Store for Intercepted {
     fn create(&self) -> Result<(), Error> {
-        self.inner.create()
+        self.0.create()
     }
     fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        self.step(path).and_then(|()| self.inner.put(path, bytes))
+        self.1(&*self.0, path, Some(bytes))
     }
     fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
-        self.inner.get(path, range)
+        self.0.get(path, range)
     }
     fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
-        self.inner.list(folder)
+        self.0.list(folder)
     }
     fn remove(&self, path: &str) -> Result<(), Error> {
-        self.step(path).and_then(|()| self.inner.remove(path))
+        self.1(&*self.0, path, None)
     }
+}
+
+/// The same repository, with `change` in place of its writes and removals.
+fn intercepted(repository: &Repository, change: Box<Change>) -> Repository {
+    let mut copy = repository.clone();
+    copy.store = Arc::new(Intercepted(repository.store.clone(), change));
+    copy
+}
+
+/// Its writes and deletions fail once `left` is used up. Locks are exempt, so that none stays behind.
+fn failing_after(repository: &Repository, left: usize, kind: ErrorKind) -> Repository {
+    let left = AtomicUsize::new(left);
+    let change: Box<Change> =
+        Box::new(
+            move |store, path, content| match path.starts_with("locks") || spend(&left, 1) {
+                true => apply(store, path, content),
+                false => Err(io_error("write", path, kind)),
+            },
+        );
+    intercepted(repository, change)
 }
 
 #[test]
@@ -417,7 +420,7 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
     for left in (0..15).chain([1000]) {
         let kind = [ErrorKind::StorageFull, ErrorKind::BrokenPipe][left % 2];
         fill(&mut disk[..2 * MIB], left as u64 + 2);
-        let failing = || Failing::wrap(&repository, left, kind);
+        let failing = || failing_after(&repository, left, kind);
         let made = try_back_up(&failing(), &disk, 0..2 * MIB, false);
         if matches!(made, Err(Error::NotCataloged(_))) {
             let ids = repository.ids(Folder::Snapshots).unwrap();

@@ -111,7 +111,7 @@ fn a_crash_at_any_step_of_a_deletion_a_prune_or_a_repair_neither_loses_nor_reviv
         let [first, deleted, third, _] = [1, 2, 3, 4].map(|seed| back_up_small(&repository, seed));
         lose(&repository, first);
         lose(&repository, third);
-        let crashing = || Failing::wrap(&repository, left, ErrorKind::BrokenPipe);
+        let crashing = || failing_after(&repository, left, ErrorKind::BrokenPipe);
         let is_deleted = crashing().forget(deleted).is_ok();
         if repository.snapshot(deleted).is_ok() {
             repository.forget(deleted).unwrap();

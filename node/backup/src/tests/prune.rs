@@ -17,47 +17,33 @@ fn a_prune_does_not_follow_a_link_into_another_repository() {
     assert!(restore(&kept, backup).unwrap() == disk(1));
 }
 
-/// A store that has no space but what is deleted, and the given number of bytes.
-struct Full(std::sync::Arc<dyn Store>, AtomicUsize);
-
-impl Store for Full {
-    fn create(&self) -> Result<(), Error> {
-        self.0.create()
-    }
-    fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        match path.starts_with("locks") || spend(&self.1, bytes.len()) {
-            true => self.0.put(path, bytes),
-            false => Err(io_error("write", path, ErrorKind::StorageFull)),
+/// Has no space but what is deleted, and `free_bytes`.
+fn full(repository: &Repository, free_bytes: usize) -> Repository {
+    let free = AtomicUsize::new(free_bytes);
+    let change: Box<Change> = Box::new(move |store, path, content| {
+        match content {
+            _ if path.starts_with("locks") => {}
+            Some(bytes) if spend(&free, bytes.len()) => {}
+            Some(_) => return Err(io_error("write", path, ErrorKind::StorageFull)),
+            None => {
+                let freed = store.get(path, None).map_or(0, |bytes| bytes.len());
+                free.fetch_add(freed, Ordering::SeqCst);
+            }
         }
-    }
-    fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
-        self.0.get(path, range)
-    }
-    fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
-        self.0.list(folder)
-    }
-    fn remove(&self, path: &str) -> Result<(), Error> {
-        let freed = self
-            .0
-            .get(path, None)
-            .ok()
-            .filter(|_| !path.starts_with("locks"));
-        self.1
-            .fetch_add(freed.map_or(0, |bytes| bytes.len()), Ordering::SeqCst);
-        self.0.remove(path)
-    }
+        apply(store, path, content)
+    });
+    intercepted(repository, change)
 }
 
 #[test]
 fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
-    let (_dir, mut repository) = repository();
+    let (_dir, repository) = repository();
     let mut disk = disk(20);
     let old = back_up(&repository, &disk, 0..0).0;
     fill(&mut disk, 2);
     let new = back_up(&repository, &disk, 0..disk.len()).0;
     repository.forget(old).unwrap();
-    repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(prune(&repository).freed_bytes > 10 << 20);
+    assert!(prune(&full(&repository, 0)).freed_bytes > 10 << 20);
     assert!(restore(&repository, new).unwrap() == disk);
 }
 
@@ -98,10 +84,9 @@ fn damage(pack: &Path) {
 
 #[test]
 fn a_prune_deletes_duplicates_without_free_space() {
-    let (_dir, mut repository) = repository();
+    let (_dir, repository) = repository();
     let backup = back_up_twice(&repository, &disk(8));
-    repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(prune(&repository).freed_bytes > 7 << 20);
+    assert!(prune(&full(&repository, 0)).freed_bytes > 7 << 20);
     assert!(restore(&repository, backup).unwrap() == disk(8));
 }
 
@@ -165,8 +150,7 @@ fn prune_in_batches(options: PruneOptions) {
         .for_each(|pack| pack[2 * MIB..].fill(0));
     let backup = back_up(&repository, &disk, 0..disk.len()).0;
     for (free_mib, is_unfinished, stored_mib) in [(1, true, 24), (5, false, 8)] {
-        let mut full = repository.clone();
-        full.store = std::sync::Arc::new(Full(repository.store.clone(), (free_mib * MIB).into()));
+        let full = full(&repository, free_mib * MIB);
         let pruned = full.prune(options, &|_, _| {}).unwrap();
         assert_eq!(
             (pruned.unfinished.is_some(), pruned.stored_bytes >> 20),
