@@ -251,14 +251,16 @@ impl Hub {
 
     /// Opens a replica, also after it was stopped.
     pub(super) async fn open(&self, number: u8) -> Replica {
-        let link = Arc::new(Link {
-            wires: Arc::clone(&self.wires),
-            me: node(number),
-        });
+        let link = self.link(number);
         let replica = Replica::open(self.config(number), link).await.unwrap();
         let mut replicas = self.wires.replicas.lock().unwrap();
         replicas.insert(node(number), replica.clone());
         replica
+    }
+
+    pub(super) fn link(&self, number: u8) -> Arc<dyn PeerLink> {
+        let (wires, me) = (Arc::clone(&self.wires), node(number));
+        Arc::new(Link { wires, me })
     }
 
     pub(super) fn config(&self, number: u8) -> ReplicaConfig {

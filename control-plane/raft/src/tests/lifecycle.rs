@@ -1,7 +1,5 @@
 //! Tests of the life of one replica and of several: creation, restart, shutdown.
 
-use std::time::Duration;
-
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::Response;
 use tokio::task::JoinSet;
@@ -162,7 +160,7 @@ async fn many_bytes_make_a_snapshot_too() {
 async fn a_replica_that_was_shut_down_says_so_and_gives_its_store_free() {
     let hub = Hub::of_one().await;
     let replica = hub.replica(1);
-    let in_use = Replica::open(hub.config(1), std::sync::Arc::new(NoLink)).await;
+    let in_use = Replica::open(hub.config(1), hub.link(1)).await;
     let Err(OpenError::Store(error)) = in_use else {
         panic!("two replicas have one store");
     };
@@ -175,17 +173,4 @@ async fn a_replica_that_was_shut_down_says_so_and_gives_its_store_free() {
     assert!(replica.role().borrow().stopped.is_some());
     hub.open(1).await;
     hub.propose(2).await;
-}
-
-struct NoLink;
-
-impl crate::PeerLink for NoLink {
-    fn call(
-        &self,
-        _: &crate::Member,
-        _: Vec<u8>,
-        _: Duration,
-    ) -> crate::BoxFuture<'static, Result<Vec<u8>, crate::LinkError>> {
-        Box::pin(async { Err(crate::LinkError::Unreachable("nobody".into())) })
-    }
 }

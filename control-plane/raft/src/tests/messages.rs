@@ -1,7 +1,7 @@
 //! Tests of messages that no correct peer sends, and of messages that the network damages.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use godwit_proto::id::ClusterId;
@@ -11,7 +11,9 @@ use godwit_proto::raft::{
 };
 use godwit_proto::record::Record;
 
-use super::hub::{CLUSTER, Hub, entry, joins, member, networks, node, removal, role_where, vote};
+use super::hub::{
+    CLUSTER, Hub, entry, joins, leader_of, member, networks, node, removal, role_where, vote,
+};
 use crate::{BoxFuture, HandleError, LinkError, Member, MessageError, PeerLink, Replica};
 
 const HIGH_TERM: u64 = 1 << 40;
@@ -147,14 +149,7 @@ async fn nobody_is_listened_to_who_was_removed() {
     let refused = |answer| matches!(answer, Err(HandleError::NotMember(id)) if id == node(2));
     // The replica may be the leader itself.
     let leader = hub.leader_among(&[1, 2, 3]).await;
-    if leader
-        .role()
-        .borrow()
-        .leader
-        .as_ref()
-        .map(|leader| leader.id)
-        == Some(node(2))
-    {
+    if leader_of(&leader) == 2 {
         leader.transfer_leader(node(1)).await.unwrap();
     }
     let leader = hub.leader_among(&[1, 3]).await;
@@ -224,7 +219,7 @@ async fn a_snapshot_that_is_none_is_refused_and_one_out_of_order_begins_anew() {
 /// A peer whose replies no replica would send.
 struct Liar {
     asked: AtomicUsize,
-    answers: Mutex<Vec<Vec<u8>>>,
+    answers: Vec<Vec<u8>>,
 }
 
 impl PeerLink for Liar {
@@ -235,8 +230,7 @@ impl PeerLink for Liar {
         _: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, LinkError>> {
         let asked = self.asked.fetch_add(1, Ordering::Relaxed);
-        let answers = self.answers.lock().unwrap();
-        let answer = answers[asked % answers.len()].clone();
+        let answer = self.answers[asked % self.answers.len()].clone();
         Box::pin(async { Ok(answer) })
     }
 }
@@ -247,12 +241,12 @@ async fn answers_that_are_none_cost_a_leader_nothing() {
     let other = RaftReply::Snapshot(SnapshotReply::Taken { next: 7 });
     let liar = Arc::new(Liar {
         asked: AtomicUsize::new(0),
-        answers: Mutex::new(vec![
+        answers: vec![
             Vec::new(),
             b"garbage".to_vec(),
             other.encode().unwrap(),
             vec![0; MAX_MESSAGE_BYTES + 1],
-        ]),
+        ],
     });
     let link: Arc<dyn PeerLink> = Arc::<Liar>::clone(&liar);
     let replica = Replica::open(hub.config(1), link).await.unwrap();
