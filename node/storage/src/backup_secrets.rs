@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -41,19 +41,9 @@ impl Storage {
     /// It cannot be written.
     pub fn store_backup_secret(&self, secret: &str) -> Result<(), CodedError> {
         let directory = self.secrets();
-        let store = || -> io::Result<()> {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&directory)?;
-            let mut file = NamedTempFile::new_in(&directory)?;
-            file.write_all(secret.as_bytes())?;
-            file.as_file().sync_all()?;
-            file.persist(directory.join(HEXLOWER.encode(&Self::secret_digest(secret))))?;
-            File::open(&directory)?.sync_all()?;
-            File::open(self.data_dir())?.sync_all()
-        };
-        store().map_err(|error| {
+        let path = directory.join(HEXLOWER.encode(&Self::secret_digest(secret)));
+        let stored = self.write_private_file(&directory, &path, secret.as_bytes());
+        stored.map_err(|error| {
             CodedError::new(
                 ErrorCode::Disk,
                 format!(
@@ -81,6 +71,22 @@ impl Storage {
                     .all(|digest| entry.file_name() != *HEXLOWER.encode(digest))
         });
         unused.map(|entry| entry.path()).collect()
+    }
+
+    /// Durably replaces `path` in `dir`, a subdirectory of the data directory. Only this user can read either.
+    pub(crate) fn write_private_file(
+        &self,
+        dir: &Path,
+        path: &Path,
+        content: &[u8],
+    ) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let mut file = NamedTempFile::new_in(dir)?;
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(dir)?.sync_all()?;
+        File::open(self.data_dir())?.sync_all()
     }
 
     fn secrets(&self) -> PathBuf {

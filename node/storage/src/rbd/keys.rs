@@ -2,17 +2,13 @@
 //!
 //! A file named after a pool's ID has the user and the digest that last worked. They apply until a new key arrives.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use godwit_proto::cluster::{Pool, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_rbd::Key;
-use ring::digest::{SHA256, digest};
-use tempfile::NamedTempFile;
 
 use crate::Storage;
 
@@ -71,22 +67,14 @@ impl Storage {
 
     fn write_key_file(&self, path: &Path, content: &[u8]) -> Result<(), CodedError> {
         let dir = self.data_dir().join(Self::CEPH_KEYS);
-        let write = || -> io::Result<()> {
-            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-            let mut file = NamedTempFile::new_in(&dir)?;
-            file.write_all(content)?;
-            file.as_file().sync_all()?;
-            file.persist(path)?;
-            File::open(&dir)?.sync_all()?;
-            File::open(self.data_dir())?.sync_all()
-        };
-        write().map_err(|error| {
-            CodedError::new(
-                ErrorCode::Disk,
-                format!("cannot store the Ceph key in {}: {error}", dir.display()),
-            )
-            .with_fix("check that the node's data directory is writable and has free space")
-        })
+        self.write_private_file(&dir, path, content)
+            .map_err(|error| {
+                CodedError::new(
+                    ErrorCode::Disk,
+                    format!("cannot store the Ceph key in {}: {error}", dir.display()),
+                )
+                .with_fix("check that the node's data directory is writable and has free space")
+            })
     }
 
     /// Whether this node stores any Ceph key.
@@ -137,14 +125,12 @@ impl Storage {
 }
 
 pub(super) fn digest_of(key: &Key) -> [u8; 32] {
-    digest(&SHA256, key.0.as_bytes())
-        .as_ref()
-        .try_into()
-        .expect("a SHA-256 has 32 bytes")
+    Storage::secret_digest(&key.0)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::time::UNIX_EPOCH;
 
     use godwit_proto::cluster::PoolKind;
