@@ -312,8 +312,7 @@ mod tests {
     fn what_has_expired_is_told_before_anybody_is_asked() {
         let authority = Authority::generate().unwrap();
         let expired = ClientIdentity::issue(&authority, "eve", Duration::ZERO).unwrap();
-        std::thread::sleep(Duration::from_secs(2));
-        let error = expired.check().unwrap_err();
+        let error = expired.check_after(Duration::from_secs(2)).unwrap_err();
         let error = std::error::Error::source(&error).unwrap().to_string();
         assert!(error.contains("expired"), "{error}");
     }
